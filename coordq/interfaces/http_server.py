@@ -4,34 +4,55 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import json
 import signal
 import socket
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Coroutine, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
+from http import HTTPStatus
 from ipaddress import ip_address
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import quote, urlsplit
 
-import uvicorn
-from starlette.datastructures import Headers
-from starlette.responses import JSONResponse, PlainTextResponse, Response
-from starlette.types import ASGIApp, Message, Receive, Scope, Send
-
+from coordq.base.json_fields import plain
 from coordq.errors import InvalidSetting
 from coordq.interfaces.policy.reporting import log_call
 from coordq.interfaces.policy.tokens import LOCAL_CALLER, Caller, CallersByDigest
 
+if TYPE_CHECKING:
+    from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
 MAX_BODY_BYTES: Final = 2 << 20
 """Room for the 1 MiB that the arguments of a task may have, and for escaping them."""
+TOO_LARGE: Final = f"A request may have {MAX_BODY_BYTES:,} bytes. Send a reference to the data."
 SHUTDOWN_S: Final = 5
 """How long open requests and streams may continue after SIGTERM."""
 HEALTH_PATH: Final = "/healthz"
 PROXY_HEADERS: Final = ("forwarded", "x-forwarded-for", "x-real-ip")
 """The headers in which proxies and tunnels name the client that they speak for."""
 
-MakeError = Callable[[int, str, str, Mapping[str, str] | None], Response]
+
+class HTTPAnswer(NamedTuple):
+    """A complete response, which sends itself as an ASGI application."""
+
+    status: int
+    body: str = ""
+    headers: Mapping[str, str] = {}
+
+    async def __call__(self, _scope: Scope, _receive: Receive, send: Send) -> None:
+        body = self.body.encode()
+        length = {} if self.status == HTTPStatus.NO_CONTENT else {"content-length": str(len(body))}
+        await start_response(send, self.status, {**self.headers, **length})
+        await send({"type": "http.response.body", "body": body})
+
+
+HEALTHY: Final = HTTPAnswer(
+    200, '{"healthy":true}', {"Content-Type": "application/json", "Cache-Control": "no-store"}
+)
+"""Says that the process answers. It does not ask Redis, which no restart would bring back."""
+MakeError = Callable[[int, str, str, Mapping[str, str] | None], HTTPAnswer]
 """Makes an answer in a server's protocol from a status, a code, a message and headers."""
 
 
@@ -88,10 +109,10 @@ class AccessMiddleware:
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
-        headers = Headers(scope=scope)
+        headers = read_headers(scope)
         scope = _as_the_client_sent_it(scope, headers, self._prefix)
         if scope["path"].removeprefix(scope.get("root_path", "")) == HEALTH_PATH:
-            await health_response()(scope, receive, send)
+            await HEALTHY(scope, receive, send)
             return
         caller = self._authenticate(headers)
         scope["coordq.caller"] = caller
@@ -99,17 +120,19 @@ class AccessMiddleware:
         is_public = is_anonymous_get and fnmatchcase(scope["path"] or "/", self._public_paths)
         refusal = self._refusal(headers, may_enter=is_public or caller is not None)
         if refusal is None and "transfer-encoding" in headers:  # no header gives the size
-            receive, size = await _read_ahead(receive)
-            refusal = _too_large(size)
+            whole = await read_whole_body(receive)
+            receive = _repeating(whole, receive)
+            refusal = _too_large(len(whole["body"]))
         app = self._app
         if refusal is not None:
             log_call(caller, scope["method"], refusal.code, path=scope["path"])
             app = self._make_error(*refusal)
             if refusal.code == "foreign-host" and "text/html" in headers.get("accept", ""):
-                app = PlainTextResponse(refusal.message, refusal.status)  # for a person
+                for_a_person = {"Content-Type": "text/plain; charset=utf-8"}
+                app = HTTPAnswer(refusal.status, refusal.message, for_a_person)
         await app(scope, receive, send)
 
-    def _authenticate(self, headers: Headers) -> Caller | None:
+    def _authenticate(self, headers: Mapping[str, str]) -> Caller | None:
         """Returns the owner of the bearer token, or None if it is missing or unknown."""
         if not self._needs_token:
             return LOCAL_CALLER
@@ -118,12 +141,16 @@ class AccessMiddleware:
             return None
         return self._callers.find(_digest(token.strip()))
 
-    def _refusal(self, headers: Headers, *, may_enter: bool) -> _Refusal | None:
+    def _refusal(self, headers: Mapping[str, str], *, may_enter: bool) -> _Refusal | None:
         """Returns why a request is refused, or None if the request may pass."""
         host = headers.get("host", "")
         origin = headers.get("origin")
-        name = _host_name(f"//{host}")
-        if name not in self._hosts and not _is_address(name):
+        name = ""
+        try:
+            name = urlsplit(f"//{host}").hostname or ""
+            if name not in self._hosts:
+                ip_address(name)  # DNS rebinding needs a name
+        except ValueError:
             text = (
                 f"This server does not answer to {name!r}. If it should, add --allow-host, or "
                 "`allowed_hosts` where it is mounted."
@@ -143,7 +170,7 @@ class AccessMiddleware:
         return _too_large(int(headers.get("content-length", 0)))
 
 
-def _as_the_client_sent_it(scope: Scope, headers: Headers, prefix: str) -> Scope:
+def _as_the_client_sent_it(scope: Scope, headers: Mapping[str, str], prefix: str) -> Scope:
     """Returns the scope with the scheme and the path that the request had before a proxy.
 
     Links and redirects are made from them. A forged header only spoils its sender's own answer.
@@ -162,57 +189,72 @@ def _as_the_client_sent_it(scope: Scope, headers: Headers, prefix: str) -> Scope
     return scope
 
 
-def health_response() -> Response:
-    """Says that the process answers. It does not ask Redis, which no restart would bring back."""
-    return JSONResponse({"healthy": True}, headers={"Cache-Control": "no-store"})
+def read_headers(scope: Scope) -> dict[str, str]:
+    """Returns the headers by their names in lower case. Of repeated ones, the first counts."""
+    pairs = reversed(list(scope["headers"]))
+    return {name.decode("latin-1"): value.decode("latin-1") for name, value in pairs}
+
+
+async def start_response(send: Send, status: int, headers: Mapping[str, str]) -> None:
+    """Sends the status and the headers."""
+    pairs = [(name.lower().encode(), value.encode()) for name, value in headers.items()]
+    await send({"type": "http.response.start", "status": status, "headers": pairs})
 
 
 def _too_large(size: int) -> _Refusal | None:
-    text = f"A request may have {MAX_BODY_BYTES:,} bytes. Send a reference to the data."
-    return _Refusal(413, "payload-too-large", text) if size > MAX_BODY_BYTES else None
+    return _Refusal(413, "payload-too-large", TOO_LARGE) if size > MAX_BODY_BYTES else None
 
 
-async def _read_ahead(receive: Receive) -> tuple[Receive, int]:
-    """Reads a chunked body up to the limit. Returns a `receive` that repeats it, and its size."""
+async def read_whole_body(receive: Receive) -> Message:
+    """Reads a body until it ends or exceeds the limit. Returns the last message, with all of it."""
     body = bytearray()
-    last = {"more_body": True}
+    last: Message = {"more_body": True}
     while last.get("more_body") and len(body) <= MAX_BODY_BYTES:
-        message = await receive()
-        last = dict(message)
-        body += message.get("body", b"")
-    unread = [{**last, "body": bytes(body)}]
+        last = await receive()
+        body += last.get("body", b"")
+    return {**last, "body": bytes(body)}
+
+
+def _repeating(message: Message, receive: Receive) -> Receive:
+    unread = [message]
 
     async def again() -> Message:
         return unread.pop() if unread else await receive()
 
-    return again, len(body)
+    return again
+
+
+async def until_hangup(receive: Receive, *work: Coroutine[Any, Any, Any]) -> Any:
+    """Runs coroutines until one ends or the caller hangs up. Returns the result of the first."""
+
+    async def wait_for_hangup() -> None:
+        while (await receive())["type"] != "http.disconnect":
+            pass
+
+    async with asyncio.TaskGroup() as group:
+        running = [group.create_task(part) for part in (*work, wait_for_hangup())]
+        await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
+        for task in running:
+            task.cancel()
+    return None if running[0].cancelled() else running[0].result()
+
+
+def to_json(value: Any) -> str:
+    """Returns JSON on one line. It is ASCII, since callers can send text that is not Unicode."""
+    return json.dumps(plain(value), separators=(",", ":"))
 
 
 def error_response(
     status: int, code: str, message: str, headers: Mapping[str, str] | None = None
-) -> JSONResponse:
+) -> HTTPAnswer:
     """Returns a JSON-RPC error, which the clients of both protocols can show."""
     error = {"code": -32000, "message": f"{code}: {message}"}
-    return JSONResponse({"jsonrpc": "2.0", "id": None, "error": error}, status, headers)
+    body = to_json({"jsonrpc": "2.0", "id": None, "error": error})
+    return HTTPAnswer(status, body, {"Content-Type": "application/json", **(headers or {})})
 
 
 def _digest(token: str) -> str:
     return hashlib.sha256(token.encode()).hexdigest()
-
-
-def _host_name(url: str) -> str:
-    try:
-        return urlsplit(url).hostname or ""
-    except ValueError:
-        return ""
-
-
-def _is_address(name: str) -> bool:
-    try:
-        ip_address(name)
-    except ValueError:
-        return False
-    return True
 
 
 def listen(host: str, port: int, rules: AccessRules) -> tuple[socket.socket, str]:
@@ -220,7 +262,6 @@ def listen(host: str, port: int, rules: AccessRules) -> tuple[socket.socket, str
 
     Raises:
         InvalidSetting: The port is in use, or other machines could call without a token.
-
     """
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
@@ -256,6 +297,8 @@ async def serve(
 
     With `has_login`, the application checks tokens itself.
     """
+    import uvicorn  # nothing else in this module needs an extra
+
     is_open = not rules.tokens and not has_login  # only programs on this machine may call it
     guarded = AccessMiddleware(
         app, rules, make_error, public_paths=public_paths, refuse_proxies=is_open

@@ -1,14 +1,24 @@
 """Serves the agents of a namespace with the A2A protocol; see `create_app`."""
 
+from typing import TYPE_CHECKING
+
 from coordq.errors import missing_extra
+from coordq.interfaces.http_server import AccessRules
+from coordq.interfaces.policy.tokens import Caller
 
-try:
-    import sse_starlette  # noqa: F401 - the SDK misses it only when a request arrives
-
+if TYPE_CHECKING:
     from coordq.interfaces.a2a.app import create_app
-    from coordq.interfaces.http_server import AccessRules
-    from coordq.interfaces.policy.tokens import Caller
-except ModuleNotFoundError as missing:
-    raise missing_extra(f"The A2A server needs the module {missing.name}", "a2a") from missing
 
 __all__ = ["AccessRules", "Caller", "create_app"]
+
+
+def __getattr__(name: str) -> object:
+    if name != "create_app":  # the only name that needs the extra
+        raise AttributeError(name)
+    try:
+        import uvicorn  # noqa: F401 - the command would miss it only after it has begun
+
+        from coordq.interfaces.a2a.app import create_app
+    except ModuleNotFoundError as missing:
+        raise missing_extra(f"The A2A server needs the module {missing.name}", "a2a") from missing
+    return create_app

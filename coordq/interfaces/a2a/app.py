@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Collection
-from typing import Final
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
 
+from a2a.server import routes as sdk
 from a2a.server.context import ServerCallContext
-from a2a.server.routes import (
-    DefaultServerCallContextBuilder,
-    create_agent_card_routes,
-    create_jsonrpc_routes,
-)
 from a2a.types import AgentCard
 from a2a.utils.constants import AGENT_CARD_WELL_KNOWN_PATH
+from google.protobuf.json_format import ParseDict
+from sse_starlette import EventSourceResponse
 from starlette.applications import Starlette
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import JSONResponse, Response
@@ -23,16 +22,19 @@ from starlette.types import ASGIApp
 from coordq.base.names import check_name
 from coordq.client import AsyncClient
 from coordq.errors import AgentNotFound, CoordqError, InvalidInput, InvalidOption
-from coordq.interfaces.a2a.handler import AgentRequestHandler, find_agent, no_such_agent
-from coordq.interfaces.a2a.model import make_card, make_public_card
-from coordq.interfaces.http_server import AccessMiddleware, AccessRules, error_response
-from coordq.interfaces.policy.api import CallerPolicy
+from coordq.interfaces.a2a.calls import Owner
+from coordq.interfaces.a2a.handler import AgentRequestHandler
+from coordq.interfaces.a2a.model import VALUES_MAX, has_too_many_values, no_such_agent
+from coordq.interfaces.a2a.operations import ServedAgents
+from coordq.interfaces.http_server import (
+    AccessMiddleware,
+    AccessRules,
+    error_response,
+    until_hangup,
+)
 from coordq.interfaces.policy.reporting import log_call, public_error
-from coordq.interfaces.policy.tokens import LOCAL_CALLER, Caller
 
 PUBLIC_PATHS: Final = f"*/agents/*{AGENT_CARD_WELL_KNOWN_PATH}"
-VALUES_MAX: Final = 20_000
-"""The SDK needs seconds for the values that fit into a request, and serves nobody meanwhile."""
 PING_S: Final = 2
 """The SDK's client gives up on a stream after five seconds of silence."""
 
@@ -55,12 +57,11 @@ def create_app(
 
     Raises:
         InvalidInput: The client is not async, or a name is not valid.
-
     """
     if not isinstance(client, AsyncClient) or isinstance(agents, str):
         raise InvalidOption("create_app takes a client of connect_async, and a list of agents.")
     served = None if agents is None else {check_name("agent", name) for name in agents}
-    endpoints = _Endpoints(client, served, check_name("queue", queue))
+    endpoints = _Endpoints(ServedAgents(client, served), check_name("queue", queue))
     routes = [
         Route("/", endpoints.index),
         Route(AGENT_CARD_WELL_KNOWN_PATH, endpoints.card),
@@ -68,125 +69,54 @@ def create_app(
         Route("/agents/{agent}", endpoints.call, methods=["POST"]),
         Route("/agents/{agent}/", endpoints.call, methods=["POST"]),
     ]
-    handlers = dict.fromkeys((CoordqError, PermissionError, ClientDisconnect), _error_page)
-    app = Starlette(routes=routes, exception_handlers=handlers)
+    errors = (CoordqError, PermissionError, ClientDisconnect)
+    app = Starlette(routes=routes, exception_handlers=dict.fromkeys(errors, _error_page))
     return app if access is None else AccessMiddleware(app, access, public_paths=PUBLIC_PATHS)
 
 
-class _ContextBuilder(DefaultServerCallContextBuilder):
+class _ContextBuilder(sdk.DefaultServerCallContextBuilder):
     def build(self, request: Request) -> ServerCallContext:
         context = super().build(request)
-        context.state.update(agent=request.path_params["agent"], policy=request.state.policy)
-        context.state["url"] = _url(request, request.path_params["agent"])
+        owner = request.state.owner
+        context.state.update(owner=owner, url=_url(request, owner.agent))
         return context
 
 
 class _Endpoints:
-    def __init__(self, client: AsyncClient, served: set[str] | None, queue: str) -> None:
-        self._client = client
-        self._served = served
-        handler = AgentRequestHandler(client, queue)
-        (route,) = create_jsonrpc_routes(handler, "/", _ContextBuilder(), enable_v0_3_compat=True)
-        self._dispatch = route.endpoint
+    def __init__(self, agents: ServedAgents, queue: str) -> None:
+        self._agents = agents
+        handler = AgentRequestHandler(queue)
+        routes = sdk.create_jsonrpc_routes(handler, "/", _ContextBuilder(), enable_v0_3_compat=True)
+        self._dispatch = routes[0].endpoint
 
     async def index(self, request: Request) -> Response:
         """Returns the URL of each agent, by its name."""
-        names = await self._names(self._policy(request))
+        names = await self._agents.visible_to(request.scope.get("coordq.caller"))
         return JSONResponse({name: _url(request, name) for name in names})
 
     async def card(self, request: Request) -> Response:
         """Returns the card of an agent. At the root, that of the only agent."""
-        if request.scope.get("coordq.caller") is None:
-            return await self._public_card(request)
-        policy = self._policy(request)
-        needs_token = policy.caller is not LOCAL_CALLER
+        caller = request.scope.get("coordq.caller")
         name = request.path_params.get("agent")
-        if name is None:
-            names = await self._names(policy)
-            name = names[0] if len(names) == 1 else ""
-        agent, skills = await find_agent(policy, self._check_served(name))
-        card = make_card(agent, skills, _url(request, name), needs_token=needs_token)
-        return await _card_response(request, card)
-
-    async def _public_card(self, request: Request) -> Response:
-        """Tells a client how to log in. Every name gets one, so it does not say which exist."""
-        name = request.path_params.get("agent")
-        if name is None:  # the card at the root would give a name away
-            raise PermissionError
-        card = make_public_card(check_name("agent", name), _url(request, name))
-        # Cards of A2A 0.3 must have the field, and protobuf leaves out an empty list.
-        card.skills.add(id="unlisted", name="unlisted", description=card.description, tags=[name])
-        return await _card_response(request, card)
-
-    async def call(self, request: Request) -> Response:
-        """Answers a JSON-RPC request. It stops waiting for a task when the caller hangs up."""
-        request.state.policy = self._policy(request)
-        self._check_served(request.path_params["agent"])
-        if await _count_values(request) > VALUES_MAX:
-            text = f"A request may have {VALUES_MAX:,} JSON values. Send large data as text."
-            log_call(request.state.policy.caller, "an agent", "payload-too-large")
-            return error_response(413, "payload-too-large", text)
-        async with asyncio.TaskGroup() as group:
-            answer = group.create_task(self._dispatch(request))
-            hangup = group.create_task(_hangup(request))
-            await asyncio.wait((answer, hangup), return_when=asyncio.FIRST_COMPLETED)
-            answer.cancel()
-            hangup.cancel()
-        response: Response = Response() if answer.cancelled() else answer.result()
-        if hasattr(response, "ping_interval"):  # a stream, for which the SDK has no such option
-            response.ping_interval = PING_S
+        card = ParseDict(await self._agents.card(caller, name, partial(_url, request)), AgentCard())
+        (route,) = sdk.create_agent_card_routes(card, cache_control="private, max-age=60")
+        response: Response = await route.endpoint(request)
+        response.headers["Vary"] = "Authorization"
         return response
 
-    def _policy(self, request: Request) -> CallerPolicy:
-        return CallerPolicy(
-            self._client,
-            _require_caller(request),
-            serves_outside_agents=True,
-            named_agents=self._served or (),
-        )
-
-    async def _names(self, policy: CallerPolicy) -> list[str]:
-        agents = await self._client.agents.list()
-        names = [agent.name for agent in agents if policy.may_see_agent(agent)]
-        return [name for name in names if self._served is None or name in self._served]
-
-    def _check_served(self, name: str) -> str:
-        if not name or (self._served is not None and name not in self._served):
-            raise AgentNotFound(no_such_agent(name), name=name)
-        return name
-
-
-async def _card_response(request: Request, card: AgentCard) -> Response:
-    (route,) = create_agent_card_routes(card, cache_control="private, max-age=60")
-    response: Response = await route.endpoint(request)
-    response.headers["Vary"] = "Authorization"
-    return response
-
-
-def _require_caller(request: Request) -> Caller:
-    """Returns the caller that the middleware has accepted. Raises PermissionError without one."""
-    caller = request.scope.get("coordq.caller")
-    if not isinstance(caller, Caller):
-        raise PermissionError
-    return caller
-
-
-async def _count_values(request: Request) -> int:
-    try:
-        values = [await request.json()]
-    except (ValueError, RecursionError):  # the SDK says what is wrong
-        return 0
-    count = 0
-    while values and count <= VALUES_MAX:
-        value = values.pop()
-        count += 1
-        if isinstance(value, dict | list):
-            values += value.values() if isinstance(value, dict) else value
-    return count
-
-
-async def _hangup(request: Request) -> None:
-    await request.receive()  # after the body, the only message is http.disconnect
+    async def call(self, request: Request) -> ASGIApp:
+        """Answers a JSON-RPC request. It stops waiting for a task when the caller hangs up."""
+        policy = self._agents.policy(request.scope.get("coordq.caller"))
+        request.state.owner = Owner(self._agents.check_served(request.path_params["agent"]), policy)
+        with suppress(ValueError, RecursionError):  # the SDK says what is wrong with the JSON
+            if has_too_many_values(await request.json()):
+                text = f"A request may have {VALUES_MAX:,} JSON values. Send large data as text."
+                log_call(policy.caller, "an agent", "payload-too-large")
+                return error_response(413, "payload-too-large", text)
+        response: Response | None = await until_hangup(request.receive, self._dispatch(request))
+        if isinstance(response, EventSourceResponse):  # the SDK has no such option
+            response.ping_interval = PING_S
+        return response or Response()
 
 
 def _url(request: Request, name: str) -> str:
@@ -195,7 +125,7 @@ def _url(request: Request, name: str) -> str:
     return str(request.url.replace(path=path, query=""))
 
 
-def _error_page(request: Request, error: Exception) -> Response:
+def _error_page(request: Request, error: Exception) -> Any:
     if isinstance(error, AgentNotFound | InvalidInput):  # these would name other agents
         name = request.path_params.get("agent", "")
         log_call(request.scope.get("coordq.caller"), "an agent", "agent-not-found", agent=name)

@@ -6,16 +6,14 @@ import secrets
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
-from a2a import types as a2a
-
 from coordq.base.content_hash import digest
-from coordq.base.ids import child_id, created_ms, is_id, new_id
+from coordq.base.ids import child_id, created_ms, is_id, new_id, shard_of
 from coordq.base.json_fields import parse_object
 from coordq.engine.call import Call, NamedArguments, named_call
-from coordq.interfaces.a2a.model import INPUT_SIGNAL, state_of
+from coordq.interfaces.a2a.model import AGENT, CALLER, INPUT_SIGNAL, A2AObject, state_of
 from coordq.interfaces.policy.api import CallerPolicy
 from coordq.work.tasks.calls.approvals_and_signals import signal_task
-from coordq.work.tasks.model import BY_LETTER
+from coordq.work.tasks.model import BY_LETTER, Task
 
 KEEP_S: Final = 86_400
 """How long an ended task is kept, and how long a repeated message is recognised."""
@@ -45,6 +43,12 @@ class Owner:
         tenant = self.policy.caller.tenant
         return (*key, tenant) if tenant else key
 
+    def has(self, task: Task) -> bool:
+        """Returns whether a message of this caller to this agent has started a task."""
+        headers = task.spec.headers
+        of_task = headers.get(AGENT), headers.get(CALLER), shard_of(task.id)
+        return of_task == (self.agent, self.caller, self.shard)
+
 
 class ListedTask(NamedTuple):
     """What ListTasks sorts and filters by."""
@@ -52,11 +56,11 @@ class ListedTask(NamedTuple):
     since_ms: int
     id: str
     context_id: str
-    state: a2a.TaskState
+    state: str
 
 
 def reserve_task(
-    owner: Owner, message: a2a.Message, skill: str, arguments: dict[str, Any]
+    owner: Owner, message: A2AObject, skill: str, arguments: dict[str, Any]
 ) -> Call[str]:
     """Decides the id of a message's task: the same for each repeat of the message."""
 
@@ -65,23 +69,24 @@ def reserve_task(
             raise ValueError("the record of this message names no task")
         return task_id
 
-    dedup_key = digest(owner.key, message.message_id, message.context_id, skill, arguments)
+    context_id = message.get("contextId", "")
+    dedup_key = digest(owner.key, message["messageId"], context_id, skill, arguments)
     # Ordinary ids of one millisecond differ only in a counter, so a caller could guess others'.
     random_id = child_id(new_id(owner.shard), secrets.token_hex(16))
     args: NamedArguments = {
         "owner": digest(owner.key),
         "message": dedup_key,
         "id": random_id,
-        "context": message.context_id,
+        "context": context_id,
         "keep_ms": KEEP_S * 1000,
     }
     return named_call("a2a/reserve_task", owner.shard, args, read)
 
 
-def send_input(owner: Owner, message: a2a.Message, value: dict[str, Any]) -> Call[bool]:
+def send_input(owner: Owner, message: A2AObject, value: dict[str, Any]) -> Call[bool]:
     """Resumes the task of a message, if it waits for input. Raises PayloadTooLarge."""
-    dedup_key = digest(owner.key, message.message_id, message.task_id, value)
-    return signal_task(message.task_id, INPUT_SIGNAL, value, nonce=dedup_key, keep_s=KEEP_S)
+    dedup_key = digest(owner.key, message["messageId"], message["taskId"], value)
+    return signal_task(message["taskId"], INPUT_SIGNAL, value, nonce=dedup_key, keep_s=KEEP_S)
 
 
 def list_tasks(owner: Owner, cursor: bytes) -> Call[tuple[bytes, list[ListedTask]]]:

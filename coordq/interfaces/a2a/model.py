@@ -1,23 +1,20 @@
-"""Translates between A2A and coordq: cards, messages, states and results."""
+"""Translates between coordq and the JSON of A2A 1.0: cards, messages, tasks and errors."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Mapping
 from contextlib import suppress
+from datetime import UTC, datetime
 from typing import Any, Final
-
-from a2a import types as a2a
-from a2a.utils.errors import ContentTypeNotSupportedError, InvalidParamsError
-from google.protobuf.json_format import MessageToDict, ParseDict
-from google.protobuf.struct_pb2 import Value
 
 from coordq.base.content_hash import digest
 from coordq.base.masking import mask_fields
 from coordq.base.wording import did_you_mean
+from coordq.errors import AgentNotFound, InvalidInput, TaskNotFound
 from coordq.fleet.agents.directory import EXTERNAL, AgentView
 from coordq.interfaces.policy.api import CallerPolicy
-from coordq.interfaces.policy.reporting import public_task_error
+from coordq.interfaces.policy.reporting import public_error, public_task_error
 from coordq.work.tasks.builtin_names import RESERVED
 from coordq.work.tasks.catalog.model import TaskDefinition
 from coordq.work.tasks.model import Task, TaskState
@@ -37,25 +34,67 @@ EXACT_MAX: Final = 2**53 - 1
 """The numbers of a data part are doubles, which round larger integers."""
 DATA_DEPTH_MAX: Final = 25
 """Protobuf reads 100 nested messages, and needs three for each level of JSON."""
+VALUES_MAX: Final = 20_000
+"""The SDK needs seconds for the values that fit into a request, and serves nobody meanwhile."""
 MODES: Final = ("text/plain", "application/json")
+NOT_DATA: Final = (
+    f"A data part must be an object of arguments, at most {DATA_DEPTH_MAX} levels deep. Send "
+    f"numbers above {EXACT_MAX:,} as text, because A2A rounds them."
+)
+INPUT_REQUIRED: Final = "TASK_STATE_INPUT_REQUIRED"
 
+A2AObject = dict[str, Any]
 Skills = Mapping[str, TaskDefinition | None]
 """By name. The tasks of an outside agent have no definition."""
 
-_STATES: Final = {
-    TaskState.SUCCEEDED: a2a.TaskState.TASK_STATE_COMPLETED,
-    TaskState.FAILED: a2a.TaskState.TASK_STATE_FAILED,
-    TaskState.CANCELLED: a2a.TaskState.TASK_STATE_CANCELED,
+END_STATES: Final = {
+    TaskState.SUCCEEDED: "TASK_STATE_COMPLETED",
+    TaskState.FAILED: "TASK_STATE_FAILED",
+    TaskState.CANCELLED: "TASK_STATE_CANCELED",
 }
 
 
-async def skills_of(policy: CallerPolicy, agent: AgentView) -> Skills:
-    """Returns the tasks of an agent that a caller may use, also while it has no worker."""
+class A2AFailure(Exception):
+    """An error of the protocol. `kind` is its name in the specification."""
+
+    def __init__(self, message: str, kind: str = "InvalidParamsError", code: str = "") -> None:
+        super().__init__(message)
+        self.kind = kind
+        self.data = {"code": code} if code else None
+
+
+def failure_for(error: Exception, agent: str) -> A2AFailure:
+    """Returns what a caller hears of an exception."""
+    if isinstance(error, A2AFailure):
+        return error
+    if isinstance(error, AgentNotFound):  # its message would name agents that are not served
+        return A2AFailure(f"agent-not-found: {no_such_agent(agent)}", "InvalidRequestError")
+    code, message, _ = public_error(error)
+    kind = "InternalError"
+    if code == "permission-denied":
+        kind = "InvalidRequestError"
+    elif isinstance(error, InvalidInput) or code == "unknown-task":
+        kind = "InvalidParamsError"
+    elif isinstance(error, TaskNotFound):
+        kind = "TaskNotFoundError"
+    return A2AFailure(f"{code}: {message}", kind, code)
+
+
+def no_such_agent(name: str) -> str:
+    """Returns the error message for an agent that is not registered, or not served."""
+    return f"There is no agent at /agents/{name:.100}. The server's root URL lists its agents."
+
+
+async def find_agent(policy: CallerPolicy, name: str) -> tuple[AgentView, Skills]:
+    """Returns an agent and the tasks that a caller may use, also while it has no worker."""
+    agent = await policy.client.agents.get(name)
+    if not policy.may_see_agent(agent):
+        raise AgentNotFound(no_such_agent(name), name=name)
     names = set(agent.tasks)
     if not names and agent.state == EXTERNAL:  # it claims tasks of any name
         names = {agent.name}
     declared = {task.name: task for task in await policy.definitions(agent.name)}
-    return {
+    return agent, {
         name: declared.get(name)
         for name in sorted(names or declared)
         if policy.may_use(name, agent.role, agent.name) and not name.startswith(RESERVED)
@@ -78,80 +117,98 @@ def _describe_skill(name: str, definition: TaskDefinition | None) -> str:
     return "\n\n".join(paragraphs)
 
 
-def make_card(agent: AgentView, skills: Skills, url: str, *, needs_token: bool) -> a2a.AgentCard:
+def make_card(agent: AgentView, skills: Skills, url: str, *, needs_token: bool) -> A2AObject:
     """Returns the card of an agent. It leaves out the persona, which is a prompt."""
     card = make_public_card(agent.name, url, needs_token=needs_token)
-    card.description = agent.interests or agent.role or f"The agent {agent.name}."
-    card.version = str(agent.version)
-    for name, definition in skills.items():
-        text = _describe_skill(name, definition)
-        card.skills.add(
-            id=name, name=name, description=text, tags=sorted(agent.capabilities) or [name]
-        )
+    card["description"] = agent.interests or agent.role or f"The agent {agent.name}."
+    card["version"] = str(agent.version)
+    card["skills"] = [
+        _skill(name, _describe_skill(name, definition), sorted(agent.capabilities) or [name])
+        for name, definition in skills.items()
+    ]
     return card
 
 
-def make_public_card(name: str, url: str, *, needs_token: bool = True) -> a2a.AgentCard:
+def _skill(name: str, description: str, tags: list[str]) -> A2AObject:
+    return {"id": name, "name": name, "description": description, "tags": tags}
+
+
+def make_public_card(name: str, url: str, *, needs_token: bool = True) -> A2AObject:
     """Returns a card that only says how to connect. It needs nothing but the URL of the request."""
-    card = a2a.AgentCard(
-        name=name,
-        description="Ask for this card with a bearer token to see the agent's skills.",
-        version="0",
-        capabilities=a2a.AgentCapabilities(streaming=True, push_notifications=False),
-        default_input_modes=MODES,
-        default_output_modes=MODES,
-    )
-    for version in ("1.0", "0.3"):
-        card.supported_interfaces.add(url=url, protocol_binding="JSONRPC", protocol_version=version)
+    description = "Ask for this card with a bearer token to see the agent's skills."
+    card: A2AObject = {
+        "name": name,
+        "description": description,
+        "version": "0",
+        "capabilities": {"streaming": True, "pushNotifications": False},
+        "defaultInputModes": list(MODES),
+        "defaultOutputModes": list(MODES),
+        "supportedInterfaces": [
+            {"url": url, "protocolBinding": "JSONRPC", "protocolVersion": version}
+            for version in ("1.0", "0.3")
+        ],
+        # Cards of A2A 0.3 must have the field, and protobuf leaves out an empty list.
+        "skills": [_skill("unlisted", description, [name])],
+    }
     if needs_token:
-        card.capabilities.extended_agent_card = True
-        card.security_schemes["token"].http_auth_security_scheme.scheme = "bearer"
-        card.security_requirements.add().schemes["token"].SetInParent()
+        card["capabilities"]["extendedAgentCard"] = True
+        card["securitySchemes"] = {"token": {"httpAuthSecurityScheme": {"scheme": "bearer"}}}
+        card["securityRequirements"] = [{"schemes": {"token": {}}}]
     return card
 
 
-def choose_skill(agent: AgentView, skills: Skills, request: a2a.SendMessageRequest) -> str:
+def has_too_many_values(request: object) -> bool:
+    """Returns whether some JSON has more than VALUES_MAX values, without counting further."""
+    values = [request]
+    for value in values:  # which grow meanwhile
+        if isinstance(value, dict | list):
+            values += value.values() if isinstance(value, dict) else value
+        if len(values) > VALUES_MAX:
+            return True
+    return False
+
+
+def choose_skill(agent: AgentView, skills: Skills, request: A2AObject) -> str:
     """The task that a message asks for: by its metadata, else the only one or the agent's name."""
     if not skills:
-        raise InvalidParamsError(
+        raise A2AFailure(
             f"Agent {agent.name!r} is {agent.state} and has registered no tasks that you may use. "
             "Choose another agent, or wait until its card has a skill."
         )
-    metadata = MessageToDict(request.metadata) | MessageToDict(request.message.metadata)
+    metadata = request.get("metadata", {}) | request["message"].get("metadata", {})
     skill = metadata.get("skill", next(iter(skills)) if len(skills) == 1 else agent.name)
     if not isinstance(skill, str) or skill not in skills:
         problem = f"has no skill {skill!r:.80}" if "skill" in metadata else "has no default skill"
         hint = did_you_mean(str(skill)[:200], skills) if "skill" in metadata else ""
-        raise InvalidParamsError(
+        raise A2AFailure(
             f"Agent {agent.name!r} {problem}{hint or '.'} Name one in the message's metadata, as "
             f'{{"skill": NAME}}. It has: {", ".join(skills)}.'
         )
     return str(skill)
 
 
-def read_arguments(message: a2a.Message) -> dict[str, Any]:
+def read_arguments(message: A2AObject) -> dict[str, Any]:
     """Returns the fields of the data parts, and the text parts as `text`."""
-    texts = [part.text for part in message.parts if part.HasField("text")]
+    texts = [part["text"] for part in message["parts"] if "text" in part]
     arguments: dict[str, Any] = {"text": "\n".join(texts)} if texts else {}
-    for part in message.parts:
-        if part.HasField("text"):
+    for part in message["parts"]:
+        if "text" in part:
             continue
-        if not part.HasField("data"):
-            raise ContentTypeNotSupportedError(
-                "A part must have text or data. Send the URL of a file as a field of a data part."
+        if "data" not in part:
+            raise A2AFailure(
+                "A part must have text or data. Send the URL of a file as a field of a data part.",
+                "ContentTypeNotSupportedError",
             )
-        data = _read_data(part)
+        data = _read_data(part["data"])
         if twice := sorted(data.keys() & arguments.keys()):
-            raise InvalidParamsError(
-                f"The argument {twice[0]!r:.80} is in two parts. Send it once."
-            )
+            raise A2AFailure(f"The argument {twice[0]!r:.80} is in two parts. Send it once.")
         arguments |= data
     return arguments
 
 
-def has_spare_text(message: a2a.Message, definition: TaskDefinition | None) -> bool:
+def has_spare_text(message: A2AObject, definition: TaskDefinition | None) -> bool:
     """Whether a message has text beside its data, as models add it, for a task that takes none."""
-    kinds = {part.WhichOneof("content") for part in message.parts}
+    kinds = {"text" if "text" in part else "data" for part in message["parts"]}
     if definition is None or kinds != {"text", "data"}:
         return False
     schema = definition.arguments_schema
@@ -159,21 +216,15 @@ def has_spare_text(message: a2a.Message, definition: TaskDefinition | None) -> b
     return not takes_any and "text" not in schema.get("properties", {})
 
 
-def _read_data(part: a2a.Part) -> dict[str, Any]:
-    with suppress(ValueError):  # also for NaN and infinity
-        if part.data.HasField("struct_value"):
-            return dict(_as_data(MessageToDict(part.data)))
-    raise InvalidParamsError(
-        f"A data part must be an object of arguments, at most {DATA_DEPTH_MAX} levels deep. Send "
-        f"numbers above {EXACT_MAX:,} as text, because A2A rounds them."
-    )
+def _read_data(data: object) -> dict[str, Any]:
+    with suppress(ValueError):
+        if isinstance(data, dict):
+            return dict(_as_data(data))
+    raise A2AFailure(NOT_DATA)
 
 
 def _as_data(value: Any, depth: int = 0) -> Any:
-    """Returns a JSON value with whole numbers as `int`.
-
-    Raises ValueError if no data part can hold it.
-    """
+    """Returns JSON with whole numbers as `int`. Raises ValueError if no data part can hold it."""
     if isinstance(value, dict | list) and depth == DATA_DEPTH_MAX:
         raise ValueError("too deep")
     if isinstance(value, dict):
@@ -185,23 +236,24 @@ def _as_data(value: Any, depth: int = 0) -> Any:
     return int(value) if isinstance(value, float) and value.is_integer() else value
 
 
-def to_part(value: Any) -> a2a.Part:
+def to_part(value: Any) -> A2AObject:
     """A text part for text, else a data part; JSON as text if a data part would change it."""
     if isinstance(value, str):
-        return a2a.Part(text=value.encode(errors="replace").decode())  # progress is not checked
+        return {"text": value.encode(errors="replace").decode()}  # progress is not checked
     try:
-        return a2a.Part(data=ParseDict(_as_data(value), Value()))
+        json.dumps(value, ensure_ascii=False).encode()  # fails for half a surrogate pair
+        return {"data": _as_data(value)}
     except ValueError:
-        return a2a.Part(text=json.dumps(value), media_type="application/json")
+        return {"text": json.dumps(value), "mediaType": "application/json"}
 
 
-def state_of(state: TaskState, version: int, wait: Mapping[str, Any]) -> a2a.TaskState:
+def state_of(state: TaskState, version: int, wait: Mapping[str, Any]) -> str:
     """Returns the A2A state of a task. `wait` is what it waits for, if it is suspended."""
     if _needed_input(wait):
-        return a2a.TaskState.TASK_STATE_INPUT_REQUIRED
+        return INPUT_REQUIRED
     if version == 1:  # unchanged since it was enqueued
-        return a2a.TaskState.TASK_STATE_SUBMITTED
-    return _STATES.get(state, a2a.TaskState.TASK_STATE_WORKING)
+        return "TASK_STATE_SUBMITTED"
+    return END_STATES.get(state, "TASK_STATE_WORKING")
 
 
 def _needed_input(wait: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -227,32 +279,39 @@ def _status_text(task: Task, wait: Mapping[str, Any]) -> str:
     return str((task.progress or {}).get("message", ""))
 
 
-def to_a2a(task: Task, wait: Mapping[str, Any]) -> a2a.Task:
+def ids_of(task: Task) -> A2AObject:
+    """Returns the fields by which a message or an event names its task."""
+    return {"taskId": task.id, "contextId": task.spec.headers.get(CONTEXT_ID, task.id)}
+
+
+def to_a2a(task: Task, wait: Mapping[str, Any]) -> A2AObject:
     """Returns a task as its caller sees it, without tracebacks and names of workers."""
     headers = task.spec.headers
-    ids: dict[str, Any] = {"task_id": task.id, "context_id": headers.get(CONTEXT_ID, task.id)}
-    shown = a2a.Task(id=task.id, context_id=ids["context_id"], metadata={"skill": task.name})
+    ids = ids_of(task)
+    since = datetime.fromtimestamp(task.since_ms / 1000, UTC).isoformat(timespec="milliseconds")
+    status: A2AObject = {"state": state_of(task.state, task.version, wait), "timestamp": since}
+    shown: A2AObject = {"id": task.id, "contextId": ids["contextId"], "status": status}
+    shown["metadata"] = {"skill": task.name}
     if IGNORED in headers:
-        shown.metadata["ignored"] = headers[IGNORED]
-    shown.status.state = state_of(task.state, task.version, wait)
-    shown.status.timestamp.FromMilliseconds(task.since_ms)
+        shown["metadata"]["ignored"] = headers[IGNORED]
     text = _status_text(task, wait)
     parts = [to_part(text)] if text else []
     if task.progress and not task.state.ended and not wait:
         parts.append(to_part(task.progress))
     if parts:
         message_id = digest(task.id, text, task.progress, wait)
-        message = a2a.Message(message_id=message_id, role="ROLE_AGENT", parts=parts, **ids)
-        shown.status.message.CopyFrom(message)
+        status["message"] = {"messageId": message_id, "role": "ROLE_AGENT", "parts": parts, **ids}
     if task.result is not None:
-        shown.artifacts.add(artifact_id="result", name="result", parts=[to_part(task.result)])
+        parts = [to_part(task.result)]
+        shown["artifacts"] = [{"artifactId": "result", "name": "result", "parts": parts}]
     if task.args is not None:
         parts = _parts_of_arguments(mask_fields(task.args, names_in_headers(headers)))
-        shown.history.add(message_id=headers.get(MESSAGE_ID), role="ROLE_USER", parts=parts, **ids)
+        message = {"messageId": headers.get(MESSAGE_ID), "role": "ROLE_USER", "parts": parts}
+        shown["history"] = [message | ids]
     return shown
 
 
-def _parts_of_arguments(arguments: Mapping[str, Any]) -> list[a2a.Part]:
+def _parts_of_arguments(arguments: Mapping[str, Any]) -> list[A2AObject]:
     """Rebuilds the parts of the message that `read_arguments` has read."""
     data = dict(arguments)
     parts = []

@@ -3,28 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator
 from typing import Any, Final
-
-from a2a import types as a2a
-from a2a.server.events import Event
 
 from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
 from coordq.client import AsyncClient
 from coordq.errors import NotFound
 from coordq.interfaces.a2a import model
+from coordq.interfaces.a2a.model import A2AObject
 from coordq.work.tasks.model import Task
 from coordq.work.tasks.output.model import OUTPUT_MAX, OutputItem
 
 SETTLE_S: Final = 0.25
 """Before a question, how long the output has to be silent to count as sent."""
 _CHUNK_OVERHEAD: Final = 100
-_ENDED: Final = (
-    a2a.TaskState.TASK_STATE_COMPLETED,
-    a2a.TaskState.TASK_STATE_FAILED,
-    a2a.TaskState.TASK_STATE_CANCELED,
-)
 
 
 class _OutputArtifact:
@@ -32,12 +26,12 @@ class _OutputArtifact:
 
     def __init__(self, task: Task) -> None:
         self._task = task
-        self._chunks: deque[tuple[str, int, a2a.Part]] = deque()
+        self._chunks: deque[tuple[str, int, A2AObject]] = deque()
         """The step and the index of each part."""
         self._size = 0
         self._was_sent = False
 
-    def apply(self, item: OutputItem) -> Event | None:
+    def apply(self, item: OutputItem) -> A2AObject | None:
         """Returns the update for an item of the output, if it needs one."""
         if item.kind == "chunk":
             part = model.to_part(item.chunk)
@@ -46,7 +40,7 @@ class _OutputArtifact:
         if not self._was_sent:
             return None
         if item.kind == "end":
-            return self.update([], last_chunk=True)
+            return self.update([], lastChunk=True)
         earlier = self._chunks
         self._chunks = deque()
         self._size = 0
@@ -55,47 +49,47 @@ class _OutputArtifact:
                 self._remember(step, index, part)
         return self.update([part for _, _, part in self._chunks], replaces=True)
 
-    def update(self, parts: list[a2a.Part], *, replaces: bool = False, **fields: Any) -> Event:
+    def update(self, parts: list[A2AObject], *, replaces: bool = False, **fields: Any) -> A2AObject:
         """Returns the event that adds parts, or replaces all with them."""
         append = self._was_sent and not replaces
         self._was_sent = True
-        parts = parts or [a2a.Part(text="")]  # an artifact needs at least one
-        return a2a.TaskArtifactUpdateEvent(
-            task_id=self._task.id,
-            context_id=self._task.spec.headers.get(model.CONTEXT_ID, self._task.id),
-            artifact=a2a.Artifact(artifact_id="output", name="output", parts=parts),
-            append=append,
-            **fields,
-        )
+        parts = parts or [{"text": ""}]  # an artifact needs at least one
+        artifact = {"artifactId": "output", "name": "output", "parts": parts}
+        update = {"artifact": artifact, "append": append, **model.ids_of(self._task), **fields}
+        return {"artifactUpdate": update}
 
-    def _remember(self, step: str, index: int, part: a2a.Part) -> None:
+    def _remember(self, step: str, index: int, part: A2AObject) -> None:
         self._chunks.append((step, index, part))
-        self._size += part.ByteSize() + _CHUNK_OVERHEAD
+        self._size += _size_of(part)
         while self._size > OUTPUT_MAX:  # Redis forgets the oldest chunks too
             _, _, oldest = self._chunks.popleft()
-            self._size -= oldest.ByteSize() + _CHUNK_OVERHEAD
+            self._size -= _size_of(oldest)
 
 
-async def _output_events(client: AsyncClient, task: Task) -> AsyncGenerator[Event]:
+def _size_of(part: A2AObject) -> int:
+    return len(json.dumps(part, ensure_ascii=False).encode()) + _CHUNK_OVERHEAD
+
+
+async def _output_events(client: AsyncClient, task: Task) -> AsyncGenerator[A2AObject]:
     artifact = _OutputArtifact(task)
     try:
         async for item in client.tasks.stream(task.id):
             if event := artifact.apply(item):
                 yield event
     except NotFound as error:  # the caller can still get the result
-        yield artifact.update([], last_chunk=True, metadata={"error": error.code})
+        yield artifact.update([], lastChunk=True, metadata={"error": error.code})
 
 
-def _read_next(events: AsyncIterator[Event]) -> asyncio.Future[Event | None]:
-    async def read() -> Event | None:
+def _read_next(events: AsyncIterator[A2AObject]) -> asyncio.Future[A2AObject | None]:
+    async def read() -> A2AObject | None:
         return await anext(events, None)
 
     return BackgroundTasks.start_awaited(read())
 
 
 async def with_output(
-    client: AsyncClient, task: Task, updates: AsyncIterator[Event]
-) -> AsyncGenerator[Event]:
+    client: AsyncClient, task: Task, updates: AsyncIterator[A2AObject]
+) -> AsyncGenerator[A2AObject]:
     """Yields the updates of a task that the caller may see, and its output from the beginning."""
     output = _output_events(client, task)
     next_chunk = _read_next(output)
@@ -117,11 +111,13 @@ async def with_output(
         await cancel_and_wait(next_chunk, next_update)
 
 
-def _wait_before(update: Event | None) -> float | None:
+def _wait_before(update: A2AObject | None) -> float | None:
     """Returns how long an update waits for output. Clients stop reading at an end or a question."""
-    if isinstance(update, a2a.TaskArtifactUpdateEvent):  # the result
+    if update is None:
+        return 0
+    if "artifactUpdate" in update:  # the result
         return None
-    state = update.status.state if isinstance(update, a2a.TaskStatusUpdateEvent) else None
-    if state in _ENDED:
+    state = update["statusUpdate"]["status"]["state"]
+    if state in model.END_STATES.values():
         return None
-    return SETTLE_S if state == a2a.TaskState.TASK_STATE_INPUT_REQUIRED else 0
+    return SETTLE_S if state == model.INPUT_REQUIRED else 0

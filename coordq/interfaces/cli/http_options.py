@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from coordq.base import settings
 from coordq.errors import InvalidSetting
 from coordq.interfaces.cli.click_base import option, option_group
-from coordq.interfaces.cli.global_options import Function
+from coordq.interfaces.cli.global_options import Function, GlobalOptions
 
 if TYPE_CHECKING:
+    from coordq.client import AsyncClient
     from coordq.interfaces.http_server import AccessRules
 
 
@@ -72,3 +74,31 @@ def access_rules(
         shared[token] = Caller("default", can_write=True, is_shared=True)
     tokens = TokenFile(token_file, shared) if token_file else shared
     return AccessRules(tokens, allow_host, path_prefix)
+
+
+async def connect_for_server(cli: GlobalOptions) -> AsyncClient:
+    """Returns the async client of a server."""
+    from coordq.connection import connect_async
+
+    client = await connect_async(cli.url, namespace=cli.namespace, redis_timeout=cli.timeout_s)
+    cli.extend_timeout(client.engine)
+    return client
+
+
+def run_server(
+    role: str, main: Callable[[Any, str], Awaitable[object]], host: str, port: int, **access: Any
+) -> None:
+    """Opens the port and runs `main`, which gets `serve` for that port, and the server's URL."""
+    from coordq.interfaces.http_server import listen, serve
+    from coordq.work.process import logs
+    from coordq.work.process.main_process import run_main
+
+    async def run() -> int:
+        await main(partial(serve, listener=listener, rules=rules), url)
+        return 0
+
+    logs.configure("", form="text", level="info", everything=False, role=role)
+    rules = access_rules(**access)
+    listener, url = listen(host, port, rules)
+    with listener:
+        run_main(run())

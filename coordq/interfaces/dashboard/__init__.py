@@ -3,6 +3,8 @@
 from coordq.errors import missing_extra
 
 try:
+    import uvicorn  # noqa: F401 - the command would miss it only after it has begun
+
     from coordq.interfaces.dashboard.app import create_app
     from coordq.interfaces.policy.tokens import Caller
 except ModuleNotFoundError as missing:

@@ -2,38 +2,72 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import suppress
-from typing import Any
-from urllib.parse import quote
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
 
-from starlette.requests import Request
-from starlette.responses import Response
-
+from coordq import errors
 from coordq.base.content_hash import digest
 from coordq.base.ids import as_id, new_id
-from coordq.errors import Conflict, TaskCancelled, TaskFailed, TaskNotFound, WaitTimeout
 from coordq.interfaces.http import idempotency, model
-from coordq.interfaces.http.event_stream import (
-    EventStreamResponse,
-    error_stream_response,
-    format_event,
-)
+from coordq.interfaces.http.event_stream import error_stream_response, format_event, send_events
+from coordq.interfaces.http.model import APIRequest
 from coordq.interfaces.http.openapi import make_document
-from coordq.interfaces.http.problems import to_json
+from coordq.interfaces.http.problems import problem_response, response_for
+from coordq.interfaces.http_server import HTTPAnswer, to_json
 from coordq.interfaces.policy.api import CallerPolicy
-from coordq.interfaces.policy.reporting import public_task_error
+from coordq.interfaces.policy.reporting import code_of, log_call, public_task_error
+from coordq.interfaces.policy.tokens import Caller, permission_denied
 from coordq.work.tasks.blobs.model import BlobReference
 from coordq.work.tasks.calls import approvals_and_signals
 from coordq.work.tasks.model import Task, TaskState
 
+if TYPE_CHECKING:
+    from starlette.types import ASGIApp
 
-async def enqueue(policy: CallerPolicy, request: Request) -> Response:
+    from coordq.client import AsyncClient
+
+Operation = Callable[[CallerPolicy, APIRequest], Awaitable["ASGIApp"]]
+
+
+async def answer(client: AsyncClient, operation: Operation, request: APIRequest) -> ASGIApp:
+    """Runs an operation for the request's caller, logs it, and answers its errors."""
+    caller = request.scope.get("coordq.caller")
+    if not isinstance(caller, Caller):
+        log_call(None, operation.__name__, "invalid-token")
+        message = "The request is not authenticated."
+        return problem_response(401, "invalid-token", message, {"WWW-Authenticate": "Bearer"})
+    outcome = "ok"
+    try:
+        _refuse_forms(request)
+        response = await operation(CallerPolicy(client, caller), request)
+    except model.CallerHungUp:
+        return HTTPAnswer(400)
+    except Exception as error:  # noqa: BLE001 - it is logged under an id
+        outcome = code_of(error)
+        response = response_for(error)
+    log_call(caller, operation.__name__, outcome, **request.path_params)
+    return response
+
+
+def _refuse_forms(request: APIRequest) -> None:
+    """Prevents CSRF where an application knows its callers by a cookie.
+
+    A page of another site can send a POST, but not one of the type JSON unless CORS allows it.
+    """
+    is_from_page = request.scope["method"] == "POST" and "origin" in request.headers
+    media_type, _, _ = request.headers.get("content-type", "").partition(";")
+    if is_from_page and media_type.strip().lower() != "application/json":
+        raise permission_denied("A web page has to send `Content-Type: application/json`.")
+
+
+async def enqueue(policy: CallerPolicy, request: APIRequest) -> ASGIApp:
     """`POST /tasks/NAME`. The status is 200 if the task has ended, and 202 if not."""
     name = request.path_params["name"]
-    wait_s = model.read_wait(request)
-    key = model.read_idempotency_key(request)
-    body = await model.read_body(request, model.EnqueueBody)
+    wait_s = request.read_wait()
+    key = request.read_idempotency_key()
+    body = await request.read_body(model.EnqueueBody)
     if key is None:
         task_id = (await policy.enqueue(name, body.args, body.options)).id
     else:
@@ -41,22 +75,22 @@ async def enqueue(policy: CallerPolicy, request: Request) -> Response:
     request.path_params["id"] = task_id  # for the log
     try:
         task = await _get_after_wait(policy, task_id, wait_s)
-    except TaskNotFound:  # an idempotency key or a unique key has outlived its task
+    except errors.TaskNotFound:  # an idempotency key or a unique key has outlived its task
         return _json({"id": task_id, "name": name, "state": model.EXPIRED})
-    headers = {"Location": f"{_prefix(request)}/tasks/{task_id}"}
+    headers = {"Location": f"{request.prefix}/tasks/{task_id}"}
     return _json(await _describe(policy, task), 200 if task.state.ended else 202, headers)
 
 
-async def get(policy: CallerPolicy, request: Request) -> Response:
+async def get(policy: CallerPolicy, request: APIRequest) -> ASGIApp:
     """`GET /tasks/ID`."""
-    wait_s = model.read_wait(request)
+    wait_s = request.read_wait()
     task = await policy.get_task(request.path_params["id"])
     if wait_s and not task.state.ended:
         task = await _get_after_wait(policy, task.id, wait_s)
     return _json(await _describe(policy, task))
 
 
-async def stream(policy: CallerPolicy, request: Request) -> Response:
+async def stream(policy: CallerPolicy, request: APIRequest) -> ASGIApp:
     """`GET /tasks/ID/stream`. The id of an event is the cursor of its item."""
     try:
         task = await policy.get_task(request.path_params["id"])
@@ -67,7 +101,7 @@ async def stream(policy: CallerPolicy, request: Request) -> Response:
         return error_stream_response(error)
     items = policy.client.tasks.stream(task.id, after=request.headers.get("last-event-id"))
 
-    async def events() -> AsyncGenerator[bytes]:
+    async def events() -> AsyncGenerator[str]:
         async for item in items:
             data: dict[str, Any] = {"step": item.step, "index": item.index}
             if item.kind == "chunk":
@@ -76,71 +110,71 @@ async def stream(policy: CallerPolicy, request: Request) -> Response:
                 data = await _describe(policy, await policy.get_task(task.id))
             yield format_event(item.kind, data, item.cursor)
 
-    return EventStreamResponse(events())
+    return partial(send_events, events())
 
 
-async def cancel(policy: CallerPolicy, request: Request) -> Response:
+async def cancel(policy: CallerPolicy, request: APIRequest) -> ASGIApp:
     """`POST /tasks/ID/cancel`. The status is 202 while a worker has yet to stop the task."""
-    body = await model.read_body(request, model.CancelBody)
+    body = await request.read_body(model.CancelBody)
     cancellation = await policy.cancel(request.path_params["id"], body.reason)
     task = await policy.get_task(cancellation.id)
     return _json(await _describe(policy, task), 200 if task.state.ended else 202)
 
 
-async def approve(policy: CallerPolicy, request: Request) -> Response:
+async def approve(policy: CallerPolicy, request: APIRequest) -> ASGIApp:
     """`POST /tasks/ID/approve`."""
-    body = await model.read_body(request, model.ApproveBody)
+    body = await request.read_body(model.ApproveBody)
     await policy.answer_approval(request.path_params["id"], approved=True, **dict(body))
-    return Response(status_code=204)
+    return HTTPAnswer(204)
 
 
-async def reject(policy: CallerPolicy, request: Request) -> Response:
+async def reject(policy: CallerPolicy, request: APIRequest) -> ASGIApp:
     """`POST /tasks/ID/reject`."""
-    body = await model.read_body(request, model.RejectBody)
+    body = await request.read_body(model.RejectBody)
     await policy.answer_approval(request.path_params["id"], approved=False, **dict(body))
-    return Response(status_code=204)
+    return HTTPAnswer(204)
 
 
-async def signal_task(policy: CallerPolicy, request: Request) -> Response:
+async def signal_task(policy: CallerPolicy, request: APIRequest) -> ASGIApp:
     """`POST /tasks/ID/signals/NAME`."""
     task_id = as_id(request.path_params["id"])
     name = request.path_params["name"]
-    key = model.read_idempotency_key(request) or new_id()
-    body = await model.read_body(request, model.TaskSignalBody)
+    key = request.read_idempotency_key() or new_id()
+    body = await request.read_body(model.TaskSignalBody)
     await policy.check_signal(name, task_id)
     nonce = digest(idempotency.key_of_caller(policy.caller, key), task_id, body.value)
     call = approvals_and_signals.signal_task(
         task_id, name, body.value, nonce=nonce, keep_s=idempotency.KEEP_S
     )
     if not await policy.client.engine.run(call):
-        raise Conflict(
+        raise errors.Conflict(
             f"Task {task_id} does not wait for the signal {name!r} now, so it was not sent. Send "
             "it again when the task is suspended.",
             id=task_id,
         )
-    return Response(status_code=204)
+    return HTTPAnswer(204)
 
 
-async def signal(policy: CallerPolicy, request: Request) -> Response:
+async def signal(policy: CallerPolicy, request: APIRequest) -> ASGIApp:
     """`POST /signals/NAME`."""
     name = request.path_params["name"]
-    body = await model.read_body(request, model.SignalBody)
+    body = await request.read_body(model.SignalBody)
     await policy.check_signal(name)
-    if key := model.read_idempotency_key(request):
+    if key := request.read_idempotency_key():
         woken = await idempotency.signal_once(policy, name, body, key)
     else:
         woken = await policy.client.tasks.signal(name, body.value, ttl=body.ttl)
     return _json({"woken": woken})
 
 
-async def openapi(policy: CallerPolicy, request: Request) -> Response:
+async def openapi(policy: CallerPolicy, request: APIRequest) -> ASGIApp:
     """`GET /openapi.json`."""
-    return _json(make_document(policy.caller, await policy.definitions(), _prefix(request)))
+    return _json(make_document(policy.caller, await policy.definitions(), request.prefix))
 
 
 async def _get_after_wait(policy: CallerPolicy, task_id: str, wait_s: float) -> Task:
-    if wait_s:
-        with suppress(WaitTimeout, TaskFailed, TaskCancelled):  # the task's state says it
+    if wait_s:  # the task's state says how the wait has ended
+        with suppress(errors.WaitTimeout, errors.TaskFailed, errors.TaskCancelled):
             await policy.client.tasks.result(task_id, timeout=wait_s)
     return await policy.get_task(task_id)
 
@@ -165,10 +199,19 @@ async def _describe(policy: CallerPolicy, task: Task) -> dict[str, Any]:
     return shown
 
 
-def _prefix(request: Request) -> str:
-    return quote(request.scope.get("root_path", ""))
+def _json(value: Any, status: int = 200, headers: Mapping[str, str] | None = None) -> HTTPAnswer:
+    usual = {"Content-Type": "application/json", "Cache-Control": "no-store"}
+    return HTTPAnswer(status, to_json(value) + "\n", {**usual, **(headers or {})})
 
 
-def _json(value: Any, status: int = 200, headers: Mapping[str, str] | None = None) -> Response:
-    all_headers = {"Cache-Control": "no-store", **(headers or {})}
-    return Response(to_json(value) + "\n", status, all_headers, "application/json")
+ROUTES: Final[tuple[tuple[str, str, Operation], ...]] = (
+    ("POST", "/tasks/{name}", enqueue),
+    ("GET", "/tasks/{id}", get),
+    ("GET", "/tasks/{id}/stream", stream),
+    ("POST", "/tasks/{id}/cancel", cancel),
+    ("POST", "/tasks/{id}/approve", approve),
+    ("POST", "/tasks/{id}/reject", reject),
+    ("POST", "/tasks/{id}/signals/{name}", signal_task),
+    ("POST", "/signals/{name}", signal),
+    ("GET", "/openapi.json", openapi),
+)

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from starlette.responses import Response
-from starlette.types import Receive, Scope, Send
+from coordq.interfaces.http.problems import response_for
+from coordq.interfaces.http_server import HTTPAnswer, start_response, to_json, until_hangup
 
-from coordq.interfaces.http.problems import response_for, to_json
+if TYPE_CHECKING:
+    from starlette.types import Receive, Scope, Send
 
 PING_S: Final = 2
 """How often a comment is sent. Some clients give up after five silent seconds."""
@@ -21,58 +22,41 @@ _HEADERS: Final = {
 }
 
 
-def format_event(kind: str, data: Any, event_id: str) -> bytes:
+def format_event(kind: str, data: Any, event_id: str) -> str:
     """Returns an event whose data is JSON."""
-    return f"id: {event_id}\nevent: {kind}\ndata: {to_json(data)}\n\n".encode()
+    return f"id: {event_id}\nevent: {kind}\ndata: {to_json(data)}\n\n"
 
 
-def _format_error(error: Exception) -> bytes:
-    problem = bytes(response_for(error).body).strip()
-    return b"event: error\ndata: %b\n\n" % problem
+def _format_error(error: Exception) -> str:
+    return f"event: error\ndata: {response_for(error).body.strip()}\n\n"
 
 
-def error_stream_response(error: Exception) -> Response:
+def error_stream_response(error: Exception) -> HTTPAnswer:
     """Returns a stream whose only event is `error`."""
-    return Response(_format_error(error), headers=_HEADERS)
+    return HTTPAnswer(200, _format_error(error), _HEADERS)
 
 
-class EventStreamResponse(Response):
-    """Sends events from `format_event`. An exception becomes a last event, `error`."""
-
-    def __init__(self, events: AsyncGenerator[bytes]) -> None:
-        self._events = events
-        self.status_code = 200
-        self.init_headers(_HEADERS)
-
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        await send({"type": "http.response.start", "status": 200, "headers": self.raw_headers})
-        async with asyncio.TaskGroup() as group:
-            parts = (self._send_events(send), _send_pings(send), _wait_for_hangup(receive))
-            running = [group.create_task(part) for part in parts]
-            await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
-            for task in running:
-                task.cancel()
-        await send({"type": "http.response.body"})
-
-    async def _send_events(self, send: Send) -> None:
-        try:
-            async with aclosing(self._events):
-                async for event in self._events:
-                    await _write(send, event)
-        except Exception as error:  # noqa: BLE001 - the status has been sent, so an event must say it
-            await _write(send, _format_error(error))
+async def send_events(events: AsyncGenerator[str], _: Scope, receive: Receive, send: Send) -> None:
+    """Answers with events from `format_event`. An exception becomes a last event, `error`."""
+    await start_response(send, 200, _HEADERS)
+    await until_hangup(receive, _write_events(events, send), _send_pings(send))
+    await send({"type": "http.response.body"})
 
 
-async def _write(send: Send, text: bytes) -> None:
-    await send({"type": "http.response.body", "body": text, "more_body": True})
+async def _write_events(events: AsyncGenerator[str], send: Send) -> None:
+    try:
+        async with aclosing(events):
+            async for event in events:
+                await _write(send, event)
+    except Exception as error:  # noqa: BLE001 - the status has been sent, so an event must say it
+        await _write(send, _format_error(error))
+
+
+async def _write(send: Send, text: str) -> None:
+    await send({"type": "http.response.body", "body": text.encode(), "more_body": True})
 
 
 async def _send_pings(send: Send) -> None:
     while True:
         await asyncio.sleep(PING_S)
-        await _write(send, b": ping\n\n")
-
-
-async def _wait_for_hangup(receive: Receive) -> None:
-    while (await receive())["type"] != "http.disconnect":
-        pass
+        await _write(send, ": ping\n\n")

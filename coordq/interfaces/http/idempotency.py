@@ -13,7 +13,7 @@ from coordq.base.content_hash import digest
 from coordq.base.durations import as_seconds
 from coordq.base.ids import is_id, new_id
 from coordq.engine.call import Call
-from coordq.errors import InvalidInput, NotFound, Refused, TaskNotFound
+from coordq.errors import InvalidInput, NotFound, Refused
 from coordq.interfaces.http.model import EnqueueBody, SignalBody
 from coordq.interfaces.policy.api import CallerPolicy
 from coordq.interfaces.policy.tokens import Caller
@@ -119,13 +119,7 @@ async def signal_once(policy: CallerPolicy, name: str, body: SignalBody, given_k
 
 
 async def _was_enqueued(policy: CallerPolicy, reservation: KeyReservation) -> bool:
-    if reservation.kind == "final":
-        return True
-    try:
-        await policy.get_task(reservation.task_id)
-    except TaskNotFound:
-        return False
-    return True
+    return reservation.kind == "final" or await policy.find_task(reservation.task_id) is not None
 
 
 async def _choose_shard(

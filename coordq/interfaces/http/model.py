@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+from urllib.parse import parse_qsl, quote
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
-from starlette.requests import Request
 
 from coordq.errors import InvalidInput, PayloadTooLarge, invalid_time
-from coordq.interfaces.http_server import MAX_BODY_BYTES
+from coordq.interfaces.http_server import MAX_BODY_BYTES, TOO_LARGE, read_headers, read_whole_body
 from coordq.work.tasks.calls.approvals_and_signals import KEEP_MAX_S, NOTE_MAX
+
+if TYPE_CHECKING:
+    from starlette.types import Receive, Scope
 
 WAIT_MAX_S: Final = 300
 KEY_LENGTH_MAX: Final = 255
@@ -65,38 +68,52 @@ class SignalBody(TaskSignalBody):
 BodyT = TypeVar("BodyT", bound=RequestBody)
 
 
-async def read_body(request: Request, kind: type[BodyT]) -> BodyT:
-    """Returns the body of a request, which may be empty. Raises InvalidInput, quoting no value."""
-    body = bytearray()
-    async for chunk in request.stream():
-        body += chunk
-        if len(body) > MAX_BODY_BYTES:  # with `access=None`, no middleware of ours has checked it
-            raise PayloadTooLarge(
-                f"A request may have {MAX_BODY_BYTES:,} bytes. Send a reference to the data."
-            )
-    try:
-        return kind.model_validate_json(body or b"{}")
-    except ValidationError as error:
-        first = error.errors()[0]
-    subject = f"The field {first['loc'][0]!r:.80}" if first["loc"] else "The body"
-    fields = ", ".join(f'"{name}": ...' for name in kind.model_fields)
-    raise InvalidInput(f"{subject} is not valid: {first['msg']}. Send {{{fields}}}.")
+class CallerHungUp(Exception):
+    """The connection has ended before the body of its request."""
 
 
-def read_wait(request: Request) -> float:
-    """Returns the parameter `wait`, in seconds. Raises InvalidInput, also for other parameters."""
-    for name in request.query_params.keys() - {"wait"}:
-        raise InvalidInput(f"There is no query parameter {name!r:.80}. The only one is 'wait'.")
-    text = request.query_params.get("wait", "0")
-    with suppress(ValueError):
-        if 0 <= float(text) <= WAIT_MAX_S:
-            return float(text)
-    raise invalid_time("wait", f"wait={text!r:.80}: give 0 to {WAIT_MAX_S} seconds, as a number.")
+class APIRequest:
+    """A request that the router has matched. Its readers raise InvalidInput."""
 
+    def __init__(self, scope: Scope, receive: Receive) -> None:
+        self.scope = scope
+        self.headers = read_headers(scope)
+        self.path_params: dict[str, str] = scope["path_params"]
+        self.prefix = quote(scope.get("root_path", ""))
+        self._receive = receive
 
-def read_idempotency_key(request: Request) -> str | None:
-    """Returns the header `Idempotency-Key`, if there is one. Raises InvalidInput."""
-    key = request.headers.get("idempotency-key")
-    if key is not None and not 0 < len(key) <= KEY_LENGTH_MAX:
+    async def read_body(self, kind: type[BodyT]) -> BodyT:
+        """Returns the body, which may be empty. Its errors quote no value."""
+        whole = await read_whole_body(self._receive)
+        if whole["type"] == "http.disconnect":
+            raise CallerHungUp
+        if len(whole["body"]) > MAX_BODY_BYTES:  # with `access=None`, nothing has checked it yet
+            raise PayloadTooLarge(TOO_LARGE)
+        try:
+            return kind.model_validate_json(whole["body"] or b"{}")
+        except ValidationError as error:
+            first = error.errors()[0]
+        subject = f"The field {first['loc'][0]!r:.80}" if first["loc"] else "The body"
+        fields = ", ".join(f'"{name}": ...' for name in kind.model_fields)
+        raise InvalidInput(f"{subject} is not valid: {first['msg']}. Send {{{fields}}}.")
+
+    def read_wait(self) -> float:
+        """Returns the parameter `wait`, in seconds. Refuses other parameters."""
+        query = dict(
+            parse_qsl(self.scope["query_string"].decode("latin-1"), keep_blank_values=True)
+        )
+        text = query.pop("wait", "0")
+        for name in query:
+            raise InvalidInput(f"There is no query parameter {name!r:.80}. The only one is 'wait'.")
+        with suppress(ValueError):
+            if 0 <= float(text) <= WAIT_MAX_S:
+                return float(text)
+        advice = f"give 0 to {WAIT_MAX_S} seconds, as a number."
+        raise invalid_time("wait", f"wait={text!r:.80}: {advice}")
+
+    def read_idempotency_key(self) -> str | None:
+        """Returns the header `Idempotency-Key`, if there is one."""
+        key = self.headers.get("idempotency-key")
+        if key is None or 0 < len(key) <= KEY_LENGTH_MAX:
+            return key
         raise InvalidInput(f"An Idempotency-Key has 1 to {KEY_LENGTH_MAX} characters. Use a UUID.")
-    return key

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from http import HTTPStatus
 from math import ceil
 from typing import Any, Final
 
-from starlette.responses import Response
-
 from coordq import errors
-from coordq.base.json_fields import plain
+from coordq.interfaces.http_server import HTTPAnswer, to_json
 from coordq.interfaces.policy.reporting import public_error
 
 PROBLEM_TYPE: Final = "application/problem+json"
@@ -39,22 +36,19 @@ _TITLES: Final = {413: "Content Too Large", 422: "Unprocessable Content"}
 _SHOWN_FACTS: Final = ("id", "parameter", "option", "scope")
 
 
-def to_json(value: Any) -> str:
-    """Returns JSON on one line. It is ASCII, since callers can send text that is not Unicode."""
-    return json.dumps(plain(value), separators=(",", ":"))
-
-
 def problem_response(
     status: int, code: str, message: str, headers: Mapping[str, str] | None = None, **facts: Any
-) -> Response:
+) -> HTTPAnswer:
     """Returns the answer for an error."""
     title = _TITLES.get(status) or HTTPStatus(status).phrase
     body = {"type": "about:blank", "title": title, "status": status, "code": code}
     body |= {"detail": message, **facts}
-    return Response(to_json(body) + "\n", status, headers, PROBLEM_TYPE)
+    return HTTPAnswer(
+        status, to_json(body) + "\n", {"Content-Type": PROBLEM_TYPE, **(headers or {})}
+    )
 
 
-def response_for(error: Exception) -> Response:
+def response_for(error: Exception) -> HTTPAnswer:
     """Returns the answer for an exception, with only what the policy lets a caller hear."""
     public = public_error(error)
     status = next((status for kind, status in _STATUS.items() if errors.is_error(error, kind)), 500)

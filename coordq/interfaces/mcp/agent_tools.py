@@ -220,15 +220,11 @@ async def _earlier_attempts(ctx: ToolContext, task: AsyncClaimedTask) -> Answer:
     facts = Answer()
     with suppress(CoordqError):  # the agent has the claim, and must hear of it
         facts["predecessor"] = await task.predecessor()
-    return without_empty(**facts, last_error=await _last_error(ctx, task))
-
-
-async def _last_error(ctx: ToolContext, task: AsyncClaimedTask) -> str:
     if task.attempt > 1:
-        with suppress(CoordqError):  # the agent has the claim, and must hear of it
+        with suppress(CoordqError):
             error = (await ctx.client.tasks.get(task.id, load_blobs=False)).error or {}
-            return str(shortened(error.get("message", ""), TEXT_CHARS, "task_result"))
-    return ""
+            facts["last_error"] = shortened(error.get("message", ""), TEXT_CHARS, "task_result")
+    return without_empty(**facts)
 
 
 async def _claimed(ctx: ToolContext, token: str) -> AsyncClaimedTask:
@@ -369,7 +365,7 @@ async def message_read(
 
 TOOLS: Final = (
     Tool(agent_register, "adds"),
-    Tool(agent_list, "reads"),
+    Tool(agent_list, "reads", for_tenants=True),
     Tool(task_claim, "adds"),
     Tool(task_progress, "adds"),
     Tool(task_finish, "adds"),

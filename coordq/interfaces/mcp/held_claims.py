@@ -11,7 +11,7 @@ from coordq.interfaces.mcp.context import ToolContext
 from coordq.interfaces.mcp.tool import Answer
 from coordq.work.claims.calls import list_external_claims
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
-from coordq.work.tasks.model import Task, TaskState, task_not_found
+from coordq.work.tasks.model import TaskState
 
 UNFINISHED_SHOWN: Final = 20
 ARGS_BYTES: Final = 1000
@@ -34,7 +34,7 @@ async def unfinished_claims(ctx: ToolContext, agent: str) -> list[Answer]:
         task_id, fence = key.split("|")
         token = known_tokens.get(key, f"{task_id}.{fence}.{round(ctx.lease_s * 1000)}")
         with suppress(CoordqError):  # a damaged task must not prevent other claims
-            task = await _get_task(ctx, task_id)
+            task = await ctx.policy.get_task(task_id)
             if key not in known_tokens:
                 await _adopt_claim(ctx, agent, token)
             args = cut_to(task.args, ARGS_BYTES)
@@ -53,7 +53,7 @@ async def _adopt_claim(ctx: ToolContext, agent: str, token: str) -> None:
 async def explain_lost_claim(ctx: ToolContext, token: str, error: StaleClaim) -> StaleClaim:
     """Returns the error for a lost claim. If the task is free, the agent's work is not in vain."""
     try:
-        task = await _get_task(ctx, token.partition(".")[0])
+        task = await ctx.policy.get_task(token.partition(".")[0])
     except CoordqError:
         return error
     if task.state is not TaskState.READY:
@@ -68,11 +68,3 @@ async def explain_lost_claim(ctx: ToolContext, token: str, error: StaleClaim) ->
         "this call with the new token.",
         id=task.id,
     )
-
-
-async def _get_task(ctx: ToolContext, task_id: str) -> Task:
-    """Returns a task that the caller may see. Whoever may claim sees the items of all plans."""
-    task = await ctx.client.tasks.get(task_id, load_blobs=False)
-    if task.queue != PLAN_ITEMS_QUEUE and not ctx.policy.may_see(task):
-        raise task_not_found(task_id)
-    return task

@@ -157,9 +157,9 @@ async def memory_forget(ctx: ToolContext, *, id: str, agent: AgentName = "") -> 
 
 
 TOOLS: Final = (
-    Tool(memory_create, "adds"),
-    Tool(memory_search, "reads"),
-    Tool(memory_create_refinement_trace, "adds"),
-    Tool(memory_search_expert_consensus, "reads"),
-    Tool(memory_forget, "removes"),
+    Tool(memory_create, "adds", for_tenants=True),
+    Tool(memory_search, "reads", for_tenants=True),
+    Tool(memory_create_refinement_trace, "adds", for_tenants=True),
+    Tool(memory_search_expert_consensus, "reads", for_tenants=True),
+    Tool(memory_forget, "removes", for_tenants=True),
 )

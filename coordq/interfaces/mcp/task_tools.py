@@ -129,21 +129,18 @@ def _public_status(subject: Task | FlowView) -> Answer:
         message = error.message if error else None
         return without_empty(state=subject.state, progress=subject.progress, error=message)
     failed = {node.key: node.id for node in subject.failures()[:FAILED_NODES_SHOWN]}
-    return without_empty(
-        state=subject.state, nodes=subject.total, nodes_left=subject.left, failed_tasks=failed
-    )
+    return without_empty(**_flow_status(subject), failed_tasks=failed)
+
+
+def _flow_status(flow: FlowView) -> Answer:
+    return {"state": flow.state, "nodes": flow.total, "nodes_left": flow.left}
 
 
 async def _full_status(
     ctx: ToolContext, subject: Task | FlowView, details: Answer, max_chars: int
 ) -> Answer:
     if not isinstance(subject, Task):
-        return {
-            "state": subject.state,
-            "nodes": subject.total,
-            "nodes_left": subject.left,
-            **details,
-        }
+        return _flow_status(subject) | details
     if subject.error and not subject.state.ended:
         details["last_error"] = shortened(subject.error.get("message", ""), max_chars)
     details["failed_steps"] = await _failed_steps(ctx, subject, max_chars)
@@ -223,10 +220,10 @@ async def task_cancel(
 
 
 TOOLS: Final = (
-    Tool(task_enqueue, "adds"),
-    Tool(flow_run, "adds"),
-    Tool(task_result, "reads"),
-    Tool(task_list, "reads"),
-    Tool(task_why, "reads"),
-    Tool(task_cancel, "removes"),
+    Tool(task_enqueue, "adds", for_tenants=True),
+    Tool(flow_run, "adds", for_tenants=True),
+    Tool(task_result, "reads", for_tenants=True),
+    Tool(task_list, "reads", for_tenants=True),
+    Tool(task_why, "reads", for_tenants=True),
+    Tool(task_cancel, "removes", for_tenants=True),
 )

@@ -8,7 +8,6 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import Annotated, Any, Final, Literal, get_args, get_origin, get_type_hints
 
-from mcp import types
 from pydantic import ConfigDict, Field, ValidationError, WithJsonSchema, create_model
 from pydantic.json_schema import GenerateJsonSchema
 
@@ -46,8 +45,12 @@ class Tool:
     The SDK's own decorator would ignore a misspelled argument, where this class refuses it.
     """
 
-    def __init__(self, function: Function, effect: Effect) -> None:
+    def __init__(self, function: Function, effect: Effect, *, for_tenants: bool = False) -> None:
+        self.for_tenants = for_tenants  # whether it keeps tenants apart
         self.function = function
+        self.name = function.__name__
+        self.description = " ".join((function.__doc__ or "").split())
+        self.effect = effect
         self.writes = effect != "reads"
         hints = get_type_hints(function, include_extras=True)
         _context, *parameters = inspect.signature(function).parameters.values()
@@ -58,23 +61,13 @@ class Tool:
             fields[parameter.name] = (_described(hints[parameter.name]), default)
         if not self.writes:  # the server handles it, by running the tool again
             fields["part"] = (int, Field(0, ge=0, description="For an answer that was cut."))
-        self._arguments = create_model(function.__name__, __config__=_CONFIG, **fields)
-        schema = self._arguments.model_json_schema(schema_generator=_SchemaWithoutTitles)
-        del schema["title"]
-        self.definition = types.Tool(
-            name=function.__name__,
-            description=" ".join((function.__doc__ or "").split()),
-            input_schema=schema,
-            annotations=types.ToolAnnotations(
-                read_only_hint=not self.writes,
-                destructive_hint=effect == "removes",
-                open_world_hint=False,
-            ),
-        )
+        self._arguments = create_model(self.name, __config__=_CONFIG, **fields)
+        self.schema = self._arguments.model_json_schema(schema_generator=_SchemaWithoutTitles)
+        del self.schema["title"]
 
     def check(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
         """Returns the arguments for the function. Raises InvalidArguments."""
-        known = self.definition.input_schema["properties"]
+        known = self.schema["properties"]
         values = dict(arguments)
         for name in values.keys() & known.keys():
             if values[name] is None and "default" in known[name]:
@@ -86,9 +79,8 @@ class Tool:
             return dict(self._arguments.model_validate(values))
         except ValidationError as error:
             problems = [_describe_problem(problem, known) for problem in error.errors()[:5]]
-            raise InvalidArguments(
-                f"{self.definition.name}: {'; '.join(problems)}. Correct the call."
-            ) from None
+            message = f"{self.name}: {'; '.join(problems)}. Correct the call."
+            raise InvalidArguments(message) from None
 
 
 def _describe_problem(problem: Mapping[str, Any], known: Mapping[str, Any]) -> str:

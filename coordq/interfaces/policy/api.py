@@ -22,9 +22,7 @@ from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.key_templates import fill_keys
 from coordq.work.tasks.model import Task, task_not_found
 from coordq.work.tasks.option_table import TaskOptions
-from coordq.work.tasks.options import UNDECLARED, GivenOptions
-from coordq.work.tasks.shards.api import read_backlog
-from coordq.work.tasks.shards.calls import full_error
+from coordq.work.tasks.options import UNDECLARED, GivenOptions, merge_options
 
 if TYPE_CHECKING:
     from coordq.client import AsyncClient
@@ -85,15 +83,11 @@ class CallerPolicy:
     # -- starting tasks ------------------------------------------------------------------------
 
     async def enqueue(
-        self,
-        name: str,
-        args: Mapping[str, Any],
-        options: Mapping[str, Any] | None = None,
-        **server_options: Any,
+        self, name: str, args: Mapping[str, Any], options: Mapping[str, Any] | None = None
     ) -> AsyncTaskHandle[Any]:
         """Enqueues a task for the caller. Arguments and errors are those of `prepare`."""
-        prepared = await self.prepare(name, args, options, **server_options)
-        is_ttl_given = "result_ttl" in {**(options or {}), **server_options}
+        prepared = await self.prepare(name, args, options)
+        is_ttl_given = "result_ttl" in (options or {})
         if not is_ttl_given and not await AsyncCatalogCache(self.client.engine).declarations(name):
             # The server's time is only a default, which a later declaration replaces.
             prepared[UNDECLARED] = GivenOptions(one for one in prepared if one != "result_ttl")
@@ -110,8 +104,7 @@ class CallerPolicy:
 
         Args:
             options: What the caller asks for.
-            server_options: What the server adds, which is not checked. An `id` that is derived from
-                a caller's key must also depend on the caller's name and tenant.
+            server_options: The server's own defaults, which are not checked.
 
         Raises:
             Refused: The scope, the task or an option is not allowed.
@@ -126,7 +119,7 @@ class CallerPolicy:
         if "depends_on" in options:
             await self._check_dependencies(options["depends_on"])
         declared = fill_keys(name, args, declared)
-        return for_enqueue(self.caller, {**options, **server_options}, declared)
+        return for_enqueue(self.caller, merge_options(server_options, options), declared)
 
     async def check_task(
         self, name: str, options: Mapping[str, Any], /, **server_options: Any
@@ -134,7 +127,7 @@ class CallerPolicy:
         """Checks the name and options of a task. Returns None if it is for an outside agent."""
         self.require("write")
         check_not_reserved(check_name("task", name))
-        all_options = {**options, **server_options}
+        all_options = merge_options(server_options, options)
         routing = read_routing(all_options)
         definition = await self.find_allowed(name, all_options)
         if definition is None and not await self._is_for_outside_agent(name, routing):
@@ -218,12 +211,6 @@ class CallerPolicy:
                 "This token may claim only the tasks that it lists. Register with some of them."
             )
         return names
-
-    async def check_room(self, queue: str, *, tasks: int, size: int) -> None:
-        """Raises QueueFull unless a queue has room for all the tasks that a flow brings to it."""
-        backlog = await read_backlog(self.client.engine, queue)
-        if not backlog.has_room(tasks, size):
-            raise full_error(backlog, queue)
 
     async def _suggest(self, name: str) -> str:
         others = [task.name for task in await self.definitions() if task.name != name]

@@ -29,6 +29,8 @@ from coordq.work.tasks.model import Task
 from coordq.work.tasks.option_table import NAMES
 from coordq.work.tasks.options import DEFAULTS, merge_options
 from coordq.work.tasks.result_refs import Mark
+from coordq.work.tasks.shards.api import read_backlog
+from coordq.work.tasks.shards.calls import full_error
 
 CALLER_LABEL: Final = "coordq-caller"
 """The label of a flow that says who has started it."""
@@ -49,7 +51,9 @@ class QueueDemand:
     async def check_room(self, policy: CallerPolicy) -> None:
         """Raises QueueFull unless each queue has room for its part."""
         for queue, tasks in self.tasks.items():
-            await policy.check_room(queue, tasks=tasks, size=self.bytes[queue])
+            backlog = await read_backlog(policy.client.engine, queue)
+            if not backlog.has_room(tasks, self.bytes[queue]):
+                raise full_error(backlog, queue)
 
 
 async def run_flow(policy: CallerPolicy, content: dict[str, Any]) -> str:

@@ -60,6 +60,11 @@ def log_call(caller: Caller | None, action: str, outcome: str = "ok", /, **about
     _log.log(level, "%s called %s %.500r: %s", who, action, about, outcome)
 
 
+def code_of(error: BaseException) -> str:
+    """Returns the code by which callers and the log know an exception."""
+    return error.code if isinstance(error, errors.CoordqError) else "bug"
+
+
 def public_error(error: BaseException) -> ErrorForCaller:
     """Returns what a caller hears of an exception in the server, and logs what that leaves out."""
     if isinstance(error, _ABOUT_THE_REQUEST) and not isinstance(error, _ABOUT_THE_SERVER):
@@ -67,9 +72,9 @@ def public_error(error: BaseException) -> ErrorForCaller:
     error_id = secrets.token_hex(ERROR_ID_LENGTH // 2)
     if isinstance(error, errors.CoordqError):
         _log.error("error %s: %s: %s", error_id, error.code, error.message)
-        return _hidden(error.code, "The server could not complete the request.", error_id)
-    _log.error("error %s: a request failed", error_id, exc_info=error)
-    return _hidden("bug", "The server could not complete the request.", error_id)
+    else:
+        _log.error("error %s: a request failed", error_id, exc_info=error)
+    return _hidden(code_of(error), "The server could not complete the request.", error_id)
 
 
 def public_task_error(task: Task) -> ErrorForCaller | None:

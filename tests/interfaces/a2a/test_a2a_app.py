@@ -16,7 +16,6 @@ import pytest
 pytest.importorskip("a2a")
 
 import httpx
-from a2a.types import Message
 
 import coordq
 from coordq.engine import keys, scripts
@@ -239,7 +238,7 @@ def test_a_list_forgets_only_old_entries_without_a_task(client: coordq.Client) -
     owner = ada_at_clerk(client)
 
     def reserve(message_id: str) -> str:
-        return client.engine.run(calls.reserve_task(owner, Message(message_id=message_id), "a", {}))
+        return client.engine.run(calls.reserve_task(owner, {"messageId": message_id}, "a", {}))
 
     waiting, gone = reserve("waiting"), reserve("gone")
     client.tasks.enqueue("a", id=waiting)
@@ -257,7 +256,7 @@ def test_a_list_forgets_only_old_entries_without_a_task(client: coordq.Client) -
 def test_the_id_of_a_task_does_not_reveal_its_neighbours(client: coordq.Client) -> None:
     """Ordinary ids of one millisecond differ only in a counter, their last two characters."""
     owner = ada_at_clerk(client)
-    messages = [Message(message_id=str(number)) for number in range(100)]
+    messages = [{"messageId": str(number)} for number in range(100)]
     # The ids are made here, without a round trip between them, so many share their millisecond.
     reservations = [calls.reserve_task(owner, message, "a", {}) for message in messages]
 

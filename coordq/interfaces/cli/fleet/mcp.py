@@ -18,10 +18,9 @@ from coordq.base.names import check_name
 from coordq.errors import RedisUnreachable, missing_extra
 from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.global_options import GlobalOptions
-from coordq.interfaces.cli.http_options import access_rules, http_options
+from coordq.interfaces.cli.http_options import connect_for_server, http_options, run_server
 
 if TYPE_CHECKING:
-    from coordq.client import AsyncClient
     from coordq.interfaces.mcp.server import ToolServer
 
 _EXAMPLES: Final = """\b
@@ -42,54 +41,40 @@ Examples:
 @option("--http", "Serve HTTP at /mcp for many clients, in place of stdio.", is_flag=True)
 @http_options(8073)
 def mcp_command(
-    cli: GlobalOptions,
-    *,
-    me: str,
-    read_only: bool,
-    allow_claim: tuple[str, ...],
-    http: bool,
-    host: str,
-    port: int,
-    **access: Any,
+    cli: GlobalOptions, *, me: str, read_only: bool, allow_claim: tuple[str, ...], **options: Any
 ) -> None:
     """Serve tasks, messages, plans and memory as tools to MCP clients.
 
     Without --http, the client starts this command and talks to it through stdin and stdout. It
     needs `pip install 'coordq[mcp]'`.
     """
+    http = options.pop("http")
     source = click.get_current_context().get_parameter_source
-    of_other_transport = ("me",) if http else ("host", "port", *access)
+    of_other_transport = ("me",) if http else tuple(options)
     for name in of_other_transport:
         if source(name) is ParameterSource.COMMANDLINE:
             needs = "cannot be combined with" if http else "needs"
             raise click.UsageError(f"--{name.replace('_', '-')} {needs} --http.")
     try:
-        from coordq.interfaces.http_server import listen, serve
         from coordq.interfaces.mcp.server import ToolServer
     except ImportError as missing:
         raise missing_extra("The MCP server needs the package mcp 2", "mcp") from missing
-    from coordq.connection import connect_async
     from coordq.work.claims.model import check_patterns
     from coordq.work.process import logs
     from coordq.work.process.main_process import run_main
 
-    async def connect() -> AsyncClient:
-        client = await connect_async(cli.url, namespace=cli.namespace, redis_timeout=cli.timeout_s)
-        cli.extend_timeout(client.engine)
-        return client
+    async def main(serve: Any, url: str) -> None:
+        announce = partial(cli.print, {"url": f"{url}/mcp"}, f"MCP at {url}/mcp")
+        await _run(server, partial(serve, server.http_app(), on_ready=announce))
 
     logs.set_last_resort()
+    connect = partial(connect_for_server, cli)
     server = ToolServer(connect, read_only=read_only, claimable=check_patterns(allow_claim))
-    if not http:
+    if http:
+        run_server("mcp", main, **options)
+    else:
         agent = check_name("agent", me) if me else ""
         run_main(_run(server, partial(_serve_stdio, server, agent)))
-        return
-    rules = access_rules(**access)
-    listener, url = listen(host, port, rules)
-    logs.configure("", form="text", level="info", everything=False, role="mcp")
-    announce = partial(cli.print, {"url": f"{url}/mcp"}, f"MCP at {url}/mcp")
-    with listener:
-        run_main(_run(server, partial(serve, server.http_app(), listener, rules, announce)))
 
 
 async def _run(server: ToolServer, serve: Callable[[], Awaitable[None]]) -> int:

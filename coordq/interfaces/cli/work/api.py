@@ -9,7 +9,7 @@ import click
 
 from coordq.interfaces.cli.click_base import CLICommand
 from coordq.interfaces.cli.global_options import GlobalOptions
-from coordq.interfaces.cli.http_options import access_rules, http_options
+from coordq.interfaces.cli.http_options import connect_for_server, http_options, run_server
 
 _EXAMPLES: Final = """\b
 Examples:
@@ -20,31 +20,20 @@ Examples:
 
 @click.command("api", cls=CLICommand, epilog=_EXAMPLES)
 @http_options(8077)
-def api_command(cli: GlobalOptions, *, host: str, port: int, **access: Any) -> None:
+def api_command(cli: GlobalOptions, **http: Any) -> None:
     """Serve an HTTP API for services in other languages.
 
     POST /tasks/NAME with {"args": {...}} enqueues a task, and GET /tasks/ID?wait=30 returns its
     result. /openapi.json describes all operations. The server keeps nothing itself, so you can run
     several. It needs `pip install 'coordq[web]'`.
     """
-    from coordq.connection import connect_async
     from coordq.interfaces.http import create_app  # says at once if the extra is missing
     from coordq.interfaces.http.problems import problem_response
-    from coordq.interfaces.http_server import listen, serve
-    from coordq.work.process import logs
-    from coordq.work.process.main_process import run_main
 
-    async def main() -> int:
-        connecting = connect_async(cli.url, namespace=cli.namespace, redis_timeout=cli.timeout_s)
-        async with connecting as client:
-            cli.extend_timeout(client.engine)
-            app = create_app(client, access=None)
+    async def main(serve: Any, url: str) -> None:
+        async with await connect_for_server(cli) as client:
             announce = partial(cli.print, {"url": url}, f"HTTP API at {url}")
-            await serve(app, listener, rules, announce, problem_response)
-        return 0
+            app = create_app(client, access=None)
+            await serve(app, on_ready=announce, make_error=problem_response)
 
-    logs.configure("", form="text", level="info", everything=False, role="api")
-    rules = access_rules(**access)
-    listener, url = listen(host, port, rules)
-    with listener:
-        run_main(main())
+    run_server("api", main, **http)

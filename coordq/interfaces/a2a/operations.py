@@ -1,0 +1,321 @@
+"""The operations of A2A. An A2A task is a coordq task, so the server has no state of its own."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import AsyncGenerator, Callable, Collection
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+from coordq import errors
+from coordq.base.ids import as_id, shard_of
+from coordq.base.names import check_name
+from coordq.base.wording import warn_once
+from coordq.client import AsyncClient
+from coordq.fleet.agents.directory import AgentView
+from coordq.interfaces.a2a import calls, model
+from coordq.interfaces.a2a.calls import ListedTask, Owner
+from coordq.interfaces.a2a.model import A2AFailure, A2AObject, no_such_agent
+from coordq.interfaces.a2a.output import with_output
+from coordq.interfaces.policy.api import CallerPolicy
+from coordq.interfaces.policy.reporting import log_call
+from coordq.interfaces.policy.routing import fits, read_routing
+from coordq.interfaces.policy.tokens import LOCAL_CALLER, Caller
+from coordq.work.claims.calls import address_of
+from coordq.work.explain.sentences import read_wait
+from coordq.work.tasks.blobs import api as blobs
+from coordq.work.tasks.calls.task_data import get_checkpoints
+from coordq.work.tasks.catalog.cache import AsyncCatalogCache
+from coordq.work.tasks.catalog.model import TaskDefinition
+from coordq.work.tasks.model import Task, TaskState, task_not_found
+from coordq.work.tasks.option_values import CAPABILITIES_MAX
+from coordq.work.tasks.payload import dump_args
+
+ID_MAX: Final = 200
+"""Characters of a message id or a context id."""
+CANCEL_WAIT_S: Final = 4.0
+"""How long CancelTask waits for a running task to stop. The SDK's client waits 5 seconds."""
+NO_PUSH: Final = "coordq sends no push notifications. Use SubscribeToTask or GetTask."
+_UNSUPPORTED: Final = "UnsupportedOperationError"
+_log: Final = logging.getLogger("coordq.a2a")
+
+
+@dataclass(frozen=True, slots=True)
+class ServedAgents:
+    """The agents of a server. What a caller may not see raises AgentNotFound."""
+
+    client: AsyncClient
+    names: Collection[str] | None
+    """None serves all."""
+
+    def policy(self, caller: object) -> CallerPolicy:
+        """Returns that of a caller that the middleware has accepted. Raises PermissionError."""
+        if not isinstance(caller, Caller):
+            raise PermissionError
+        named = self.names or ()
+        return CallerPolicy(self.client, caller, serves_outside_agents=True, named_agents=named)
+
+    def check_served(self, name: str) -> str:
+        """Returns the name of an agent that the server may offer."""
+        if not name or (self.names is not None and name not in self.names):
+            raise errors.AgentNotFound(no_such_agent(name), name=name)
+        return name
+
+    async def visible_to(self, caller: object) -> list[str]:
+        """Returns the names of the agents that a caller may use."""
+        policy = self.policy(caller)
+        names = [one.name for one in await self.client.agents.list() if policy.may_see_agent(one)]
+        return [name for name in names if self.names is None or name in self.names]
+
+    async def card(self, caller: object, name: str | None, url: Callable[[str], str]) -> A2AObject:
+        """Returns the card of an agent. Without a name, that of the only agent."""
+        if caller is None and name is not None:  # every name gets one, so none is given away
+            return model.make_public_card(check_name("agent", name), url(name))
+        if name is None:
+            names = await self.visible_to(caller)
+            name = names[0] if len(names) == 1 else ""
+        agent, skills = await model.find_agent(self.policy(caller), self.check_served(name))
+        return model.make_card(agent, skills, url(name), needs_token=caller is not LOCAL_CALLER)
+
+
+class AgentOperations:
+    """Answers one request for a method such as GetTask. Raises Refused without its scope."""
+
+    def __init__(self, owner: Owner, method: str, queue: str) -> None:
+        owner.policy.require("write" if method in {"SendMessage", "CancelTask"} else "read")
+        self._owner = owner
+        self._policy = owner.policy
+        self._client = owner.policy.client
+        self._queue = queue
+
+    async def send(self, request: A2AObject) -> A2AObject:
+        """Returns the task of a message, by default when it has ended or needs input."""
+        task = await self._accept(request)
+        if not request.get("configuration", {}).get("returnImmediately"):
+            async for _ in self._updates(task, {}, until_input=True):
+                pass
+            task = await self._get(task.id)
+        return await self._show(task)
+
+    async def stream(self, request: A2AObject) -> AsyncGenerator[A2AObject]:
+        """Yields a task and then its updates. The request has a message, or the task's id."""
+        is_sent = "message" in request
+        task = await (self._accept(request) if is_sent else self._get(request.get("id", "")))
+        if is_sent:  # the outcome of a fast task arrives in updates, like that of a slow one
+            first = model.to_a2a(replace(task, state=TaskState.RUNNING, result=None), {})
+        elif task.state.ended:
+            raise A2AFailure(f"Task {task.id} has ended. Read it with GetTask.", _UNSUPPORTED)
+        else:
+            first = await self._show(task)
+        yield {"task": first}
+        updates = self._updates(task, first["status"], until_input=is_sent)
+        async with aclosing(with_output(self._client, task, updates)) as events:
+            async for event in events:
+                yield event
+
+    async def get(self, task_id: str) -> A2AObject:
+        """Returns a task of the caller."""
+        return await self._show(await self._get(task_id))
+
+    async def cancel(self, task_id: str) -> A2AObject:
+        """Cancels a task, and returns it when it has stopped or after CANCEL_WAIT_S."""
+        task = await self._get(task_id)
+        if not task.state.ended:
+            await self._client.tasks.cancel(task.id, reason=f"cancelled by {self._owner.caller}")
+            with suppress(errors.WaitTimeout):
+                async for _ in self._client.tasks.follow(task.id, timeout=CANCEL_WAIT_S):
+                    pass
+            task = await self._get(task.id)
+            if task.state not in (TaskState.SUCCEEDED, TaskState.FAILED):
+                return await self._show(task)
+        raise A2AFailure(f"Task {task.id} has ended already.", "TaskNotCancelableError")
+
+    async def list_page(
+        self, request: A2AObject, size: int, *, since_ms: int, after: tuple[int, str] | None
+    ) -> tuple[A2AObject, tuple[int, str] | None]:
+        """Returns a page of the caller's tasks, and the `after` of the next page, if any."""
+        matches = await self._find(request, since_ms)
+        page: A2AObject = {"tasks": [], "pageSize": size, "totalSize": len(matches)}
+        if after:
+            matches = [listed for listed in matches if _position(listed) < after]
+        for listed in matches[:size]:
+            with suppress(errors.TaskNotFound, errors.UnrecognizedData):  # expired, or damaged
+                task = await self._get(listed.id)
+                task = task if request.get("includeArtifacts") else replace(task, result=None)
+                page["tasks"].append(await self._show(task))
+        return page, _position(matches[size - 1]) if len(matches) > size else None
+
+    async def extended_card(self, url: str) -> A2AObject:
+        """Returns the card that the caller's token gives."""
+        if self._policy.caller is LOCAL_CALLER:  # without tokens, the first card has it all
+            raise A2AFailure("The agent has no extended card.", _UNSUPPORTED)
+        agent, skills = await model.find_agent(self._policy, self._owner.agent)
+        return model.make_card(agent, skills, url, needs_token=True)
+
+    async def _accept(self, request: A2AObject) -> Task:
+        """Starts a task, or continues the one that the message names."""
+        message = request["message"]
+        if "taskPushNotificationConfig" in request.get("configuration", {}):
+            raise A2AFailure(NO_PUSH, "PushNotificationNotSupportedError")
+        if max(len(message["messageId"]), len(message.get("contextId", ""))) > ID_MAX:
+            raise A2AFailure(f"A messageId or contextId may have at most {ID_MAX} characters.")
+        arguments = model.read_arguments(message)
+        if "taskId" in message:
+            await self._send_input(message, arguments)
+            return await self._get(message["taskId"])
+        return await self._get(await self._start(request, arguments))
+
+    async def _start(self, request: A2AObject, arguments: dict[str, Any]) -> str:
+        """Enqueues the task of a message, and returns its id. A repeat gets the same task."""
+        owner = self._owner
+        message = request["message"]
+        agent, skills = await model.find_agent(owner.policy, owner.agent)
+        skill = model.choose_skill(agent, skills, request)
+        ignored = {}
+        if model.has_spare_text(message, skills[skill]):
+            del arguments["text"]
+            ignored = {model.IGNORED: "text"}
+        routing = self._routing(agent, skills[skill])
+        await self._refuse_ordered_limits(skills[skill])
+        await self._warn_of_lookalikes(agent, skill, routing)
+        options = await owner.policy.prepare(skill, arguments, **routing)
+        dump_args(skill, arguments)  # refuses them before anything is written
+        reserve = calls.reserve_task(owner, message, skill, arguments)
+        task_id = await self._client.engine.run(reserve)
+        await self._client.tasks.enqueue(
+            skill,
+            arguments,
+            id=task_id,
+            headers={
+                model.AGENT: owner.agent,
+                model.CALLER: owner.caller,
+                model.CONTEXT_ID: message.get("contextId", task_id),
+                model.MESSAGE_ID: message["messageId"],
+                **ignored,
+            },
+            **options,
+        )
+        log_call(owner.policy.caller, "enqueue", name=skill, id=task_id)
+        return task_id
+
+    async def _warn_of_lookalikes(
+        self, agent: AgentView, skill: str, routing: dict[str, Any]
+    ) -> None:
+        """Tells the operator of other agents that can get this message, since they fit as well."""
+        wanted = read_routing(routing)
+        for other in await AsyncCatalogCache(self._client.engine).declarations(skill):
+            if other.is_live and other.agent != agent.name and fits(other, wanted):
+                warn_once(
+                    _log,
+                    f"A2A messages to agent {agent.name} may be handled by agent {other.agent}, "
+                    f"which has a task {skill} too. To prevent that, give them different roles",
+                )
+
+    async def _refuse_ordered_limits(self, definition: TaskDefinition | None) -> None:
+        """Refuses every caller, although the tasks of some would be on the right shard."""
+        if definition is None or self._client.engine.shards == 1:
+            return
+        for slot in definition.options.get("limits", ()):
+            with suppress(errors.NotFound):
+                view = await self._client.limits.get(slot.partition(":")[0])
+                if view.limit is not None and view.limit.ordered:
+                    raise errors.InvalidInput(
+                        "This skill cannot be called over A2A in a namespace with several shards: "
+                        "its ordered limit needs a certain shard, but a caller's tasks stay "
+                        "together. Offer a skill that spawns it.",
+                        code="cannot-order",
+                    )
+
+    def _routing(self, agent: AgentView, definition: TaskDefinition | None) -> dict[str, Any]:
+        """Returns the options that bring a task to this agent, and keep it with its caller."""
+        declared = definition.options if definition else {}
+        options: dict[str, Any] = {
+            "queue": self._queue,
+            "role": agent.role,
+            "capabilities": tuple(sorted(agent.capabilities)[:CAPABILITIES_MAX]),
+        }
+        options |= {name: declared[name] for name in options if declared.get(name)}
+        record = self._client.agents.directory.entry(agent.name)
+        if record and not record.hosted:  # other agents can give themselves the same profile
+            options |= {"role": "", "capabilities": (address_of(agent.name),)}
+        if declared.get("unique"):  # the task with that key may belong to another caller
+            if declared.get("on_duplicate", "return") not in {"return", "reject", "throttle"}:
+                raise errors.InvalidOption(
+                    "This skill cannot be called over A2A: with its options `unique` and "
+                    "`on_duplicate`, a message could replace that of another caller.",
+                    option="on_duplicate",
+                )
+            if self._client.engine.shards > 1:
+                raise errors.InvalidOption(
+                    "This skill cannot be called over A2A in a namespace with several shards: its "
+                    "option `unique` needs a certain shard, but a caller's tasks stay together.",
+                    option="unique",
+                )
+            options["on_duplicate"] = "reject"
+        return options
+
+    async def _send_input(self, message: A2AObject, value: dict[str, Any]) -> None:
+        task = await self._get(message["taskId"])
+        if message.get("contextId") not in (None, task.spec.headers.get(model.CONTEXT_ID)):
+            raise A2AFailure(f"Task {task.id} has another contextId.")
+        if not await self._client.engine.run(calls.send_input(self._owner, message, value)):
+            why = "has ended" if task.state.ended else "does not wait for a message"
+            raise A2AFailure(
+                f"Task {task.id} {why}. To start a new task, send the message without a taskId. "
+                "Approvals can only be given by a person.",
+                _UNSUPPORTED,
+            )
+
+    async def _get(self, task_id: str) -> Task:
+        """Returns a task of this owner. Another's task raises TaskNotFound, like a missing one."""
+        task_id = as_id(task_id)
+        # The history does not know a task's A2A caller, so it must not explain a missing one.
+        task = await self._policy.find_task(task_id)
+        if task is not None and self._owner.has(task):
+            return task
+        raise task_not_found(task_id[:ID_MAX])
+
+    async def _show(self, task: Task) -> A2AObject:
+        """Converts a task for A2A, after reading its large values and what it waits for."""
+        task = await blobs.load_task(self._client.engine, task)
+        if task.state is not TaskState.SUSPENDED:
+            return model.to_a2a(task, {})
+        (fields,) = await self._client.engine.run(get_checkpoints(shard_of(task.id), [task.id]))
+        return model.to_a2a(task, read_wait(task, fields))
+
+    async def _updates(
+        self, task: Task, last: A2AObject, *, until_input: bool
+    ) -> AsyncGenerator[A2AObject]:
+        """Yields each status that differs from the last one, and the result before the end."""
+        ids = model.ids_of(task)
+        async for snapshot in self._client.tasks.follow(task.id):
+            shown = await self._show(replace(snapshot, args=None))
+            status = shown["status"]
+            for artifact in shown.get("artifacts", ()):
+                yield {"artifactUpdate": {"artifact": artifact, "lastChunk": True, **ids}}
+            if any(status.get(key) != last.get(key) for key in ("state", "message")):
+                yield {"statusUpdate": {"status": status, **ids}}
+            last = status
+            if until_input and status["state"] == model.INPUT_REQUIRED:
+                return
+
+    async def _find(self, request: A2AObject, since_ms: int) -> list[ListedTask]:
+        """Returns all tasks of the owner that pass the filters, the most recently changed first."""
+        tasks: dict[str, ListedTask] = {}
+        cursor = None
+        while cursor != b"0":
+            call = calls.list_tasks(self._owner, cursor or b"0")
+            cursor, page = await self._client.engine.run(call)
+            tasks |= {listed.id: listed for listed in page}
+        return [
+            listed
+            for listed in sorted(tasks.values(), reverse=True)
+            if request.get("contextId") in (None, listed.context_id)
+            and request.get("status") in (None, listed.state)
+            and listed.since_ms >= since_ms
+        ]
+
+
+def _position(task: ListedTask) -> tuple[int, str]:
+    return task.since_ms * 1_000_000, task.id  # the SDK's page tokens have nanoseconds

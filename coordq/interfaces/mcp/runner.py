@@ -1,0 +1,199 @@
+"""Decides which tools a caller gets, and runs them."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import AsyncExitStack
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.errors import CoordqError, StaleClaim, TaskCancelled
+from coordq.interfaces.mcp import agent_tools, memory_tools, plan_tools, task_tools
+from coordq.interfaces.mcp.answer_size import fit, part_of
+from coordq.interfaces.mcp.context import CLOSE_S, StdioSession, ToolContext
+from coordq.interfaces.mcp.held_claims import explain_lost_claim
+from coordq.interfaces.mcp.mailbox import count_unread
+from coordq.interfaces.mcp.tool import Answer, Tool
+from coordq.interfaces.policy.reporting import log_call, public_error
+from coordq.interfaces.policy.tokens import Caller
+
+if TYPE_CHECKING:
+    from coordq.client import AsyncClient
+
+_MODULES: Final = (memory_tools, task_tools, agent_tools, plan_tools)
+TOOLS: Final = {tool.name: tool for module in _MODULES for tool in module.TOOLS}
+_HINTS: Final = {
+    "plan-not-found": (
+        " With these tools, plan_show lists the plans, and plan_edit creates one. If another agent "
+        "has created it, compare the project that agent_register has told each of you."
+    ),
+    "plan-item-not-found": " With these tools, plan_show lists the items.",
+    "agent-not-found": " agent_list shows the agents that are online.",
+}
+"""For the errors whose own hints speak of Python."""
+_LOGGED_FIELDS: Final = ("id", "agent", "name", "queue", "plan", "item", "to")
+
+_log = logging.getLogger("coordq.mcp")
+
+
+class ToolOutcome(NamedTuple):
+    """What a client gets for a call."""
+
+    answer: Answer
+    is_error: bool = False
+
+
+class ToolRunner:
+    """The tools of one namespace.
+
+    Args:
+        connect: Opens the client. If Redis is away, the next call of a tool tries again.
+        read_only: Whether tools that change something are hidden and refused.
+        claimable: The tasks of workers that clients may claim too; `*` matches any text.
+    """
+
+    def __init__(
+        self,
+        connect: Callable[[], Awaitable[AsyncClient]],
+        *,
+        read_only: bool,
+        claimable: Collection[str] = (),
+    ) -> None:
+        self._claimable = claimable
+        self._connect = connect
+        self._read_only = read_only
+        self._client: AsyncClient | None = None
+        self._connecting = asyncio.Lock()
+        self.session: StdioSession | None = None
+        self._calls = BackgroundTasks()
+        self._after_answers = BackgroundTasks()
+        self._open: dict[asyncio.Event, tuple[Caller, object]] = {}
+        """The caller and the request id of each call, by the event that cancels it."""
+
+    async def client(self) -> AsyncClient:
+        """Returns the client, and connects first if needed. Raises the errors of `connect`."""
+        async with self._connecting:
+            if self._client is None:
+                self._client = await self._connect()
+            return self._client
+
+    async def close(self) -> None:
+        """Gives back what a client over stdio has claimed, and disconnects."""
+        self._calls.cancel()  # a waiting claim would take what is given back
+        if self._client is not None:
+            if self.session is not None:
+                await self.session.close(self._client)
+            await self._after_answers.wait(CLOSE_S)
+            await self._client.close()
+
+    def _lacks(self, caller: Caller, tool: Tool) -> str:
+        """Says what a caller would need for a tool. Returns "" if it may call it."""
+        if tool.writes and (self._read_only or not caller.can_write):
+            return "a server without --read-only" if self._read_only else "the scope write"
+        if caller.tenant and not tool.for_tenants:
+            return "a token without a tenant, since agents, messages and plans have none"
+        return ""
+
+    def offered(self, caller: Caller) -> list[Tool]:
+        """Returns the tools that a caller may call."""
+        return [tool for tool in TOOLS.values() if not self._lacks(caller, tool)]
+
+    async def call(
+        self, caller: Caller, tool: Tool, arguments: dict[str, Any], request_id: object
+    ) -> ToolOutcome:
+        """Runs a tool, unless the caller may not call it."""
+        if needs := self._lacks(caller, tool):
+            log_call(caller, tool.name, "permission-denied")
+            message = f"{tool.name} needs {needs}. Ask who runs this server."
+            return _error("permission-denied", message)
+        # The SDK's cancel would interrupt the tool between a change in Redis and its reply, and
+        # then its cleanup. So the tool runs on, and is told that nobody will read its answer.
+        cancelled = asyncio.Event()
+        self._open[cancelled] = caller, request_id
+        caller = replace(caller, can_write=caller.can_write and not self._read_only)
+        try:
+            work = self._run(tool, arguments, caller, cancelled)
+            return await asyncio.shield(self._calls.start(work))
+        finally:
+            cancelled.set()
+            del self._open[cancelled]
+
+    def cancel(self, caller: Caller, request_id: object) -> None:
+        """Handles the separate request with which older clients cancel a call over HTTP.
+
+        The SDK ignores that request. Clients that share a token may use the same request id, in
+        which case all their calls with that id return early.
+        """
+        for cancelled, call in self._open.items():
+            if call == (caller, request_id):
+                cancelled.set()
+
+    async def _answer(self, tool: Tool, ctx: ToolContext, arguments: dict[str, Any]) -> Answer:
+        """Returns the answer of a tool in a size that clients accept, with the unread mail."""
+        await self._after_answers.wait(CLOSE_S)  # or messages that were just read would be counted
+        part = 0 if tool.writes else arguments.pop("part")
+        try:
+            answer = await tool.function(ctx, **arguments)
+        except StaleClaim as error:
+            raise await explain_lost_claim(ctx, arguments.get("token", ""), error) from None
+        # Tools that take something count by themselves, since nothing may be awaited after them.
+        unread = answer.pop("unread_messages", None)
+        if unread is None:
+            agent = ctx.holders[0] if ctx.holders else ctx.agent_name(arguments.get("agent", ""))
+            has_mailbox = agent and not ctx.caller.tenant
+            unread = await count_unread(ctx.client, agent) if has_mailbox else 0
+        remedy = "" if tool.writes else "Ask for less, or repeat the call with part=1, 2 and so on."
+        answer = part_of(answer, part) if part else fit(answer, remedy)
+        return answer | {"unread_messages": unread} if unread else answer
+
+    async def _run(
+        self, tool: Tool, raw_arguments: dict[str, Any], caller: Caller, cancelled: asyncio.Event
+    ) -> ToolOutcome:
+        """Runs a tool, and turns any error into an answer that the model can read."""
+        after_answer = AsyncExitStack()
+        try:
+            arguments = tool.check(raw_arguments)
+            ctx = ToolContext(
+                await self.client(), caller, self.session, cancelled, after_answer, self._claimable
+            )
+            answer = await self._answer(tool, ctx, arguments)
+            _log_call(tool, caller, raw_arguments | answer, "ok")
+            return ToolOutcome(answer)
+        except CoordqError as error:
+            _log_call(tool, caller, raw_arguments, error.code)
+            if self.session and isinstance(error, StaleClaim | TaskCancelled):
+                self.session.claims.pop(raw_arguments.get("token", ""), None)
+            message = public_error(error).message if caller.is_restricted else error.message
+            return _error(error.code, message + _HINTS.get(error.code, ""))
+        except Exception as error:  # noqa: BLE001 - the model would not hear what went wrong
+            if self.session is None:  # the caller is on the network
+                return _error("bug", public_error(error).message)
+            _log.exception("the tool %s failed", tool.name)
+            return _error("bug", f"{type(error).__name__}: {error}. Please report this.")
+        finally:
+            self._after_answers.start(_close(after_answer))
+
+
+def _log_call(tool: Tool, caller: Caller, fields: dict[str, Any], outcome: str) -> None:
+    """Logs who called what. Contents and the tokens of claims stay out of the log."""
+    found_nothing = fields.get("claimed") is False or fields.get("messages") == []
+    if found_nothing:  # idle agents ask all day
+        return
+    about = {name: fields[name] for name in _LOGGED_FIELDS if isinstance(fields.get(name), str)}
+    if isinstance(token := fields.get("token"), str):
+        about["id"] = token.partition(".")[0]
+    log_call(caller, tool.name, outcome, **about)
+
+
+async def _close(after_answer: AsyncExitStack) -> None:
+    try:
+        await after_answer.aclose()
+    except CoordqError as error:
+        _log.warning("messages that were read may be delivered again: %s", error)
+
+
+def _error(code: str, message: str) -> ToolOutcome:
+    return ToolOutcome(fit({"error": {"code": code, "message": message}}, ""), is_error=True)
