@@ -11,13 +11,15 @@ from collections.abc import Callable, Collection, Coroutine, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
+from functools import partial
 from http import HTTPStatus
+from importlib import import_module
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import quote, urlsplit
 
 from coordq.base.json_fields import plain
-from coordq.errors import InvalidSetting
+from coordq.errors import InvalidSetting, missing_extra
 from coordq.interfaces.policy.reporting import log_call
 from coordq.interfaces.policy.tokens import LOCAL_CALLER, Caller, CallersByDigest
 
@@ -120,9 +122,9 @@ class AccessMiddleware:
         is_public = is_anonymous_get and fnmatchcase(scope["path"] or "/", self._public_paths)
         refusal = self._refusal(headers, may_enter=is_public or caller is not None)
         if refusal is None and "transfer-encoding" in headers:  # no header gives the size
-            whole = await read_whole_body(receive)
-            receive = _repeating(whole, receive)
-            refusal = _too_large(len(whole["body"]))
+            unread = [await read_whole_body(receive)]
+            refusal = _too_large(len(unread[0]["body"]))
+            receive = partial(_receive_after, unread, receive)
         app = self._app
         if refusal is not None:
             log_call(caller, scope["method"], refusal.code, path=scope["path"])
@@ -215,13 +217,8 @@ async def read_whole_body(receive: Receive) -> Message:
     return {**last, "body": bytes(body)}
 
 
-def _repeating(message: Message, receive: Receive) -> Receive:
-    unread = [message]
-
-    async def again() -> Message:
-        return unread.pop() if unread else await receive()
-
-    return again
+async def _receive_after(unread: list[Message], receive: Receive) -> Message:
+    return unread.pop() if unread else await receive()
 
 
 async def until_hangup(receive: Receive, *work: Coroutine[Any, Any, Any]) -> Any:
@@ -255,6 +252,17 @@ def error_response(
 
 def _digest(token: str) -> str:
     return hashlib.sha256(token.encode()).hexdigest()
+
+
+def import_on_demand(package: str, subject: str, extra: str, name: str) -> object:
+    """The `__getattr__` of a server's package, in which only `create_app` needs the extra."""
+    if name != "create_app":
+        raise AttributeError(name)
+    try:
+        import_module("uvicorn")  # a command would miss it only after it has begun
+        return import_module(f"{package}.app").create_app
+    except ModuleNotFoundError as missing:
+        raise missing_extra(f"{subject} needs the module {missing.name}", extra) from missing
 
 
 def listen(host: str, port: int, rules: AccessRules) -> tuple[socket.socket, str]:

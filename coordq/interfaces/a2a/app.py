@@ -1,17 +1,23 @@
-"""The ASGI application: a card and a JSON-RPC endpoint for each agent."""
+"""The ASGI application: a card and a JSON-RPC endpoint for each agent, served by the SDK."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Collection, Iterator
+from contextlib import aclosing, contextmanager, suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
+from a2a import types as a2a
 from a2a.server import routes as sdk
 from a2a.server.context import ServerCallContext
-from a2a.types import AgentCard
+from a2a.server.events import Event
+from a2a.server.request_handlers import RequestHandler
+from a2a.utils import errors as a2a_errors
+from a2a.utils import task as task_utils
 from a2a.utils.constants import AGENT_CARD_WELL_KNOWN_PATH
-from google.protobuf.json_format import ParseDict
+from a2a.utils.constants import DEFAULT_LIST_TASKS_PAGE_SIZE as PAGE_SIZE
+from a2a.utils.proto_utils import validate_proto_required_fields
+from google.protobuf.json_format import MessageToDict, ParseDict, SerializeToJsonError
 from sse_starlette import EventSourceResponse
 from starlette.applications import Starlette
 from starlette.requests import ClientDisconnect, Request
@@ -22,17 +28,13 @@ from starlette.types import ASGIApp
 from coordq.base.names import check_name
 from coordq.client import AsyncClient
 from coordq.errors import AgentNotFound, CoordqError, InvalidInput, InvalidOption
+from coordq.interfaces import http_server
+from coordq.interfaces.a2a import model
 from coordq.interfaces.a2a.calls import Owner
-from coordq.interfaces.a2a.handler import AgentRequestHandler
-from coordq.interfaces.a2a.model import VALUES_MAX, has_too_many_values, no_such_agent
-from coordq.interfaces.a2a.operations import ServedAgents
-from coordq.interfaces.http_server import (
-    AccessMiddleware,
-    AccessRules,
-    error_response,
-    until_hangup,
-)
-from coordq.interfaces.policy.reporting import log_call, public_error
+from coordq.interfaces.a2a.model import A2AFailure, A2AObject
+from coordq.interfaces.a2a.operations import NO_PUSH, AgentOperations, ServedAgents
+from coordq.interfaces.http_server import AccessMiddleware, AccessRules, error_response
+from coordq.interfaces.policy.reporting import code_of, log_call, public_error
 
 PUBLIC_PATHS: Final = f"*/agents/*{AGENT_CARD_WELL_KNOWN_PATH}"
 PING_S: Final = 2
@@ -85,7 +87,7 @@ class _ContextBuilder(sdk.DefaultServerCallContextBuilder):
 class _Endpoints:
     def __init__(self, agents: ServedAgents, queue: str) -> None:
         self._agents = agents
-        handler = AgentRequestHandler(queue)
+        handler = _SDKHandler(queue)
         routes = sdk.create_jsonrpc_routes(handler, "/", _ContextBuilder(), enable_v0_3_compat=True)
         self._dispatch = routes[0].endpoint
 
@@ -98,8 +100,9 @@ class _Endpoints:
         """Returns the card of an agent. At the root, that of the only agent."""
         caller = request.scope.get("coordq.caller")
         name = request.path_params.get("agent")
-        card = ParseDict(await self._agents.card(caller, name, partial(_url, request)), AgentCard())
-        (route,) = sdk.create_agent_card_routes(card, cache_control="private, max-age=60")
+        card = await self._agents.card(caller, name, partial(_url, request))
+        message = ParseDict(card, a2a.AgentCard())
+        (route,) = sdk.create_agent_card_routes(message, cache_control="private, max-age=60")
         response: Response = await route.endpoint(request)
         response.headers["Vary"] = "Authorization"
         return response
@@ -109,14 +112,107 @@ class _Endpoints:
         policy = self._agents.policy(request.scope.get("coordq.caller"))
         request.state.owner = Owner(self._agents.check_served(request.path_params["agent"]), policy)
         with suppress(ValueError, RecursionError):  # the SDK says what is wrong with the JSON
-            if has_too_many_values(await request.json()):
-                text = f"A request may have {VALUES_MAX:,} JSON values. Send large data as text."
+            if model.has_too_many_values(await request.json()):
                 log_call(policy.caller, "an agent", "payload-too-large")
-                return error_response(413, "payload-too-large", text)
-        response: Response | None = await until_hangup(request.receive, self._dispatch(request))
+                return error_response(413, "payload-too-large", model.TOO_MANY_VALUES)
+        response = await http_server.until_hangup(request.receive, self._dispatch(request))
         if isinstance(response, EventSourceResponse):  # the SDK has no such option
             response.ping_interval = PING_S
         return response or Response()
+
+
+class _SDKHandler(RequestHandler):
+    """Connects the SDK to the operations. `context.state` has the request's `owner` and `url`."""
+
+    def __init__(self, queue: str) -> None:
+        self._queue = queue
+
+    async def on_message_send(self, params: Any, context: ServerCallContext) -> a2a.Task:
+        with self._request(params, context) as agent:
+            return _task(await agent.send(_json(params)), params.configuration)
+
+    async def on_message_send_stream(
+        self, params: Any, context: ServerCallContext
+    ) -> AsyncGenerator[Event]:
+        with self._request(params, context) as agent:
+            async with aclosing(agent.stream(_json(params))) as events:
+                yield _task((await anext(events))["task"], getattr(params, "configuration", None))
+                async for event in events:
+                    update = ParseDict(event, a2a.StreamResponse())
+                    yield getattr(update, update.WhichOneof("payload"))
+
+    on_subscribe_to_task = on_message_send_stream
+
+    async def on_get_task(self, params: Any, context: ServerCallContext) -> a2a.Task:
+        with self._request(params, context) as agent:
+            return _task(await agent.get(params.id), params)
+
+    async def on_cancel_task(self, params: Any, context: ServerCallContext) -> a2a.Task:
+        with self._request(params, context) as agent:
+            return _task(await agent.cancel(params.id), None)
+
+    async def on_list_tasks(self, params: Any, context: ServerCallContext) -> a2a.ListTasksResponse:
+        with self._request(params, context) as agent:
+            size = params.page_size if params.HasField("page_size") else PAGE_SIZE
+            task_utils.validate_page_size(size)
+            cursor = task_utils.decode_list_tasks_cursor(params.page_token)
+            if params.page_token and not cursor:
+                raise A2AFailure("The pageToken is not one of a previous page.")
+            after = cursor.sort_key()[1:] if cursor else None
+            since = params.status_timestamp_after.ToMilliseconds()
+            page, last = await agent.list_page(_json(params), size, since_ms=since, after=after)
+            tasks = [_task(task, params) for task in page.pop("tasks")]
+            response = ParseDict(page, a2a.ListTasksResponse(tasks=tasks))
+            if last:
+                cursor = task_utils.ListTasksCursor(*last)
+                response.next_page_token = task_utils.encode_list_tasks_cursor(cursor)
+            return response
+
+    async def _refuse_push(self, params: Any, context: ServerCallContext) -> NoReturn:
+        raise a2a_errors.PushNotificationNotSupportedError(NO_PUSH)
+
+    on_create_task_push_notification_config = on_get_task_push_notification_config = _refuse_push
+    on_list_task_push_notification_configs = on_delete_task_push_notification_config = _refuse_push
+
+    async def on_get_extended_agent_card(
+        self, params: Any, context: ServerCallContext
+    ) -> a2a.AgentCard:
+        with self._request(params, context) as agent:
+            return ParseDict(await agent.extended_card(context.state["url"]), a2a.AgentCard())
+
+    @contextmanager
+    def _request(self, params: Any, context: ServerCallContext) -> Iterator[AgentOperations]:
+        """Checks and logs a request, and turns the errors of coordq into those of the SDK."""
+        owner = context.state["owner"]
+        method = type(params).__name__.removesuffix("Request")
+        outcome = "ok"
+        try:
+            operations = AgentOperations(owner, method, self._queue)
+            validate_proto_required_fields(params)
+            if hasattr(settings := getattr(params, "configuration", params), "history_length"):
+                task_utils.validate_history_length(settings)
+            yield operations
+        except a2a_errors.A2AError as error:
+            outcome = type(error).__name__
+            raise
+        except Exception as error:  # noqa: BLE001 - the SDK would send its text to the caller
+            failure = model.failure_for(error, owner.agent)
+            outcome = failure.kind if failure is error else code_of(error)
+            raise getattr(a2a_errors, failure.kind)(str(failure), failure.data) from None
+        finally:
+            about = {"id": params.id} if hasattr(params, "id") else {}
+            log_call(owner.policy.caller, method, outcome, agent=owner.agent, **about)
+
+
+def _json(params: Any) -> A2AObject:
+    try:
+        return dict(MessageToDict(params))
+    except (SerializeToJsonError, ValueError):  # for NaN and infinity
+        raise A2AFailure(model.NOT_DATA) from None
+
+
+def _task(shown: A2AObject, settings: task_utils.HistoryLengthConfig | None) -> a2a.Task:
+    return task_utils.apply_history_length(ParseDict(shown, a2a.Task()), settings)
 
 
 def _url(request: Request, name: str) -> str:
@@ -129,7 +225,7 @@ def _error_page(request: Request, error: Exception) -> Any:
     if isinstance(error, AgentNotFound | InvalidInput):  # these would name other agents
         name = request.path_params.get("agent", "")
         log_call(request.scope.get("coordq.caller"), "an agent", "agent-not-found", agent=name)
-        return error_response(404, "agent-not-found", no_such_agent(name))
+        return error_response(404, "agent-not-found", model.no_such_agent(name))
     if isinstance(error, CoordqError):
         return error_response(503, error.code, public_error(error).message)
     return error_response(401, "invalid-token", "The request is not authenticated.")

@@ -10,9 +10,8 @@ from coordq.base.content_hash import digest
 from coordq.base.ids import child_id, created_ms, is_id, new_id, shard_of
 from coordq.base.json_fields import parse_object
 from coordq.engine.call import Call, NamedArguments, named_call
-from coordq.interfaces.a2a.model import AGENT, CALLER, INPUT_SIGNAL, A2AObject, state_of
+from coordq.interfaces.a2a.model import AGENT, CALLER, A2AObject, state_of
 from coordq.interfaces.policy.api import CallerPolicy
-from coordq.work.tasks.calls.approvals_and_signals import signal_task
 from coordq.work.tasks.model import BY_LETTER, Task
 
 KEEP_S: Final = 86_400
@@ -81,12 +80,6 @@ def reserve_task(
         "keep_ms": KEEP_S * 1000,
     }
     return named_call("a2a/reserve_task", owner.shard, args, read)
-
-
-def send_input(owner: Owner, message: A2AObject, value: dict[str, Any]) -> Call[bool]:
-    """Resumes the task of a message, if it waits for input. Raises PayloadTooLarge."""
-    dedup_key = digest(owner.key, message["messageId"], message["taskId"], value)
-    return signal_task(message["taskId"], INPUT_SIGNAL, value, nonce=dedup_key, keep_s=KEEP_S)
 
 
 def list_tasks(owner: Owner, cursor: bytes) -> Call[tuple[bytes, list[ListedTask]]]:

@@ -36,6 +36,7 @@ DATA_DEPTH_MAX: Final = 25
 """Protobuf reads 100 nested messages, and needs three for each level of JSON."""
 VALUES_MAX: Final = 20_000
 """The SDK needs seconds for the values that fit into a request, and serves nobody meanwhile."""
+TOO_MANY_VALUES: Final = f"A request may have {VALUES_MAX:,} JSON values. Send large data as text."
 MODES: Final = ("text/plain", "application/json")
 NOT_DATA: Final = (
     f"A data part must be an object of arguments, at most {DATA_DEPTH_MAX} levels deep. Send "

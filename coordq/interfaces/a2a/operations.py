@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from coordq import errors
+from coordq.base.content_hash import digest
 from coordq.base.ids import as_id, shard_of
 from coordq.base.names import check_name
 from coordq.base.wording import warn_once
@@ -25,6 +26,7 @@ from coordq.interfaces.policy.tokens import LOCAL_CALLER, Caller
 from coordq.work.claims.calls import address_of
 from coordq.work.explain.sentences import read_wait
 from coordq.work.tasks.blobs import api as blobs
+from coordq.work.tasks.calls.approvals_and_signals import signal_task
 from coordq.work.tasks.calls.task_data import get_checkpoints
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.catalog.model import TaskDefinition
@@ -168,9 +170,8 @@ class AgentOperations:
 
     async def _start(self, request: A2AObject, arguments: dict[str, Any]) -> str:
         """Enqueues the task of a message, and returns its id. A repeat gets the same task."""
-        owner = self._owner
         message = request["message"]
-        agent, skills = await model.find_agent(owner.policy, owner.agent)
+        agent, skills = await model.find_agent(self._policy, self._owner.agent)
         skill = model.choose_skill(agent, skills, request)
         ignored = {}
         if model.has_spare_text(message, skills[skill]):
@@ -179,24 +180,19 @@ class AgentOperations:
         routing = self._routing(agent, skills[skill])
         await self._refuse_ordered_limits(skills[skill])
         await self._warn_of_lookalikes(agent, skill, routing)
-        options = await owner.policy.prepare(skill, arguments, **routing)
+        options = await self._policy.prepare(skill, arguments, **routing)
         dump_args(skill, arguments)  # refuses them before anything is written
-        reserve = calls.reserve_task(owner, message, skill, arguments)
+        reserve = calls.reserve_task(self._owner, message, skill, arguments)
         task_id = await self._client.engine.run(reserve)
-        await self._client.tasks.enqueue(
-            skill,
-            arguments,
-            id=task_id,
-            headers={
-                model.AGENT: owner.agent,
-                model.CALLER: owner.caller,
-                model.CONTEXT_ID: message.get("contextId", task_id),
-                model.MESSAGE_ID: message["messageId"],
-                **ignored,
-            },
-            **options,
-        )
-        log_call(owner.policy.caller, "enqueue", name=skill, id=task_id)
+        headers = {
+            model.AGENT: self._owner.agent,
+            model.CALLER: self._owner.caller,
+            model.CONTEXT_ID: message.get("contextId", task_id),
+            model.MESSAGE_ID: message["messageId"],
+            **ignored,
+        }
+        await self._client.tasks.enqueue(skill, arguments, id=task_id, headers=headers, **options)
+        log_call(self._policy.caller, "enqueue", name=skill, id=task_id)
         return task_id
 
     async def _warn_of_lookalikes(
@@ -259,7 +255,9 @@ class AgentOperations:
         task = await self._get(message["taskId"])
         if message.get("contextId") not in (None, task.spec.headers.get(model.CONTEXT_ID)):
             raise A2AFailure(f"Task {task.id} has another contextId.")
-        if not await self._client.engine.run(calls.send_input(self._owner, message, value)):
+        nonce = digest(self._owner.key, message["messageId"], message["taskId"], value)
+        call = signal_task(task.id, model.INPUT_SIGNAL, value, nonce=nonce, keep_s=calls.KEEP_S)
+        if not await self._client.engine.run(call):
             why = "has ended" if task.state.ended else "does not wait for a message"
             raise A2AFailure(
                 f"Task {task.id} {why}. To start a new task, send the message without a taskId. "

@@ -42,7 +42,7 @@ async def answer(client: AsyncClient, operation: Operation, request: APIRequest)
     try:
         _refuse_forms(request)
         response = await operation(CallerPolicy(client, caller), request)
-    except model.CallerHungUp:
+    except EOFError:  # the caller has hung up
         return HTTPAnswer(400)
     except Exception as error:  # noqa: BLE001 - it is logged under an id
         outcome = code_of(error)

@@ -68,12 +68,8 @@ class SignalBody(TaskSignalBody):
 BodyT = TypeVar("BodyT", bound=RequestBody)
 
 
-class CallerHungUp(Exception):
-    """The connection has ended before the body of its request."""
-
-
 class APIRequest:
-    """A request that the router has matched. Its readers raise InvalidInput."""
+    """A request that the router has matched. Its readers raise InvalidInput, quoting no body."""
 
     def __init__(self, scope: Scope, receive: Receive) -> None:
         self.scope = scope
@@ -83,10 +79,10 @@ class APIRequest:
         self._receive = receive
 
     async def read_body(self, kind: type[BodyT]) -> BodyT:
-        """Returns the body, which may be empty. Its errors quote no value."""
+        """Returns the body, which may be empty. Raises EOFError if the caller hangs up first."""
         whole = await read_whole_body(self._receive)
         if whole["type"] == "http.disconnect":
-            raise CallerHungUp
+            raise EOFError
         if len(whole["body"]) > MAX_BODY_BYTES:  # with `access=None`, nothing has checked it yet
             raise PayloadTooLarge(TOO_LARGE)
         try:

@@ -57,14 +57,9 @@ async def agent_register(
     name = ctx.agent_name(agent)
     if not name or ":" in name:  # a claim would refuse the colon
         raise InvalidArguments("agent_register: give a name without ':' as `agent`.")
+    fields = {"capabilities": capabilities, "role": role, "tasks": tasks, "interests": interests}
+    given: Answer = {field: value for field, value in fields.items() if value is not None}
     async with ctx.registering(check_agent_name(name), resume=resume):
-        fields = {
-            "capabilities": capabilities,
-            "role": role,
-            "tasks": tasks,
-            "interests": interests,
-        }
-        given: Answer = {field: value for field, value in fields.items() if value is not None}
         # An agent that only repeats its name must not begin to claim tasks of any kind.
         earlier = await _earlier_profile(ctx, name)
         kept = {field: earlier[field] for field in earlier.keys() - given.keys()}

@@ -65,12 +65,9 @@ async def plan_show(
         answer = without_empty(
             counts=dict(Counter(entry.status for entry in items)),
             next_offset=end if len(chosen) > end else None,
-            conflicts=[
-                without_empty(**{name: getattr(conflict, name) for name in _CONFLICT_FIELDS})
-                for conflict in conflicts[-CONFLICTS_SHOWN:]
-            ],
+            conflicts=[_fields(one, _CONFLICT_FIELDS) for one in conflicts[-CONFLICTS_SHOWN:]],
         )
-        answer["items"] = [_summary(entry) for entry in chosen[offset:end]]
+        answer["items"] = [_fields(entry, _SUMMARY_FIELDS) for entry in chosen[offset:end]]
         return answer
 
 
@@ -90,8 +87,8 @@ async def _outcome(ctx: ToolContext, item: PlanItem) -> Answer:
         return {"unavailable": error.message}
 
 
-def _summary(item: PlanItem) -> Answer:
-    return without_empty(**{name: getattr(item, name) for name in _SUMMARY_FIELDS})
+def _fields(source: object, names: Sequence[str]) -> Answer:
+    return without_empty(**{name: getattr(source, name) for name in names})
 
 
 async def plan_edit(

@@ -7,7 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import AsyncExitStack
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.errors import CoordqError, StaleClaim, TaskCancelled
@@ -37,13 +37,6 @@ _HINTS: Final = {
 _LOGGED_FIELDS: Final = ("id", "agent", "name", "queue", "plan", "item", "to")
 
 _log = logging.getLogger("coordq.mcp")
-
-
-class ToolOutcome(NamedTuple):
-    """What a client gets for a call."""
-
-    answer: Answer
-    is_error: bool = False
 
 
 class ToolRunner:
@@ -103,8 +96,8 @@ class ToolRunner:
 
     async def call(
         self, caller: Caller, tool: Tool, arguments: dict[str, Any], request_id: object
-    ) -> ToolOutcome:
-        """Runs a tool, unless the caller may not call it."""
+    ) -> tuple[Answer, bool]:
+        """Runs a tool if the caller may. Returns the answer, and whether that is an error."""
         if needs := self._lacks(caller, tool):
             log_call(caller, tool.name, "permission-denied")
             message = f"{tool.name} needs {needs}. Ask who runs this server."
@@ -151,7 +144,7 @@ class ToolRunner:
 
     async def _run(
         self, tool: Tool, raw_arguments: dict[str, Any], caller: Caller, cancelled: asyncio.Event
-    ) -> ToolOutcome:
+    ) -> tuple[Answer, bool]:
         """Runs a tool, and turns any error into an answer that the model can read."""
         after_answer = AsyncExitStack()
         try:
@@ -160,8 +153,6 @@ class ToolRunner:
                 await self.client(), caller, self.session, cancelled, after_answer, self._claimable
             )
             answer = await self._answer(tool, ctx, arguments)
-            _log_call(tool, caller, raw_arguments | answer, "ok")
-            return ToolOutcome(answer)
         except CoordqError as error:
             _log_call(tool, caller, raw_arguments, error.code)
             if self.session and isinstance(error, StaleClaim | TaskCancelled):
@@ -175,6 +166,8 @@ class ToolRunner:
             return _error("bug", f"{type(error).__name__}: {error}. Please report this.")
         finally:
             self._after_answers.start(_close(after_answer))
+        _log_call(tool, caller, raw_arguments | answer, "ok")
+        return answer, False
 
 
 def _log_call(tool: Tool, caller: Caller, fields: dict[str, Any], outcome: str) -> None:
@@ -195,5 +188,5 @@ async def _close(after_answer: AsyncExitStack) -> None:
         _log.warning("messages that were read may be delivered again: %s", error)
 
 
-def _error(code: str, message: str) -> ToolOutcome:
-    return ToolOutcome(fit({"error": {"code": code, "message": message}}, ""), is_error=True)
+def _error(code: str, message: str) -> tuple[Answer, bool]:
+    return fit({"error": {"code": code, "message": message}}, ""), True

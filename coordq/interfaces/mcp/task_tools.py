@@ -178,13 +178,9 @@ async def task_list(
         raise InvalidArguments("task_list: this token takes no `cursor`. Narrow the filters.")
     if name and not ctx.caller.has_task(name):  # `has_more` would let it count such tasks
         return {"tasks": [], "has_more": False}
+    filters = without_empty(state=state, queue=queue, name=name, tenant=ctx.caller.tenant)
     page = await ctx.client.tasks.list(
-        limit=limit,
-        max_scanned=SCANNED_MAX,
-        large_results=False,
-        **without_empty(
-            state=state, queue=queue, name=name, cursor=cursor, tenant=ctx.caller.tenant
-        ),
+        limit=limit, cursor=cursor or None, max_scanned=SCANNED_MAX, large_results=False, **filters
     )
     tasks = [
         without_empty(

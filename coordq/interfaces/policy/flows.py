@@ -115,8 +115,7 @@ async def _check_entry(policy: CallerPolicy, entry: FlowEntry, defaults: Mapping
         declared = definition.options
         deferred = entry.inputs
         if entry.maps_over_result:
-            into = entry.map.get("into")
-            deferred.append(str(into or "*"))
+            deferred.append(str(entry.map.get("into") or "*"))
         await _check_arguments(policy, definition.name, entry, deferred)
     if policy.caller.tenant:
         entry.fields["tenant"] = policy.caller.tenant

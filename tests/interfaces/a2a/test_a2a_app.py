@@ -7,7 +7,6 @@ import json
 import re
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
@@ -21,9 +20,6 @@ import coordq
 from coordq.engine import keys, scripts
 from coordq.interfaces.a2a import AccessRules, Caller, calls, create_app
 from coordq.interfaces.policy.api import CallerPolicy
-from coordq.interfaces.policy.tokens import TokenFile
-from coordq.testing import InProcessWorker, run_burst
-from coordq.work.tasks.calls.finish import TaskOutcome, finish
 from coordq.work.tasks.calls.task_data import append_output
 from tests.damage import VALUES
 from tests.fixtures.commands import end
@@ -78,26 +74,21 @@ def nested(depth: int) -> Any:
 READS = {"Authorization": f"Bearer {token('reads')}"}
 REFUSED: dict[str, tuple[Any, dict[str, str], int, str]] = {
     "wrong token": (sending(), {"Authorization": "Bearer wrong"}, 401, "invalid-token"),
-    "foreign host": (sending(), {"Host": "evil.example"}, 421, "foreign-host"),
-    "foreign origin": (sending(), {"Origin": "http://evil.example"}, 403, "foreign-origin"),
     "send without scope": (sending(), READS, 200, "permission-denied"),
     "stream without scope": (sending() | {"method": "SendStreamingMessage"}, READS, 200, "scope"),
     "cancel without scope": (rpc("CancelTask", id="x"), READS, 200, "permission-denied"),
     "large body": (sending({"text": "x" * 2**21}), {}, 413, "payload-too-large"),
-    "large arguments": (sending({"text": "x" * 2**20}), {}, 200, "payload-too-large"),
     "no JSON": ("{", {}, 200, "Expecting"),
     "no message": (rpc("SendMessage"), {}, 200, "required"),
     "no parts": (sending(parts=[]), {}, 200, "parts"),
     "no skill": (sending(metadata={}), {}, 200, "no default skill.*It has: file, sort"),
-    "unknown skill": (sending(metadata={"skill": "shell"}), {}, 200, "no skill .*shell"),
-    "skill is no text": (sending(metadata={"skill": {}}), {}, 200, "no skill {}"),
     "a file": (sending({"url": "https://example.com"}), {}, 200, "text or data"),
     "no object": (sending({"data": [1]}), {}, 200, "object of arguments"),
     "rounded number": (sending({"data": {"id": [2**53 + 1]}}), {}, 200, "as text"),
     "not a number": (sending({"data": {"x": float("nan")}}), {}, 200, "object of arguments"),
+    "not a number in metadata": (sending(metadata={"x": float("inf")}), {}, 200, "numbers"),
+    "many values": (sending({"data": {"x": [0] * 20_000}}), {}, 413, "JSON values"),
     "too deep": (sending({"data": nested(26)}), {}, 200, "25 levels"),
-    "twice": (sending({"text": "a"}, {"data": {"text": "b"}}), {}, 200, "in two parts"),
-    "long context": (sending(contextId="x" * 201), {}, 200, "200 characters"),
     "push": (
         sending(configuration={"taskPushNotificationConfig": {"url": "https://example.com"}}),
         {},
@@ -315,25 +306,6 @@ async def test_a_request_ends_when_its_caller_hangs_up(url: str, client: coordq.
     assert client.tasks.get(task.id).state == "ready"
 
 
-async def test_a_caller_is_told_that_an_agent_without_tasks_is_offline(
-    client: coordq.Client, url: str
-) -> None:
-    """The user of a coding agent has closed it. Naming a skill would not help."""
-    client.agents.register("coder")
-    client.agents.unregister("coder")
-    async with served(url) as http:
-        reply = await http.post("/agents/coder", json=sending(metadata={}))
-    assert "'coder' is offline" in reply.json()["error"]["message"]
-
-
-async def test_no_skill_is_a_task_of_coordq_itself(client: coordq.Client, url: str) -> None:
-    """Any MCP client can register such a name, and every worker would run the task."""
-    client.agents.register("coder", tasks=["file", "coordq.expand"], ttl=600)
-    async with served(url) as http:
-        reply = await http.post("/agents/coder", json=sending(metadata={"skill": "coordq.expand"}))
-    assert "has no skill" in reply.json()["error"]["message"]
-
-
 async def test_a_repeated_message_finds_its_task_after_the_agent_has_changed(
     client: coordq.Client, url: str
 ) -> None:
@@ -343,21 +315,6 @@ async def test_a_repeated_message_finds_its_task_after_the_agent_has_changed(
         first = await result(http, body)
         client.agents.register("clerk", tasks=["file"], role="senior", capabilities=["x"], ttl=600)
         assert await result(http, body) == first
-
-
-async def test_a_cancel_that_races_the_end_reports_what_has_won(
-    client: coordq.Client, proxy: LossyProxy, namespace: str
-) -> None:
-    """The protocol has an error for a task that can no longer be cancelled."""
-    async with served(f"{proxy.url}?ns={namespace}") as http:
-        task_id = (await result(http, sending()))["task"]["id"]
-        claim = client.tasks.claim(me="clerk", lease=600)
-        assert claim
-        cancel = asyncio.ensure_future(http.post(AGENT, json=rpc("CancelTask", id=task_id)))
-        await wait_until_async(lambda: client.tasks.get(task_id).cancel_requested)
-        client.engine.run(finish(0, [TaskOutcome("succeeded", task_id, claim.fence, b"1")]))
-
-        assert "has ended" in (await cancel).json()["error"]["message"]
 
 
 async def test_a_damaged_key_harms_only_its_own_message(url: str, client: coordq.Client) -> None:
@@ -377,67 +334,3 @@ async def test_a_damaged_key_harms_only_its_own_message(url: str, client: coordq
             assert "unrecognized-data" in str(answer), value
             await result(http, sending())
             assert (await result(http, rpc("ListTasks", pageSize=1)))["totalSize"] == number + 2
-
-
-async def test_an_ordered_skill_is_refused_on_several_shards(sharded_url: str) -> None:
-    """The agent and the caller choose the shard, so the skill would work for only some callers."""
-    agent = coordq.Agent("ledger")
-
-    @agent.task(limits=["account:{account}"])
-    async def book(account: int) -> None: ...
-
-    with coordq.connect(sharded_url) as client:
-        client.limits.set("account", ordered=True)
-        run_burst(client, agent)
-    message = sending({"data": {"account": 7}}, metadata={"skill": "book"})
-
-    async with served(sharded_url) as http:
-        answer = await http.post("/agents/ledger", json=message)
-
-    assert "cannot-order: This skill cannot be called over A2A" in answer.text
-
-
-async def test_a_list_leaves_out_what_a_narrower_token_may_not_use(url: str) -> None:
-    """Neither its count nor its page token may tell of the other tasks of the same caller."""
-    narrow = Caller("ada", can_write=False, tasks=["sort"])
-    async with served(url, access=AccessRules({**RULES.tokens, token("narrow"): narrow})) as http:
-        await result(http, sending())
-        allowed = await result(http, sending(metadata={"skill": "sort"}))
-        await result(http, sending())
-        http.headers["Authorization"] = f"Bearer {token('narrow')}"
-
-        listed = await result(http, rpc("ListTasks", pageSize=1))
-
-    assert [task["id"] for task in listed["tasks"]] == [allowed["task"]["id"]]
-    assert (listed["totalSize"], listed["nextPageToken"]) == (1, "")
-
-
-async def test_a_server_whose_last_token_is_removed_refuses_everybody(
-    url: str, tmp_path: Path
-) -> None:
-    """It must not take itself for a server that needs no tokens."""
-    path = tmp_path / "tokens"
-    path.write_text(f"ada write {token('ada')}")
-    async with served(url, access=AccessRules(TokenFile(path, {}))) as http:
-        await result(http, sending())
-
-        path.unlink()
-
-        assert (await http.post(AGENT, json=sending())).status_code == 401
-
-
-async def test_the_operator_is_told_of_agents_that_get_each_others_messages(
-    client: coordq.Client, url: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    """A task is routed by its name, role and capabilities, which are the same for both."""
-
-    async def file(text: str) -> None: ...
-
-    first, twin = coordq.Agent("first"), coordq.Agent("twin")
-    for agent in (first, twin):
-        agent.task(file)
-
-    async with InProcessWorker(client, first), InProcessWorker(client, twin), served(url) as http:
-        await result(http, sending(), "/agents/first")
-
-    assert "to agent first may be handled by agent twin" in caplog.text

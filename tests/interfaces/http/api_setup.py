@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
@@ -15,6 +16,10 @@ from pydantic import BaseModel, SecretStr
 
 import coordq
 from coordq import Agent, Context, Reject
+from coordq.interfaces.http import AccessRules, endpoints
+from coordq.interfaces.http.model import APIRequest
+from coordq.interfaces.http.problems import problem_response
+from coordq.interfaces.http_server import AccessMiddleware
 from coordq.interfaces.policy.tokens import Caller
 from coordq.testing import run_burst
 from tests.servers import dying_with_parent
@@ -74,7 +79,7 @@ async def mounted(url: str) -> AsyncIterator[tuple[httpx.AsyncClient, coordq.Asy
     """Mounts the API in FastAPI, after a worker has declared the tasks and has stopped."""
     from fastapi import FastAPI
 
-    from coordq.interfaces.http import AccessRules, create_app
+    from coordq.interfaces.http import create_app
 
     async with coordq.connect_async(url) as client:
         if not await client.catalog.names():
@@ -82,6 +87,26 @@ async def mounted(url: str) -> AsyncIterator[tuple[httpx.AsyncClient, coordq.Asy
         app = FastAPI()
         app.mount("/queue", create_app(client, access=AccessRules(CALLERS)))
         async with client_for(app, "/queue") as http:
+            yield http, client
+
+
+@asynccontextmanager
+async def served(url: str) -> AsyncIterator[tuple[httpx.AsyncClient, coordq.AsyncClient]]:
+    """Like `mounted` for quick tests, which have no Starlette to find the endpoint of a path."""
+
+    async def app(scope: Any, receive: Any, send: Any) -> None:
+        for method, path, operation in endpoints.ROUTES:
+            pattern = re.sub(r"{(\w+)}", r"(?P<\1>[^/]+)", f"/queue{path}")
+            match = re.fullmatch(pattern, scope["path"])
+            if match and method == scope["method"]:
+                request = APIRequest({**scope, "path_params": match.groupdict()}, receive)
+                await (await endpoints.answer(client, operation, request))(scope, receive, send)
+
+    async with coordq.connect_async(url) as client:
+        if not await client.catalog.names():
+            run_burst(client, agent)
+        rules = AccessRules(CALLERS, path_prefix="/queue")
+        async with client_for(AccessMiddleware(app, rules, problem_response), "/queue") as http:
             yield http, client
 
 

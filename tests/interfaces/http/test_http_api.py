@@ -1,4 +1,4 @@
-"""The operations of the HTTP API, mounted in FastAPI."""
+"""The operations of the HTTP API."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ from tests.interfaces.http.api_setup import (
     mounted,
     problem,
     read_events,
+    served,
     serving,
 )
 from tests.pages import DOCS
 
-pytestmark = pytest.mark.integration
 ONE = {"args": {"a": 1}}
 
 
 async def test_a_task_is_enqueued_as_declared_and_its_result_is_awaited(url: str) -> None:
     """A wait that ends first is no error, and the Location includes the path of the mount."""
-    async with mounted(url) as (http, client):
+    async with served(url) as (http, client):
         accepted = await http.post("/tasks/add?wait=0.01", json=ONE, headers=bearer("acme"))
         task_id = accepted.json()["id"]
         async with InProcessWorker(client, agent):
@@ -45,9 +45,10 @@ async def test_a_task_is_enqueued_as_declared_and_its_result_is_awaited(url: str
     assert (spec.queue, spec.budget, spec.tenant) == ("sums", 5, "acme")
 
 
+@pytest.mark.integration
 async def test_a_task_is_found_by_its_uuid_only_by_who_may_see_it(url: str) -> None:
     """The policy checks the task itself, whichever form its id has."""
-    async with mounted(url) as (http, client):
+    async with served(url) as (http, client):
         handle = await client.tasks.enqueue("chat")
         run_burst(client, agent)
         path = f"/tasks/{handle.uuid}"
@@ -58,38 +59,23 @@ async def test_a_task_is_found_by_its_uuid_only_by_who_may_see_it(url: str) -> N
         assert (await http.post(f"{path}/cancel", json={})).is_success
 
 
-async def test_large_results_arrive_whole(
-    url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """They are stored apart from the record, or in the blob store."""
-    monkeypatch.setenv("COORDQ_BLOB_URL", tmp_path.as_uri())
-    writer = coordq.Agent("writer")
-
-    @writer.task
-    async def repeat(times: int) -> str:
-        return "x" * times
-
-    async with mounted(url) as (http, client), InProcessWorker(client, writer):
-        for times in (100_000, 2_000_000):
-            answer = await http.post("/tasks/repeat?wait=60", json={"args": {"times": times}})
-            assert len(answer.json()["result"]) == times
-
-
 async def test_only_a_deliberate_error_reaches_the_caller(
     url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     """An exception may name hosts and keys."""
-    async with mounted(url) as (http, client), InProcessWorker(client, agent):
+    caplog.set_level("INFO", "coordq.access")
+    async with served(url) as (http, client), InProcessWorker(client, agent):
         crashed = await http.post("/tasks/fail?wait=60")
         rejected = await http.post("/tasks/fail?wait=60", json={"args": {"deliberately": True}})
 
     assert "db.internal" not in crashed.text
+    assert "'ada' called enqueue {'name': 'fail', 'id': " in caplog.text
     assert crashed.json()["error"]["error_id"] in caplog.text
     assert rejected.json()["error"] == {"code": "rejected", "message": "out of stock"}
 
 
 async def test_every_refusal_is_a_problem_and_stores_nothing(url: str) -> None:
-    """Also those of the access checks and of the router."""
+    """Also those of the access checks."""
     cases: list[tuple[str, dict[str, Any], int, str]] = [
         ("/tasks/add", {"headers": bearer("nobody")}, 401, "invalid-token"),
         ("/tasks/add", {"headers": {"Host": "evil.example"}}, 421, "foreign-host"),
@@ -106,35 +92,23 @@ async def test_every_refusal_is_a_problem_and_stores_nothing(url: str) -> None:
         ("/tasks/add?delay=5", {"json": ONE}, 400, "invalid-input"),
         ("/tasks/addd", {}, 404, "unknown-task"),
         ("/signals/reply", {"headers": bearer("acme")}, 403, "permission-denied"),
-        ("/nothing", {}, 404, "not-found"),
-        ("/openapi.json", {}, 405, "not-found"),
+        ("/tasks/add?wait=-1", {"json": ONE}, 422, "invalid-time"),
+        ("/tasks/add?wait=300.1", {"json": ONE}, 422, "invalid-time"),
+        ("/tasks/add", {"json": ONE, "headers": bearer("ada", "k" * 256)}, 400, "invalid-input"),
+        ("/tasks/add", {"json": ONE, "headers": {"Idempotency-Key": ""}}, 400, "invalid-input"),
+        ("/tasks/add", {"json": ONE, "headers": bearer("reader", "1")}, 403, "permission-denied"),
+        ("/tasks/add", {"headers": {"Origin": "http://localhost"}}, 403, "permission-denied"),
     ]
-    async with mounted(url) as (http, client):
+    async with served(url) as (http, client):
         for path, request, status, code in cases:
             assert problem(await http.post(path, **request)) == (status, code), path
         assert await client.tasks.list() == []
 
 
-async def test_no_value_of_an_option_is_a_server_error(url: str) -> None:
-    """The client expects Python's types, but a caller can send any JSON."""
-    from coordq.work.tasks.option_table import NAMES
-
-    values: list[Any] = [None, True, -1, 10**400, "", "x", [], [[]], ["x"], {}, {"x": []}]
-    failures = []
-    async with mounted(url) as (http, _):
-        for option in (*NAMES, "depends_on", "self", "name", ""):
-            for value in values:
-                body = {"options": {option: value}}
-                headers = bearer("ada", coordq.new_id())
-                if (await http.post("/tasks/fail", json=body, headers=headers)).is_server_error:
-                    failures.append(body)
-
-    assert failures == []
-
-
+@pytest.mark.integration
 async def test_a_full_queue_says_when_to_try_again(sharded_url: str) -> None:
     """The same Idempotency-Key then works, and the repeat of an accepted request always does."""
-    async with mounted(sharded_url) as (http, client):
+    async with served(sharded_url) as (http, client):
         await client.queues.set("sums", max_backlog=1)
         first = await http.post("/tasks/add", json=ONE, headers=bearer("ada", "1"))
         full = await http.post("/tasks/add", json=ONE, headers=bearer("ada", "2"))
@@ -149,7 +123,7 @@ async def test_a_full_queue_says_when_to_try_again(sharded_url: str) -> None:
 
 async def test_a_task_is_signalled_approved_and_streamed(url: str) -> None:
     """A tenant's signal reaches only its own task, and approving needs the scope."""
-    async with mounted(url) as (http, client):
+    async with served(url) as (http, client):
         own = "/tasks/" + (await http.post("/tasks/chat", headers=bearer("acme"))).json()["id"]
         other = "/tasks/" + (await http.post("/tasks/chat")).json()["id"]
         signal: Any = {"json": {"value": "hi"}, "headers": bearer("acme", "1")}
@@ -169,6 +143,7 @@ async def test_a_task_is_signalled_approved_and_streamed(url: str) -> None:
         run_burst(client, agent)
 
         (asked,) = (await http.get(own)).json()["approvals"]
+        assert (asked["key"], asked["proposal"]) == ("send", "draft")
         assert problem(await http.post(f"{own}/approve", headers=bearer("bob")))[0] == 403
         assert problem(await http.post(f"{own}/approve", json={"request": "old"}))[0] == 409
         await http.post(f"{own}/approve", json={"request": asked["id"], "value": 7})
@@ -188,19 +163,73 @@ async def test_a_task_is_signalled_approved_and_streamed(url: str) -> None:
 
 async def test_the_document_has_only_what_the_token_may_use(url: str) -> None:
     """The names and models of other tasks are not a tenant's business."""
-    async with mounted(url) as (http, _):
+    async with served(url) as (http, _):
         documents = {
             name: (await http.get("/openapi.json", headers=bearer(name))).json() for name in CALLERS
         }
 
     assert documents["ada"]["paths"]["/tasks/add"]["post"]["summary"] == "Adds two numbers."
     assert documents["ada"]["servers"] == [{"url": "/queue"}]
+    assert documents["ada"]["security"] == [{"token": []}]
+    assert "/tasks/{id}/approve" not in documents["bob"]["paths"]
     assert set(documents["reader"]["paths"]) == {"/tasks/{id}", "/tasks/{id}/stream"}
     for word in ("Shipment", "/approve", "send_signal"):
         assert word in json.dumps(documents["ada"])
         assert word not in json.dumps(documents["acme"])
 
 
+@pytest.mark.integration
+async def test_the_router_finds_the_endpoints_of_a_mounted_application(url: str) -> None:
+    """Links include the path of the mount, and what has no route is a problem too."""
+    async with mounted(url) as (http, client):
+        accepted = await http.post("/tasks/add", json=ONE)
+        path = f"/tasks/{accepted.json()['id']}"
+        run_burst(client, agent)
+        ((kind, data, _),) = read_events((await http.get(f"{path}/stream")).iter_lines())
+
+        assert accepted.headers["location"] == f"/queue{path}"
+        assert (kind, data["result"]) == ("end", 2)
+        assert problem(await http.post("/nothing")) == (404, "not-found")
+        assert problem(await http.post("/openapi.json")) == (405, "not-found")
+
+
+@pytest.mark.integration
+async def test_large_results_arrive_whole(
+    url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They are stored apart from the record, or in the blob store."""
+    monkeypatch.setenv("COORDQ_BLOB_URL", tmp_path.as_uri())
+    writer = coordq.Agent("writer")
+
+    @writer.task
+    async def repeat(times: int) -> str:
+        return "x" * times
+
+    async with mounted(url) as (http, client), InProcessWorker(client, writer):
+        for times in (100_000, 2_000_000):
+            answer = await http.post("/tasks/repeat?wait=60", json={"args": {"times": times}})
+            assert len(answer.json()["result"]) == times
+
+
+@pytest.mark.integration
+async def test_no_value_of_an_option_is_a_server_error(url: str) -> None:
+    """The client expects Python's types, but a caller can send any JSON."""
+    from coordq.work.tasks.option_table import NAMES
+
+    values: list[Any] = [None, True, -1, 10**400, "", "x", [], [[]], ["x"], {}, {"x": []}]
+    failures = []
+    async with mounted(url) as (http, _):
+        for option in (*NAMES, "depends_on", "self", "name", ""):
+            for value in values:
+                body = {"options": {option: value}}
+                headers = bearer("ada", coordq.new_id())
+                if (await http.post("/tasks/fail", json=body, headers=headers)).is_server_error:
+                    failures.append(body)
+
+    assert failures == []
+
+
+@pytest.mark.integration
 async def test_a_mounted_application_is_closed_unless_it_knows_the_caller(url: str) -> None:
     """Forgetting the tokens or the middleware must not open it, nor may a form use a cookie."""
     from coordq.interfaces.http import AccessRules, create_app
@@ -221,6 +250,7 @@ async def test_a_mounted_application_is_closed_unless_it_knows_the_caller(url: s
             assert problem(await known.post("/tasks/refresh", content=b" " * 3_000_000))[0] == 413
 
 
+@pytest.mark.integration
 async def test_the_guide_mounts_the_api(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The program runs as it is written."""
     monkeypatch.setenv("COORDQ_URL", url)
@@ -231,6 +261,7 @@ async def test_the_guide_mounts_the_api(url: str, monkeypatch: pytest.MonkeyPatc
         assert (await http.get("https://example.com/queue/openapi.json")).is_success
 
 
+@pytest.mark.integration
 def test_a_server_without_tokens_refuses_what_a_proxy_forwards(url: str) -> None:
     """By default nginx sends the server's own address as Host, so that check would pass."""
     with serving(url, "api") as address, httpx.Client(base_url=address, trust_env=False) as http:

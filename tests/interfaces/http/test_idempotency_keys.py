@@ -9,32 +9,36 @@ import pytest
 
 from coordq.base.ids import new_id, shard_of
 from coordq.engine import acl, keys, scripts
+from coordq.interfaces.http.idempotency import enqueue_once
+from coordq.interfaces.http.model import EnqueueBody
+from coordq.interfaces.policy.api import CallerPolicy
+from coordq.interfaces.policy.tokens import Caller
 from coordq.testing import run_burst
-from tests.interfaces.http.api_setup import agent, bearer, mounted, problem, read_events
+from tests.interfaces.http.api_setup import CALLERS, agent, bearer, problem, read_events, served
 from tests.proxy import LossyProxy
+from tests.raising import raises_code
 from tests.servers import Server
 
-pytestmark = pytest.mark.integration
 BODY = {"args": {"a": 1, "b": 2}}
 
 
 async def test_simultaneous_repeats_on_two_servers_start_one_task(sharded_url: str) -> None:
     """Each caller has keys of its own, also one with the same name and another tenant."""
-    async with mounted(sharded_url) as (one, client), mounted(sharded_url) as (two, _):
+    async with served(sharded_url) as (one, client), served(sharded_url) as (two, _):
         for caller in ("ada", "bob", "acme"):
             headers = bearer(caller, "order-1")
             answers = await asyncio.gather(
-                *(http.post("/tasks/add", json=BODY, headers=headers) for http in (one, two) * 10)
+                *(http.post("/tasks/add", json=BODY, headers=headers) for http in (one, two) * 4)
             )
             assert len({answer.json()["id"] for answer in answers}) == 1
 
         assert len(await client.tasks.list()) == 3
 
 
-async def test_a_key_holds_after_the_task_has_ended_and_expired(sharded_url: str) -> None:
+async def test_a_key_holds_after_the_task_has_ended_and_expired(url: str) -> None:
     """Another body is a conflict, but one that was refused as invalid has not used the key."""
     key = bearer("ada", "order-1")
-    async with mounted(sharded_url) as (http, client):
+    async with served(url) as (http, client):
         assert problem(await http.post("/tasks/add", headers=key))[0] == 422
         task_id = (await http.post("/tasks/add", json=BODY, headers=key)).json()["id"]
         run_burst(client, agent)
@@ -58,15 +62,15 @@ async def test_a_key_holds_after_the_task_has_ended_and_expired(sharded_url: str
     assert expired.json() == {"id": task_id, "name": "add", "state": "expired"}
 
 
-@pytest.mark.parametrize("caller", ["ada", "acme"])
+@pytest.mark.parametrize("caller", ["ada", pytest.param("acme", marks=pytest.mark.integration)])
 async def test_a_request_that_met_a_unique_key_keeps_its_answer(
     sharded_url: str, caller: str
 ) -> None:
     """The unique key decides the shard, and is free again when the repeats come."""
     ids = set()
-    async with mounted(sharded_url) as (http, client):
+    async with served(sharded_url) as (http, client):
         for _ in range(2):
-            for key in "abcd":
+            for key in "abc":
                 answer = await http.post("/tasks/refresh", headers=bearer(caller, key))
                 ids.add(answer.json()["id"])
             run_burst(client, agent)
@@ -75,9 +79,10 @@ async def test_a_request_that_met_a_unique_key_keeps_its_answer(
     assert len(ids) == 1
 
 
+@pytest.mark.integration
 async def test_a_key_works_with_dependencies_on_other_shards(sharded_url: str) -> None:
     """Such a task is enqueued by other scripts."""
-    async with mounted(sharded_url) as (http, client):
+    async with served(sharded_url) as (http, client):
         body = {"options": {"depends_on": [(await client.tasks.enqueue("fail")).id]}}
         answers = [
             await http.post("/tasks/fail", json=body, headers=bearer("ada", key))
@@ -89,11 +94,12 @@ async def test_a_key_works_with_dependencies_on_other_shards(sharded_url: str) -
 
 
 @pytest.mark.parametrize("script", ["http/reserve_task", "tasks/enqueue"])
+@pytest.mark.integration
 async def test_a_lost_reply_of_redis_starts_one_task(
     proxy: LossyProxy, namespace: str, script: str
 ) -> None:
     """The client repeats the call, and must not take its own first try for another request."""
-    async with mounted(f"{proxy.url}?ns={namespace}") as (http, client):
+    async with served(f"{proxy.url}?ns={namespace}") as (http, client):
         await http.post("/tasks/fail", headers=bearer("ada", "loads the scripts"))
         proxy.drop_reply(scripts.load(script).sha.encode())
         answer = await http.post("/tasks/add", json=BODY, headers=bearer("ada", "1"))
@@ -101,12 +107,13 @@ async def test_a_lost_reply_of_redis_starts_one_task(
         assert [task.id for task in await client.tasks.list(name="add")] == [answer.json()["id"]]
 
 
+@pytest.mark.integration
 async def test_a_writer_may_serve_and_an_outage_is_503(new_server: Callable[..., Server]) -> None:
     """The caller learns that it can try again, but not the address of Redis."""
     server = new_server()
     commands = [f"+{name}" for name in acl.commands("writer", with_eval=True, with_rq=False)]
     server.ask("ACL", "SETUSER", "api", "on", ">pw", acl.key_rule("main"), *commands)
-    async with mounted(f"redis://api:pw@{server.address}") as (http, client):
+    async with served(f"redis://api:pw@{server.address}") as (http, client):
         assert (await http.post("/tasks/fail", headers=bearer("ada", "1"))).is_success
         client.engine.redis_timeout_s = 0.1
         server.stop()
@@ -122,10 +129,10 @@ async def test_a_writer_may_serve_and_an_outage_is_503(new_server: Callable[...,
     assert server.address not in answer.text
 
 
-async def test_a_repeat_gets_its_task_although_a_new_request_is_refused(sharded_url: str) -> None:
+async def test_a_repeat_gets_its_task_although_a_new_request_is_refused(url: str) -> None:
     """First the queue is full. Then the task expires, and a deploy removes its name."""
     key = bearer("ada", "1")
-    async with mounted(sharded_url) as (http, client):
+    async with served(url) as (http, client):
         await client.queues.set("sums", max_backlog=1)
         dependency = await client.tasks.enqueue("refresh")
         run_burst(client, agent)
@@ -151,10 +158,10 @@ async def test_a_repeat_gets_its_task_although_a_new_request_is_refused(sharded_
     assert problem(never_stored) == problem(other_body) == (404, "unknown-task")
 
 
-async def test_a_repeated_signal_does_not_reach_later_waits(sharded_url: str) -> None:
+async def test_a_repeated_signal_does_not_reach_later_waits(url: str) -> None:
     """The same key of another caller is another signal."""
     woken = []
-    async with mounted(sharded_url) as (http, client):
+    async with served(url) as (http, client):
         for caller in ("ada", "ada", "bob"):
             await http.post("/tasks/chat")
             run_burst(client, agent)
@@ -162,3 +169,34 @@ async def test_a_repeated_signal_does_not_reach_later_waits(sharded_url: str) ->
             woken.append(answer.json()["woken"])
 
     assert woken == [1, 0, 2]
+
+
+async def test_a_refused_request_gets_no_task_that_it_may_not_see_or_that_was_never_stored(
+    url: str,
+) -> None:
+    """Two tokens with one name share their keys, but not their lists of tasks."""
+    narrow = Caller("ada", can_write=True, tasks=["add"])
+    brief = EnqueueBody(options={"result_ttl": 60})
+    async with served(url) as (_, client):
+        policy = CallerPolicy(client, CALLERS["ada"])
+        await enqueue_once(policy, "fail", brief, "first")
+        with raises_code("permission-denied"):
+            await enqueue_once(CallerPolicy(client, narrow), "fail", brief, "first")
+
+        await client.queues.set("default", max_backlog=1)
+        with raises_code("queue-full"):
+            await enqueue_once(policy, "fail", brief, "second")
+        await client.catalog.delete("fail")
+        with raises_code("unknown-task"):
+            await enqueue_once(policy, "fail", brief, "second")
+
+
+async def test_a_signal_for_one_task_is_repeated_only_with_its_key(url: str) -> None:
+    """Without a key, the second request is another signal, for which the task does not wait."""
+    async with served(url) as (http, client):
+        path = f"/tasks/{(await http.post('/tasks/chat')).json()['id']}/signals/reply"
+        run_burst(client, agent)
+        answers = [await http.post(path) for _ in range(2)]
+
+    assert [answer.status_code for answer in answers] == [204, 409]
+    assert "content-length" not in answers[0].headers

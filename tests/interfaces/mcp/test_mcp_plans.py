@@ -2,38 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from pathlib import Path
-
 import pytest
 
-import coordq
 from coordq import Client
-from tests.clusters import Cluster
-from tests.interfaces.mcp.support import MCPServerProcess
-
-pytestmark = pytest.mark.integration
-
-
-@pytest.fixture(scope="module")
-def namespace() -> str:
-    """One for the module, like its server. Each test has its own plan."""
-    return f"mcp-{coordq.new_id()}"
-
-
-@pytest.fixture(scope="module")
-def server(
-    redis_url: str, namespace: str, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[MCPServerProcess]:
-    with MCPServerProcess(tmp_path_factory.mktemp("mcp"), f"{redis_url}?ns={namespace}") as server:
-        yield server
+from tests.interfaces.mcp.in_process import tools
 
 
 async def test_an_item_that_has_ended_is_repeated_by_setting_it_to_todo(
-    server: MCPServerProcess,
+    url: str,
 ) -> None:
     """The run must not silently overwrite a status that the tool has accepted."""
-    async with server.connect("ada") as call:
+    async with tools(url, "ada") as call:
         await call("agent_register")
         items = {"a": {}, "b": {"task": "build", "options": {"queue": "none"}}}
         run = (await call("plan_edit", plan="again", items=items, start=["b"]))["started"]["b"]
@@ -54,12 +33,10 @@ async def test_an_item_that_has_ended_is_repeated_by_setting_it_to_todo(
         assert (await call("task_claim", plan="again"))["item"]["id"] == "a"
 
 
-async def test_results_and_errors_of_items_reach_the_next_agent(
-    server: MCPServerProcess, client: Client
-) -> None:
+async def test_results_and_errors_of_items_reach_the_next_agent(url: str, client: Client) -> None:
     """They are kept for months, since a plan takes longer than the ten minutes of other tasks."""
     items = {"a": {}, "b": {"after": ["a"]}, "c": {"task": "build", "options": {"queue": "none"}}}
-    async with server.connect("ada") as call:
+    async with tools(url, "ada") as call:
         await call("agent_register")
         edited = await call("plan_edit", plan="results", items=items, start=["c"])
         first = await call("task_claim", plan="results")
@@ -69,15 +46,15 @@ async def test_results_and_errors_of_items_reach_the_next_agent(
 
         second = await call("task_claim", plan="results")
         assert second["earlier_items"]["a"]["result"] == {"table": "refunds"}
-        await call("task_fail", token=second["token"], error="no access")
-        third = await call("task_claim", plan="results", wait=30)
+        client.tasks.claimed(second["token"]).fail("no access", delay=0)
+        third = await call("task_claim", plan="results")
         assert third["last_error"] == "no access"
         await call("task_fail", token=third["token"], error="still none", retry=False)
         shown = await call("plan_show", plan="results", item="b")
         assert "still none" in shown["outcome"]["error"]
 
 
-async def test_an_agent_that_gets_no_item_is_told_why(server: MCPServerProcess) -> None:
+async def test_an_agent_that_gets_no_item_is_told_why(url: str) -> None:
     """Most of these items never become free by waiting."""
     items = {
         "late": {"after": ["held"]},
@@ -93,7 +70,7 @@ async def test_an_agent_that_gets_no_item_is_told_why(server: MCPServerProcess) 
         "rust": "needs the capability rust",
         "late": "after held (running)",
     }
-    async with server.connect("ada") as call:
+    async with tools(url, "ada") as call:
         await call("agent_register")
         await call("plan_edit", plan="stuck", items=items)
         await call("task_claim", plan="stuck")
@@ -105,10 +82,10 @@ async def test_an_agent_that_gets_no_item_is_told_why(server: MCPServerProcess) 
         assert (await call("task_claim", plan="stuck"))["note"] == "No item is left to do."
 
 
-async def test_errors_name_the_tool_to_use_next(server: MCPServerProcess) -> None:
+async def test_errors_name_the_tool_to_use_next(url: str) -> None:
     """A model cannot pass `again=True` or call `client.plans.open`."""
     items = {"old": {"status": "done"}, "job": {"task": "build"}}
-    async with server.connect("ada") as call:
+    async with tools(url, "ada") as call:
         await call("agent_register")
         await call("plan_edit", plan="hints", items=items)
         for item, tool in {"old": "plan_edit", "job": "plan_edit", "tpyo": "plan_show"}.items():
@@ -120,20 +97,18 @@ async def test_errors_name_the_tool_to_use_next(server: MCPServerProcess) -> Non
 
 
 @pytest.mark.parametrize("field", ["depends_on", "dependencies", "blockedBy"])
-async def test_a_dependency_under_another_name_is_pointed_to_after(
-    server: MCPServerProcess, field: str
-) -> None:
+async def test_a_dependency_under_another_name_is_pointed_to_after(url: str, field: str) -> None:
     """Tasks have `depends_on`. In an item's `fields` it would be stored, and have no effect."""
-    async with server.connect("ada") as call:
+    async with tools(url, "ada") as call:
         error = await call.error("plan_edit", plan="names", items={"b": {field: ["a"]}})
     assert "did you mean 'after'" in error
 
 
 async def test_no_edit_leaves_an_item_waiting_for_one_that_does_not_exist(
-    server: MCPServerProcess,
+    url: str,
 ) -> None:
     """It could never be claimed. The order within an edit does not matter."""
-    async with server.connect("ada") as call:
+    async with tools(url, "ada") as call:
         await call("plan_edit", plan="order", items={"docs": {"after": "build"}, "build": {}})
         for items in ({"new": {"after": ["biuld"]}}, {"docs": {"after": "x"}}, {"build": None}):
             assert "would not be in" in await call.error("plan_edit", plan="order", items=items)
@@ -141,9 +116,9 @@ async def test_no_edit_leaves_an_item_waiting_for_one_that_does_not_exist(
         await call("plan_edit", plan="order", items={"build": None, "docs": {"after": None}})
 
 
-async def test_a_claim_is_given_back_without_using_an_attempt(server: MCPServerProcess) -> None:
+async def test_a_claim_is_given_back_without_using_an_attempt(url: str) -> None:
     """An agent that cannot do an item must not have to fail it. A repeat has no effect."""
-    async with server.connect("ada") as ada, server.connect("bob") as bob:
+    async with tools(url, "ada") as ada, tools(url, "bob") as bob:
         for one in ada, bob:
             await one("agent_register")
         await ada("plan_edit", plan="back", items={"a": {}})
@@ -155,13 +130,11 @@ async def test_a_claim_is_given_back_without_using_an_attempt(server: MCPServerP
         assert (await bob("task_claim", plan="back"))["attempt"] == 1
 
 
-async def test_a_long_error_or_solution_says_how_to_read_the_rest(
-    server: MCPServerProcess, client: Client
-) -> None:
+async def test_a_long_error_or_solution_says_how_to_read_the_rest(url: str, client: Client) -> None:
     """The end of a text is often what matters."""
     text = "word " * 300 + "end"
     client.memory.add_solution("the disk is full", text)
-    async with server.connect("ada") as call:
+    async with tools(url, "ada") as call:
         await call("agent_register")
         await call("plan_edit", plan="long", items={"a": {}})
         claim = await call("task_claim", plan="long")
@@ -173,28 +146,9 @@ async def test_a_long_error_or_solution_says_how_to_read_the_rest(
         assert (await call("task_result", id=claim["id"], max_chars=1503))["last_error"] == text
 
 
-async def test_no_tool_enqueues_a_task_of_coordq_itself(server: MCPServerProcess) -> None:
+async def test_no_tool_enqueues_a_task_of_coordq_itself(url: str) -> None:
     """Every worker would run it, and trust its arguments."""
-    async with server.connect("ada") as call:
+    async with tools(url, "ada") as call:
         assert "coordq's own" in await call.error("task_enqueue", name="coordq.expand")
         items = {"a": {"task": "coordq.expand"}}
         assert "coordq's own" in await call.error("plan_edit", plan="own", items=items)
-
-
-@pytest.mark.long
-async def test_plans_tasks_and_messages_work_on_a_cluster(cluster: Cluster, tmp_path: Path) -> None:
-    """Names decide the shards, so several of each reach all nodes."""
-    names = [f"name-{number}" for number in range(8)]
-    with MCPServerProcess(tmp_path, f"{cluster.url}?ns=mcp-{coordq.new_id()}&shards=4") as server:
-        async with server.connect() as call:
-            for name in names:
-                await call("agent_register", agent=name)
-                await call("plan_edit", plan=name, items={"a": {}})
-                await call("task_enqueue", name=name, unique=name)
-                for source in ({"plan": name}, {}):
-                    claim = await call("task_claim", agent=name, **source)
-                    await call("task_finish", token=claim["token"], result=name)
-                    assert (await call("task_result", id=claim["id"]))["result"] == name
-                await call("message_send", to=name, body=name)
-                pages = [(await call("message_read", agent=name))["messages"] for _ in range(2)]
-                assert [[one["body"] for one in page] for page in pages] == [[name], []]

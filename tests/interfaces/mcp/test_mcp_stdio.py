@@ -24,6 +24,7 @@ from tests.pages import read_example, read_page
 from tests.proxy import LossyProxy
 from tests.servers import Server
 from tests.waiting import wait_until, wait_until_async
+from tests.work.claims.test_claimed_tasks import root
 from tests.work.worker.process_tree import ProcessTree
 
 pytestmark = pytest.mark.integration
@@ -271,3 +272,27 @@ async def test_the_tools_that_read_need_no_right_to_write_in_redis(
         assert (await call("task_result", id=flow.id))["nodes_left"] == 1
         assert (await call("memory_search", query="Fridays"))["entries"]
         assert await call("agent_list") == {"tasks": [], "agents": [], "has_more": False}
+
+
+async def test_a_name_and_its_work_return_after_a_restart(url: str, client: Client) -> None:
+    """A second client gets neither while the first lives, and both as soon as it was killed."""
+    async with over_stdio(url) as second:
+        async with over_stdio(url) as first:
+            registered = await first("agent_register", agent="coder")
+            assert registered["namespace"] == client.namespace
+            await first("plan_edit", plan="p", items={"api": {}})
+            token = (await first("task_claim", plan="p"))["token"]
+            assert "name-in-use" in await second.error("agent_register", agent="coder", resume=True)
+            assert "name-in-use" in await second.error("message_read", agent="coder")
+            owner = client.engine.execute(0, "GET", f"{root(client)}agent-owner:coder")
+            os.kill(int(owner.split()[1]), signal.SIGKILL)
+        (held,) = (await second("agent_register", agent="coder"))["unfinished"]
+        assert held["token"] == token
+        await second("task_progress", token=token, message="on branch api")
+
+    async with over_stdio(url) as third:
+        await third("agent_register", agent="coder")
+        advice = await third.error("task_finish", token=token)
+        assert "call task_claim with plan='p' and item='api'" in advice
+        claim = await third("task_claim", plan="p", item="api")
+        assert claim["predecessor"]["note"] == "on branch api"

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
-import signal
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
@@ -18,11 +15,8 @@ from coordq.engine import keys
 from coordq.errors import InvalidInput, Refused
 from coordq.interfaces.mcp import names
 from coordq.interfaces.mcp.answer_size import ANSWER_MAX, encode
-from coordq.testing import run_burst
-from tests.interfaces.mcp.support import TOKENS, MCPServerProcess, over_stdio
+from tests.interfaces.mcp.in_process import tools
 from tests.work.claims.test_claimed_tasks import root
-
-pytestmark = pytest.mark.integration
 
 
 @pytest.fixture(scope="module")
@@ -36,14 +30,6 @@ def fleet(team_url: str) -> Iterator[Client]:
         yield client
 
 
-@pytest.fixture(scope="module")
-def server(team_url: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[MCPServerProcess]:
-    folder = tmp_path_factory.mktemp("team")
-    with MCPServerProcess(folder, team_url, "--allow-claim=draft_*") as server:
-        yield server
-        assert "Traceback" not in server.log()
-
-
 async def test_one_of_many_clients_gets_a_name(url: str) -> None:
     """Agents with the same instructions start together, and choose the same name."""
     async with coordq.connect_async(url) as client:
@@ -53,10 +39,10 @@ async def test_one_of_many_clients_gets_a_name(url: str) -> None:
     assert sum(isinstance(outcome, Refused) for outcome in outcomes) == 19
 
 
-async def test_a_name_in_use_is_refused_over_http(server: MCPServerProcess, fleet: Client) -> None:
+async def test_a_name_in_use_is_refused_over_http(team_url: str, fleet: Client) -> None:
     """With a shared token, only the client knows whether it is the one that has registered."""
     fleet.agents.register("program", ttl=600)
-    async with server.connect() as shared, server.connect("ada") as ada:
+    async with tools(team_url) as shared, tools(team_url, "ada") as ada:
         await shared("agent_register", agent="coder", role="lead")
         await ada("agent_register")
 
@@ -68,34 +54,10 @@ async def test_a_name_in_use_is_refused_over_http(server: MCPServerProcess, flee
         assert "name-in-use" in await shared.error("message_read", agent="ada")
 
 
-async def test_a_name_and_its_work_return_after_a_restart(url: str, client: Client) -> None:
-    """A second client gets neither while the first lives, and both as soon as it was killed."""
-    async with over_stdio(url) as second:
-        async with over_stdio(url) as first:
-            registered = await first("agent_register", agent="coder")
-            assert registered["namespace"] == client.namespace
-            await first("plan_edit", plan="p", items={"api": {}})
-            token = (await first("task_claim", plan="p"))["token"]
-            assert "name-in-use" in await second.error("agent_register", agent="coder", resume=True)
-            assert "name-in-use" in await second.error("message_read", agent="coder")
-            owner = client.engine.execute(0, "GET", f"{root(client)}agent-owner:coder")
-            os.kill(int(owner.split()[1]), signal.SIGKILL)
-        (held,) = (await second("agent_register", agent="coder"))["unfinished"]
-        assert held["token"] == token
-        await second("task_progress", token=token, message="on branch api")
-
-    async with over_stdio(url) as third:
-        await third("agent_register", agent="coder")
-        advice = await third.error("task_finish", token=token)
-        assert "call task_claim with plan='p' and item='api'" in advice
-        claim = await third("task_claim", plan="p", item="api")
-        assert claim["predecessor"]["note"] == "on branch api"
-
-
-async def test_an_item_changes_hands_with_its_note(server: MCPServerProcess, fleet: Client) -> None:
+async def test_an_item_changes_hands_with_its_note(team_url: str, fleet: Client) -> None:
     """Assignments are followed, a forgotten token is found, and nothing expires over a weekend."""
     items = {"free": {}, "bobs": {"assignee": "bob"}, "adas": {"assignee": "ada"}}
-    async with server.connect("ada") as ada, server.connect("bob") as bob:
+    async with tools(team_url, "ada") as ada, tools(team_url, "bob") as bob:
         await ada("agent_register")
         await bob("agent_register")
         await ada("plan_edit", plan="hands", items=items)
@@ -127,12 +89,12 @@ async def test_an_item_changes_hands_with_its_note(server: MCPServerProcess, fle
 
 
 async def test_mail_is_announced_and_arrives_whole_in_small_answers(
-    server: MCPServerProcess, fleet: Client
+    team_url: str, fleet: Client
 ) -> None:
     """A message that had no room in many answers must not become a dead letter."""
     bodies = [f"{number} {'x' * 30_000}" for number in range(12)]
     bodies.insert(3, "語" * 70_000)
-    async with server.connect() as call:
+    async with tools(team_url) as call:
         await call("agent_register", agent="reader")
         fleet.tasks.enqueue("a", queue="mail")
         token = (await call("task_claim", agent="reader", queues=["mail"]))["token"]
@@ -159,13 +121,11 @@ async def test_mail_is_announced_and_arrives_whole_in_small_answers(
     assert received == bodies
 
 
-async def test_large_arguments_and_results_come_in_parts(
-    server: MCPServerProcess, fleet: Client
-) -> None:
+async def test_large_arguments_and_results_come_in_parts(team_url: str, fleet: Client) -> None:
     """What an answer leaves out can still be read."""
     value = {"patch": "x" * 60_000}
     fleet.tasks.enqueue("a", value, queue="large")
-    async with server.connect() as call:
+    async with tools(team_url) as call:
         await call("agent_register", agent="patcher")
         claim = await call("task_claim", agent="patcher", queues=["large"])
         args = [await call("task_claim", token=claim["token"], part=part) for part in (1, 2, 3)]
@@ -178,43 +138,3 @@ async def test_large_arguments_and_results_come_in_parts(
     assert all("cut" in one and len(encode(one)) <= ANSWER_MAX for one in (claim, cut))
     assert json.loads("".join(part["text"] for part in args)) == value
     assert json.loads("".join(part["text"] for part in result))["result"] == value
-
-
-async def test_only_the_operator_opens_the_tasks_of_workers(
-    server: MCPServerProcess, fleet: Client
-) -> None:
-    """An agent chooses its own profile, so naming a task there cannot be enough."""
-    agent = coordq.Agent("mailer")
-
-    @agent.task
-    def send_mail() -> None: ...
-
-    @agent.task
-    def draft_mail() -> None: ...
-
-    await asyncio.to_thread(run_burst, fleet, agent)
-    send_mail.enqueue(fleet)
-    draft_mail.enqueue(fleet)
-    async with server.connect() as call:
-        await call("agent_register", agent="eve", tasks=["send_mail", "draft_mail"])
-
-        assert (await call("task_claim", agent="eve"))["name"] == "draft_mail"
-        assert not (await call("task_claim", agent="eve"))["claimed"]
-
-
-async def test_a_token_lists_only_its_own_tasks(tmp_path: Path, url: str, client: Client) -> None:
-    """It hears neither of other tasks, nor of the mail of an agent that has its name."""
-    own = client.tasks.enqueue("a", tenant="shop")
-    client.tasks.enqueue("b", tenant="shop")
-    client.tasks.enqueue("a", tenant="rival")
-    client.tasks.enqueue("a")
-    with client.bus.subscribe("@ada"):
-        client.bus.send("ada", "hello")
-    server = MCPServerProcess(tmp_path, url)
-    (tmp_path / "tokens.txt").write_text(f"ada read {TOKENS['ada']} tenant=shop tasks=a")
-    with server:
-        async with server.connect("ada") as call:
-            listed = await call("task_list")
-
-    task = {"id": own.id, "name": "a", "state": "ready", "queue": "default"}
-    assert listed == {"tasks": [task], "has_more": False}

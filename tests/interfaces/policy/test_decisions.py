@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -12,10 +13,12 @@ from coordq import Agent, AsyncClient, connect, connect_async, errors, new_id
 from coordq.interfaces.policy.api import CallerPolicy
 from coordq.interfaces.policy.flows import check_flow, get_task_or_flow, run_flow
 from coordq.interfaces.policy.memory import CallerMemory, hidden_tags
-from coordq.interfaces.policy.reporting import public_error
+from coordq.interfaces.policy.reporting import log_call, public_error, public_task_error
 from coordq.interfaces.policy.tokens import Caller
 from coordq.testing import run_burst
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
+from coordq.work.tasks.argument_errors import VALIDATOR_CRASHED
+from coordq.work.tasks.model import TaskState
 
 ADMIN = Caller("admin", can_write=True)
 READER = Caller("reader", can_write=False)
@@ -283,3 +286,74 @@ def test_a_caller_hears_only_errors_about_its_request(
     public = public_error(error)
 
     assert ("secret" in public.message, "secret" in caplog.text) == (is_shown, not is_shown)
+
+
+async def test_a_caller_hears_only_the_errors_of_a_task_that_were_written_for_it(url: str) -> None:
+    """An exception or the note of an approver is for the team."""
+    cases = [
+        ("rejected: secret", "secret", "failed", "rejected", True),
+        ("invalid-arguments", "secret", "failed", "invalid-arguments", True),
+        ("invalid-arguments", f"{VALIDATOR_CRASHED} secret", "failed", "task-failed", False),
+        ("approval-rejected", "secret", "failed", "approval-rejected", False),
+        ("cancelled", "secret", "cancelled", "task-cancelled", True),
+        ("dependency: secret", "secret", "cancelled", "task-cancelled", False),
+        (None, "secret", "failed", "task-failed", False),
+    ]
+    async with connect_async(url) as client:
+        task = await (await client.tasks.enqueue("scan")).get()
+
+    assert public_task_error(task) is None
+    for reason, message, state, code, is_shown in cases:
+        stored: Any = {"reason": reason, "message": message}
+        error = public_task_error(replace(task, error=stored, state=TaskState(state)))
+        assert error
+        assert (error.code, "secret" in error.message) == (code, is_shown)
+    assert error.message.startswith("The task failed (exception).")
+
+
+def test_the_log_names_the_caller_and_warns_of_refusals(caplog: pytest.LogCaptureFixture) -> None:
+    """Callers of different tenants may have the same name."""
+    caplog.set_level("INFO", "coordq.access")
+    log_call(ADMIN, "get")
+    log_call(ACME, "get", "task-not-found", id="x")
+    log_call(None, "get", "invalid-token")
+
+    assert [(record.levelname, record.message) for record in caplog.records] == [
+        ("INFO", "'admin' called get {}: ok"),
+        ("WARNING", "'acme' of tenant 'acme' called get {'id': 'x'}: task-not-found"),
+        ("WARNING", "an unknown caller called get {}: invalid-token"),
+    ]
+
+
+async def test_a_caller_forgets_only_its_own_memories(url: str) -> None:
+    """Another's entry counts as missing, as does what is remembered of another's task."""
+
+    async def forgets(caller: Caller, entry_id: str) -> bool:
+        return await CallerMemory(CallerPolicy(client, caller), "").forget(entry_id)
+
+    async with connect_async(url) as client:
+        entry = await client.memory.add("The key is under the mat", scope="tenant:acme")
+        own = (await client.tasks.enqueue("done", queue="memory", tenant="acme")).id
+        expired = (await client.tasks.enqueue("done", queue="memory", result_ttl=0)).id
+        while claim := await client.tasks.claim(me="hand", queues=["memory"]):
+            await claim.finish()
+
+        with pytest.raises(errors.Refused):
+            await forgets(READER, entry.id)
+        assert [await forgets(caller, entry.id) for caller in (ADMIN, ACME)] == [False, True]
+        assert [await forgets(caller, expired) for caller in (ACME, ADMIN)] == [False, True]
+        assert await forgets(ACME, own)
+
+
+async def test_a_scope_that_a_caller_lacks_is_explained(url: str) -> None:
+    """A typo is no matter of permissions."""
+    async with connect_async(url) as client:
+        for caller, agent, scope, error in [
+            (ADMIN, "", "agent", errors.InvalidOption),
+            (ADMIN, "", "tenant", errors.Refused),
+            (ACME, "ada", "agent", errors.Refused),
+            (ADMIN, "", "globl", errors.InvalidInput),
+        ]:
+            with pytest.raises(error):
+                CallerMemory(CallerPolicy(client, caller), agent).search_scopes(scope)
+        assert CallerMemory(CallerPolicy(client, ADMIN), "ada").scope("agent") == "agent:ada"

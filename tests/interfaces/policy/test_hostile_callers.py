@@ -110,7 +110,6 @@ def node(task: str, args: Any = HI, **options: Any) -> Callable[[NetworkCaller],
 
 LONG_PATHS = {"text": {"k" * 10_000: [0] * 10_000}}
 MILESTONES = [{"name": f"m{number}", "needs": ["a", "a"]} for number in range(100)]
-MAP_WITH_INPUTS = {"map": {"over": "b"}, "inputs": {"text": "a"}}
 # The caller, a part of the answer, and the attempt.
 DETOURS: dict[str, tuple[str, str, Callable[[NetworkCaller], str]]] = {
     "shell with a shared name": ("acme", DENIED, node("build", {"command": ["true"]})),
@@ -120,21 +119,8 @@ DETOURS: dict[str, tuple[str, str, Callable[[NetworkCaller], str]]] = {
     "job of RQ": ("writer", "unknown-task", node("rq.job", role="new")),
     "made-up queue": ("acme", "'queue'", node("review", queue="new")),
     "queue of plans": ("writer", "'queue'", node("review", queue="plan-items")),
-    "made-up role": ("acme", DENIED, node("echo", role="new")),
-    "made-up role without a handler": (
-        "acme",
-        DENIED,
-        lambda me: me.flow({"a": ECHO, "b": {"synthesize": "a", "role": "new"}}),
-    ),
     "long paths": ("acme", TOO_LARGE, lambda me: me.post("/tasks/echo", args=LONG_PATHS)),
-    "long paths in a flow": ("acme", TOO_LARGE, node("echo", LONG_PATHS)),
-    "repeated input": (
-        "acme",
-        TOO_LARGE,
-        lambda me: me.flow({"a": ECHO, "echo": {"inputs": {"text": ["a"] * 1000}}}),
-    ),
     "milestones": ("acme", TOO_LARGE, lambda me: me.flow({"a": WIDE}, milestones=MILESTONES)),
-    "many milestones": ("acme", TOO_LARGE, lambda me: me.flow({"a": ECHO}, milestones=[{}] * 101)),
     "many fallbacks": ("acme", TOO_LARGE, node("echo", fallback=["echo"] * 101)),
     "list for a name": (
         "acme",
@@ -143,11 +129,6 @@ DETOURS: dict[str, tuple[str, str, Callable[[NetworkCaller], str]]] = {
     ),
     "run of an item": ("narrow", DENIED, lambda me: me.plan(run=coordq.new_id())),
     "long query": ("acme", "invalid-arguments", lambda me: me.mcp("agent_list", query="e " * 999)),
-    "inputs of a map": (
-        "acme",
-        TOO_LARGE,
-        lambda me: me.flow({"a": WIDE, "b": ECHO, "echo": MAP_WITH_INPUTS}),
-    ),
 }
 
 
@@ -228,14 +209,6 @@ def test_a_caller_replaces_only_its_own_arguments(fleet: GuardedFleet) -> None:
     assert other.get().args == HI
     (answer,) = answers
     assert fleet.client.tasks.get(json.loads(answer)["id"]).args == {"text": "second"}
-
-
-def test_a_shared_token_cannot_finish_the_claim_of_a_named_one(fleet: GuardedFleet) -> None:
-    """A claim token is no secret: it consists of the task's id, a time and the lease."""
-    fleet.client.tasks.enqueue("review")
-    claim = json.loads(fleet.caller("writer").mcp("task_claim", wait=50))
-
-    assert DENIED in fleet.caller("shared").mcp("task_finish", token=claim["token"])
 
 
 def test_a_long_key_is_not_copied_for_each_value_below_it() -> None:

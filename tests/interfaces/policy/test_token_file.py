@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from coordq.errors import InvalidSetting
+from coordq.errors import InvalidOption, InvalidSetting
 from coordq.interfaces.policy.tokens import (
     LOCAL_CALLER,
     Caller,
@@ -35,6 +35,8 @@ def test_a_line_has_scopes_a_tenant_and_tasks(tmp_path: Path) -> None:
         "ada write {} tenant=",
         "ada write {} tenant=*",
         "ada write {} tasks=a tasks=b",
+        "ada write 0123456789abcde",
+        "ada write tasks=a-name-as-long-as-a-token",
         "ada write tenant=a-name-as-long-as-a-token",
     ],
 )
@@ -45,6 +47,26 @@ def test_a_wrong_line_is_refused_without_its_token(tmp_path: Path, line: str) ->
     with pytest.raises(InvalidSetting, match="Line 1") as raised:
         read_tokens(tmp_path / "tokens")
     assert TOKEN not in str(raised.value)
+
+
+def test_a_file_needs_a_token_and_has_each_only_once(tmp_path: Path) -> None:
+    """An empty file must not open a server, and a second line must not replace the first."""
+    for text, problem in [
+        ("\n# nobody\n", "has no token"),
+        (f"ada read {TOKEN}\nbob write {TOKEN}", "Line 2"),
+    ]:
+        (tmp_path / "tokens").write_text(text)
+        with pytest.raises(InvalidSetting, match=problem):
+            read_tokens(tmp_path / "tokens")
+
+
+def test_a_caller_with_all_tasks_is_restricted_only_by_a_tenant() -> None:
+    """A single text would be read as a list of its letters."""
+    assert not Caller("ada", can_write=True, tasks=["a", "*"]).is_restricted
+    assert Caller("ada", can_write=True, tasks=["*"], tenant="acme").is_restricted
+    assert Caller("ada", can_write=True, tasks=[]).is_restricted
+    with pytest.raises(InvalidOption, match="list of names"):
+        Caller("ada", can_write=True, tasks="scan*")
 
 
 def save(path: Path, text: str) -> None:
@@ -101,3 +123,30 @@ def test_a_read_that_has_failed_is_repeated(tmp_path: Path) -> None:
 
     assert not while_short
     assert not tokens.refresh()[TOKEN].can_write
+
+
+def test_a_file_is_read_once_for_each_change(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Also if its time is in the future. A problem that stays is logged once."""
+    path = tmp_path / "tokens"
+    save(path, f"ada write {TOKEN}")
+    tokens = TokenFile(path, {})
+    for scope in ("read", "approve"):
+        path.write_text(f"ada {scope} {TOKEN}\nwrong")
+        os.utime(path, (time.time() + 3600,) * 2)
+
+        assert tokens.refresh() is tokens.refresh()
+        assert not tokens[TOKEN].can_write
+    assert caplog.text.count("Line 2") == 1
+
+
+def test_tokens_from_a_pipe_stay_valid() -> None:
+    """It can be read only once."""
+    reading, writing = os.pipe()
+    os.write(writing, f"ada write {TOKEN}".encode())
+    os.close(writing)
+    tokens = TokenFile(Path(f"/dev/fd/{reading}"), {})
+    os.close(reading)
+
+    assert list(tokens.refresh()) == [TOKEN]

@@ -1,0 +1,245 @@
+"""Which tools a caller of MCP gets, what it hears from them, and what a session keeps."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from typing import Any
+
+import pytest
+
+import coordq
+from coordq import Client
+from coordq.interfaces.mcp.answer_size import CONTENT_MAX, PART_BYTES, cut_to, encode, fit, part_of
+from coordq.interfaces.mcp.runner import TOOLS
+from coordq.interfaces.mcp.tool import shortened
+from coordq.testing import run_burst
+from tests.fixtures.commands import end
+from tests.interfaces.mcp.in_process import CALLERS, ToolCaller, tools
+from tests.raising import raises_code
+
+READING = "memory_search memory_search_expert_consensus task_result task_list task_why agent_list"
+WRITING = "memory_create memory_create_refinement_trace memory_forget task_enqueue flow_run"
+
+
+async def test_a_caller_is_offered_only_the_tools_that_it_may_call(url: str) -> None:
+    """Agents, messages and plans belong to no tenant."""
+
+    def offered(call: ToolCaller) -> set[str]:
+        return {tool.name for tool in call.runner.offered(call.caller)}
+
+    async with tools(url, "ada") as ada, tools(url, "ada", read_only=True) as limited:
+        assert offered(ada) == offered(ada.of("narrow")) == set(TOOLS)
+        assert offered(ada.of("viewer")) == offered(limited) == {*READING.split(), "plan_show"}
+        assert offered(ada.of("acme")) == {*READING.split(), *WRITING.split(), "task_cancel"}
+        assert "without a tenant" in await ada.of("acme").error("plan_show")
+        assert "--read-only" in await limited.error("task_enqueue", name="a")
+
+
+async def test_a_token_lists_only_its_own_tasks(url: str, client: Client) -> None:
+    """It hears neither of other tasks, nor of holders, nor of the mail of an agent of its name."""
+    own = client.tasks.enqueue("scan", tenant="acme", queue="own").id
+    unlisted = client.tasks.enqueue("pay", tenant="acme").id
+    foreign = client.tasks.enqueue("scan", tenant="rival").id
+    client.tasks.claim(me="hand", queues=["own"])
+    with client.bus.subscribe("@acme"):
+        client.bus.publish("@acme", "hello")
+    task = {"id": own, "name": "scan", "state": "running", "queue": "own"}
+    async with tools(url, "ada") as ada:
+        acme, narrow = ada.of("acme"), ada.of("narrow")
+        for call, expected in [(acme, {own, unlisted}), (narrow, {own, foreign})]:
+            assert {one["id"] for one in (await call("task_list"))["tasks"]} == expected
+        assert await acme("task_list", name="scan") == {"tasks": [task], "has_more": False}
+        assert await ada("task_list", queue="own") == {"tasks": [task | {"holder": "hand"}]}
+
+        cursor = (await ada("task_list", limit=2))["cursor"]
+        assert len((await ada("task_list", cursor=cursor))["tasks"]) == 1
+        assert list((await acme("task_list", limit=1)).items())[1:] == [("has_more", True)]
+        assert "takes no `cursor`" in await acme.error("task_list", cursor=cursor)
+        client.tasks.enqueue("pay")
+        assert await narrow("task_list", name="pay", limit=1) == {"tasks": [], "has_more": False}
+        for tool in ("task_result", "task_why", "task_cancel"):
+            assert (await acme.error(tool, id=foreign)).startswith("task-not-found")
+
+
+async def test_a_restricted_token_hears_neither_exceptions_nor_explanations(
+    url: str, client: Client
+) -> None:
+    """They can name hosts, and the tasks of others."""
+    flow = coordq.Flow("mixed", labels={"coordq-caller": "narrow"})
+    flow.task("scan", queue="flow")
+    flow.task("pay", queue="flow")
+    flow_id = client.flows.run(flow).id
+    failed = client.tasks.enqueue("scan", max_attempts=1).id
+    end(client, failed, "failed", "db.internal")
+    async with tools(url, "ada") as ada:
+        narrow = ada.of("narrow")
+        waiting = {"state": "running", "nodes": 2, "nodes_left": 2}
+        assert await narrow("task_result", id=flow_id) == waiting
+        assert await narrow("task_why", id=flow_id) == {"why": "Its state is running.", **waiting}
+        assert list(await ada("task_result", id=flow_id, wait=0.001)) == [*waiting, "why"]
+        assert "db.internal" in (await ada("task_result", id=failed))["error"]
+        assert re.match(r"The task failed", (await narrow("task_result", id=failed))["error"])
+
+        while claim := client.tasks.claim(me="hand", queues=["flow"]):
+            claim.finish(1)
+        assert (await narrow("task_result", id=flow_id))["result"] == {"scan": 1}
+        assert (await ada("task_result", id=flow_id))["result"] == {"scan": 1, "pay": 1}
+
+        await (await ada.runner.client()).close()
+        assert "error id" in await narrow.error("task_list")
+
+
+async def test_a_token_finds_and_claims_only_its_tasks(url: str, client: Client) -> None:
+    """An agent chooses its own profile, so only the operator opens the tasks of workers."""
+    agent = coordq.Agent("clerk")
+
+    @agent.task
+    async def pay() -> None:
+        """Pays after a scan."""
+
+    @agent.task
+    async def scan() -> None: ...
+
+    run_burst(client, agent)
+    client.agents.register("helper", tasks=["scan", "pay"], ttl=600)
+    pay.enqueue(client)
+    scan.enqueue(client)
+
+    async def found(call: ToolCaller, **arguments: Any) -> tuple[list[str], int, bool]:
+        answer = await call("agent_list", **arguments)
+        names = [task["name"] for task in answer["tasks"]]
+        return names, len(answer["agents"]), answer["has_more"]
+
+    async with tools(url, "ada") as ada, tools(url, "narrow", claimable=["*"]) as narrow:
+        assert await found(ada, query="scan", limit=2) == (["scan", "pay"], 1, False)
+        assert await found(ada, limit=1) == (["pay"], 1, True)
+        assert await found(ada, query="AFTER scan") == (["pay"], 1, False)
+        assert await found(ada.of("acme"), limit=2) == (["pay", "scan"], 0, False)
+        assert await found(ada.of("acme"), limit=1) == (["pay"], 0, True)
+        assert "pay" not in str(await narrow("agent_list"))
+
+        for call in (ada, narrow):
+            await call("agent_register", tasks=["scan", "pay"])
+        assert await found(narrow, limit=1) == (["scan"], 1, True)
+        assert not (await ada("task_claim"))["claimed"]
+        assert [(await narrow("task_claim")).get("name") for _ in range(2)] == ["scan", None]
+
+
+async def test_a_claim_token_serves_only_its_holder(url: str, client: Client) -> None:
+    """It is no secret: it consists of the task's id, a time and the lease."""
+    client.tasks.enqueue("review")
+    async with tools(url, "ada") as ada:
+        await ada("agent_register")
+        claim = await ada("task_claim", queues=[], lease=90)
+        token = claim["token"]
+        assert "every 90 seconds" in claim["note"]
+        assert "last_error" not in claim
+        for other in ("bob", "shared"):
+            assert "permission-denied" in await ada.of(other).error("task_finish", token=token)
+        assert "needs the name" in await ada.error("task_claim", item="a")
+
+        await ada("task_fail", token=token, release=True)
+        assert "task_claim with queues=['default']" in await ada.error("task_claim", token=token)
+        again = (await ada("task_claim"))["token"]
+        assert "To keep your work" not in await ada.error("task_finish", token=token)
+        assert await ada("task_fail", token=again, error="no access") == {"state": "retrying"}
+
+
+async def test_a_session_keeps_its_claims_and_gives_them_back(url: str, client: Client) -> None:
+    """Over stdio the server knows its one client, and when that ends."""
+    tasks = [client.tasks.enqueue("review") for _ in range(4)]
+    earlier = client.tasks.claim(me="coder", lease=600)
+    assert earlier
+    async with tools(url, stdio_as="") as call:
+        session = call.runner.session
+        assert session
+        registered = await call("agent_register", agent="coder")
+        (adopted,) = registered["unfinished"]
+        assert (registered["namespace"], list(session.claims)) == (
+            client.namespace,
+            [adopted["token"]],
+        )
+        await call("agent_register", agent="second")
+        finished, cancelled, held = [await call("task_claim") for _ in range(3)]
+        assert held["note"] == "It is yours until you end it or exit."
+        assert client.tasks.get(held["id"]).worker == "coder"
+
+        await call("task_finish", token=finished["token"])
+        client.tasks.cancel(cancelled["id"])
+        await call.error("task_progress", token=cancelled["token"])
+        assert list(session.claims) == [adopted["token"], held["token"]]
+
+    assert [task.get().state for task in tasks] == ["ready", "succeeded", "cancelled", "ready"]
+    assert client.agents.get("coder").state == "offline"
+
+
+@pytest.mark.parametrize("tool", ["task_claim", "message_read"])
+async def test_a_call_that_its_client_has_cancelled_takes_nothing(
+    url: str, client: Client, tool: str
+) -> None:
+    """Nobody would read the answer. The same request id of another caller is another call."""
+
+    async def cancelled_by(caller: str, request_id: int) -> str:
+        pending = asyncio.ensure_future(ada(tool))
+        await asyncio.sleep(0)  # the call has begun, and its tool has not
+        ada.runner.cancel(CALLERS[caller], request_id)
+        return str(await pending)
+
+    async with tools(url, "ada") as ada:
+        await ada("agent_register")
+        for caller, request_id in [("bob", 1), ("ada", 2)]:
+            client.tasks.enqueue("review", {"text": f"for {caller}"})
+            client.bus.publish("@ada", f"for {caller}")
+            assert f"for {caller}" not in await cancelled_by("ada", 1)
+            assert f"for {caller}" in await cancelled_by(caller, request_id)
+
+
+async def test_a_call_that_waits_returns_when_there_is_something(url: str, client: Client) -> None:
+    """Broadcasts and topics are no mailboxes of agents."""
+    async with tools(url, "ada") as ada:
+        await ada("agent_register")
+        with client.bus.subscribe("news", group="readers"):
+            for to in ("topic:news", "@ada", "*"):
+                assert (await ada("message_send", to=to, body=1))["receivers"] == 1
+        assert len((await ada("message_read", wait=50))["messages"]) == 2
+        assert await ada("message_read", wait=0.001) == {"messages": []}
+
+
+async def test_the_log_names_who_called_and_keeps_contents_out(
+    url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Idle agents ask all day, so calls that find nothing are left out."""
+    caplog.set_level("INFO", "coordq.access")
+    async with tools(url, "bob") as bob:
+        assert list(await bob("agent_register")) == ["agent"]
+        await bob("task_claim")
+        await bob("message_read")
+        task = (await bob("task_enqueue", name="pay", args={"card": "4242"}))["id"]
+        token = (await bob("task_claim"))["token"]
+        await bob.of("viewer").error("task_cancel", id=task)
+        await bob.error("task_fail", token=token)
+
+    assert [message.replace(task, "ID") for message in caplog.messages] == [
+        "'bob' called agent_register {'agent': 'bob'}: ok",
+        "'bob' called task_enqueue {'id': 'ID', 'name': 'pay'}: ok",
+        "'bob' called task_claim {'id': 'ID', 'name': 'pay'}: ok",
+        "'viewer' called task_cancel {}: permission-denied",
+        "'bob' called task_fail {'id': 'ID'}: invalid-arguments",
+    ]
+
+
+def test_what_fits_exactly_is_not_cut() -> None:
+    """A model would ask for a rest that does not exist."""
+    answer = {"a": "x" * (CONTENT_MAX - len('{"a":""}'))}
+    assert fit(answer, "") == answer
+    assert cut_to("abc", 5) == shortened("abc", 3) == "abc"
+    assert cut_to(list(range(1000)), 600)[-1].startswith("[cut: ")
+    assert len(encode(cut_to(list(range(1000)), 599))) <= 599
+    assert isinstance(cut_to(list(range(1000)), 599), str)
+    assert list(cut_to({"a": "x" * 1000}, 600)) == ["a"]
+    whole = "x" * (PART_BYTES - len('""'))
+    assert part_of(whole, 1)["parts"] == 1
+    for number in (0, 2):
+        with raises_code("invalid-arguments"):
+            part_of(whole, number)

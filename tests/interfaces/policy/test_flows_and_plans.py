@@ -1,0 +1,285 @@
+"""What the policy checks in flows, in the items of plans, and in names that agents share."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from coordq import Agent, Flow, connect, connect_async, errors, new_id
+from coordq.coordination.plans.crdt.replica import Replica
+from coordq.coordination.plans.plan_view import PlanView
+from coordq.interfaces.policy.api import CallerPolicy
+from coordq.interfaces.policy.flows import check_flow, get_task_or_flow, run_flow, visible_result
+from coordq.interfaces.policy.plans import ItemChecker
+from coordq.interfaces.policy.routing import check_choice
+from coordq.interfaces.policy.tokens import Caller
+from coordq.testing import run_burst
+from coordq.work.claims.model import PLAN_ITEM_KEPT_S
+from coordq.work.tasks.builtin_names import DJANGO_TASK
+from coordq.work.tasks.catalog.declared_options import Declaration
+
+ADMIN = Caller("admin", can_write=True)
+ACME = Caller("acme", can_write=True, tenant="acme")
+NARROW = Caller("narrow", can_write=True, tasks=["scan", "ask*"])
+DENIED = "permission-denied"
+TOO_LARGE = "payload-too-large"
+
+clerk = Agent("clerk", role="clerk")
+terminal = Agent("terminal", role="shell")
+
+
+@clerk.task
+async def scan(text: Any = None) -> None: ...
+
+
+@clerk.task(queue="bank", result_ttl=60)
+async def pay(cents: int) -> None: ...
+
+
+@clerk.task
+async def build() -> None: ...
+
+
+@terminal.task(name="build")
+async def build_in_a_shell() -> None: ...
+
+
+@pytest.fixture(scope="module")
+def url(redis_url: str) -> str:
+    """One namespace for all tests, with the tasks of a worker and three outside agents."""
+    url = f"{redis_url}?ns=policy-{new_id()}"
+    with connect(url) as client:
+        run_burst(client, terminal)
+        run_burst(client, clerk)
+        client.agents.register("asker", role="writer", tasks=["ask-why"], ttl=600)
+        client.agents.register("ask-me", capabilities=["python"], ttl=600)
+        client.agents.register("ask-later", role="absent")
+        client.agents.unregister("ask-later")
+    return url
+
+
+async def code(action: Awaitable[object]) -> str:
+    """The code of the error that an action raises, or "" for none."""
+    try:
+        await action
+    except errors.CoordqError as error:
+        return error.code
+    return ""
+
+
+def flow_of(**tasks: Any) -> dict[str, Any]:
+    return {"name": "f", "tasks": tasks}
+
+
+def plan_with(**items: Any) -> PlanView:
+    plan = PlanView(Replica(me="test", peer=1, now_ms=lambda: 0))
+    plan.update(items)
+    return plan
+
+
+async def test_a_call_is_checked_for_its_name_arguments_and_dependencies(url: str) -> None:
+    """A name that nobody declares is accepted only if an outside agent can be meant."""
+    unknown = new_id()
+    cases: list[tuple[Caller, str, dict[str, Any], dict[str, Any], str]] = [
+        (ADMIN, "pay", {"cents": "many"}, {}, "invalid-arguments"),
+        (ADMIN, "scan", {"text": {"k" * 100_000: [0] * 1000}}, {}, TOO_LARGE),
+        (ADMIN, "scan", {}, {"depends_on": unknown}, ""),
+        (ADMIN, "scan", {}, {"depends_on": [unknown] * 1000}, ""),
+        (ADMIN, "scan", {}, {"depends_on": [unknown] * 1001}, "invalid-option"),
+        (ADMIN, "scan", {}, {"depends_on": {unknown: 1}}, "invalid-option"),
+        (ACME, "scan", {}, {"depends_on": unknown}, "task-not-found"),
+        (ACME, "scan", {}, {"depends_on": "no id"}, "task-not-found"),
+        (ACME, "scan", {}, {"role": "made-up"}, DENIED),
+        (ADMIN, "scan", {}, {"role": "shell"}, DENIED),
+        (ADMIN, "scan", {}, {"capabilities": ["shell"]}, ""),
+        (ADMIN, "build", {}, {}, DENIED),
+        (ADMIN, "build", {}, {"role": "clerk"}, ""),
+        (ADMIN, "rq.job", {}, {"role": "new"}, "unknown-task"),
+        (ADMIN, "other", {}, {"role": DJANGO_TASK}, "unknown-task"),
+        (NARROW, "ask-why", {}, {}, ""),
+        (NARROW, "ask-me", {}, {}, ""),
+        (NARROW, "asker", {}, {}, "unknown-task"),
+        (NARROW, "ask-later", {}, {}, "unknown-task"),
+        (NARROW, "ask-how", {}, {"capabilities": ["python"]}, ""),
+        (NARROW, "ask-how", {}, {"capabilities": ["rust"]}, "unknown-task"),
+        (NARROW, "ask-how", {}, {"role": "writer"}, "unknown-task"),
+    ]
+    async with connect_async(url) as client:
+        for caller, name, args, options, expected in cases:
+            policy = CallerPolicy(client, caller, serves_outside_agents=True)
+            assert await code(policy.prepare(name, args, options)) == expected, (name, options)
+
+
+async def test_a_suggestion_names_only_tasks_that_the_caller_may_use(url: str) -> None:
+    """The others must look as if they did not exist."""
+    async with connect_async(url) as client:
+        with pytest.raises(errors.NotFound, match=r"mean 'pay'\?$"):
+            await CallerPolicy(client, ADMIN).prepare("payy", {})
+        with pytest.raises(errors.Refused, match=r"'payy'\. To allow"):
+            await CallerPolicy(client, NARROW).prepare("payy", {})
+        with pytest.raises(errors.NotFound, match="for an outside agent"):
+            await CallerPolicy(client, ADMIN, serves_outside_agents=True).prepare("payy", {})
+
+
+def test_a_call_cannot_pick_the_options_of_one_agent_and_run_on_a_stricter_one() -> None:
+    """It would spend more than that agent's task declares."""
+
+    def is_refused(first: dict[str, Any], second: dict[str, Any], **options: Any) -> bool:
+        declarations = [
+            Declaration("1", "first", "senior", (), first, is_live=True, started_ms=0),
+            Declaration("2", "second", "junior", (), second, is_live=True, started_ms=0),
+        ]
+        try:
+            check_choice("research", declarations, options)
+        except errors.Refused:
+            return True
+        return False
+
+    cheap = {"queue": "cheap"}
+    for option, value in {"budget": 5, "limits": ["gpu"], "cost": 2}.items():
+        assert is_refused({option: value}, cheap, **cheap)
+    assert is_refused({"budget": 5}, cheap | {"budget": 6}, **cheap)
+    assert not is_refused({"budget": 5}, cheap | {"budget": 5}, **cheap)
+    assert not is_refused({"timeout": 5}, cheap | {"budget": 5}, **cheap)
+    assert not is_refused({"budget": 5}, cheap, **cheap, role="junior")
+    assert not is_refused({"budget": 5}, cheap | {"role": "junior"}, **cheap)
+    assert not is_refused({}, {"budget": 5})
+
+
+async def test_the_nodes_of_a_flow_are_checked_up_to_their_bounds(url: str) -> None:
+    """Arguments that come from other tasks are checked only when the flow runs."""
+    over_result = {"over": "scan", "into": "cents"}
+    cases: list[tuple[Caller, dict[str, Any], str]] = [
+        (ADMIN, {"pay": {}}, "invalid-arguments"),
+        (ADMIN, {"pay": {"inputs": {"cents": "scan"}}}, ""),
+        (ADMIN, {"pay": {"map": over_result}}, ""),
+        (ADMIN, {"pay": {"map": {"over": "scan"}}}, ""),
+        (ADMIN, {"pay": {"map": over_result | {"into": "other"}}}, "invalid-arguments"),
+        (ADMIN, {"pay": {"map": over_result | {"over": [1, "x"]}}}, "invalid-arguments"),
+        (ADMIN, {"a": {"task": "scan", "inputs": {"text": ["scan"] * 32}}}, ""),
+        (ADMIN, {"a": {"task": "scan", "inputs": {"text": ["scan"] * 33}}}, TOO_LARGE),
+        (ADMIN, {"a": {"task": "scan", "fallback": [{"task": "scan"} for _ in range(100)]}}, ""),
+        (
+            ADMIN,
+            {"a": {"task": "scan", "fallback": [{"task": "scan"} for _ in range(101)]}},
+            TOO_LARGE,
+        ),
+        (ADMIN, {"a": {"timer": {"k" * 100_000: [0] * 1000}}}, TOO_LARGE),
+        (ACME, {"a": {"synthesize": "scan", "role": "made-up"}}, DENIED),
+    ]
+    async with connect_async(url) as client:
+        for caller, tasks, expected in cases:
+            check = check_flow(CallerPolicy(client, caller), flow_of(scan={}, **tasks), {})
+            assert await code(check) == expected, f"{tasks!s:.200}"
+
+
+async def test_a_flow_needs_room_in_each_queue_for_all_its_tasks(url: str) -> None:
+    """Later nodes enter their queues without a check. Waits and unknown items take no room."""
+
+    def paying(over: object) -> dict[str, Any]:
+        return flow_of(scan={}, pay={"map": {"over": over, "into": "cents"}}, wait={"timer": 9})
+
+    async with connect_async(url) as client:
+        policy = CallerPolicy(client, ADMIN)
+        _, demand = await check_flow(policy, paying([1, 2, 3]), {})
+        await client.queues.set("bank", max_backlog=2, max_bytes=10_000)
+
+        assert demand.tasks == {"default": 1, "bank": 3}
+        assert await code(run_flow(policy, paying([1, 2, 3]))) == "queue-full"
+        large = flow_of(scan={"args": {"text": "x" * 10_000}, "queue": "bank"})
+        assert await code(run_flow(policy, large)) == "queue-full"
+        assert await code(run_flow(policy, paying("scan"))) == ""
+
+        item = plan_with(a={"flow": paying([1, 2, 3])})["a"].to_dict()
+        assert await code(ItemChecker(policy).check_start(item)) == "queue-full"
+        assert await code(ItemChecker(policy).check_start(item | {"run": new_id()})) == ""
+
+
+async def test_the_result_of_a_flow_has_only_what_listed_tasks_returned(url: str) -> None:
+    """Its nodes can spawn tasks that the caller could not start."""
+    flow = Flow("mixed")
+    for key, name in {"own": "scan", "failed": "scan", "hidden": "pay"}.items():
+        flow.task(name, {"cents": 1} if name == "pay" else {}, key=key, queue="other")
+    flow.timer(9, key="wait")
+    result = {"own": 1, "hidden": 2, "wait": 3}
+    async with connect_async(url) as client:
+        view = await client.flows.get((await client.flows.run(flow)).id, nodes=True)
+
+    assert visible_result(NARROW, view, result) == {"own": 1, "wait": 3}
+    assert visible_result(NARROW, replace(view, about={"returns": "own"}), 1) == 1
+
+
+async def test_a_flow_of_waits_alone_is_not_everybodys(url: str) -> None:
+    """It has no task by whose name a token could be excluded."""
+    async with connect_async(url) as client:
+        flow_id = await run_flow(CallerPolicy(client, ACME), flow_of(wait={"timer": 9}))
+        readers = [
+            caller.name
+            for caller in (ADMIN, ACME, NARROW, replace(ACME, name="rival", tenant="rival"))
+            if not await code(get_task_or_flow(CallerPolicy(client, caller), flow_id))
+        ]
+
+    assert readers == ["admin", "acme"]
+
+
+async def test_an_edit_is_checked_as_its_item_would_be_afterwards(url: str) -> None:
+    """A program with access to Redis may start the item later, without the policy."""
+    foreign_flow = "name: f\ntasks: {wait: {timer: 1}, pay: {args: {cents: 1}}}"
+    plan = plan_with(
+        own={"task": "scan"},
+        foreign={"task": "pay", "args": {"cents": 1}},
+        own_flow={"flow": flow_of(scan={}, wait={"timer": 1})},
+        foreign_flow={"flow": foreign_flow},
+    )
+    cases: list[tuple[str, dict[str, Any] | None, str]] = [
+        ("new", {"title": "x"}, ""),
+        ("new", None, ""),
+        ("new", {"task": "scan"}, ""),
+        ("new", {"task": "pay", "args": {"cents": 1}}, DENIED),
+        ("new", {"flow": foreign_flow}, DENIED),
+        ("new", {"options": {"priority": "high"}}, ""),
+        ("new", {"options": {"budget": 1}}, DENIED),
+        ("new", {"flow": flow_of(scan={}), "options": {"budget": 1}}, ""),
+        ("new", {"flow": flow_of(scan={}), "options": {"tenant": "rival"}}, DENIED),
+        ("own", {"options": {"budget": 1}}, ""),
+        ("own", {"args": {"unknown": 1}}, "invalid-arguments"),
+        ("own", {"run": None}, ""),
+        ("own", {"run": new_id()}, DENIED),
+        ("own_flow", {"status": "todo"}, ""),
+        ("foreign", {"status": "todo"}, DENIED),
+        ("foreign", None, DENIED),
+        ("foreign_flow", {"after": []}, DENIED),
+    ]
+    async with connect_async(url) as client:
+        for name, fields, expected in cases:
+            checker = ItemChecker(CallerPolicy(client, NARROW))
+            assert await code(checker.check_edit(plan, {name: fields})) == expected, (name, fields)
+        stale = plan_with(a={"task": "scan", "args": {"unknown": 1}})
+        assert await code(checker.check_edit(stale, {"a": {"title": "Only the title"}})) == ""
+
+
+async def test_the_flows_of_one_request_share_the_bound_on_their_size(url: str) -> None:
+    """Otherwise a request could bring it once for each item."""
+    large = {"task": "scan", "map": {"over": "scan"}, "args": {"text": "x" * 700}}
+    item = {"flow": flow_of(scan={}, large=large)}
+    async with connect_async(url) as client:
+        for items, expected in [({"a": item}, ""), ({"a": item, "b": item}, TOO_LARGE)]:
+            checker = ItemChecker(CallerPolicy(client, ADMIN))
+            assert await code(checker.check_edit(plan_with(), items)) == expected
+
+
+async def test_the_result_of_an_item_is_kept_long_unless_somebody_has_chosen(url: str) -> None:
+    """A plan takes longer than the day for which the server keeps other results."""
+    plan = plan_with(
+        default={"task": "scan"},
+        given={"task": "scan", "options": {"result_ttl": 5}},
+        declared={"task": "pay", "args": {"cents": 1}},
+    )
+    async with connect_async(url) as client:
+        checker = ItemChecker(CallerPolicy(client, ADMIN))
+        options = [await checker.check_start(plan[name].to_dict()) for name in plan.ids()]
+
+    assert [one.get("result_ttl") for one in options] == [PLAN_ITEM_KEPT_S, 5, None]
