@@ -93,8 +93,8 @@ def public_task_error(task: Task) -> ErrorForCaller | None:
         return ErrorForCaller(reason, message)
     if reason == "approval-rejected":  # who rejected it, and their note, are for the team
         return ErrorForCaller(reason, "The task needed an approval, which was rejected.")
-    if reason == "cancelled":
-        return ErrorForCaller("task-cancelled", message)
+    if reason == "cancelled":  # a worker's name has that of its host
+        return ErrorForCaller("task-cancelled", message.partition(" while it ran on ")[0])
     error_id = _log_task_error(task.id, task.attempt, kind, message)
     if task.state is TaskState.CANCELLED:
         return _hidden("task-cancelled", f"The task was cancelled ({reason}).", error_id)

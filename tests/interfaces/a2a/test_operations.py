@@ -40,6 +40,10 @@ async def talk(ctx: Context, text: str = "") -> Any:
 office.task(name="office")(talk)
 
 
+@office.task
+async def anything(**arguments: Any) -> None: ...
+
+
 @office.task(unique="index")
 async def refresh() -> None: ...
 
@@ -61,7 +65,7 @@ def declare(url: str) -> str:
         client.limits.set("account", ordered=True)
         client.limits.set("gpu", concurrency=1)
         run_burst(client, office)
-        client.agents.register("coder", capabilities=["python"], ttl=600)
+        client.agents.register("coder", role="developer", capabilities=["python"], ttl=600)
         client.agents.register("filer", tasks=["file", "sort", "coordq.expand"], ttl=600)
         client.agents.register("gone")
         client.agents.unregister("gone")
@@ -157,6 +161,7 @@ async def test_a_card_has_the_skills_that_its_reader_may_use(fleet: str) -> None
         public = await card(None, "absent")
         assert skills(await card(ADA, "coder")) == [("coder", "python")]
         assert skills(await card(ADA, "gone")) == []
+        assert (await card(ADA, "coder"))["description"] == "developer"
         assert await at(client, "office", narrow, "GetTask").extended_card("/office") == own
         assert "no extended" in await refusal(at(client, "office", LOCAL_CALLER).extended_card(""))
         for caller, name in [(None, None), ("ada", "office")]:
@@ -230,6 +235,8 @@ async def test_a_message_becomes_a_task_that_only_its_agent_takes(fleet: str, me
         )
         for task in (added, talked, coded, filed):
             await client.tasks.cancel(task.id)
+        kept = await at(client, "office", me).send(sending("Please", {}, skill="anything"))
+        assert kept["metadata"] == {"skill": "anything"}
 
     assert (added.args, added.queue, added.spec.role) == ({"a": 1}, "math", "clerk")
     assert (talked.args, talked.queue) == ({"text": "one\ntwo"}, "inbox")
@@ -352,6 +359,11 @@ async def test_a_task_asks_its_caller_and_continues_on_another_server(
         connect_async(url) as two,
         InProcessWorker(one, office_alone, twin, stranger, queues=["inbox"]),
     ):
+
+        async def have_registered() -> bool:
+            return len(await one.agents.list()) == len(await one.catalog.list()) == 3
+
+        await wait_until_async(have_registered)
         first, second = at(one, "office", me), at(two, "office", me)
         events = [event async for event in first.stream(sending("hi", contextId="c"))]
         task_id = events[0]["task"]["id"]
@@ -365,8 +377,8 @@ async def test_a_task_asks_its_caller_and_continues_on_another_server(
         rest = await summaries(following)
         assert await first.send(answer) == ended
 
-    assert ["output", "hi"] in map(summary, events)
     assert summary(events[-1]) == "input_required"
+    assert "artifacts" not in events[0]["task"]
     assert (state(ended), ended["artifacts"][0]["parts"]) == ("completed", [{"data": {"n": 1}}])
     assert rest[-3:] == [["output", ""], ["result", {"n": 1}], "completed"]
     assert "input_required" not in rest
@@ -389,3 +401,18 @@ async def test_skills_that_need_a_certain_shard_are_refused_on_several(
 
     assert refused == [None, None, None, True, True, None]
     assert "duplicate" in duplicate
+
+
+async def test_a_damaged_key_harms_only_its_own_message(url: str, me: Caller) -> None:
+    """The list of its caller goes on working."""
+    request = sending()
+    async with connect_async(url) as client:
+        await client.agents.register("coder", ttl=600)
+        own = at(client, "coder", me)
+        await own.send(request)
+        for key in await client.engine.execute(0, "KEYS", f"*{client.namespace}*a2a:*"):
+            command = ("SET", key) if b"a2a:message:" in key else ("ZADD", key, 1)
+            await client.engine.execute(0, *command, "damaged")
+
+        assert "unrecognized-data" in await refusal(own.send(request))
+        assert (await own.list_page({}, 10, since_ms=0, after=None))[0]["totalSize"] == 1

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -62,7 +63,7 @@ def test_a_problem_has_the_facts_of_the_request_but_not_those_of_the_server() ->
 
 
 async def test_a_task_shows_only_what_belongs_to_its_state(url: str, client: coordq.Client) -> None:
-    """Progress and errors of earlier attempts would be taken for the outcome."""
+    """Old progress would be taken for the outcome, and who ran it is no business of a caller."""
     async with served(url) as (http, _):
         task_id = (await http.post("/tasks/fail")).json()["id"]
         path = f"/tasks/{task_id}"
@@ -79,7 +80,7 @@ async def test_a_task_shows_only_what_belongs_to_its_state(url: str, client: coo
         cancelled = await http.post(f"{path}/cancel")
 
     assert (cancelled.status_code, list(cancelled.json())[3:]) == (200, ["error"])
-    assert cancelled.json()["error"] == {"code": "task-cancelled", "message": "cancelled by ada"}
+    assert cancelled.json()["error"] == {"code": "task-cancelled", "message": "cancelled"}
 
 
 async def test_a_request_with_wait_is_answered_when_its_task_ends(
@@ -165,3 +166,17 @@ async def test_the_document_describes_the_models_of_each_task(url: str) -> None:
     options = schemas["Options"]["properties"]
     assert "high" in options["priority"]["enum"]
     assert options.keys().isdisjoint({"backoff", "tenant", "id"})
+
+
+async def test_a_result_in_the_blob_store_arrives_whole(
+    url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A caller has no access to that store."""
+    monkeypatch.setenv("COORDQ_BLOB_URL", tmp_path.as_uri())
+    async with served(url) as (http, client):
+        task_id = (await client.tasks.enqueue("large")).id
+        claim = await client.tasks.claim(me="hand")
+        assert claim
+        await claim.finish("x" * 1_100_000)
+
+        assert len((await http.get(f"/tasks/{task_id}?wait=1")).json()["result"]) == 1_100_000

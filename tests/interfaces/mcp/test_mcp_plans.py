@@ -152,3 +152,29 @@ async def test_no_tool_enqueues_a_task_of_coordq_itself(url: str) -> None:
         assert "coordq's own" in await call.error("task_enqueue", name="coordq.expand")
         items = {"a": {"task": "coordq.expand"}}
         assert "coordq's own" in await call.error("plan_edit", plan="own", items=items)
+
+
+async def test_a_plan_is_shown_by_status_and_keeps_who_has_done_an_item(url: str) -> None:
+    """Only an item that is to be done again is taken from its agent."""
+    async with tools(url, "ada") as ada:
+        bob = ada.of("bob")
+        for one in ada, bob:
+            await one("agent_register")
+        items = {"a": {}, "old": {"status": "done"}, "odd": {"status": "blocked"}}
+        await ada.of("shared")("plan_edit", plan="p", items=items)
+        token = (await ada("task_claim", plan="p"))["token"]
+        await ada("plan_edit", plan="p", items={"a": {"title": "Renamed while it runs"}})
+        reasons = (await bob("task_claim", plan="p"))["reasons"]
+        assert (list(reasons), reasons["a"]) == (["a", "odd"], "ada has it.")
+        assert "set it to done" in reasons["odd"]
+
+        await ada("task_fail", token=token, error="no access", retry=False)
+        await bob("plan_edit", plan="p", items={"a": {"status": "done"}})
+        done = await bob("plan_show", plan="p", status="done", limit=2)
+        assert await bob("plan_show") == {"plans": ["p"]}
+
+    assert [(one["id"], one.get("assignee")) for one in done["items"]] == [
+        ("a", "ada"),
+        ("old", None),
+    ]
+    assert "next_offset" not in done

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from contextlib import AsyncExitStack
 from typing import Any
 
 import pytest
@@ -11,7 +12,8 @@ import pytest
 import coordq
 from coordq import Client
 from coordq.interfaces.mcp.answer_size import CONTENT_MAX, PART_BYTES, cut_to, encode, fit, part_of
-from coordq.interfaces.mcp.runner import TOOLS
+from coordq.interfaces.mcp.context import POLL_S, StdioSession, ToolContext
+from coordq.interfaces.mcp.runner import TOOLS, ToolRunner
 from coordq.interfaces.mcp.tool import shortened
 from coordq.testing import run_burst
 from tests.fixtures.commands import end
@@ -57,6 +59,8 @@ async def test_a_token_lists_only_its_own_tasks(url: str, client: Client) -> Non
         assert list((await acme("task_list", limit=1)).items())[1:] == [("has_more", True)]
         assert "takes no `cursor`" in await acme.error("task_list", cursor=cursor)
         client.tasks.enqueue("pay")
+        later = (await narrow("task_enqueue", name="scan", delay=600))["id"]
+        assert await narrow("task_result", id=later) == {"state": "scheduled"}
         assert await narrow("task_list", name="pay", limit=1) == {"tasks": [], "has_more": False}
         for tool in ("task_result", "task_why", "task_cancel"):
             assert (await acme.error(tool, id=foreign)).startswith("task-not-found")
@@ -195,8 +199,8 @@ async def test_a_call_that_its_client_has_cancelled_takes_nothing(
             assert f"for {caller}" in await cancelled_by(caller, request_id)
 
 
-async def test_a_call_that_waits_returns_when_there_is_something(url: str, client: Client) -> None:
-    """Broadcasts and topics are no mailboxes of agents."""
+async def test_a_message_goes_to_an_agent_a_topic_or_all(url: str, client: Client) -> None:
+    """A read that waits returns as soon as there is one."""
     async with tools(url, "ada") as ada:
         await ada("agent_register")
         with client.bus.subscribe("news", group="readers"):
@@ -227,6 +231,65 @@ async def test_the_log_names_who_called_and_keeps_contents_out(
         "'viewer' called task_cancel {}: permission-denied",
         "'bob' called task_fail {'id': 'ID'}: invalid-arguments",
     ]
+
+
+async def test_a_wait_goes_on_until_there_is_something_or_the_call_is_cancelled(url: str) -> None:
+    """It asks in short rounds, so that it notices a cancel."""
+    rounds = []
+
+    async def take(wait_s: float) -> bool:
+        rounds.append(wait_s)
+        if len(rounds) == 4:
+            ctx.cancelled.set()
+        return len(rounds) == 2
+
+    async with coordq.connect_async(url) as client:
+        ctx = ToolContext(client, CALLERS["ada"], None, asyncio.Event(), AsyncExitStack())
+        assert [await ctx.wait_for(take, 3600) for _ in range(2)] == [True, False]
+
+    assert rounds == [POLL_S] * 4
+
+
+async def test_a_name_that_a_program_uses_needs_resume_while_it_is_online(
+    url: str, client: Client
+) -> None:
+    """Programs register agents without reserving their names."""
+    for name in ("online", "offline"):
+        client.agents.register(name, ttl=600)
+    client.agents.unregister("offline")
+    async with tools(url) as call:
+        await call("agent_register", agent="offline")
+        await call("agent_register", agent="online", resume=True)
+        await call.error("agent_register", agent="online", resume=True, role="not valid")
+        assert "name-in-use" in await call.error("agent_register", agent="online")
+
+
+async def test_a_lost_item_of_a_plan_is_claimed_again_by_its_name(url: str) -> None:
+    """Its queue would give the agent any item of any plan."""
+    async with tools(url, "ada") as ada:
+        await ada("agent_register")
+        await ada("plan_edit", plan="p", items={"api": {}})
+        token = (await ada("task_claim", plan="p"))["token"]
+        await ada("task_fail", token=token, release=True)
+
+        assert "plan='p' and item='api'" in await ada.error("task_progress", token=token)
+
+
+@pytest.mark.parametrize(("stdio_as", "is_shown"), [(None, False), ("", True)])
+async def test_only_a_client_on_this_machine_hears_the_text_of_a_bug(
+    stdio_as: str | None, *, is_shown: bool
+) -> None:
+    """An exception can name addresses and keys."""
+
+    async def connect() -> coordq.AsyncClient:
+        raise OSError("db.internal")
+
+    runner = ToolRunner(connect, read_only=False)
+    runner.session = None if stdio_as is None else StdioSession(stdio_as)
+    error = await ToolCaller(runner, CALLERS["ada"]).error("task_list")
+    await runner.close()
+
+    assert (error[:4], "db.internal" in error) == ("bug:", is_shown)
 
 
 def test_what_fits_exactly_is_not_cut() -> None:

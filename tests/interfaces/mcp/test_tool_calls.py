@@ -255,6 +255,7 @@ async def test_the_result_names_the_step_that_is_retrying(url: str, client: Clie
 
     @agent.task(queue="steps", backoff=coordq.Backoff.sequence([3600]))
     async def job(ctx: coordq.Context) -> None:
+        await ctx.step("prepare", list)
         await ctx.step("fetch", fetch)
 
     task_id = job.enqueue(client).id
@@ -280,7 +281,10 @@ async def test_a_wrong_call_says_why_and_changes_nothing(
         ("shared", "task_claim", {}, "invalid-arguments.*agent_register"),
         ("shared", "task_claim", {"agent": "nobody"}, "agent-not-found.*agent_register"),
         ("shared", "agent_register", {"agent": "a b"}, "invalid-agent"),
-        ("shared", "agent_register", {"agent": "a:b"}, "invalid-"),
+        ("shared", "agent_register", {"agent": "a:b"}, "invalid-arguments.*without ':'"),
+        ("shared", "agent_register", {}, "invalid-arguments.*give a name"),
+        ("ada", "memory_create", {"content": None}, "invalid-arguments.*valid string"),
+        ("ada", "task_result", {"id": "x", "part": -1}, "invalid-arguments.*part"),
         ("ada", "memory_create", {}, "invalid-arguments.*content: Field required"),
         (
             "ada",

@@ -155,6 +155,15 @@ async def test_a_restricted_token_leaves_only_listed_names_for_unknown_agents(
     assert allowed == starters
 
 
+async def test_a_cancel_says_why_or_who_asked_for_it(url: str) -> None:
+    """The task's error is where others look for that."""
+    async with connect_async(url) as client:
+        for reason, message in [("", "cancelled by admin"), ("too late", "too late")]:
+            handle = await client.tasks.enqueue("scan")
+            await CallerPolicy(client, ADMIN).cancel(handle.id, reason)
+            assert ((await handle.get()).error or {})["message"] == message
+
+
 async def test_only_unrestricted_writers_signal_all_tasks(url: str) -> None:
     """Signals are shared by all tenants, and those of A2A carry another caller's input."""
     async with connect_async(url) as client:

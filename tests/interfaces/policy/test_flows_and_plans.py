@@ -92,6 +92,7 @@ async def test_a_call_is_checked_for_its_name_arguments_and_dependencies(url: st
         (ADMIN, "scan", {}, {"depends_on": {unknown: 1}}, "invalid-option"),
         (ACME, "scan", {}, {"depends_on": unknown}, "task-not-found"),
         (ACME, "scan", {}, {"depends_on": "no id"}, "task-not-found"),
+        (ACME, "scan", {}, {"depends_on": new_id(1)}, "task-not-found"),
         (ACME, "scan", {}, {"role": "made-up"}, DENIED),
         (ADMIN, "scan", {}, {"role": "shell"}, DENIED),
         (ADMIN, "scan", {}, {"capabilities": ["shell"]}, ""),
@@ -120,6 +121,8 @@ async def test_a_suggestion_names_only_tasks_that_the_caller_may_use(url: str) -
             await CallerPolicy(client, ADMIN).prepare("payy", {})
         with pytest.raises(errors.Refused, match=r"'payy'\. To allow"):
             await CallerPolicy(client, NARROW).prepare("payy", {})
+        with pytest.raises(errors.Refused, match="mean 'scan'"):
+            await CallerPolicy(client, NARROW).prepare("scann", {})
         with pytest.raises(errors.NotFound, match="for an outside agent"):
             await CallerPolicy(client, ADMIN, serves_outside_agents=True).prepare("payy", {})
 
