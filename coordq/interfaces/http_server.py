@@ -36,12 +36,13 @@ PROXY_HEADERS: Final = ("forwarded", "x-forwarded-for", "x-real-ip")
 """The headers in which proxies and tunnels name the client that they speak for."""
 
 
-class HTTPAnswer(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class HTTPAnswer:
     """A complete response, which sends itself as an ASGI application."""
 
     status: int
     body: str = ""
-    headers: Mapping[str, str] = {}
+    headers: Mapping[str, str] = field(default_factory=dict)
 
     async def __call__(self, _scope: Scope, _receive: Receive, send: Send) -> None:
         body = self.body.encode()

@@ -162,7 +162,7 @@ class _SDKHandler(RequestHandler):
             since = params.status_timestamp_after.ToMilliseconds()
             page, last = await agent.list_page(_json(params), size, since_ms=since, after=after)
             tasks = [_task(task, params) for task in page.pop("tasks")]
-            response = ParseDict(page, a2a.ListTasksResponse(tasks=tasks))
+            response: a2a.ListTasksResponse = ParseDict(page, a2a.ListTasksResponse(tasks=tasks))
             if last:
                 cursor = task_utils.ListTasksCursor(*last)
                 response.next_page_token = task_utils.encode_list_tasks_cursor(cursor)
@@ -174,9 +174,7 @@ class _SDKHandler(RequestHandler):
     on_create_task_push_notification_config = on_get_task_push_notification_config = _refuse_push
     on_list_task_push_notification_configs = on_delete_task_push_notification_config = _refuse_push
 
-    async def on_get_extended_agent_card(
-        self, params: Any, context: ServerCallContext
-    ) -> a2a.AgentCard:
+    async def on_get_extended_agent_card(self, params: Any, context: ServerCallContext) -> Any:
         with self._request(params, context) as agent:
             return ParseDict(await agent.extended_card(context.state["url"]), a2a.AgentCard())
 

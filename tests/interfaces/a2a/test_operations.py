@@ -92,7 +92,7 @@ def at(
 
 def sending(*parts: Any, skill: Any = None, **fields: Any) -> A2AObject:
     """A request that does not wait, with a text part for each text and else a data part."""
-    made = [{"text" if isinstance(part, str) else "data": part} for part in parts or [{}]]
+    made = [{"text" if isinstance(part, str) else "data": part} for part in parts] or [{"data": {}}]
     metadata = {} if skill is None else {"metadata": {"skill": skill}}
     message = {"messageId": uuid4().hex, "parts": made, **metadata, **fields}
     return {"message": message, "configuration": {"returnImmediately": True}}
@@ -189,7 +189,7 @@ async def test_only_a_writer_sends_and_cancels(fleet: str) -> None:
 
 async def test_a_bad_message_is_explained_and_starts_nothing(fleet: str, me: Caller) -> None:
     """Strangers write these requests, and must be able to correct them."""
-    push = {"configuration": {"taskPushNotificationConfig": {}}}
+    push: A2AObject = {"configuration": {"taskPushNotificationConfig": {}}}
     cases = [
         ("filer", sending(), r"InvalidParams.*no default skill\. .*It has: file, sort"),
         ("filer", sending(skill="fiel"), "InvalidParams.*no skill 'fiel'.*mean 'file'"),
@@ -361,7 +361,8 @@ async def test_a_task_asks_its_caller_and_continues_on_another_server(
     ):
 
         async def have_registered() -> bool:
-            return len(await one.agents.list()) == len(await one.catalog.list()) == 3
+            names = [agent.name for agent in await one.agents.list()]
+            return len([name for name in names if await one.catalog.list(agent=name)]) == 3
 
         await wait_until_async(have_registered)
         first, second = at(one, "office", me), at(two, "office", me)
@@ -372,7 +373,7 @@ async def test_a_task_asks_its_caller_and_continues_on_another_server(
         assert summary(await anext(following)) == ["output", "hi"]
         wrong = sending("no", taskId=task_id, contextId="other")
         assert "another contextId" in await refusal(second.send(wrong))
-        answer = sending({"n": 1}, taskId=task_id, contextId="c") | {"configuration": {}}
+        answer = {"message": sending({"n": 1}, taskId=task_id, contextId="c")["message"]}
         ended = await second.send(answer)
         rest = await summaries(following)
         assert await first.send(answer) == ended

@@ -166,15 +166,12 @@ async def test_a_plan_is_shown_by_status_and_keeps_who_has_done_an_item(url: str
         await ada("plan_edit", plan="p", items={"a": {"title": "Renamed while it runs"}})
         reasons = (await bob("task_claim", plan="p"))["reasons"]
         assert (list(reasons), reasons["a"]) == (["a", "odd"], "ada has it.")
-        assert "set it to done" in reasons["odd"]
+        assert reasons["odd"].endswith("set it to todo with plan_edit.")
 
         await ada("task_fail", token=token, error="no access", retry=False)
         await bob("plan_edit", plan="p", items={"a": {"status": "done"}})
         done = await bob("plan_show", plan="p", status="done", limit=2)
         assert await bob("plan_show") == {"plans": ["p"]}
 
-    assert [(one["id"], one.get("assignee")) for one in done["items"]] == [
-        ("a", "ada"),
-        ("old", None),
-    ]
+    assert {one["id"]: one.get("assignee") for one in done["items"]} == {"a": "ada", "old": None}
     assert "next_offset" not in done

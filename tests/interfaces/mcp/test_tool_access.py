@@ -11,6 +11,7 @@ import pytest
 
 import coordq
 from coordq import Client
+from coordq.coordination.memory.work_history.model import REFINED_TAG
 from coordq.interfaces.mcp.answer_size import CONTENT_MAX, PART_BYTES, cut_to, encode, fit, part_of
 from coordq.interfaces.mcp.context import POLL_S, StdioSession, ToolContext
 from coordq.interfaces.mcp.runner import TOOLS, ToolRunner
@@ -150,6 +151,23 @@ async def test_a_claim_token_serves_only_its_holder(url: str, client: Client) ->
         assert await ada("task_fail", token=again, error="no access") == {"state": "retrying"}
 
 
+async def test_a_restricted_token_gets_no_solution_that_was_recorded_from_a_task(
+    url: str, client: Client
+) -> None:
+    """Such an entry can have the arguments and the result of any task."""
+    client.memory.add("The disk is full, so delete /secret", tags=[REFINED_TAG])
+    found = []
+    async with tools(url) as shared:
+        for call in (shared.of("ada"), shared.of("narrow")):
+            client.tasks.enqueue("scan")
+            await call("agent_register")
+            token = (await call("task_claim"))["token"]
+            answer = await call("task_progress", token=token, blockers=["the disk is full"])
+            found.append(("secret" in str(answer), "secret" in str(await call("memory_search"))))
+
+    assert found == [(True, True), (False, False)]
+
+
 async def test_a_session_keeps_its_claims_and_gives_them_back(url: str, client: Client) -> None:
     """Over stdio the server knows its one client, and when that ends."""
     tasks = [client.tasks.enqueue("review") for _ in range(4)]
@@ -169,6 +187,8 @@ async def test_a_session_keeps_its_claims_and_gives_them_back(url: str, client: 
         assert held["note"] == "It is yours until you end it or exit."
         assert client.tasks.get(held["id"]).worker == "coder"
 
+        await call("task_progress", token=held["token"])
+        await call.error("task_fail", token=held["token"])  # an error that leaves the claim alone
         await call("task_finish", token=finished["token"])
         client.tasks.cancel(cancelled["id"])
         await call.error("task_progress", token=cancelled["token"])

@@ -93,8 +93,9 @@ async def test_a_search_with_the_scope_read_counts_no_use(
 ) -> None:
     """Uses decide which entries stay in Redis, and a reader must not change that."""
     added = client.memory.consensus(f"Ask with {tool}", {"for": 1}, "", tags=[tool])
-    async with tools(url, "viewer") as viewer:
-        assert added.id in str(await viewer(tool, tags=[tool]))
+    async with tools(url, "viewer") as viewer, tools(url, "ada", read_only=True) as ada:
+        for call in (viewer, ada):
+            assert added.id in str(await call(tool, tags=[tool]))
     assert [one.uses for one in client.memory.search(tags=[tool], count_use=False)] == [0]
 
 

@@ -317,7 +317,7 @@ async def test_a_caller_hears_only_the_errors_of_a_task_that_were_written_for_it
         error = public_task_error(replace(task, error=stored, state=TaskState(state)))
         assert error
         assert (error.code, "secret" in error.message) == (code, is_shown)
-    assert error.message.startswith("The task failed (exception).")
+        assert ("(exception)" in error.message) == (reason is None)
 
 
 def test_the_log_names_the_caller_and_warns_of_refusals(caplog: pytest.LogCaptureFixture) -> None:

@@ -11,6 +11,7 @@ import pytest
 from coordq import Agent, Flow, connect, connect_async, errors, new_id
 from coordq.coordination.plans.crdt.replica import Replica
 from coordq.coordination.plans.plan_view import PlanView
+from coordq.engine import keys
 from coordq.interfaces.policy.api import CallerPolicy
 from coordq.interfaces.policy.flows import check_flow, get_task_or_flow, run_flow, visible_result
 from coordq.interfaces.policy.plans import ItemChecker
@@ -18,6 +19,7 @@ from coordq.interfaces.policy.routing import check_choice
 from coordq.interfaces.policy.tokens import Caller
 from coordq.testing import run_burst
 from coordq.work.claims.model import PLAN_ITEM_KEPT_S
+from coordq.work.flows.status.view import GONE, FlowView
 from coordq.work.tasks.builtin_names import DJANGO_TASK
 from coordq.work.tasks.catalog.declared_options import Declaration
 
@@ -226,6 +228,20 @@ async def test_a_flow_of_waits_alone_is_not_everybodys(url: str) -> None:
         ]
 
     assert readers == ["admin", "acme"]
+
+
+async def test_a_flow_stays_visible_to_its_tenant_when_a_node_is_gone(url: str) -> None:
+    """Such a node no longer says whose it was."""
+    async with connect_async(url) as client:
+        policy = CallerPolicy(client, ACME)
+        flow_id = await run_flow(policy, flow_of(scan={}, other={"task": "scan"}))
+        node, _ = (await client.flows.get(flow_id, nodes=True)).nodes
+        await client.engine.execute(0, "DEL", keys.task(keys.root(client.namespace, 0), node.id))
+
+        flow = await get_task_or_flow(policy, flow_id)
+
+    assert isinstance(flow, FlowView)
+    assert flow.nodes[0].state == GONE
 
 
 async def test_an_edit_is_checked_as_its_item_would_be_afterwards(url: str) -> None:

@@ -42,6 +42,7 @@ PER_USER = KeyTemplate.of("user:{id}", {"id": KeyField("str", None)})
         (ADMIN, {}, "on_full", ["reject"], ["shed", "force"]),
         (ADMIN, {"limits": ["gpu"]}, "limits", [["gpu"]], [[], ["cpu"]]),
         (ADMIN, {"limits": [PER_USER]}, "limits", [], [["user:{id}"]]),
+        (ADMIN, {"backoff": [1, 2]}, "backoff", [], [[1, 2]]),
         (ADMIN, {}, "role", ["coder"], []),
         (ADMIN, {"role": "judge"}, "role", ["judge"], ["coder"]),
         (ADMIN, {}, "on_duplicate", ["replace"], []),
@@ -95,6 +96,7 @@ def test_the_server_adds_only_what_a_task_leaves_open() -> None:
     """A request must not wait for room, and its result must outlast the caller's polling."""
     added = {"on_full": "reject", "result_ttl": 86_400}
 
+    assert for_enqueue(ADMIN, {"unique": True}, {})["unique"] is True
     assert for_enqueue(TENANT, {}, {}) == {**added, "tenant": "acme"}
     assert for_enqueue(ADMIN, {"tenant": None}, {"on_full": "wait"}) == added
     assert for_enqueue(ADMIN, {}, {"on_full": "shed", "result_ttl": 0}) == {}
