@@ -86,7 +86,7 @@ class AccessMiddleware:
     for /healthz, since probes have neither a token nor the right host name.
 
     A GET without a token also passes, with None as its caller, if it matches the shell pattern
-    `public_paths`. With `refuse_proxies`, requests that a proxy has forwarded are refused.
+    `public_paths`. With `refuse_proxies`, a server without tokens refuses what a proxy forwards.
     """
 
     def __init__(
@@ -99,7 +99,7 @@ class AccessMiddleware:
         refuse_proxies: bool = False,
     ) -> None:
         self._public_paths = public_paths
-        self._refuse_proxies = refuse_proxies
+        self._refuse_proxies = refuse_proxies and not rules.tokens
         self._app = app
         self._prefix = rules.path_prefix
         self._make_error = make_error or error_response
@@ -308,9 +308,8 @@ async def serve(
     """
     import uvicorn  # nothing else in this module needs an extra
 
-    is_open = not rules.tokens and not has_login  # only programs on this machine may call it
     guarded = AccessMiddleware(
-        app, rules, make_error, public_paths=public_paths, refuse_proxies=is_open
+        app, rules, make_error, public_paths=public_paths, refuse_proxies=not has_login
     )
 
     async def stoppable(scope: Scope, receive: Receive, send: Send) -> None:

@@ -71,7 +71,7 @@ async def test_a_request_needs_a_known_host_its_own_origin_and_a_token() -> None
         ({"Origin": "null", "Accept": "text/html"}, "403 foreign-origin"),
         ({"X-Forwarded-For": "192.0.2.1"}, "ada"),
     ]
-    app = AccessMiddleware(echo, CLOSED)
+    app = AccessMiddleware(echo, CLOSED, refuse_proxies=True)
     for headers, expected in cases:
         assert outcome(await ask(app, headers=ADA | headers)) == expected, headers
 
@@ -85,6 +85,8 @@ async def test_a_server_without_tokens_serves_only_this_machine() -> None:
     app = AccessMiddleware(echo, AccessRules(), refuse_proxies=True)
 
     assert outcome(await ask(app)) == "local"
+    with_login = AccessMiddleware(echo, AccessRules())
+    assert outcome(await ask(with_login, headers={"Forwarded": "x"})) == "local"
     for header in ("Forwarded", "X-Forwarded-For", "X-Real-IP"):
         assert outcome(await ask(app, headers={header: "x"})) == "403 permission-denied"
 

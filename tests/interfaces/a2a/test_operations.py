@@ -333,7 +333,7 @@ async def test_lists_are_filtered_sorted_and_paged(fleet: str, me: Caller) -> No
         first, total, after = await listed(2)
         assert (first, total) == (order[:2], 3)
         assert await listed(2, after=after) == (order[2:], 3, None)
-        assert await listed() == (order, 3, None)
+        assert await listed(since_ms=min(since.values())) == (order, 3, None)
         assert (await listed(status="TASK_STATE_COMPLETED"))[0] == [done]
         assert set((await listed(contextId="c"))[0]) == set(waiting)
         assert (await listed(contextId=done, since_ms=since[done]))[0] == [done]
@@ -397,6 +397,7 @@ async def test_skills_that_need_a_certain_shard_are_refused_on_several(
             for skill, data in calls.items():
                 text = await refusal(at(client, "office", me).send(sending(data, skill=skill)))
                 refused.append("cannot be called over A2A" in text if text else None)
+            assert state(await at(client, "coder", me).send(sending())) == "submitted"
     async with connect_async(fleet) as client:
         duplicate = await refusal(at(client, "office", ADA).send(sending(skill="refresh")))
 

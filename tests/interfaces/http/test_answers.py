@@ -156,7 +156,7 @@ async def test_the_document_describes_the_models_of_each_task(url: str) -> None:
     schemas = document["components"]["schemas"]
     targets = {part.partition('"')[0] for part in json.dumps(document).split('"$ref": "')[1:]}
     assert targets <= {f"#/components/schemas/{name}" for name in schemas}
-    assert "add.args" in schemas
+    assert schemas["add.args"]["type"] == "object"
     assert [name for name in schemas if ":" in name or name == "shop_ship.args"] == []
     assert (document["security"], document["servers"]) == ([], [{"url": "/"}])
     add, refresh = (document["paths"][f"/tasks/{name}"]["post"] for name in ("add", "refresh"))

@@ -184,11 +184,16 @@ async def test_a_refused_request_gets_no_task_that_it_may_not_see_or_that_was_ne
             await enqueue_once(CallerPolicy(client, narrow), "fail", brief, "first")
 
         await client.queues.set("default", max_backlog=1)
-        with raises_code("queue-full"):
-            await enqueue_once(policy, "fail", brief, "second")
+        for key in ("second", "third"):
+            with raises_code("queue-full"):
+                await enqueue_once(policy, "fail", EnqueueBody(), key)
+        await client.queues.set("default", max_backlog=0)
+        third = await enqueue_once(policy, "fail", EnqueueBody(), "third")
         await client.catalog.delete("fail")
+
+        assert await enqueue_once(policy, "fail", EnqueueBody(), "third") == third
         with raises_code("unknown-task"):
-            await enqueue_once(policy, "fail", brief, "second")
+            await enqueue_once(policy, "fail", EnqueueBody(), "second")
 
 
 async def test_a_signal_for_one_task_is_repeated_only_with_its_key(url: str) -> None:

@@ -71,6 +71,7 @@ async def test_a_client_cannot_state_the_name_of_another(
     async with connect_async(url) as client:
         await names.reserve(client, "ada", names.TOKEN_OWNER, 600)
         await names.reserve(client, "shared", names.new_shared_owner(), 600)
+        assert not await names.is_taken(client, "ada", names.TOKEN_OWNER)
         for stated in ("", "ada", "free", "shared"):
             with suppress(Refused):
                 accepted[stated] = await context(client, caller, me).own_name(stated)

@@ -160,15 +160,19 @@ async def test_a_plan_is_shown_by_status_and_keeps_who_has_done_an_item(url: str
         bob = ada.of("bob")
         for one in ada, bob:
             await one("agent_register")
-        items = {"a": {}, "old": {"status": "done"}, "odd": {"status": "blocked"}}
-        await ada.of("shared")("plan_edit", plan="p", items=items)
+        job = {"task": "build", "options": {"queue": "none"}}
+        items = {"a": {}, "old": {}, "odd": {"status": "blocked", "assignee": "bob"}, "job": job}
+        await ada.of("shared")("plan_edit", plan="p", items=items, start=["job"])
+        await ada("plan_edit", plan="p", items={"old": {"status": "done"}})
         token = (await ada("task_claim", plan="p"))["token"]
         await ada("plan_edit", plan="p", items={"a": {"title": "Renamed while it runs"}})
         reasons = (await bob("task_claim", plan="p"))["reasons"]
-        assert (list(reasons), reasons["a"]) == (["a", "odd"], "ada has it.")
+        assert (list(reasons), reasons["a"]) == (["a", "odd", "job"], "ada has it.")
+        assert reasons["job"].startswith("It waits for a retry or a worker.")
         assert reasons["odd"].endswith("set it to todo with plan_edit.")
 
         await ada("task_fail", token=token, error="no access", retry=False)
+        assert "Its status is failed" in (await bob("task_claim", plan="p"))["reasons"]["a"]
         await bob("plan_edit", plan="p", items={"a": {"status": "done"}})
         done = await bob("plan_show", plan="p", status="done", limit=2)
         assert await bob("plan_show") == {"plans": ["p"]}

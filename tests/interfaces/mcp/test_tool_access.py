@@ -83,7 +83,8 @@ async def test_a_restricted_token_hears_neither_exceptions_nor_explanations(
         assert await narrow("task_result", id=flow_id) == waiting
         assert await narrow("task_why", id=flow_id) == {"why": "Its state is running.", **waiting}
         assert list(await ada("task_result", id=flow_id, wait=0.001)) == [*waiting, "why"]
-        assert "db.internal" in (await ada("task_result", id=failed))["error"]
+        whole = await ada("task_result", id=failed)
+        assert (list(whole), "db.internal" in whole["error"]) == (["state", "error"], True)
         assert re.match(r"The task failed", (await narrow("task_result", id=failed))["error"])
 
         while claim := client.tasks.claim(me="hand", queues=["flow"]):
@@ -133,7 +134,7 @@ async def test_a_token_finds_and_claims_only_its_tasks(url: str, client: Client)
 
 async def test_a_claim_token_serves_only_its_holder(url: str, client: Client) -> None:
     """It is no secret: it consists of the task's id, a time and the lease."""
-    client.tasks.enqueue("review")
+    client.tasks.enqueue("review", {"pr": 1})
     async with tools(url, "ada") as ada:
         await ada("agent_register")
         claim = await ada("task_claim", queues=[], lease=90)
@@ -142,9 +143,13 @@ async def test_a_claim_token_serves_only_its_holder(url: str, client: Client) ->
         assert "last_error" not in claim
         for other in ("bob", "shared"):
             assert "permission-denied" in await ada.of(other).error("task_finish", token=token)
+        for fields in ({"message": "reading"}, {"done": 2}):
+            await ada("task_progress", token=token, **fields)
+        assert (await ada("task_result", id=claim["id"]))["progress"]["message"] == "reading"
         assert "needs the name" in await ada.error("task_claim", item="a")
 
         await ada("task_fail", token=token, release=True)
+        assert "permission" not in await ada.of("shared").error("task_finish", token=token)
         assert "task_claim with queues=['default']" in await ada.error("task_claim", token=token)
         again = (await ada("task_claim"))["token"]
         assert "To keep your work" not in await ada.error("task_finish", token=token)
@@ -182,7 +187,9 @@ async def test_a_session_keeps_its_claims_and_gives_them_back(url: str, client: 
             client.namespace,
             [adopted["token"]],
         )
-        await call("agent_register", agent="second")
+        for _ in range(2):
+            await call("agent_register", agent="second")
+        await call("message_send", agent="second", to="coder", body=1)
         finished, cancelled, held = [await call("task_claim") for _ in range(3)]
         assert held["note"] == "It is yours until you end it or exit."
         assert client.tasks.get(held["id"]).worker == "coder"
@@ -229,6 +236,10 @@ async def test_a_message_goes_to_an_agent_a_topic_or_all(url: str, client: Clien
         assert len((await ada("message_read", wait=50))["messages"]) == 2
         assert await ada("message_read", wait=0.001) == {"messages": []}
 
+        message_id = (await ada("message_send", to="ada", body="x" * CONTENT_MAX))["id"]
+        for cursor, part in [("other/2", 1), (f"{message_id}/x", 1), (f"{message_id}/2", 2)]:
+            assert (await ada("message_read", cursor=cursor))["messages"][0]["part"] == part
+
 
 async def test_the_log_names_who_called_and_keeps_contents_out(
     url: str, caplog: pytest.LogCaptureFixture
@@ -274,11 +285,12 @@ async def test_a_name_that_a_program_uses_needs_resume_while_it_is_online(
     url: str, client: Client
 ) -> None:
     """Programs register agents without reserving their names."""
-    for name in ("online", "offline"):
+    for name in ("online", "offline", "ada"):
         client.agents.register(name, ttl=600)
     client.agents.unregister("offline")
     async with tools(url) as call:
         await call("agent_register", agent="offline")
+        await call.of("ada")("agent_register")  # its token says who it is
         await call("agent_register", agent="online", resume=True)
         await call.error("agent_register", agent="online", resume=True, role="not valid")
         assert "name-in-use" in await call.error("agent_register", agent="online")
@@ -312,6 +324,16 @@ async def test_only_a_client_on_this_machine_hears_the_text_of_a_bug(
     assert (error[:4], "db.internal" in error) == ("bug:", is_shown)
 
 
+def test_a_tool_describes_its_arguments_and_parses_only_lists_and_objects() -> None:
+    """Text that looks like JSON is still text."""
+    described = TOOLS["task_result"].schema["properties"]
+    checked = TOOLS["memory_create"].check({"content": "[1]", "tags": '["a"]', "data": {"a": 1}})
+
+    assert described["id"]["description"] == "The id of a task or a flow."
+    assert described["wait"]["description"] == "Seconds to wait."
+    assert (checked["content"], checked["tags"], checked["data"]) == ("[1]", ["a"], {"a": 1})
+
+
 def test_what_fits_exactly_is_not_cut() -> None:
     """A model would ask for a rest that does not exist."""
     answer = {"a": "x" * (CONTENT_MAX - len('{"a":""}'))}
@@ -320,6 +342,7 @@ def test_what_fits_exactly_is_not_cut() -> None:
     assert cut_to(list(range(1000)), 600)[-1].startswith("[cut: ")
     assert len(encode(cut_to(list(range(1000)), 599))) <= 599
     assert isinstance(cut_to(list(range(1000)), 599), str)
+    assert cut_to("x" * 1000, 600).startswith("x" * 500)
     assert list(cut_to({"a": "x" * 1000}, 600)) == ["a"]
     whole = "x" * (PART_BYTES - len('""'))
     assert part_of(whole, 1)["parts"] == 1

@@ -57,7 +57,7 @@ def url(redis_url: str) -> str:
         run_burst(client, terminal)
         run_burst(client, clerk)
         client.agents.register("asker", role="writer", tasks=["ask-why"], ttl=600)
-        client.agents.register("ask-me", capabilities=["python"], ttl=600)
+        client.agents.register("ask-me", role="coder", capabilities=["python"], ttl=600)
         client.agents.register("ask-later", role="absent")
         client.agents.unregister("ask-later")
     return url
@@ -94,7 +94,6 @@ async def test_a_call_is_checked_for_its_name_arguments_and_dependencies(url: st
         (ADMIN, "scan", {}, {"depends_on": {unknown: 1}}, "invalid-option"),
         (ACME, "scan", {}, {"depends_on": unknown}, "task-not-found"),
         (ACME, "scan", {}, {"depends_on": "no id"}, "task-not-found"),
-        (ACME, "scan", {}, {"depends_on": new_id(1)}, "task-not-found"),
         (ACME, "scan", {}, {"role": "made-up"}, DENIED),
         (ADMIN, "scan", {}, {"role": "shell"}, DENIED),
         (ADMIN, "scan", {}, {"capabilities": ["shell"]}, ""),
@@ -108,12 +107,14 @@ async def test_a_call_is_checked_for_its_name_arguments_and_dependencies(url: st
         (NARROW, "ask-later", {}, {}, "unknown-task"),
         (NARROW, "ask-how", {}, {"capabilities": ["python"]}, ""),
         (NARROW, "ask-how", {}, {"capabilities": ["rust"]}, "unknown-task"),
+        (NARROW, "ask-how", {}, {"role": "coder"}, ""),
         (NARROW, "ask-how", {}, {"role": "writer"}, "unknown-task"),
     ]
     async with connect_async(url) as client:
         for caller, name, args, options, expected in cases:
             policy = CallerPolicy(client, caller, serves_outside_agents=True)
             assert await code(policy.prepare(name, args, options)) == expected, (name, options)
+        assert not policy.can_exist(new_id(1))  # the namespace has one shard
 
 
 async def test_a_suggestion_names_only_tasks_that_the_caller_may_use(url: str) -> None:
@@ -217,17 +218,20 @@ async def test_the_result_of_a_flow_has_only_what_listed_tasks_returned(url: str
     assert visible_result(NARROW, replace(view, about={"returns": "own"}), 1) == 1
 
 
-async def test_a_flow_of_waits_alone_is_not_everybodys(url: str) -> None:
-    """It has no task by whose name a token could be excluded."""
+@pytest.mark.parametrize(("tasks", "expected"), [({}, []), ({"scan": {}}, ["narrow"])], ids=str)
+async def test_waits_count_only_in_a_flow_without_other_tasks(
+    url: str, tasks: dict[str, Any], expected: list[str]
+) -> None:
+    """No token lists them, and a flow of waits alone must not be everybody's."""
     async with connect_async(url) as client:
-        flow_id = await run_flow(CallerPolicy(client, ACME), flow_of(wait={"timer": 9}))
+        flow_id = await run_flow(CallerPolicy(client, ACME), flow_of(wait={"timer": 9}, **tasks))
         readers = [
             caller.name
             for caller in (ADMIN, ACME, NARROW, replace(ACME, name="rival", tenant="rival"))
             if not await code(get_task_or_flow(CallerPolicy(client, caller), flow_id))
         ]
 
-    assert readers == ["admin", "acme"]
+    assert readers == ["admin", "acme", *expected]
 
 
 async def test_a_flow_stays_visible_to_its_tenant_when_a_node_is_gone(url: str) -> None:

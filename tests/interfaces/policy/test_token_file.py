@@ -25,6 +25,9 @@ def test_a_line_has_scopes_a_tenant_and_tasks(tmp_path: Path) -> None:
 
     ada = Caller("ada", can_write=False, can_approve=True, tenant="acme", tasks=["a", "b.*"])
     assert read_tokens(tmp_path / "tokens") == {TOKEN: ada}
+    (tmp_path / "tokens").write_text(f"bob read,write,approve {TOKEN}")
+    bob = Caller("bob", can_write=True, can_approve=True)
+    assert read_tokens(tmp_path / "tokens") == {TOKEN: bob}
 
 
 @pytest.mark.parametrize(
@@ -33,6 +36,7 @@ def test_a_line_has_scopes_a_tenant_and_tasks(tmp_path: Path) -> None:
         "ada {} write",
         "ada write {} tennant=acme",
         "ada write {} tenant=",
+        "ada write {} tasks=",
         "ada write {} tenant=*",
         "ada write {} tasks=a tasks=b",
         "ada write 0123456789abcde",
