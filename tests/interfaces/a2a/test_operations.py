@@ -293,8 +293,11 @@ async def test_only_its_caller_reads_and_cancels_a_task(fleet: str, me: Caller) 
         assert "has ended" in await refusal(own.send(sending(taskId=task_id)))
 
 
-async def test_a_cancel_that_loses_against_the_end_says_so(url: str, me: Caller) -> None:
+async def test_a_cancel_that_loses_against_the_end_says_so(
+    url: str, me: Caller, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The protocol has an error for a task that can no longer be cancelled."""
+    monkeypatch.setattr("coordq.interfaces.a2a.operations.CANCEL_WAIT_S", 60)
     async with connect_async(url) as client:
         await client.agents.register("coder", ttl=600)
         own = at(client, "coder", me)
