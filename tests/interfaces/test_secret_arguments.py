@@ -149,6 +149,20 @@ def test_secrets_reach_the_handler_and_no_output(
     assert received == [VALUES] * 10
 
 
+@pytest.mark.parametrize("headers", [{"team": "billing"}, None])
+def test_other_headers_do_not_unmask_a_secret(client: Client, headers: Any) -> None:
+    """A2A and the memory know the secret arguments only from a header of the task."""
+    run_burst(client, agent)  # declares the task
+    client.schedules.add("typed", pay, ARGS, every=9999, headers=headers)
+    client.schedules.trigger("typed")
+    client.tasks.enqueue("pay", ARGS, headers=headers)
+    pay.options(headers=headers).enqueue(client, **WRAPPED)
+
+    tasks = client.tasks.list()
+    assert len(tasks) == 3
+    assert all("pin" in task.spec.headers["coordq-secrets"] for task in tasks)
+
+
 def test_the_history_has_no_secret_from_the_error_of_an_outside_agent(client: Client) -> None:
     """Once the arguments have expired, a command could not tell what to mask."""
     task = client.tasks.enqueue("review", WRAPPED)

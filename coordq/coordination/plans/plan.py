@@ -73,7 +73,7 @@ from coordq.work.tasks.calls.enqueue import EnqueueResult
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.option_table import PRIORITIES
 from coordq.work.tasks.option_values import to_unix_ms
-from coordq.work.tasks.options import DEFAULTS
+from coordq.work.tasks.options import DEFAULTS, merge_options
 
 if TYPE_CHECKING:
     from coordq.work.flows.flow import Flow
@@ -383,14 +383,15 @@ class AsyncPlan(PlanView, AsyncAPIBase):
                 code="invalid-plan-edit",
                 item=name,
             )
+        given = merge_options(options_of(item), overrides)
         if flow is None and item["flow"] is None:
-            estimate = {"estimate": item["estimate"]} if item["estimate"] else {}
-            given = {**estimate, **options_of(item), **overrides}
+            if item["estimate"]:
+                given.setdefault("estimate", item["estimate"])
             options = await AsyncCatalogCache(self._client.engine).resolve(item["task"], given)
             request = self._runs.task_request(item["task"], item["args"], options)
             check_not_reserved(item["task"])
             return await self._runs.start_task(start, request)
-        checked = DEFAULTS.merge(**{**options_of(item), **overrides})
+        checked = DEFAULTS.merge(**given)
         return await self._runs.start_flow(
             start, flow_of(item, flow, overrides).compile(self._runs.shard), checked
         )

@@ -77,7 +77,7 @@ async def check_flow(
     check_nesting(data)
     data = deepcopy(data)
     own_options = _READER.mapping("options", data.get("options", {}))
-    defaults = {**item_options, **_READER.options("options", own_options, NAMES)}
+    defaults = merge_options(item_options, _READER.options("options", own_options, NAMES))
     entries = find_entries(data)
     sizes = expanded_sizes(entries, defaults, data.get("milestones"))
     demand = QueueDemand(expanded_bytes=sum(sizes))

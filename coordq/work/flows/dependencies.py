@@ -27,7 +27,7 @@ from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.model import TaskState
 from coordq.work.tasks.option_table import DEPENDS_ON
 from coordq.work.tasks.option_values import to_seconds
-from coordq.work.tasks.options import dependency_ids, without_shedding
+from coordq.work.tasks.options import dependency_ids, merge_options, without_shedding
 from coordq.work.tasks.shards.api import flush_outbox
 from coordq.work.tasks.shards.placement import check_shards_exist
 from coordq.work.tasks.task_builder import Item, TaskBuilder, split_items
@@ -43,10 +43,11 @@ async def enqueue_after(
 ) -> list[EnqueueResult]:
     """Enqueues items, as `enqueue_many` takes them, after the tasks in options["depends_on"]."""
     parents = dependency_ids(options[DEPENDS_ON])
+    common = {**options, DEPENDS_ON: parents}
     catalog = AsyncCatalogCache(engine)
     checked = []
     for name, args, own in split_items(items):
-        resolved = await catalog.resolve(name, {**options, DEPENDS_ON: parents, **own})
+        resolved = await catalog.resolve(name, merge_options(common, own))
         checked.append(prepare(builder, name, args, resolved))
     return await enqueue_prepared(engine, checked, parents)
 

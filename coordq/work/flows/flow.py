@@ -59,6 +59,7 @@ from coordq.work.flows.typed_options import (
 )
 from coordq.work.tasks.builtin_names import APPROVAL, EXPAND, SIGNAL, SYNTHESIZE, TIMER
 from coordq.work.tasks.option_values import to_seconds, to_unix_ms
+from coordq.work.tasks.options import merge_options
 from coordq.work.tasks.typed_options import CommonOptionsDict
 
 EDGE_OPTIONS: Final = tuple(field.name for field in fields(EdgeOptions))
@@ -351,7 +352,7 @@ class Flow:
                 continue
             task, args, own_options = self._split_task(part)
             inputs = {into: previous} if into is not None and previous is not None else {}
-            own_options = {"after": previous or after, **options, **own_options}
+            own_options = {"after": previous or after, **merge_options(options, own_options)}
             nodes.append(self.task(task, {**inputs, **(args or {})}, **own_options))
         return NodeGroup(self, nodes)
 
@@ -373,7 +374,7 @@ class Flow:
                 existing = [part]
             else:
                 task, args, own_options = self._split_task(part)
-                nodes.append(self.task(task, args, **{**options, **own_options}))
+                nodes.append(self.task(task, args, **merge_options(options, own_options)))
                 continue
             for node in existing:
                 check_owner(self, self.name, node)

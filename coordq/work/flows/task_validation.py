@@ -163,7 +163,7 @@ class CheckedTaskBuilder:
         options: Mapping[str, Any],
     ) -> CheckedTask:
         """Returns a task that coordq implements itself. Raises InvalidOption, InvalidFlow."""
-        template, delay_ms = self.template(key, name, {**self._defaults, **options})
+        template, delay_ms = self.template(key, name, merge_options(self._defaults, options))
         return CheckedTask(name, template, delay_ms, self.dump(name, args, key), inputs)
 
     def dump(self, name: str, values: Mapping[str, Any], key: str = "") -> bytes:

@@ -10,6 +10,7 @@ from coordq.base.durations import Duration, parse_duration
 from coordq.errors import InvalidInput, invalid_agent
 from coordq.work.schedules.model import Schedule, inherited_options, make_schedule
 from coordq.work.tasks.key_templates import fill_keys
+from coordq.work.tasks.options import merge_options
 
 if TYPE_CHECKING:
     from coordq.work.handlers.agent import Agent
@@ -38,8 +39,9 @@ def build_schedule(
     task_name: Any = task
     if hasattr(task, "schedule_item"):
         task_name, args, defaults = task.schedule_item({} if args is None else args)
+        options = merge_options(inherited_options(defaults), options)
         # The keys are filled again, since the schedule may give the task its tenant.
-        options = dict(fill_keys(task_name, args, inherited_options(defaults) | options))
+        options = dict(fill_keys(task_name, args, options))
     return make_schedule(name, task_name, args, options=options, **timing)
 
 

@@ -49,6 +49,7 @@ from coordq.work.tasks.model import Task, TaskState
 from coordq.work.tasks.options import (
     TaskTemplate,
     current_tenant,
+    merge_options,
     options_key,
     with_parent_ids,
     with_tenant,
@@ -314,7 +315,7 @@ class AsyncTasksAPI(AsyncAPIBase):
             except TypeError:  # an option is not hashable, such as a mapping
                 template = key = None
             if template is None:
-                options = await self._catalog.resolve(name, {**common, **own})
+                options = await self._catalog.resolve(name, merge_options(common, own))
                 options = with_tenant(options, current_tenant())
                 filled = fill_keys(name, args, options)
                 template = self._builder.template(name, filled)

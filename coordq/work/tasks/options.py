@@ -79,13 +79,19 @@ def is_by_name(name: object) -> bool:
 
 
 def merge_options(declared: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the declared options, overridden by those of a call. Headers are merged by name."""
+    """Returns defaults or declared options, overridden by more specific ones.
+
+    Headers are merged by name. A start time replaces a delay, and `unique=None` also removes the
+    period of the key.
+    """
     merged = {**declared, **given}
-    if isinstance(declared.get("headers"), Mapping) and isinstance(given.get("headers"), Mapping):
-        merged["headers"] = {**declared["headers"], **given["headers"]}
+    headers = given.get("headers")
+    # Not even None removes the declared headers, because one of them names the secret arguments.
+    if isinstance(declared.get("headers"), Mapping) and isinstance(headers, Mapping | None):
+        merged["headers"] = {**declared["headers"], **(headers or {})}
     if given.get("at") is not None and "delay" not in given:
         merged.pop("delay", None)
-    if merged.get("unique") is None and "unique_for" not in given:
+    if "unique" in given and given["unique"] is None and "unique_for" not in given:
         merged.pop("unique_for", None)
     return merged
 

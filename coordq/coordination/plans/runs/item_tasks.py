@@ -11,6 +11,7 @@ from coordq.work.flows.file.parser import parse_standalone
 from coordq.work.flows.file.values import FieldReader
 from coordq.work.flows.flow import Flow
 from coordq.work.tasks.option_table import NAMES
+from coordq.work.tasks.options import merge_options
 
 _FOR_WHOLE_FLOW: Final = ("force", "on_full", "on_full_timeout")
 """The options that apply to the start of a flow, and are no defaults for its nodes."""
@@ -18,7 +19,7 @@ _FOR_WHOLE_FLOW: Final = ("force", "on_full", "on_full_timeout")
 
 def flow_of(item: Mapping[str, Any], flow: object, overrides: Mapping[str, Any]) -> Flow:
     """Returns `flow`, or builds the item's own. Raises InvalidInput."""
-    merged = {**options_of(item), **overrides}
+    merged = merge_options(options_of(item), overrides)
     options = {name: value for name, value in merged.items() if name not in _FOR_WHOLE_FLOW}
     flow = item["flow"] if flow is None else flow
     if isinstance(flow, str | dict):

@@ -52,6 +52,7 @@ from coordq.work.flows.model import OUTCOMES, POLICIES
 from coordq.work.flows.node import ERROR, FirstResult, Node, NodeGroup, NodeResult
 from coordq.work.tasks.ambiguous_values import from_yaml
 from coordq.work.tasks.option_table import NAMES
+from coordq.work.tasks.options import merge_options
 
 _FLOW_KEYS: Final = (
     "name", "description", "labels", "ttl", "options", "parameters", "tasks", "returns",
@@ -154,7 +155,7 @@ class _FlowFileParser(FieldReader):
             description=data.get("description", ""),
             labels=self.mapping("labels", data.get("labels", {})),
             ttl=ttl,
-            **{**self.default_options, **options},
+            **merge_options(self.default_options, options),
         )
 
     def _add_rest(self, flow: Flow, data: dict[str, Any]) -> None:

@@ -28,6 +28,7 @@ from coordq.interfaces.cli.task_names import note_unknown_names
 from coordq.interfaces.cli.task_options import apply_quorum, from_file
 from coordq.interfaces.cli.views.table import print_text
 from coordq.interfaces.text_format import format_number
+from coordq.work.tasks.options import merge_options
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
@@ -96,7 +97,7 @@ class LineParser:
         own = value.get("options") or {}
         if not isinstance(own, dict):
             raise InvalidArguments("its options are not an object")
-        return value["name"], value.get("args"), {**self.options, **from_file(own)}
+        return value["name"], value.get("args"), merge_options(self.options, from_file(own))
 
 
 def enqueue_file(
