@@ -10,6 +10,7 @@ after the other.
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import gc
 import inspect
 import logging
@@ -87,6 +88,19 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.collect()
         gc.freeze()
         gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, object, object]:
+    """One process at a time imports a file, so that the others find its bytecode.
+
+    In a new checkout, each of them would otherwise rewrite the assertions of all tests.
+    """
+    if not isinstance(collector, pytest.Module):
+        return (yield)
+    with collector.path.open() as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        return (yield)
 
 
 @pytest.hookimpl(tryfirst=True)

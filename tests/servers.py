@@ -15,6 +15,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+from itertools import chain
 from pathlib import Path
 from typing import Any, Self
 
@@ -55,7 +56,8 @@ def any_binary() -> Path | None:
 def free_port() -> int:
     """A port that nobody listens on now, and whose Cluster bus port is free as well."""
     ports = _own_ports()
-    for port in random.sample(ports, len(ports)):
+    first = random.randrange(len(ports))
+    for port in chain(ports[first:], ports[:first]):
         if _is_free(port) and _is_free(port + BUS_OFFSET):
             return port
     raise RuntimeError(f"no free port between {PORTS.start} and {PORTS.stop}")

@@ -209,6 +209,7 @@ def misused_codes(source: str) -> Iterator[str]:
         yield from (code for code in codes if code not in known)
 
 
+@pytest.mark.integration
 def test_no_code_is_misspelt() -> None:
     """An error that is rarely raised or caught would hide the mistake for long."""
     found = [

@@ -115,6 +115,7 @@ def test_an_unknown_name_is_an_attribute_error() -> None:
         _ = coordq.conect
 
 
+@pytest.mark.integration
 def test_the_sync_client_imports_no_async_module() -> None:
     """Their classes are not those of the sync client, and importing them delays every start."""
     program = (

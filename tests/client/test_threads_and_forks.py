@@ -100,6 +100,7 @@ sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
 """
 
 
+@pytest.mark.integration
 def test_a_fork_during_the_first_use_of_a_feature_does_not_hang(url: str) -> None:
     """The child would wait for ever for an import that a thread of its parent had begun."""
     subprocess.run([sys.executable, "-c", FORK_DURING_FIRST_USE, url], timeout=120, check=True)
@@ -159,6 +160,7 @@ threading.Thread(target=work).start()
 """
 
 
+@pytest.mark.integration
 @pytest.mark.skipif(sys.version_info[:2] == (3, 12), reason="3.12 may start no threads by then")
 def test_a_thread_can_use_consensus_after_the_main_thread(
     new_server: Callable[..., Server],

@@ -60,7 +60,6 @@ def client(request: pytest.FixtureRequest, namespace: str) -> Iterator[Client]:
         yield client
 
 
-@pytest.mark.quick
 def test_a_unique_key_has_one_task_whoever_makes_it(client: Client) -> None:
     """Parents on all shards and a client agree; an id of a wrong shard is refused."""
     parents = [client.tasks.enqueue("spawn_unique", id=new_id(shard)) for shard in range(4)]

@@ -131,6 +131,7 @@ def test_a_script_without_a_header_is_refused(folder: Path) -> None:
         load("group/script")
 
 
+@pytest.mark.integration
 def test_names_lists_scripts_and_no_libraries() -> None:
     """`coordq doctor` checks this list."""
     names = scripts.names()

@@ -174,6 +174,7 @@ def test_dead_letters_are_listed_and_requeued(shell: Shell, client: Client) -> N
     assert delivery.body == {"number": 7}
 
 
+@pytest.mark.integration
 def test_doctor_mentions_dead_messages(shell: Shell, client: Client) -> None:
     """`coordq dead-letter` shows only tasks, so they are easily overlooked."""
     assert "bus dead-letter" not in shell("doctor").stdout

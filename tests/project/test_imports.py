@@ -69,6 +69,7 @@ def within(modules: list[str], packages: tuple[str, ...]) -> list[str]:
     return [name for name in modules if f"{name}.".startswith(prefixes)]
 
 
+@pytest.mark.integration
 def test_one_enqueue_imports_few_modules(url: str, tmp_path: Path) -> None:
     """Every web process and script that only enqueues pays for each of them at its start."""
     modules = python(tmp_path, "-c", ENQUEUE, url).split()

@@ -159,6 +159,7 @@ def test_it_serves_applications_only(
         assert not client.engine.execute(0, "EXISTS", keys.registers(keys.root(namespace, 0)))
 
 
+@pytest.mark.integration
 async def test_keys_are_listed_in_pages(persistent_url: str, namespace: str) -> None:
     """None is lost or repeated where a page ends."""
     names = [f"{namespace}/{number:04}" for number in range(PAGE_KEYS + 1)]

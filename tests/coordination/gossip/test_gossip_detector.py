@@ -144,6 +144,7 @@ def test_a_crash_is_seen_within_a_zone_without_redis() -> None:
     assert "unlike 2 workers of zone b" in fleet.detail("worker-dead")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(10))
 def test_gossip_never_changes_who_is_reachable(seed: int) -> None:
     """Two equal fleets with the same faults; the leader of one hears random lies."""

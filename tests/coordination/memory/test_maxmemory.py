@@ -37,6 +37,7 @@ def share(server: Server, maxmemory: int = MAXMEMORY) -> float:
     return float(sum(size or 0 for size in sizes) / maxmemory)  # a lock may have expired since
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("size", "ttl"), [(1, None), (2000, 600)])
 def test_without_a_store_adds_are_refused_and_tasks_are_not(
     server: Server, tiers: Tiers, size: int, ttl: int | None
@@ -77,6 +78,7 @@ def test_with_a_store_the_warm_tier_shrinks(
     assert not tiers.mover().is_due()
 
 
+@pytest.mark.integration
 def test_promotions_stay_within_the_share(
     server: Server, tiers: Tiers, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

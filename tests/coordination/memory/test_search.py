@@ -156,6 +156,7 @@ def test_the_model_reads_beyond_its_window_and_leaves_other_scripts_to_words(
     assert texts(memory.search("где ключ")) == ["Ключ лежит в сейфе"]
 
 
+@pytest.mark.integration
 def test_the_ranking_by_words_beats_plain_order(redis_url: str) -> None:
     """On the tuning half; the held-out half is for the benchmark only."""
     figures = memory_quality.measure(redis_url, "easy", "tuning", None)

@@ -163,6 +163,7 @@ def cause(event: str, tiers: Tiers, ids: list[str]) -> None:
         tiers.redis("DEL", "forgotten")  # as if the leader froze for longer than they last
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("store", ["sqlite", *LONG_STORES], indirect=True)
 @pytest.mark.parametrize("event", ["kill", "forget", "add", "second leader"])
 def test_anything_may_happen_before_any_step(tiers: Tiers, event: str) -> None:

@@ -55,6 +55,7 @@ with fork.Pool(20) as pool:
 """
 
 
+@pytest.mark.integration
 @pytest.mark.has_long_form
 def test_twenty_processes_add_the_same_facts_once(client: Client, redis_url: str) -> None:
     """They are forked from a client that has an index. Each fact is new for one of them."""
@@ -163,6 +164,7 @@ def test_no_key_has_a_forgotten_text(new_server: Callable[..., Server]) -> None:
         assert b"hunter2" not in everything()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("trimmed", [False, True])
 def test_an_index_catches_up_over_many_changes(client: Client, *, trimmed: bool) -> None:
     """By pages of the stream, or of versions if the stream has lost its place."""

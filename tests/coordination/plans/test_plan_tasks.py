@@ -201,6 +201,7 @@ def test_each_script_has_one_effect_after_a_lost_reply(
     assert len(client.tasks.list(state="ready")) == 2
 
 
+@pytest.mark.integration
 def test_following_makes_few_edits_and_no_conflicts(client: Client, plan: Plan) -> None:
     """200 reports and two replicas that look after each of them give 20 values."""
     plan.add("a", task="build")

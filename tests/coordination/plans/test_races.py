@@ -99,7 +99,6 @@ def test_a_closing_replica_finishes_its_trim(fleet: PlanFleet) -> None:
 
 
 @pytest.mark.has_long_form
-@pytest.mark.quick
 def test_racing_and_killed_trimmers_lose_no_edit(fleet: PlanFleet) -> None:
     """Three processes trim all the time, and each is killed while a trim is under way."""
     ada, record = fleet.open("ada", trim_after=10), fleet.root + "plan:p"

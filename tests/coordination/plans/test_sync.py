@@ -82,6 +82,7 @@ def test_async_plans_work_on_each_engine_and_loop(
     asyncio.run(go_on(*asyncio.run(begin())))
 
 
+@pytest.mark.integration
 def test_steady_writers_cannot_starve_a_trim(fleet: PlanFleet) -> None:
     """The stream never passes its limit, each edit counts once, and one snapshot remains."""
     plans = [fleet.open(f"agent-{number}", trim_after=20) for number in range(6)]

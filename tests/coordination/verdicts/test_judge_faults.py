@@ -37,7 +37,6 @@ def group(server: Server) -> Iterator[JudgeGroup]:
         yield started
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     "keeps_journal", [True, pytest.param(False, marks=pytest.mark.integration)]
 )

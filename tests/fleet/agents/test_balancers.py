@@ -129,6 +129,7 @@ def test_an_open_breaker_is_never_picked(
             in_flight[name] += 1
 
 
+@pytest.mark.integration
 @every_kind
 def test_every_agent_gets_calls_again(kind: str) -> None:
     """Also a slow one, one that has failed, and one with a small weight."""

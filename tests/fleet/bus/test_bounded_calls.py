@@ -199,6 +199,7 @@ def told(bus: BusShard) -> int:
     return len(set(bus.keys_of_shard("bus:unread-index:*")))
 
 
+@pytest.mark.integration
 def test_many_groups_learn_of_a_message_in_pages(bus: BusShard) -> None:
     """Also those that join a channel that has a stream already; later batches follow."""
     bus.new_group("first", "t", "other")
@@ -228,6 +229,7 @@ def test_consumers_go_on_where_a_publisher_has_died(bus: BusShard) -> None:
     assert not list(bus.keys_of_shard("bus:announcements"))
 
 
+@pytest.mark.integration
 def test_a_full_channel_with_many_groups_takes_few_commands(bus: BusShard) -> None:
     """To refuse a message, to shed one past those that are held, and to requeue that."""
     many_groups(bus, 600)

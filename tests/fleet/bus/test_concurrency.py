@@ -85,7 +85,6 @@ def consume_all(bus: BusShard, number: int) -> Report:
     return {"handled": handled, "after": after}
 
 
-@pytest.mark.quick
 def test_every_message_is_handled_and_none_after_its_acknowledgement(
     bus: BusShard, redis_url: str
 ) -> None:

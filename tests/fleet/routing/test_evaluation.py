@@ -182,6 +182,7 @@ def test_a_calibrated_threshold_keeps_its_error_rate(false_rate: float) -> None:
     assert found.false_rate_at_most > found.false_rate
 
 
+@pytest.mark.integration
 def test_a_higher_error_rate_lowers_the_threshold() -> None:
     """And accepts more texts."""
     labelled = tuning_set()

@@ -63,7 +63,6 @@ def expire_started_entries(queue: Queue) -> None:
         queue.connection.zadd(key, {entry: time.time() - 5})
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     "victim",
     [
@@ -261,7 +260,6 @@ def test_a_job_outlives_a_restart_of_redis(
         assert result_of(queue.enqueue("jobs.add", 1, 2)) == 3
 
 
-@pytest.mark.quick
 def test_a_long_outage_of_all_workers_fails_no_job(new_worker: NewWorker, queue: Queue) -> None:
     """The first worker that starts would clean RQ's started registry."""
     worker = new_worker(*FAST_LEASE)

@@ -37,6 +37,7 @@ def purge_pages(shard: ShardClient) -> list[int]:
     return [cancelled for _, (cancelled,) in shard.pages(purge_queue(0, "default"))]
 
 
+@pytest.mark.integration
 def test_a_purge_without_scheduled_tasks_does_not_scan_those_of_others(shard: ShardClient) -> None:
     """The counters of the queue say that there is nothing to find."""
     fill(shard, 500, queue="other", delay=60)

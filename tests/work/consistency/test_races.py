@@ -86,7 +86,6 @@ def claim_all(shard: ShardClient, number: int) -> Report:
     return {"claims": [(each.id, each.fence) for each in taken]}
 
 
-@pytest.mark.quick
 @pytest.mark.has_long_form
 def test_thousands_of_tasks_are_each_claimed_once(shard: ShardClient, redis_url: str) -> None:
     """No fence is given out twice."""
@@ -186,7 +185,6 @@ def enqueue_unique(shard: ShardClient, number: int) -> Report:
     return {"created": [n for n, receipt in enumerate(receipts) if receipt.created], "by": number}
 
 
-@pytest.mark.quick
 def test_of_many_producers_with_one_key_one_succeeds(shard: ShardClient, redis_url: str) -> None:
     """Each key makes exactly one task."""
     reports = at_once(shard, redis_url, enqueue_unique)
@@ -201,7 +199,6 @@ def enqueue_into_a_full_queue(shard: ShardClient, number: int) -> Report:
     return {"accepted": sum(receipt.created for receipt in receipts), "by": number}
 
 
-@pytest.mark.quick
 def test_max_backlog_holds_against_many_producers(shard: ShardClient, redis_url: str) -> None:
     """Not one task is too many."""
     shard.set_queue_options(max_backlog=333)

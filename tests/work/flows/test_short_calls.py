@@ -84,6 +84,7 @@ def test_a_result_is_not_read_again_for_an_equal_condition(flows: FlowClient) ->
     assert flows.states(*children) == ["skipped", "ready"] * 60
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("way", ["worker", "claim", "fallback"])
 def test_a_large_result_is_not_decoded_by_redis(client: coordq.Client, way: str) -> None:
     """Redis gives up after 100,000 values, so only the worker can find the last one."""

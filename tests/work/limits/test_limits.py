@@ -195,6 +195,7 @@ def test_tasks_without_a_worker_do_not_block_others(shard: ShardClient) -> None:
 # -- rates -------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 def test_a_bucket_keeps_its_rate_with_eight_claimers(shard: ShardClient) -> None:
     """Within two per cent over a minute, however the claims are spread."""
     set_limit(shard, "openai", rate="100/min")

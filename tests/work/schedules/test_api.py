@@ -103,6 +103,7 @@ def test_an_unreadable_schedule_may_be_replaced(client: Client) -> None:
     assert client.schedules.add("s", "job", every=3600, replace=True).state == "active"
 
 
+@pytest.mark.integration
 def test_many_schedules_are_all_listed(sharded_url: str) -> None:
     """The list covers all pages of all shards, sorted by name."""
     names = [f"s{number:03}" for number in range(2 * calls.PAGE)]

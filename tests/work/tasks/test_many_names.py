@@ -6,6 +6,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+import pytest
+
 from coordq import Client
 from coordq.engine.call import Call
 from coordq.work.tasks.calls.maintenance import cleanup
@@ -43,6 +45,7 @@ def test_a_queue_above_its_bound_sheds_one_task_for_one(shard: ShardClient) -> N
     assert shard.queue().ready == 100
 
 
+@pytest.mark.integration
 def test_shedding_goes_on_in_further_calls(shard: ShardClient, client: Client) -> None:
     """The least urgent tasks go first, also among more names than one call looks at."""
     fill_names(shard, 250)

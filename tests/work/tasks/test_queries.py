@@ -60,6 +60,7 @@ def enqueue_all(shard: ShardClient, amount: int) -> list[TaskRequest]:
     return orders
 
 
+@pytest.mark.integration
 def test_a_task_far_back_has_no_position(shard: ShardClient) -> None:
     """Counting to the end of a long list would block Redis."""
     for _ in range(3):

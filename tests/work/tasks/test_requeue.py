@@ -110,6 +110,7 @@ def test_a_repeated_requeue_does_nothing(shard: ShardClient) -> None:
     assert shard.requeue(task_id) == ["running"]
 
 
+@pytest.mark.integration
 def test_five_hundred_tasks_are_one_call(shard: ShardClient) -> None:
     """Dead letters are retried in batches."""
     ids = [shard.enqueue() for _ in range(500)]

@@ -83,7 +83,7 @@ def test_rejected_message_becomes_a_dead_letter_at_once(
     assert dead_messages(client)[0].deliveries == 1
 
 
-@pytest.mark.quick
+@pytest.mark.integration
 def test_message_of_a_killed_process_is_delivered_to_another(
     new_listening_worker: NewListeningWorker, client: Client, notes: ReadNotes, tmp_path: Path
 ) -> None:

@@ -117,6 +117,7 @@ def test_a_minority_becomes_read_only_and_writable_again() -> None:
     assert fleet.kinds("read-only", "writable") == ["read-only", "writable"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("zones", ["bbb", "bcd"])
 @pytest.mark.parametrize(("before", "after"), [((1,), (0,)), ((2,), (1,)), ((1, 1), (2, 0))])
 def test_a_minority_stays_read_only_while_replicas_are_missing(

@@ -110,6 +110,7 @@ def test_a_small_queue_is_counted_in_one_call(shard: ShardClient) -> None:
     assert found == [("tiny", "ready was stored as 4, but is 1")]
 
 
+@pytest.mark.integration
 def test_several_pages_of_dead_letters_and_limits_are_read(shard: ShardClient) -> None:
     """Every index is read completely."""
     fill(shard, 700, total_timeout=90)

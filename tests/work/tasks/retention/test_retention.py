@@ -200,6 +200,7 @@ class RandomTasks:
         self.shard.finish_one(claim, self.chance.choice(["succeeded", "failed", "release"]))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(12))
 def test_any_history_keeps_what_is_needed_and_leaves_nothing(shard: ShardClient, seed: int) -> None:
     """No child succeeds twice, and tasks that waited for each other go in the end too."""

@@ -89,6 +89,7 @@ def test_a_new_weight_takes_effect_at_once(shard: ShardClient) -> None:
     assert Counter(claimed_tenants(shard, 10))["slow"] >= 4
 
 
+@pytest.mark.integration
 def test_a_late_tenant_does_not_catch_up(shard: ShardClient) -> None:
     """It gets no thousand turns because another one had them before."""
     enqueue_for(shard, "there", 1100)
@@ -100,6 +101,7 @@ def test_a_late_tenant_does_not_catch_up(shard: ShardClient) -> None:
     assert Counter(claimed_tenants(shard, 20))["comes"] == 10
 
 
+@pytest.mark.integration
 def test_an_early_tenant_does_not_pay_for_the_past(shard: ShardClient) -> None:
     """It had all turns while it was alone, and shares like the others from then on."""
     enqueue_for(shard, "first", 1000)

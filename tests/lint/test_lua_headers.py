@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from coordq.engine import codes, scripts
-from tests.project.lua_bytecode import globals_of
+from tests.lint.lua_bytecode import globals_of
 
 LUA = Path(__file__).resolve().parents[2] / "lua"
 LIBRARY = sorted(LUA.glob("**/lib/*.lua"))
