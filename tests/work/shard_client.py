@@ -160,6 +160,13 @@ class ShardClient:
         (status,) = self.finish(outcome).statuses
         return status
 
+    def cleaning_task(self) -> str:
+        """Make a task that was cancelled, and is ready for the run of its clean-up steps."""
+        held = self.claim_by_id(self.enqueue())
+        self.finish(TaskOutcome("snooze", held.id, held.fence, b"", 60_000, has_clean_up=True))
+        self.cancel(held.id)
+        return held.id
+
     def heartbeat(
         self, *held: Claim, worker: str = WORKER, lease_ms: int = 60_000, info: bytes = b"{}"
     ) -> beating.HeartbeatReply:

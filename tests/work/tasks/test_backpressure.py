@@ -14,6 +14,7 @@ from coordq.engine.sync_engine import open_engine
 from coordq.errors import QueueFull
 from coordq.work.tasks.calls.enqueue import EnqueueResult
 from tests.waiting import wait_until, wait_until_async
+from tests.work.limits.limit_helpers import enqueue_limited, set_limit
 from tests.work.shard_client import ShardClient, task_request
 
 
@@ -372,3 +373,93 @@ def test_a_shed_task_can_be_retried(shard: ShardClient) -> None:
 
     assert shard.requeue(low) == ["ok"]
     assert shard.state(low) == "ready"
+
+
+def test_the_tenant_with_the_most_tasks_loses_one(shard: ShardClient) -> None:
+    """Wherever it stands among the others."""
+    shard.set_queue_options(max_backlog=4)
+    ids = [shard.enqueue(tenant=tenant, priority="low") for tenant in "abbc"]
+
+    shed(shard)
+
+    assert [shard.state(one) for one in ids] == ["ready", "ready", "failed", "ready"]
+
+
+@pytest.mark.parametrize("has_record", [True, False])
+def test_the_entry_of_a_cancelled_task_makes_no_room(
+    shard: ShardClient, *, has_record: bool
+) -> None:
+    """So the next task is shed, and the cancelled one stays as it is."""
+    shard.set_queue_options(max_backlog=2)
+    low, cancelled = fill(shard, 2, priority="low")
+    shard.cancel(cancelled)
+    shard.enqueue()
+    if not has_record:
+        shard.execute("DEL", shard.key(f"t:{cancelled}"))
+
+    task_id, result = shed(shard)
+
+    assert result == EnqueueResult(task_id)
+    assert (shard.state(low), shard.stats().dead_letters) == ("failed", 1)
+
+
+@pytest.mark.parametrize("options", [{}, {"tenant": "acme"}], ids=str)
+def test_shedding_passes_over_a_missing_ready_list(
+    shard: ShardClient, options: dict[str, Any]
+) -> None:
+    """The index still names it."""
+    shard.audit_at_end = False
+    shard.set_queue_options(max_backlog=2)
+    low = shard.enqueue("kept", priority="low")
+    shard.enqueue("lost", priority="low", **options)
+    shard.execute("DEL", *(key for key in shard.keys_of_shard() if "ready:default:3lost" in key))
+
+    shed(shard)
+
+    assert shard.state(low) == "failed"
+
+
+def test_a_task_behind_a_limit_is_shed_before_a_ready_one(shard: ShardClient) -> None:
+    """It would have run later. Each is shed before a more urgent task is."""
+    set_limit(shard, "x", concurrency=1)
+    _running, waiting = enqueue_limited(shard, 2, "x", priority="low")
+    shard.claim(5)
+    ready = shard.enqueue(priority="low")
+    shard.set_queue_options(max_backlog=2)
+
+    shed(shard)
+    assert (shard.state(waiting), shard.state(ready)) == ("failed", "ready")
+    shed(shard)
+    assert shard.state(ready) == "failed"
+    assert shed(shard)[1].shed
+
+
+def test_one_call_sheds_a_limited_number_of_tasks(shard: ShardClient) -> None:
+    """The others find no room yet, and come again."""
+    shard.set_queue_options(max_backlog=1)
+    shard.enqueue()
+
+    results = shard.enqueue_requests([task_request() for _ in range(25)], on_full="shed")
+
+    assert (results[0].shed, results[-1].no_room) == (True, True)
+
+
+def test_a_larger_replacement_sheds_no_other_task(shard: ShardClient) -> None:
+    """That could be the very task that it replaces."""
+    shard.set_queue_options(max_bytes=1000)
+    low = shard.enqueue(args={"text": "x" * 600}, priority="low")
+    shard.enqueue(unique="k", on_duplicate="replace")
+
+    _, result = shed(shard, args={"text": "x" * 600}, unique="k", on_duplicate="replace")
+
+    assert (result.shed, shard.state(low)) == (True, "ready")
+
+
+def test_a_task_without_room_is_no_duplicate(shard: ShardClient, client: Client) -> None:
+    """It is refused because the queue is full, and not for its unique key."""
+    shard.set_queue_options(max_backlog=1)
+    shard.enqueue()
+    options: Any = {"unique": "k", "on_duplicate": "reject", "on_full_timeout": 0}
+
+    with pytest.raises(QueueFull):
+        client.tasks.enqueue_many([("job", {})], **options)

@@ -7,6 +7,8 @@ import pytest
 from coordq.base.ids import new_id
 from coordq.work.tasks.calls.maintenance import cleanup
 from coordq.work.tasks.calls.task_data import checkpoint, get_checkpoints
+from coordq.work.tasks.journal.model import WriteLabel
+from tests.work.handlers.waits.wait_helpers import suspended_task, wait
 from tests.work.shard_client import ShardClient
 
 STATE = b'{"page":3}'
@@ -128,3 +130,25 @@ def test_a_cancel_of_a_task_with_a_checkpoint_reaches_its_worker(shard: ShardCli
     assert shard.task(held.id).cancel_requested
     shard.run(checkpoint(held.key, STATE))
     assert shard.finish_one(held, "cancelled") == "ok"
+
+
+def test_a_late_copy_does_not_replace_a_later_checkpoint(shard: ShardClient) -> None:
+    """The next attempt would repeat the work between the two."""
+    held = shard.claim_by_id(shard.enqueue())
+    shard.run(checkpoint(held.key, b"1", WriteLabel(1, 0)))
+    shard.run(checkpoint(held.key, b"2", WriteLabel(2, 1)))
+
+    assert shard.run(checkpoint(held.key, b"1", WriteLabel(1, 0)))
+    assert checkpoint_of(shard, held.id)["state"] == b"2"
+
+
+def test_a_full_page_still_says_what_later_tasks_wait_for(shard: ShardClient) -> None:
+    """And until when. Their other fields follow with the cursor."""
+    large = shard.claim_by_id(shard.enqueue())
+    shard.run(checkpoint(large.key, b"1" * 300_000))
+    waiter = suspended_task(shard, wait("approval"), timeout_ms=60_000)
+
+    _, rest = shard.run(get_checkpoints(0, [large.id, waiter.id]))
+
+    assert rest == checkpoint_of(shard, waiter.id) | {"cursor": b"0"}
+    assert "until" in rest

@@ -324,3 +324,95 @@ def test_claim_arguments_have_the_order_of_the_header() -> None:
 
     assert who.args == (CLAIMANT, "n", 3, 60_000, "a b", " x y ")
     assert claim.claim(0, who).args == who.args
+
+
+def test_a_new_task_with_two_entries_is_claimed_once(shard: ShardClient) -> None:
+    """The short path for new tasks must notice that too."""
+    task_id = shard.enqueue()
+    shard.execute("RPUSH", shard.key("ready:default:2job"), task_id)
+
+    assert [one.id for one in shard.claim(5).claims] == [task_id]
+
+
+def test_an_entry_that_is_no_id_is_not_claimed(shard: ShardClient) -> None:
+    """Even if a record has that name: no worker could store its outcome."""
+    shard.audit_at_end = False
+    task_id = shard.enqueue()
+    shard.execute("COPY", shard.key(f"t:{task_id}"), shard.key(f"t:{'Z' * 22}"))
+    shard.execute("RPUSH", shard.key("ready:default:2job"), "Z" * 22)
+
+    assert [one.id for one in shard.claim(5).claims] == [task_id]
+
+
+@pytest.mark.parametrize("options", [{}, {"tenant": "acme"}], ids=str)
+@pytest.mark.parametrize("fair", [True, False])
+def test_a_missing_ready_list_does_not_hide_the_others(
+    shard: ShardClient, options: dict[str, Any], *, fair: bool
+) -> None:
+    """The index still names it."""
+    shard.audit_at_end = False
+    shard.set_queue_options(fair=fair)
+    shard.enqueue(**options)
+    shard.execute("DEL", *(key for key in shard.keys_of_shard() if ":ready:" in key))
+    assert shard.queue().ready == 1
+    if not options:
+        assert shard.claim().claims == ()
+    other = shard.enqueue(tenant="globex")
+
+    assert [one.id for one in shard.claim_all(5)] == [other]
+
+
+def test_a_counter_too_large_to_count_on_is_replaced(shard: ShardClient) -> None:
+    """Two claims would get the same fence."""
+    shard.execute("SET", shard.key("fence"), 2**60)
+
+    first, second = (shard.claim_by_id(shard.enqueue()) for _ in range(2))
+
+    assert first.fence < second.fence < 2**53
+
+
+@pytest.mark.parametrize("damage", [("DEL",), ("SET", "junk")])
+def test_a_task_whose_timer_is_lost_has_its_whole_total_timeout(
+    shard: ShardClient, damage: tuple[str, ...]
+) -> None:
+    """The claim must not fail, since it has already taken the task."""
+    shard.audit_at_end = False
+    task_id = shard.enqueue(total_timeout=90)
+    shard.execute(damage[0], shard.key("due"), *damage[1:])
+
+    assert shard.claim_by_id(task_id).total_left_ms == 90_000
+
+
+@pytest.mark.parametrize("option", ["t=soon", "t=" + "9" * 20, "t=" + "9" * 13])
+def test_a_damaged_result_ttl_does_not_lose_the_result(shard: ShardClient, option: str) -> None:
+    """An error would also lose the other outcomes of the call."""
+    shard.audit_at_end = False
+    held = shard.claim_by_id(shard.enqueue())
+    key = shard.key(f"t:{held.id}")
+    shard.execute("SET", key, shard.execute("GET", key).replace(b"job", f"job {option}".encode()))
+
+    assert shard.finish_one(held) == "ok"
+    is_usable = len(option) == len("t=") + 13
+    assert (shard.execute("TTL", key) > 600) is is_usable
+
+
+@pytest.mark.parametrize("record", ["q1\nonly-a-queue\n{}", f"q{'1' * 16}\ndefault job\n{{}}"])
+def test_an_almost_valid_record_becomes_a_dead_letter(shard: ShardClient, record: str) -> None:
+    """It lacks a name, or has a version that cannot be counted on."""
+    shard.audit_at_end = False
+    shard.execute("SET", shard.key(f"t:{shard.enqueue()}"), record)
+
+    assert (shard.claim().claims, shard.stats().dead_letters) == ((), 1)
+
+
+@pytest.mark.parametrize("unknown_names", [0, 10])
+def test_served_tasks_are_found_behind_many_other_names(
+    shard: ShardClient, unknown_names: int
+) -> None:
+    """In their order, whether the index or the worker's list of names is the shorter one."""
+    shard.enqueue_requests([task_request(f"other-{n}", priority="critical") for n in range(40)])
+    shard.set_queue_options(strict_priority=True)
+    low, normal = shard.enqueue("a", priority="low"), shard.enqueue("b", tenant="acme")
+    served = ["a", "b", *(f"unknown-{n}" for n in range(unknown_names))]
+
+    assert [one.id for one in shard.claim_all(5, served=served)] == [normal, low]

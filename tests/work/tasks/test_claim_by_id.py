@@ -102,3 +102,13 @@ def test_claiming_by_id_keeps_the_order_of_the_others(shard: ShardClient) -> Non
     shard.claim_by_id(b)
 
     assert [each.id for each in shard.claim(10).claims] == [a, c]
+
+
+def test_a_repeated_claim_does_not_get_a_task_that_it_has_lost(shard: ShardClient) -> None:
+    """Somebody else is running it by now."""
+    first = shard.claim_by_id(shard.enqueue(), nonce="n")
+    shard.release(first)
+    shard.claim_by_id(first.id, claimant="w2/1:a")
+
+    with pytest.raises(Conflict):
+        shard.claim_by_id(first.id, nonce="n")

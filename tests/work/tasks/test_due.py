@@ -6,6 +6,8 @@ from typing import Any
 
 import pytest
 
+from coordq.engine.codes import DUE
+from tests.work.handlers.waits.wait_helpers import suspended_task, wait
 from tests.work.shard_client import CLAIMANT, ShardClient
 
 
@@ -207,3 +209,86 @@ def test_the_message_to_stop_goes_to_the_worker(shard: ShardClient) -> None:
     overrun(shard)
 
     assert shard.execute("LLEN", shard.key(f"inbox:{CLAIMANT.partition('/')[0]}")) == 1
+
+
+def test_a_late_queue_timeout_spares_a_task_that_has_run(shard: ShardClient) -> None:
+    """It only waits for its retry."""
+    held = shard.claim_by_id(shard.enqueue(expires=60))
+    shard.finish_one(held, "retry", delay_ms=60_000)
+
+    shard.make_due(DUE.QUEUE_TIMEOUT + held.id)
+    shard.promote()
+
+    assert shard.state(held.id) == "scheduled"
+
+
+def test_the_late_timeout_of_a_wait_does_not_restart_a_running_task(shard: ShardClient) -> None:
+    """It would run twice."""
+    held = shard.claim_by_id(shard.enqueue())
+
+    shard.make_due(DUE.WAIT_TIMEOUT + held.id)
+    shard.promote()
+
+    assert shard.finish_one(held) == "ok"
+
+
+def test_a_task_with_a_damaged_wait_is_resumed_by_its_timeout(shard: ShardClient) -> None:
+    """Its handler waits again."""
+    held = suspended_task(shard, wait("approval"), timeout_ms=60_000)
+    shard.execute("HSET", shard.key(f"checkpoint:{held.id}"), "wait", "junk")
+
+    shard.make_due(DUE.WAIT_TIMEOUT + held.id)
+    shard.promote()
+
+    assert shard.state(held.id) == "ready"
+
+
+@pytest.mark.parametrize(
+    ("prefix", "dead_letters"), [("", 1), (DUE.WAIT_TIMEOUT, 1), (DUE.QUEUE_TIMEOUT, 0)]
+)
+def test_an_unreadable_task_is_a_dead_letter_once_nothing_else_would_find_it(
+    shard: ShardClient, prefix: str, dead_letters: int
+) -> None:
+    """A task with a queue timeout still has an entry in a ready list."""
+    shard.audit_at_end = False
+    task_id = shard.enqueue()
+    shard.execute("SET", shard.key(f"t:{task_id}"), "junk")
+
+    shard.make_due(prefix + task_id)
+    shard.promote()
+
+    assert shard.stats().dead_letters == dead_letters
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+def test_a_clean_up_gets_no_further_run_after_its_time(
+    shard: ShardClient, *, is_running: bool
+) -> None:
+    """A run that has begun may end first."""
+    task_id = shard.cleaning_task()
+    held = shard.claim_by_id(task_id) if is_running else None
+
+    shard.make_due(DUE.TOTAL_TIMEOUT + task_id)
+    shard.promote()
+
+    if held:
+        assert shard.state(task_id) == "running"
+        shard.finish_one(held, "retry")
+    task = shard.task(task_id)
+    assert task.state == "cancelled"
+    assert "clean-up steps did not finish in time" in str(task.error)
+
+
+def test_a_clean_up_is_retried_within_its_time(shard: ShardClient) -> None:
+    """Afterwards the task is cancelled, stays so, and can be retried like any other."""
+    task_id = shard.cleaning_task()
+    shard.finish_one(shard.claim_by_id(task_id), "release")
+    assert shard.requeue(task_id) == ["running"]
+
+    shard.finish_one(shard.claim_by_id(task_id), "cancelled")
+    ended = shard.task(task_id)
+    shard.make_due(DUE.TOTAL_TIMEOUT + task_id)
+    shard.promote()
+
+    assert (ended.state, shard.task(task_id).version) == ("cancelled", ended.version)
+    assert shard.requeue(task_id) == ["ok"]

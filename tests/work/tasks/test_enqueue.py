@@ -12,6 +12,7 @@ from coordq.errors import QueueFull, UnrecognizedData
 from coordq.work.tasks.calls.enqueue import EnqueueResult
 from coordq.work.tasks.options import unique_digest
 from coordq.work.tasks.payload import dump_args
+from tests.work.limits.limit_helpers import set_limit
 from tests.work.shard_client import ShardClient, task_request
 
 
@@ -210,3 +211,43 @@ def test_a_key_of_another_type_is_an_error_and_changes_nothing(
         assert receipt == EnqueueResult(made.id)
         assert shard.execute("EXISTS", shard.key(f"t:{made.id}"), shard.key(f"p:{made.id}")) == 2
     shard.audit_at_end = False
+
+
+@pytest.mark.parametrize("key", ["ready:default:2job", "ready-index:default", "marker:default:job"])
+@pytest.mark.parametrize("limits", [(), ("ordered",)])
+def test_a_task_that_no_claim_could_find_is_refused_as_a_whole(
+    shard: ShardClient, key: str, limits: tuple[str, ...]
+) -> None:
+    """Somebody else's key is in the way. A place in an ordered key would block that for ever."""
+    shard.audit_at_end = False
+    set_limit(shard, "ordered", ordered=True)
+    shard.execute("SET", shard.key(key), "junk")
+    before = shard.dump()
+
+    with pytest.raises(UnrecognizedData):
+        shard.enqueue_request(task_request(limits=limits))
+
+    assert shard.dump() == before
+
+
+def test_an_enqueue_that_is_undone_leaves_earlier_tasks_claimable(shard: ShardClient) -> None:
+    """They share its ready list."""
+    earlier = shard.enqueue()
+    shard.execute("SET", shard.key("ready:default:2other"), "junk")
+
+    with pytest.raises(UnrecognizedData):
+        shard.enqueue_requests([task_request(), task_request("other")])
+
+    shard.execute("DEL", shard.key("ready:default:2other"))
+    assert [one.id for one in shard.claim(5).claims] == [earlier]
+
+
+def test_each_task_of_a_batch_notifies_its_own_mailbox(shard: ShardClient) -> None:
+    """Even if they have all else in common."""
+    first = task_request(mailbox="a")
+    shard.enqueue_requests([first, first._replace(id=new_id(), mailbox="b")])
+
+    for held in shard.claim(2).claims:
+        shard.finish_one(held)
+
+    assert [shard.execute("LLEN", shard.key(f"mailbox:{name}")) for name in "ab"] == [1, 1]

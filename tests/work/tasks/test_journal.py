@@ -90,3 +90,41 @@ def test_pending_approvals_come_in_pages(shard: ShardClient) -> None:
 
     assert ([one.task_id for one in first + second], end) == (ids, "")
     assert shard.execute("ZCARD", shard.key("approvals")) == len(ids)
+
+
+@pytest.mark.parametrize("field", ["length", "largest", None])
+def test_a_damaged_journal_is_not_taken_for_an_empty_one(
+    shard: ShardClient, field: str | None
+) -> None:
+    """All steps would run again."""
+    shard.audit_at_end = False
+    held = shard.claim_by_id(shard.enqueue())
+    shard.run(append(held.key, WriteLabel(1), step("a")))
+    key = shard.key(f"journal:{held.id}")
+    shard.execute(*(("HSET", key, field, "junk") if field else ("SET", key, "junk")))
+
+    with pytest.raises(UnrecognizedData, match=held.id):
+        stored_ids(shard, held.id)
+
+
+def test_only_tasks_that_can_be_approved_are_listed(shard: ShardClient) -> None:
+    """The index may name tasks that have ended, are gone, or have lost their wait."""
+    shard.audit_at_end = False
+    pending, damaged, ended = (suspended_task(shard, wait("approval")).id for _ in range(3))
+    shard.execute("SET", shard.key(f"checkpoint:{damaged}"), "junk")
+    shard.execute("SETRANGE", shard.key(f"t:{ended}"), 0, "c")
+    shard.execute("ZADD", shard.key("approvals"), 0, "0" * 22)
+
+    _, requests = shard.run(list_approvals(0, "-", "+"))
+
+    assert [one.task_id for one in requests] == [pending]
+
+
+def test_a_page_of_approvals_ends_with_a_large_one(shard: ShardClient) -> None:
+    """A hundred large proposals would block Redis."""
+    large = suspended_task(shard, wait("approval") | {"message": "x" * 300_000}).id
+    suspended_task(shard, wait("approval"))
+
+    after, requests = shard.run(list_approvals(0, "-", "+"))
+
+    assert (after, len(requests)) == (large, 1)

@@ -13,8 +13,12 @@ import coordq
 from coordq import Agent, Backoff, Client, Flow
 from coordq.testing import InProcessWorker, run_burst
 from coordq.work.tasks.catalog import late_declarations
+from coordq.work.tasks.catalog.declared_options import with_declared_options
+from coordq.work.tasks.journal.calls import append
+from coordq.work.tasks.journal.model import Entry, WriteLabel
 from coordq.work.tasks.options import DEFAULTS, make_template, merge_options
 from tests.waiting import wait_until
+from tests.work.limits.limit_helpers import set_limit
 from tests.work.shard_client import ShardClient, task_request
 
 EVERY_OPTION: dict[str, Any] = {
@@ -330,3 +334,114 @@ def test_a_changed_declaration_needs_no_sweep(client: Client, shard: ShardClient
     declare(shard)
     assert not shard.task(client.tasks.enqueue("job").id).was_undeclared
     assert not store(shard, queue="mail")
+
+
+@pytest.mark.parametrize(
+    ("needed", "queue", "capabilities"),
+    [(["smtp"], "mail", ("smtp",)), (["smtp", "fax"], "default", ("fax", "smtp"))],
+)
+def test_a_task_follows_only_an_agent_with_its_capabilities(
+    client: Client, shard: ShardClient, needed: list[str], queue: str, capabilities: tuple[str, ...]
+) -> None:
+    """Those that its call has named stay as they are."""
+    task_id = client.tasks.enqueue("job", capabilities=needed).id
+    options = {"queue": "mail", "capabilities": ("dkim",)}
+    declaration = late_declarations.make_declaration(
+        "job", options, agent="mailer", role="", capabilities=("smtp", "dkim")
+    )
+
+    shard.run(late_declarations.declare(0, [declaration]))
+    sweep(shard)
+
+    spec = shard.task(task_id).spec
+    assert (spec.queue, spec.capabilities) == (queue, capabilities)
+
+
+@pytest.mark.parametrize(("queue", "priority"), [("post", "low"), ("wire", "high")])
+def test_the_queue_of_a_call_chooses_among_late_declarations(
+    client: Client, shard: ShardClient, queue: str, priority: str
+) -> None:
+    """Two agents have a task of this name."""
+    task_id = client.tasks.enqueue("job", queue=queue).id
+
+    store(shard, agent_role="slow", queue="post", priority="low")
+    store(shard, agent_role="fast", queue="wire", priority="high")
+    sweep(shard)
+
+    assert shard.task(task_id).priority == priority
+
+
+def test_a_task_that_has_run_gets_no_queue_timeout(client: Client, shard: ShardClient) -> None:
+    """That only limits the wait for its first start."""
+    task_id = client.tasks.enqueue("job").id
+    shard.finish_one(shard.claim_only(), "retry", delay_ms=60_000)
+
+    declare(shard, expires=60, queue="mail")
+
+    assert shard.task(task_id).queue == "mail"
+    assert shard.execute("ZRANGE", shard.key("due"), 0, -1) == [task_id.encode()]
+
+
+def test_a_task_with_stored_steps_keeps_its_options(client: Client, shard: ShardClient) -> None:
+    """Its steps belong to the options with which it has begun."""
+    held = shard.claim_by_id(client.tasks.enqueue("job").id)
+    shard.run(append(held.key, WriteLabel(1), [Entry("step", "a", "succeeded")]))
+    shard.finish_one(held, "retry", delay_ms=60_000)
+
+    declare(shard, queue="mail")
+
+    assert shard.task(held.id).queue == "default"
+
+
+def test_an_option_that_the_call_gave_did_not_come_too_late(
+    client: Client, shard: ShardClient
+) -> None:
+    """So the event does not name it."""
+    client.tasks.enqueue("job", delay=60)
+
+    declare(shard, delay=90, unique="k")
+
+    (event,) = (one for one in shard.events() if one.kind == "declared")
+    assert event.detail == "not applied: unique"
+
+
+def test_a_sweep_passes_over_tasks_that_it_cannot_move(client: Client, shard: ShardClient) -> None:
+    """One is gone, and another waits for a limit and was never undeclared."""
+    shard.audit_at_end = False
+    set_limit(shard, "x", concurrency=1)
+    _running, waiting, lost = (shard.enqueue(limits=["x"]) for _ in range(3))
+    shard.claim(5)
+    gone, moved = enqueue_many(client, 2)
+    shard.execute("DEL", shard.key(f"t:{gone}"), shard.key(f"t:{lost}"))
+
+    declare(shard, queue="mail")
+
+    assert claimed_ids(shard, "mail") == [moved]
+    assert shard.execute("ZSCORE", shard.key("limit-waiting:x"), waiting) is not None
+
+
+def test_a_sweep_that_fails_says_so(client: Client, shard: ShardClient) -> None:
+    """Somebody else's key is in its way."""
+    shard.audit_at_end = False
+    client.tasks.enqueue("job")
+    store(shard, queue="mail")
+    shard.execute("SET", shard.key("waiting"), "junk")
+
+    with pytest.raises(coordq.errors.UnrecognizedData):
+        shard.run(late_declarations.sweep(0))
+
+    assert shard.queue("mail").ready == 1
+
+
+@pytest.mark.parametrize("declared", [(), ("api",)])
+def test_declared_limits_leave_the_limit_of_keep_last_in_place(
+    client: Client, shard: ShardClient, declared: tuple[str, ...]
+) -> None:
+    """Without it two calls of the key could run at once. Workers follow the same rule as Redis."""
+    task_id = client.tasks.enqueue("job", unique="k", on_duplicate="keep-last").id
+    before = shard.task(task_id).spec
+
+    declare(shard, limits=declared)
+
+    assert shard.task(task_id).spec.limits == (*declared, *before.limits)
+    assert with_declared_options(before, {"limits": declared}) == shard.task(task_id).spec

@@ -8,6 +8,7 @@ from coordq.base.ids import new_id
 from coordq.errors import TaskNotFound
 from coordq.work.tasks.calls.queries import notify_on_completion, read_completion
 from coordq.work.tasks.model import Task
+from tests.work.flows.flow_client import FlowClient, node
 from tests.work.shard_client import ShardClient
 
 
@@ -142,3 +143,12 @@ def test_a_mailbox_of_the_wrong_type_does_not_stop_the_finish(shard: ShardClient
     shard.execute("SET", shard.key("mailbox:me"), "junk")
 
     assert shard.finish_one(shard.claim_only()) == "ok"
+
+
+def test_a_node_of_an_old_flow_is_watched_like_any_task(shard: ShardClient) -> None:
+    """Only a flow whose start was lost is given up after a while."""
+    parent = node("parent")
+    flow = FlowClient(shard).start(parent, node("child", parent))
+    shard.execute("HSET", shard.key(f"flow:{flow.id}"), "created", 1)
+
+    assert watch_tasks(shard, flow.nodes[1].id) == [None]

@@ -12,7 +12,7 @@ from coordq.testing import run_burst
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.enqueue import EnqueueResult
 from coordq.work.tasks.typed_options import OnDuplicate
-from tests.work.limits.limit_helpers import get_limit
+from tests.work.limits.limit_helpers import get_limit, set_limit
 from tests.work.shard_client import ShardClient, task_request
 
 LARGE = {"text": "x" * 5_000}
@@ -238,3 +238,77 @@ def test_a_task_with_stored_progress_keeps_its_arguments(
 
     assert first.get().args == {"text": "old"}
     assert second.created is (mode != "replace")
+
+
+@pytest.mark.parametrize(("delay", "state"), [(60, "ready"), (90, "scheduled")])
+def test_a_debounced_task_that_is_ready_waits_again_only_for_another_delay(
+    shard: ShardClient, delay: int, state: str
+) -> None:
+    """Otherwise steady calls would keep taking it from the workers."""
+    task_id = enqueue_again(shard, "debounce", {"n": 1}, delay=60).id
+    shard.make_due(task_id)
+    shard.promote()
+
+    enqueue_again(shard, "debounce", {"n": 2}, delay=delay)
+
+    assert (shard.state(task_id), args_of(shard, task_id)) == (state, {"n": 2})
+
+
+def test_a_task_that_moves_to_another_queue_leaves_the_others_behind(shard: ShardClient) -> None:
+    """Its entry goes, also if it has become ready after a delay."""
+    moved = enqueue_again(shard, "replace", {}, delay=60).id
+    shard.make_due(moved)
+    shard.promote()
+    other = shard.enqueue()
+
+    enqueue_again(shard, "replace", {}, queue="fast")
+
+    assert [held.id for held in claim_all(shard)] == [other]
+    assert shard.claim_only(queues="fast").id == moved
+
+
+def test_a_replaced_task_keeps_its_place_in_its_ordered_key(shard: ShardClient) -> None:
+    """Even if its new priority moves it to another ready list."""
+    set_limit(shard, "order", ordered=True)
+    first = shard.enqueue(limits=["order"])
+    second = enqueue_again(shard, "replace", {}, limits=["order"]).id
+    third = shard.enqueue(limits=["order"])
+
+    enqueue_again(shard, "replace", {}, limits=["order"], priority="high")
+
+    assert get_limit(shard, "order").waiting == 2
+    for task_id in (first, second, third):
+        (held,) = claim_all(shard)
+        assert held.id == task_id
+        shard.finish_one(held)
+
+
+def test_a_task_leaves_its_ordered_key_with_a_call_that_has_none(shard: ShardClient) -> None:
+    """It no longer waits for the earlier tasks of that key."""
+    set_limit(shard, "order", ordered=True)
+    first = shard.enqueue(limits=["order"])
+    second = enqueue_again(shard, "replace", {}, limits=["order"]).id
+
+    enqueue_again(shard, "replace", {})
+
+    assert {held.id for held in claim_all(shard)} == {first, second}
+
+
+def test_a_later_call_may_give_the_key_a_lifetime(shard: ShardClient) -> None:
+    """It counts from now if the first call had none."""
+    enqueue_again(shard, "replace", {})
+
+    enqueue_again(shard, "replace", {}, unique_for=600)
+
+    (key,) = (name for name in shard.keys_of_shard() if ":unique:" in name)
+    assert 0 < shard.execute("TTL", key) <= 600
+
+
+def test_keep_last_does_not_wait_for_a_task_that_has_ended(shard: ShardClient) -> None:
+    """Even if that task still holds the key for a time."""
+    first = enqueue_again(shard, "return", {"n": 1}, unique_for=600)
+    shard.finish_one(shard.claim_by_id(first.id))
+
+    second = enqueue_again(shard, "keep-last", {"n": 2})
+
+    assert [held.id for held in claim_all(shard)] == [second.id]

@@ -96,3 +96,13 @@ def test_waiting_producers_are_woken(shard: ShardClient) -> None:
     shard.purge()
 
     assert shard.execute("LLEN", shard.key("space:default")) == 1
+
+
+def test_a_purge_spares_a_task_of_another_queue_in_its_lists(shard: ShardClient) -> None:
+    """An entry may be out of date, so the record decides."""
+    shard.enqueue()
+    other = shard.enqueue(queue="other")
+    shard.execute("RPUSH", shard.key("ready:default:2job"), other)
+
+    assert shard.purge() == (1, False)
+    assert shard.state(other) == "ready"

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from coordq import Client
 from coordq.base.ids import new_id
 from coordq.errors import TaskNotFound, UnrecognizedData
 from coordq.work.flows.calls import add_dependent_task
@@ -286,3 +287,39 @@ def test_a_queue_with_invalid_fields_is_an_error(shard: ShardClient) -> None:
     assert shard.stats().queues == ()
     with pytest.raises(UnrecognizedData):
         shard.queue()
+
+
+@pytest.mark.parametrize(
+    "where", [{"queue": "default"}, {"name": "job"}, {"tenant": "acme"}], ids=str
+)
+def test_an_unrecognized_dead_letter_matches_no_filter(
+    shard: ShardClient, client: Client, where: dict[str, Any]
+) -> None:
+    """It may belong to anybody, so a tenant must not see it."""
+    shard.audit_at_end = False
+    task_id = new_id()
+    shard.execute("RPUSH", shard.key(f"t:{task_id}"), "junk")
+    shard.execute("ZADD", shard.key("dead"), shard.now_ms(), task_id)
+
+    assert [task.id for task in client.tasks.list(state="failed")] == [task_id]
+    assert list(client.tasks.list(state="failed", **where)) == []
+
+
+def test_a_record_of_another_type_does_not_hide_its_queue(shard: ShardClient) -> None:
+    """The age of a queue is read from its first records."""
+    shard.audit_at_end = False
+    key = shard.key(f"t:{shard.enqueue()}")
+    shard.execute("DEL", key)
+    shard.execute("RPUSH", key, "junk")
+
+    assert shard.queue().ready == 1
+
+
+def test_a_queue_of_another_type_does_not_hide_the_others(shard: ShardClient) -> None:
+    """It is not taken for an empty one either."""
+    shard.audit_at_end = False
+    shard.enqueue()
+    shard.enqueue(queue="other")
+    shard.execute("SET", shard.key("queue:default"), "junk")
+
+    assert [queue.name for queue in shard.stats().queues] == ["other"]

@@ -4,9 +4,14 @@ from __future__ import annotations
 
 import pytest
 
+from coordq import Flow
 from coordq.base.ids import new_id
 from coordq.work.tasks.dead_letters.calls import requeue_tasks
+from coordq.work.tasks.journal.calls import append, read_page
+from coordq.work.tasks.journal.model import Entry, WriteLabel
 from coordq.work.tasks.model import TaskState
+from tests.work.flows.flow_client import FlowClient, node
+from tests.work.handlers.waits.wait_helpers import resolve
 from tests.work.shard_client import ShardClient
 
 
@@ -170,3 +175,58 @@ def test_an_unrecognized_key_that_is_no_dead_letter_stays(shard: ShardClient) ->
 
     assert shard.delete(task_id) == 0
     assert shard.execute("EXISTS", shard.key(f"t:{task_id}")) == 1
+
+
+def test_a_success_that_runs_again_repeats_its_steps(shard: ShardClient) -> None:
+    """Otherwise it would only return its old result."""
+    held = shard.claim_by_id(shard.enqueue())
+    shard.run(append(held.key, WriteLabel(1), [Entry("step", "a", "succeeded")]))
+    shard.finish_one(held)
+
+    shard.run(requeue_tasks([held.id], states=frozenset({TaskState.SUCCEEDED})))
+
+    entries, _ = shard.run(read_page(held.id))
+    assert [entry for entry in entries if entry.kind == "step"] == []
+
+
+def test_a_node_without_a_handler_is_not_requeued(shard: ShardClient) -> None:
+    """No worker could run it."""
+    flow = Flow("f")
+    flow.approval("ship")
+    (approval,) = FlowClient(shard).start(*flow.compile().nodes).nodes
+    resolve(shard, approval.id, approved=False)
+
+    assert shard.requeue(approval.id) == ["failed"]
+
+
+def test_a_failed_flow_goes_on_with_all_nodes_of_one_requeue(shard: ShardClient) -> None:
+    """No answer asks the operator to retry the flow."""
+    flows = FlowClient(shard)
+    flow = flows.start(node("a"), node("b"))
+    flows.end("a", "b", how="failed")
+
+    assert shard.run(requeue_tasks([one.id for one in flow.nodes])) == [("ok", "")] * 2
+    flows.end("a", "b")
+    assert flows.outcome(flow) == "succeeded"
+
+
+def test_a_cancelled_flow_stays_so_when_a_node_is_requeued(shard: ShardClient) -> None:
+    """The answer names the flow, so that the operator can be told."""
+    flows = FlowClient(shard)
+    flow = flows.start(node("a"))
+    flows.cancel(flow)
+
+    assert shard.run(requeue_tasks([flow.nodes[0].id])) == [("ok", flow.id)]
+    assert "requeued" not in flows.fields(flow)
+    assert flows.outcome(flow) == "cancelled"
+
+
+def test_a_node_that_never_started_is_not_requeued_without_its_flow(shard: ShardClient) -> None:
+    """It would run although its parent has failed."""
+    shard.audit_at_end = False
+    flows, parent = FlowClient(shard), node("parent")
+    flow = flows.start(parent, node("child", parent))
+    flows.end("parent", how="failed")
+    shard.execute("DEL", shard.key(f"flow:{flow.id}"))
+
+    assert shard.requeue(flow.nodes[1].id) == ["unstarted"]

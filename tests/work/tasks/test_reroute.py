@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from coordq.work.tasks.calls.claim import Claim, ClaimRequest, claim
+from tests.work.limits.limit_helpers import set_limit
 from tests.work.shard_client import ShardClient, claim_request
 
 BODY = b'{"reason":"invalid-arguments","rerouted_to":"bb"}'
@@ -56,3 +57,23 @@ def test_a_cancelled_task_and_a_paused_queue_are_respected(shard: ShardClient) -
     reroute(shard, held)
     shard.set_queue_options(paused=True)
     assert attempts(shard, request_of("bb")) == []
+
+
+def test_a_rerouted_task_still_waits_for_its_limit(shard: ShardClient) -> None:
+    """Another task has taken the slot meanwhile."""
+    set_limit(shard, "x", concurrency=1)
+    reroute(shard, shard.claim_by_id(shard.enqueue(limits=["x"])))
+    holder = shard.claim_by_id(shard.enqueue(limits=["x"]))
+
+    assert attempts(shard, request_of("bb")) == []
+    shard.finish_one(holder)
+    assert attempts(shard, request_of("bb")) == [1]
+
+
+def test_an_offer_that_cannot_be_stored_leaves_the_task_scheduled(shard: ShardClient) -> None:
+    """Somebody else's key is neither a reason to fail, nor given an expiry."""
+    shard.execute("SET", shard.key("reroute:bb"), "junk")
+    held = shard.claim_by_id(shard.enqueue())
+
+    assert reroute(shard, held) == "ok"
+    assert shard.execute("PTTL", shard.key("reroute:bb")) == -1

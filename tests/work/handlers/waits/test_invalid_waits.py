@@ -68,6 +68,9 @@ def test_a_diamond_is_no_cycle(shard: ShardClient) -> None:
         b'{"kind":"signal","key":"k","name":null}',
         b'{"kind":"approval"}',
         b'{"kind":"rain","key":"k"}',
+        b'{"kind":"first","key":"k","conditions":7}',
+        b'{"kind":"first","key":"k","ids":[7],'
+        b'"conditions":[{"kind":"tasks","id":"a","key":"a","name":"a"}]}',
     ],
 )
 def test_an_invalid_wait_makes_a_dead_letter(shard: ShardClient, body: bytes) -> None:

@@ -9,12 +9,19 @@ import pytest
 
 from coordq.errors import Conflict, InvalidInput, PayloadTooLarge
 from coordq.work.flows.flow import Flow
-from coordq.work.tasks.calls.approvals_and_signals import SignalResult, send_signal
+from coordq.work.tasks.calls.approvals_and_signals import SignalResult, send_signal, signal_task
 from coordq.work.tasks.calls.claim import Claim
 from tests.raising import raises_code
 from tests.work.flows.flow_client import FlowClient
 from tests.work.handlers.waits.test_approvals import waiting_node
-from tests.work.handlers.waits.wait_helpers import send_signal_page, suspend, wait, wait_result
+from tests.work.handlers.waits.wait_helpers import (
+    condition,
+    first_of,
+    send_signal_page,
+    suspend,
+    wait,
+    wait_result,
+)
 from tests.work.handlers.waits.wait_helpers import suspended_task as waiter
 from tests.work.shard_client import ShardClient
 
@@ -176,3 +183,39 @@ def test_nodes_after_each_other_need_a_signal_each(shard: ShardClient) -> None:
 
     results = {one.key: shard.task(one.id).result for one in nodes}
     assert results == {"a": 1, "b": 2, "c": None, "beside": 1}
+
+
+def test_a_signal_for_one_task_reaches_only_a_handler_that_waits_for_it(shard: ShardClient) -> None:
+    """A node of a flow has no handler to resume."""
+    others = [
+        suspended_task(shard, "other").id,
+        shard.enqueue(),
+        waiting_node(shard, "s:go"),
+        "0" * 22,
+    ]
+    meant = suspended_task(shard).id
+
+    woken = [shard.run(signal_task(one, "go", 1, nonce=one, keep_s=60)) for one in (*others, meant)]
+
+    assert woken == [False, False, False, False, True]
+
+
+@pytest.mark.parametrize("positions", ["junk", "7"])
+def test_a_task_with_damaged_positions_gets_the_oldest_kept_signal(
+    shard: ShardClient, positions: str
+) -> None:
+    """Better to get a signal again than never to end."""
+    task_id = shard.enqueue()
+    send_signal_page(shard, "go", 1, ttl=60)
+    shard.execute("HSET", shard.key(f"checkpoint:{task_id}"), "signals", positions)
+
+    assert receive(shard, task_id, "k") == 1
+
+
+def test_a_kept_signal_ends_a_wait_for_several_at_once(shard: ShardClient) -> None:
+    """The task is not suspended at all."""
+    send_signal_page(shard, "go", 1, ttl=60)
+
+    held = waiter(shard, first_of(condition("signal", "other"), condition("signal", "go")))
+
+    assert (shard.state(held.id), wait_result(shard, held.id, "go")) == ("ready", {"value": 1})

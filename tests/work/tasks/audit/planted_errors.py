@@ -303,3 +303,19 @@ def wrong_bytes_counter(shard: ShardClient, _: dict[str, str]) -> tuple[str, str
     right = shard.queue().bytes
     shard.execute("HINCRBY", shard.key("queue:default"), "bytes", 9)
     return "default", f"bytes was stored as {right + 9}, but is {right}"
+
+
+@planted_error
+def lease_of_a_missing_task(shard: ShardClient, _: dict[str, str]) -> tuple[str, str]:
+    """Nobody renews it."""
+    shard.execute("ZADD", shard.key("lease"), shard.now_ms() + 60_000, f"{UNKNOWN_ID}|7")
+    return UNKNOWN_ID, "a lease without a claim"
+
+
+@planted_error
+def missing_stop_after_a_total_timeout(shard: ShardClient, ids: dict[str, str]) -> tuple[str, str]:
+    """Its worker would not be reminded."""
+    shard.make_due(f"y{ids['running']}")
+    shard.promote()
+    shard.execute("DEL", shard.key("cancels"))
+    return ids["running"], "its cancel request was missing"

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from coordq.work.tasks.audit._sync.api import Audit
-from coordq.work.tasks.audit.calls import AuditReport
+from coordq.work.tasks.audit.calls import AuditReport, recount_queue
 from tests.work.shard_client import ShardClient, task_request, task_requests
-from tests.work.tasks.audit.planted_errors import found_errors, run_audit
+from tests.work.tasks.audit.planted_errors import UNKNOWN_ID, found_errors, run_audit
 
 LARGE = 2_100
 """More entries than a queue may have to be counted in one step."""
@@ -122,3 +122,66 @@ def test_several_pages_of_dead_letters_and_limits_are_read(shard: ShardClient) -
     )
 
     assert len(run_audit(shard).findings) == 20
+
+
+ONE_CALL = 300
+"""How many entries one call counts."""
+
+
+@pytest.mark.parametrize("options", [{}, {"tenant": "acme"}, {"delay": 600}], ids=str)
+def test_a_queue_just_too_large_for_one_call_is_counted_exactly(
+    shard: ShardClient, options: dict[str, Any]
+) -> None:
+    """Tasks of other queues do not count, and a task with two entries counts once."""
+    fill(shard, ONE_CALL + 1, **options)
+    shard.enqueue(queue="later", delay=600)
+    twice = shard.enqueue()
+    shard.release(shard.claim_by_id(twice))
+    right = shard.queue()
+    for field in ("ready", "scheduled", "bytes"):
+        shard.execute("HINCRBY", shard.key("queue:default"), field, 3)
+    shard.execute("HINCRBY", shard.key("queue:later"), "running", 1)
+    assert shard.run(recount_queue(0, ["default"], dry_run=True)).large == ("default",)
+
+    found = run_audit(shard)
+
+    now = shard.queue()
+    assert (len(found.findings), found.unsettled) == (4, [])
+    assert (now.ready, now.scheduled, now.bytes) == (right.ready, right.scheduled, right.bytes)
+
+
+def test_counters_stay_as_they_are_if_their_queue_keeps_changing(shard: ShardClient) -> None:
+    """Pages of different times cannot be added up. A quiet queue beside it is counted."""
+    fill(shard, ONE_CALL + 1)
+    shard.enqueue(queue="a-quiet-one")
+    shard.execute("HINCRBY", shard.key("queue:a-quiet-one"), "ready", 3)
+
+    report = Audit(shard.engine, after_call=lambda _: shard.enqueue()).run()
+
+    assert found_errors(report) == [("a-quiet-one", "ready was stored as 4, but is 1")]
+    assert report.unsettled == ["default"]
+
+
+@pytest.mark.parametrize("index", ["lease", "ready-index:default", "fair:default:2job~"])
+def test_one_call_does_not_read_a_large_index(shard: ShardClient, index: str) -> None:
+    """That would block Redis, so the queue is left for the count in pages."""
+    shard.audit_at_end = False
+    shard.enqueue(tenant="acme")
+    members = [word for number in range(ONE_CALL + 1) for word in (1, f"{number:022d}")]
+    shard.execute("ZADD", shard.key(index), *members)
+
+    counted = shard.run(recount_queue(0, ["default"]))
+
+    assert (counted.large, counted.findings) == (("default",), ())
+
+
+def test_entries_of_other_tasks_are_not_counted(shard: ShardClient) -> None:
+    """The record decides: it may be gone, be unreadable, or have another state."""
+    shard.audit_at_end = False
+    ready, unreadable = shard.enqueue(), task_request().id
+    shard.execute("SET", shard.key(f"t:{unreadable}"), "junk")
+    shard.execute("ZADD", shard.key("dead"), 1, unreadable)
+    shard.execute("RPUSH", shard.key("ready:default:2job"), unreadable)
+    shard.make_due(ready, unreadable, UNKNOWN_ID)
+
+    assert shard.run(recount_queue(0, ["default"])).findings == ()

@@ -98,7 +98,6 @@ def test_the_newest_running_version_counts(client: Client, url: str) -> None:
         wait_until(lambda: client.tasks.enqueue("send", delay=600).get().queue == "old")
 
 
-@pytest.mark.integration
 def test_any_running_version_may_accept_the_arguments(client: Client, url: str) -> None:
     """A version without workers no longer does."""
     renamed = Agent("mailer")
@@ -114,7 +113,6 @@ def test_any_running_version_may_accept_the_arguments(client: Client, url: str) 
             other.catalog.check_arguments("send", {"address": "ada"})
 
 
-@pytest.mark.integration
 def test_the_call_chooses_among_agents(client: Client, url: str) -> None:
     """Otherwise a task for one role would wait in the queue of another."""
     run_burst(client, mailer("first", role="slow", queue="post", priority="low"))
@@ -125,7 +123,6 @@ def test_the_call_chooses_among_agents(client: Client, url: str) -> None:
     assert client.tasks.enqueue("send", queue="post").get().priority == "low"
 
 
-@pytest.mark.integration
 def test_deleted_tasks_leave_the_catalog(client: Client) -> None:
     """Those of a module that the new worker does not load stay until they are deleted."""
     old = mailer()

@@ -309,3 +309,59 @@ def test_invalid_bounds_change_nothing(client: Client, bound: dict[str, Any]) ->
         client.history.set(**{"max_tasks": 5, **bound})
 
     assert client.history.info() == before
+
+
+def test_the_history_of_a_queue_has_no_tasks_of_a_similar_one(
+    client: Client, shard: ShardClient
+) -> None:
+    """The name of one queue begins with that of the other."""
+    ids = [shard.enqueue(queue=queue) for queue in ("mail", "mail-eu")]
+    for task_id in ids:
+        shard.cancel(task_id)
+
+    assert all_listed(client, state="cancelled", queue="mail") == ids[:1]
+
+
+def test_a_damaged_line_hides_no_other_task(client: Client, shard: ShardClient) -> None:
+    """Nor does a last line that is cut off."""
+    (first,) = succeed_many(shard, 1)
+    shard.execute("APPEND", shard.key("task-history"), "junk\n")
+    (second,) = succeed_many(shard, 1)
+    assert all_listed(client, state="succeeded") == [second, first]
+
+    page = shard.execute("GET", shard.key("task-history"))
+    shard.execute("SET", shard.key("task-history"), page.removesuffix(b"\n"))
+
+    assert client.history.get(second).state == "succeeded"
+
+
+@pytest.mark.parametrize("body", [b"no JSON", b"7"])
+def test_an_error_that_is_no_object_still_ends_its_task(shard: ShardClient, body: bytes) -> None:
+    """Callers in other languages may send anything."""
+    shard.audit_at_end = False
+    held = shard.claim_by_id(shard.enqueue())
+
+    assert shard.finish_one(held, "failed", body) == "ok"
+    assert shard.stats().dead_letters == 1
+
+
+def test_setting_no_bound_keeps_them_all(client: Client) -> None:
+    """It is no error."""
+    client.history.set(max_tasks=5)
+
+    client.history.set()
+
+    assert client.history.info().max_tasks == 5
+
+
+def test_a_search_goes_on_after_many_lines_that_do_not_match(
+    client: Client, shard: ShardClient
+) -> None:
+    """Each call reads only some of them."""
+    wanted = shard.enqueue()
+    shard.cancel(wanted)
+    page = shard.execute("GET", shard.key("task-history"))
+    other = page.replace(b"default job", b"default job2").replace(wanted.encode(), b"0" * 22)
+    shard.execute("APPEND", shard.key("task-history"), other * 1000)
+
+    assert all_listed(client, state="cancelled", name="job") == [wanted]

@@ -181,3 +181,14 @@ def test_changed_info_still_expires(shard: ShardClient) -> None:
 
     assert shard.execute("GET", shard.key("worker:w1")) == b'{"running":1}'
     assert shard.execute("PTTL", shard.key("worker:w1")) > 0
+
+
+def test_a_lost_claim_is_not_told_of_the_cancel_of_a_later_one(shard: ShardClient) -> None:
+    """Its worker would store an outcome for a task that it no longer has."""
+    lost = shard.claim_by_id(shard.enqueue())
+    shard.release(lost)
+    shard.cancel(shard.claim_by_id(lost.id).id)
+
+    reply = shard.heartbeat(lost)
+
+    assert (reply.lost, reply.cancelled) == ((lost.key,), ())

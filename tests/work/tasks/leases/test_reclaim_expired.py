@@ -217,3 +217,16 @@ def test_a_former_leader_reclaims_nothing(shard: ShardClient) -> None:
 
     assert shard.dump() == before
     assert shard.reclaim_expired().count == 1
+
+
+@pytest.mark.parametrize("info", [b"7", b"[", b'{"release":7}'])
+def test_damaged_info_of_a_worker_does_not_strand_its_tasks(
+    shard: ShardClient, info: bytes
+) -> None:
+    """The history only lacks the release then."""
+    task_id = shard.enqueue()
+    shard.heartbeat(info=info)
+
+    crash_with(shard, task_id)
+
+    assert shard.state(task_id) == "ready"

@@ -10,16 +10,29 @@ from typing import Any
 import pytest
 
 from coordq import Client
-from coordq.errors import QueueFull, StaleClaim, TaskCancelled
+from coordq.base.ids import child_id
+from coordq.engine.call import Call
+from coordq.errors import QueueFull, StaleClaim, TaskCancelled, UnrecognizedData
 from coordq.work.flows import calls
 from coordq.work.handlers.context_protocols import SpawnRequest
-from coordq.work.handlers.spawn import keep_tasks, spawn_digest
+from coordq.work.handlers.spawn import as_spawn, keep_tasks, spawn_digest
 from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.calls.enqueue import enqueue
+from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.tasks.journal.calls import read_page
+from coordq.work.tasks.journal.model import Entry, WriteLabel
 from tests.raising import raises_code
 from tests.waiting import wait_until
 from tests.work.flows.flow_client import FlowClient, node
-from tests.work.shard_client import ShardClient
-from tests.work.tasks.retention.spawn_helpers import let_results_expire, run_due, spawn, task_keys
+from tests.work.limits.limit_helpers import set_limit
+from tests.work.shard_client import ShardClient, task_request
+from tests.work.tasks.retention.spawn_helpers import (
+    let_results_expire,
+    run_due,
+    spawn,
+    spawn_call,
+    task_keys,
+)
 
 
 @pytest.fixture
@@ -203,3 +216,149 @@ def test_a_delayed_child_is_scheduled_since_its_spawn(
     assert child.state == "scheduled"
     assert child.since_ms >= client.tasks.get(parent.id).since_ms
     assert b" %d " % child.since_ms in record
+
+
+def spawn_with(parent: Claim, how: dict[str, Any], **options: Any) -> Call[Any]:
+    """Like `spawn_call`, with further arguments for `as_spawn`."""
+    request = task_request("child", id=child_id(parent.id, "child"), **options)
+    child = SpawnRequest("child", {}, "child", has_key=True, after=(), options=options)
+    return as_spawn(enqueue(request), parent.key, child, request.id, **how)
+
+
+def test_a_repeated_spawn_is_in_the_journal_once(shard: ShardClient, parent: Claim) -> None:
+    """Its reply was lost."""
+    call = spawn_with(
+        parent, {"label": WriteLabel(1), "entry": Entry("spawn", "child", "succeeded")}
+    )
+
+    assert shard.run(call) == shard.run(call)
+    assert len(shard.run(read_page(parent.id))[0]) == 1
+
+
+def test_a_rejected_duplicate_does_not_become_the_child(shard: ShardClient, parent: Claim) -> None:
+    """When the key is free again, the same spawn makes a child of its own."""
+    holder = shard.enqueue("child", unique="k")
+    call = spawn_with(parent, {"strict": True}, unique="k")
+    assert shard.run(call).id == holder
+
+    shard.cancel(holder)
+
+    assert shard.run(call).id == child_id(parent.id, "child")
+
+
+def test_a_child_that_cannot_be_ordered_is_refused_each_time(
+    shard: ShardClient, parent: Claim
+) -> None:
+    """A second run must not take it for created."""
+    for name in "ab":
+        set_limit(shard, name, ordered=True)
+
+    for _ in range(2):
+        assert shard.run(spawn_call(parent, limits=["a", "b"])).order_refusal
+
+
+def test_a_spawn_that_fails_leaves_no_child(shard: ShardClient, parent: Claim) -> None:
+    """The next try makes it."""
+    shard.execute("SET", shard.key("ready:default:2child"), "junk")
+    with pytest.raises(UnrecognizedData):
+        spawn(shard, parent)
+    shard.execute("DEL", shard.key("ready:default:2child"))
+
+    assert shard.state(spawn(shard, parent)) == "ready"
+
+
+def test_a_child_may_shed_a_less_urgent_task(shard: ShardClient, parent: Claim) -> None:
+    """As an enqueue does."""
+    low = shard.enqueue("other", priority="low")
+    shard.set_queue_options(max_backlog=1)
+
+    child = spawn(shard, parent, on_full="shed")
+
+    assert (shard.state(child), shard.state(low)) == ("ready", "failed")
+
+
+def test_a_cancelled_child_stays_as_it_was_if_its_restart_is_refused(
+    shard: ShardClient, parent: Claim
+) -> None:
+    """Its record is taken away while the new one is made."""
+    child = spawn(shard, parent, on_full="reject")
+    shard.cancel(parent.id)
+    shard.finish_one(parent, "cancelled")
+    shard.requeue(parent.id)
+    shard.set_queue_options(max_backlog=1)
+    before = shard.task(child)
+    again = shard.claim_by_id(parent.id)
+    shard.enqueue()
+
+    with pytest.raises(QueueFull):
+        spawn(shard, again, on_full="reject")
+
+    assert (shard.state(child), shard.task(child).version) == ("cancelled", before.version)
+
+
+def test_a_cancel_passes_over_a_child_that_is_gone(shard: ShardClient, parent: Claim) -> None:
+    """The others are cancelled all the same."""
+    shard.audit_at_end = False
+    gone, other = spawn(shard, parent, "a"), spawn(shard, parent, "b")
+    shard.execute("DEL", shard.key(f"t:{gone}"))
+
+    shard.cancel(parent.id)
+
+    assert shard.state(other) == "cancelled"
+
+
+def test_children_are_cancelled_before_their_parent_cleans_up(
+    shard: ShardClient, parent: Claim
+) -> None:
+    """The parent has not ended yet, and is not running."""
+    child = spawn(shard, parent)
+    shard.finish(TaskOutcome("snooze", parent.id, parent.fence, b"", 60_000, has_clean_up=True))
+
+    shard.cancel(parent.id)
+
+    assert (shard.state(parent.id), shard.state(child)) == ("ready", "cancelled")
+
+
+def test_a_cancelled_node_takes_its_children_with_it(shard: ShardClient) -> None:
+    """If only the node is cancelled, its flow does not do that."""
+    flows = FlowClient(shard)
+    flows.start(node("parent"), node("other"))
+    parent = flows.take()["parent"]
+    child = spawn(shard, parent)
+
+    shard.cancel(parent.id)
+
+    assert shard.state(child) == "cancelled"
+
+
+def test_a_lost_claim_keeps_no_task(shard: ShardClient, parent: Claim) -> None:
+    """Nothing would release it."""
+    other = shard.enqueue()
+    shard.release(parent)
+
+    assert not shard.run(keep_tasks(parent.key, [other]))
+    assert shard.execute("EXISTS", shard.key(f"needed-by:{other}")) == 0
+
+
+@pytest.mark.parametrize(
+    ("how", "outcome", "handled"), [("failed", "succeeded", "1"), ("succeeded", "succeeded", "0")]
+)
+def test_a_node_handles_a_failure_by_waiting_for_it_afterwards(
+    shard: ShardClient, how: str, outcome: str, handled: str
+) -> None:
+    """As it would have if it had waited first. Tasks outside its flow are not affected."""
+    flows = FlowClient(shard)
+    flow, other_flow = (
+        flows.start(node("waiter"), node("awaited")),
+        flows.start(node("x"), node("y")),
+    )
+    held = flows.take()
+    flows.finish(held["awaited"], how)
+    flows.finish(held["x"], "failed")
+
+    shard.run(keep_tasks(held["waiter"].key, [held["awaited"].id, held["x"].id, "0" * 22]))
+
+    flows.finish(held["waiter"])
+    flows.finish(held["y"])
+    assert (flows.outcome(flow), flows.outcome(other_flow)) == (outcome, "failed")
+    assert flows.fields(flow).get("handled", "0") == handled
