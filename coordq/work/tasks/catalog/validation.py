@@ -7,9 +7,11 @@ and functions. The copy never refuses what the worker accepts.
 
 from __future__ import annotations
 
+import inspect
 import math
 from collections.abc import Collection, Mapping
 from contextlib import suppress
+from enum import Enum
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base.untrusted_data import READ_ERRORS
@@ -177,8 +179,8 @@ def _copy_field(field: Mapping[str, Any]) -> Schema:
 def _copy_choices(schema: Mapping[str, Any]) -> Schema:
     if schema["type"] == "literal":
         values = schema["expected"]
-    elif "missing" in schema:
-        return _ANY  # such an enum converts other values
+    elif inspect.getattr_static(schema["cls"], "_missing_") is not vars(Enum)["_missing_"]:
+        return _ANY  # such an enum takes other values too, as a Flag takes combinations
     else:
         values = [member.value for member in schema["members"]]
     if not all(map(_is_plain, values)):

@@ -18,6 +18,7 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Fie
 from coordq import Agent
 from coordq.errors import InvalidArguments
 from coordq.work.handlers.catalog_entry import describe_handler
+from coordq.work.tasks.ambiguous_values import HEADER
 from coordq.work.tasks.catalog.validation import ArgumentValidator
 
 
@@ -72,6 +73,27 @@ class _Level(enum.IntEnum):
     ONE = 1
 
 
+class _OwnInit(BaseModel):
+    x: int
+
+    def __init__(self, **_: Any) -> None:
+        super().__init__(x=1)
+
+
+class _AnyLetter(enum.Enum):
+    A = "a"
+
+    @classmethod
+    def _missing_(cls, _value: object) -> Any:
+        return cls.A
+
+
+@dataclasses.dataclass
+class _Derived:
+    x: int
+    y: int = dataclasses.field(init=False)
+
+
 EXACT: list[Any] = [
     *(int, float, bool, str, list[int], dict[str, int], int | None, dict[int, str], set[int]),
     *(tuple[int, ...], tuple[int, str], Sequence[int], Literal["a", 1], _Letter, Path, bytes),
@@ -80,6 +102,8 @@ EXACT: list[Any] = [
     Annotated[_Cat | _Dog, Field(discriminator="x")],
     Annotated[str, Field(pattern="^a")],
     Annotated[int, AfterValidator(abs)],
+    Annotated[int, pydantic.Tag("number")] | Annotated[list[int], pydantic.Tag("list")],
+    *(Annotated[float, Field(gt=1.25)], Literal["a"] | None, _Derived),
 ]
 LENIENT: list[Any] = [
     *(_FromNumber, _Couple, pydantic.RootModel[list[int]], pydantic.Json[int]),
@@ -87,6 +111,8 @@ LENIENT: list[Any] = [
     Annotated[str, Field(pattern=re.compile("^(?=A)", re.IGNORECASE))],
     Annotated[dt.date, Field(gt=dt.date(2000, 1, 1))],
     list[pydantic.OnErrorOmit[int]],
+    Annotated[int, pydantic.WrapValidator(lambda _value, _handler: 1)],
+    *(_OwnInit, _AnyLetter, enum.Flag("Rights", ["READ", "WRITE"]), Literal[_Level.ONE]),
 ]
 SCALARS = [
     None,
@@ -162,3 +188,47 @@ def test_a_default_url_with_a_password_is_not_published() -> None:
 
     assert "hunter2" not in schemas
     assert "https://a.org/@b" in schemas
+
+
+def validator_of(function: Any) -> ArgumentValidator:
+    """The check that a client makes for this handler."""
+    schemas = describe_handler(Agent("a").task(function).handler).schemas
+    return ArgumentValidator("job", json.loads(schemas)["validator"])
+
+
+def _closed(text: str) -> None: ...
+def _open(text: str, **others: dt.date) -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("function", "args", "deferred", "problem"),
+    [
+        (_closed, b"{}", [], "required"),
+        (_closed, b"{}", ["text"], ""),
+        (_closed, b"{}", ["*"], ""),
+        (_closed, b"{}", ["text", "txet"], "no such parameter"),
+        (_open, b"{}", ["text", "day"], ""),
+        (_open, b'{"text":"","day":"2026-01-02"}', [], ""),
+        (_open, b'{"text":"","day":"soon"}', [], "valid date"),
+    ],
+)
+def test_a_parameter_may_get_its_value_later(
+    function: Any, args: bytes, deferred: list[str], problem: str
+) -> None:
+    """As an input in a flow does. It must still be one that the handler takes."""
+    error = validator_of(function).find_error(args, deferred, None)
+
+    assert problem in str(error) if problem else error is None
+
+
+@pytest.mark.parametrize(
+    ("headers", "is_accepted"),
+    [({HEADER: '{"text":{}}'}, True), ({"a": "b"}, False), (None, False)],
+)
+def test_a_number_is_text_only_if_its_header_says_so(
+    headers: dict[str, str] | None, *, is_accepted: bool
+) -> None:
+    """The command line sends that header, and the worker follows it too."""
+    error = validator_of(_closed).find_error(b'{"text":7}', (), headers)
+
+    assert (error is None) is is_accepted

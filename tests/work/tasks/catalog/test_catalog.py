@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -16,7 +17,8 @@ from coordq.engine import keys
 from coordq.errors import InvalidArguments, NotFound, Refused
 from coordq.testing import InProcessWorker, run_burst
 from coordq.work.tasks.catalog import calls
-from coordq.work.tasks.catalog.declared_options import get_declarations
+from coordq.work.tasks.catalog.declared_options import Declaration, choose, get_declarations
+from coordq.work.tasks.catalog.model import read_schemas, unknown_task
 from tests.servers import Server
 from tests.waiting import wait_until
 
@@ -227,3 +229,45 @@ def test_processes_with_the_same_code_have_one_version() -> None:
     digests = {subprocess.check_output([sys.executable, "-c", PRINT_VERSION]) for _ in range(2)}
 
     assert len(digests) == 1
+
+
+def test_a_task_cannot_be_deleted_while_a_worker_has_it(client: Client) -> None:
+    """Until then it is listed for its own agent only, with the headers that it declares."""
+    with InProcessWorker(client, mailer(headers={"team": "mail"}, backoff=None)):
+        with pytest.raises(Refused, match="still runs"):
+            client.catalog.delete("send")
+
+        (definition,) = client.catalog.list(agent="mailer")
+        assert definition.shown_options["headers"] == {"team": "mail"}
+        assert client.catalog.list(agent="other") == []
+
+
+@pytest.mark.parametrize(
+    ("options", "agent"),
+    [({"capabilities": ["fax"]}, "fax"), ({"capabilities": ["smtp"]}, "mail"), ({}, "mail")],
+    ids=str,
+)
+def test_the_capabilities_of_a_call_choose_among_agents(
+    options: dict[str, Any], agent: str
+) -> None:
+    """Otherwise the first declaration counts."""
+    declarations = [
+        Declaration("v", name, "", (capability,), {}, is_live=True, started_ms=0)
+        for name, capability in (("mail", "smtp"), ("fax", "fax"))
+    ]
+
+    assert choose(declarations, options).agent == agent
+
+
+def test_a_part_of_a_definition_with_another_type_counts_as_missing() -> None:
+    """The other parts are kept."""
+    stored = read_schemas(None) | {"description": "Sends.", "arguments_schema": 7}
+
+    schemas = read_schemas(json.dumps(stored).encode())
+
+    assert (schemas["description"], schemas["arguments_schema"]) == ("Sends.", {"type": "object"})
+
+
+def test_a_task_of_another_agent_is_not_suggested_for_itself() -> None:
+    """The name is right, and the agent is not."""
+    assert str(unknown_task("send", ["send"])).count("send") == 1
