@@ -21,13 +21,7 @@ local write = read_write(ARG.member, ARG.write)
 book_write(write)
 if not redis.call('ZSCORE', KEYS[1] .. 'lease', ARG.member) then return 0 end
 local task = load_record(string.sub(ARG.member, 1, LENGTH.ID))
-if
-  not task
-  or task.state ~= STATE.RUNNING
-  or task.fence ~= string.sub(ARG.member, LENGTH.ID + 2)
-then
-  return 0
-end
+if not runs_under(task, ARG.member) then return 0 end
 if write.follows_hole then return -1 end
 if write.is_repeat then return 1 end
 local had_checkpoint = has_checkpoint(task)

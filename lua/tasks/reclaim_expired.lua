@@ -56,7 +56,7 @@ for i = 1, #expired, 2 do
   redis.call('ZREM', KEYS[1] .. 'lease', member)
   local id = string.sub(member, 1, LENGTH.ID)
   local task = load_record(id)
-  if task and task.state == STATE.RUNNING and task.fence == string.sub(member, LENGTH.ID + 2) then
+  if runs_under(task, member) then
     change_counter(task.queue, 'reclaimed', 1)
     local worker = string.match(task.worker, '^[^/]*')
     local has_crashed = not was_alive(worker, tonumber(expired[i + 1]))

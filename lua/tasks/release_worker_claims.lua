@@ -33,12 +33,9 @@ for i = 1, #page[2], 2 do
   end
   local member = page[2][i]
   local task = load_record(string.sub(member, 1, LENGTH.ID))
-  local held = task
-    and task.state == STATE.RUNNING
-    and task.fence == string.sub(member, LENGTH.ID + 2)
   -- This must work on a full Redis, which allows this first write and then all later ones.
   if
-    held
+    runs_under(task, member)
     and string.match(task.worker, '^[^/]+') == ARG.worker
     and redis.call('ZREM', KEYS[1] .. 'lease', member) == 1
   then

@@ -16,13 +16,7 @@ See tasks/lib/release_claim.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local task = redis.call('ZSCORE', KEYS[1] .. 'lease', ARG.member)
   and load_record(string.sub(ARG.member, 1, LENGTH.ID))
-if
-  not task
-  or task.state ~= STATE.RUNNING
-  or task.fence ~= string.sub(ARG.member, LENGTH.ID + 2)
-then
-  return 0
-end
+if not runs_under(task, ARG.member) then return 0 end
 if remove_flag(task, FLAG.WAITING_SUSPECT) then
   redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
 end

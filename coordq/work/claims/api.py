@@ -317,11 +317,8 @@ class AsyncClaimedTask(AsyncAPIBase):
         """Adds a run that succeeded or failed to the totals of its agent."""
         if outcome.kind not in {"succeeded", "failed", "retry"}:
             return
-        if outcome.kind == "succeeded":
-            totals = AgentTotals(succeeded=1, failed=0, worked_ms=ran_ms)
-        else:
-            totals = AgentTotals(succeeded=0, failed=1, worked_ms=ran_ms)
-        counts = {self.me: totals}
+        succeeded = int(outcome.kind == "succeeded")
+        counts = {self.me: AgentTotals(succeeded=succeeded, failed=1 - succeeded, worked_ms=ran_ms)}
         try:
             await self._engine.run(add_agent_totals(self.claim.key, counts, {}, keep_ms=COUNTED_MS))
         except CoordqError as error:  # the outcome is stored, so the caller must not see a failure

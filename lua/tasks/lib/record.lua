@@ -163,6 +163,11 @@ local function has_ended(task)
   return state == STATE.SUCCEEDED or state == STATE.FAILED or state == STATE.CANCELLED
 end
 
+-- Whether a task, which may be nil, is running under a claim ("id|fence").
+local function runs_under(task, member)
+  return task and task.state == STATE.RUNNING and task.fence == string.sub(member, LENGTH.ID + 2)
+end
+
 -- Whether a holder or claimant is "<worker>/<child>", and not an agent outside workers.
 local function is_worker_child(name)
   return string.find(name, '/%d') ~= nil

@@ -10,10 +10,7 @@ Each function takes one entry of one index, which may have been removed since it
 local function repair_lease(member)
   local id = string.sub(member, 1, LENGTH.ID)
   local task = load_record(id)
-  if task and task.state == STATE.RUNNING and task.fence == string.sub(member, LENGTH.ID + 2) then
-    return
-  end
-  if not zset_has('lease', member) then return end
+  if runs_under(task, member) or not zset_has('lease', member) then return end
   report_problem(id, task, 'a lease without a claim', 'removed', function()
     redis.call('ZREM', KEYS[1] .. 'lease', member)
   end)

@@ -121,8 +121,6 @@ class Audit:
             self.report.findings += findings
 
     async def _records(self, ids: Sequence[str]) -> list[bytes | None]:
-        if not ids:
-            return []
         return await self._command("MGET", *(keys.task(self.root, task_id) for task_id in ids))  # type: ignore[no-any-return]
 
     # -- records -------------------------------------------------------------------------------

@@ -16,7 +16,7 @@ from coordq.base.names import check_is_text
 from coordq.engine import keys
 from coordq.engine.async_concurrency import sleep
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.call import PAGE, chunks
+from coordq.engine.call import PAGE
 from coordq.errors import Conflict, TaskNotFound, UnrecognizedData
 from coordq.work.tasks.blobs.api import read_records
 from coordq.work.tasks.budgets import check_new_cap, set_budget
@@ -218,11 +218,8 @@ async def _still_unfinished(engine: AsyncEngine, ids: Collection[str]) -> list[T
 
 async def _read_tasks(engine: AsyncEngine, ids: Collection[str]) -> list[Task]:
     """Reads those of the tasks that still exist."""
-    tasks = []
-    for page in chunks(sorted(ids)):
-        records = await read_records(engine, page)
-        tasks += [read_task(task_id, record) for task_id, record in records.items() if record]
-    return tasks
+    records = await read_records(engine, ids)
+    return [read_task(task_id, record) for task_id, record in records.items() if record]
 
 
 async def _entries_at_checkpoint(engine: AsyncEngine, task_id: str) -> int:

@@ -120,8 +120,6 @@ class Audit:
             self.report.findings += findings
 
     def _records(self, ids: Sequence[str]) -> list[bytes | None]:
-        if not ids:
-            return []
         return self._command("MGET", *(keys.task(self.root, task_id) for task_id in ids))  # type: ignore[no-any-return]
 
     # -- records -------------------------------------------------------------------------------

@@ -13,7 +13,7 @@ from coordq.base.ids import shard_of
 from coordq.base.json_fields import read_json
 from coordq.base.names import check_is_text
 from coordq.engine import keys
-from coordq.engine.call import PAGE, chunks
+from coordq.engine.call import PAGE
 from coordq.engine.sync_concurrency import sleep
 from coordq.engine.sync_engine import Engine
 from coordq.errors import Conflict, TaskNotFound, UnrecognizedData
@@ -219,11 +219,8 @@ def _still_unfinished(engine: Engine, ids: Collection[str]) -> list[Task]:
 
 def _read_tasks(engine: Engine, ids: Collection[str]) -> list[Task]:
     """Reads those of the tasks that still exist."""
-    tasks = []
-    for page in chunks(sorted(ids)):
-        records = read_records(engine, page)
-        tasks += [read_task(task_id, record) for task_id, record in records.items() if record]
-    return tasks
+    records = read_records(engine, ids)
+    return [read_task(task_id, record) for task_id, record in records.items() if record]
 
 
 def _entries_at_checkpoint(engine: Engine, task_id: str) -> int:
