@@ -16,6 +16,14 @@ from coordq.base.masking import MASK, is_secret_name, mask_keywords, may_have_se
 from coordq.errors import InvalidArguments
 from coordq.testing import InProcessWorker, run_burst
 from coordq.work.handlers.signature import Signature
+from coordq.work.tasks.argument_errors import explain_problems
+from coordq.work.tasks.secret_arguments import (
+    HEADER,
+    copied_mask_error,
+    own_headers,
+    unmask,
+    with_header,
+)
 from tests.fixtures.commands import Shell
 
 agent = Agent("bank")
@@ -314,3 +322,68 @@ async def test_an_mcp_agent_cannot_write_the_masks_back(url: str, client: Client
 
     assert_masked(str(shown))
     assert "real value" in str(refused)
+
+
+@pytest.mark.parametrize(
+    ("written", "dumped", "expected"),
+    [
+        ({"a": [MASK]}, {"a": (SecretStr("real"),)}, {"a": ["real"]}),
+        ("a digest", SecretStr("real"), "a digest"),
+        ({"a": MASK}, 7, {"a": MASK}),
+        ({"a": MASK}, {}, {"a": MASK}),
+        ([MASK], 7, [MASK]),
+        ([MASK], [], [MASK]),
+    ],
+)
+def test_a_secret_replaces_only_its_own_mask(written: Any, dumped: Any, expected: Any) -> None:
+    """What a serializer of the user has made of a value stays as it is."""
+    assert unmask(written, dumped) == expected
+
+
+@pytest.mark.parametrize(
+    ("name", "given", "secret_names"),
+    [
+        ("pin", "hunter2-real", ["pin"]),
+        ("other", {"pin": "hunter2-real"}, ["pin"]),
+        ("other", {"password": "hunter2-real"}, []),
+    ],
+)
+def test_an_error_does_not_quote_a_value_with_a_secret(
+    name: str, given: Any, secret_names: list[str]
+) -> None:
+    """A validator may quote its input. The rest of its message stays."""
+    message = "hunter2-real is no good"
+    problem: Any = {"loc": (name,), "type": "value_error", "msg": message, "input": given}
+
+    error = explain_problems("job", [name], [problem], secret_names)
+
+    assert "hunter2" not in str(error)
+    assert "is no good" in str(error)
+
+
+def test_an_error_masks_no_value_that_is_not_secret() -> None:
+    """Although the task has secrets."""
+    problem: Any = {
+        "loc": ("city",),
+        "type": "value_error",
+        "msg": "Atlantis?",
+        "input": "Atlantis",
+    }
+
+    assert "Atlantis?" in str(explain_problems("job", ["city"], [problem], ["pin"]))
+
+
+def test_stars_are_refused_only_in_place_of_a_secret() -> None:
+    """Elsewhere they are ordinary text."""
+    args = json.dumps({"pin": "real", "line": MASK}).encode()
+
+    assert copied_mask_error("job", args, ["pin"]) is None
+    assert copied_mask_error("job", args, ["line"]) is not None
+
+
+def test_the_header_of_secrets_stands_beside_those_of_the_user() -> None:
+    """It is not shown with them. Invalid ones are left to the check of the options."""
+    headers = with_header({"headers": {"team": "mail"}}, ["pin"])["headers"]
+
+    assert (headers[HEADER], own_headers(headers)) == ("pin", {"team": "mail"})
+    assert with_header({"headers": 7}, ["pin"]) == {"headers": 7}

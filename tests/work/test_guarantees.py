@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 
 import coordq
 from coordq import Agent, Client, Context, Flow, SyncContext
-from coordq.errors import RedisFull
+from coordq.errors import ReadOnly, RedisFull
+from coordq.fleet.supervisor.leader_service import LeadershipTerm
+from coordq.fleet.supervisor.services.worker_monitor import WorkerMonitor
+from coordq.fleet.supervisor.settings import SupervisorSettings
 from coordq.testing import InProcessWorker, run_burst
 from tests.servers import Server
-from tests.waiting import wait_until
+from tests.waiting import wait_until, wait_until_async
 
 
 def test_each_run_of_a_parent_finds_the_same_child(client: Client) -> None:
@@ -120,3 +124,34 @@ def test_a_running_task_stores_its_result_while_enqueues_are_refused(
         with pytest.raises(RedisFull):
             fill.enqueue(client)
         assert handle.get().result == "stored"
+
+
+@pytest.mark.parametrize("settings", [{}, {"on_minority": "read-only"}], ids=["default", "strict"])
+async def test_a_fleet_that_lacks_most_of_its_workers_still_runs_tasks(
+    url: str, client: Client, settings: dict[str, Any]
+) -> None:
+    """Only an operator who asks for it gets a fleet that stops, which shows that this one could."""
+    agent = Agent("survivor")
+
+    @agent.task
+    async def job() -> str:
+        return "done"
+
+    client.fleet.set_expected_size(5)
+    monitor = WorkerMonitor(SupervisorSettings(**settings))
+    async with coordq.connect_async(url) as leader:
+        term = LeadershipTerm(leader.engine, name="leader", epoch=1)
+
+        async def has_counted_the_worker() -> bool:
+            await monitor.run_once(term)
+            return any(event.kind == "worker-joined" for event in client.events())
+
+        with InProcessWorker(client, agent):
+            await wait_until_async(has_counted_the_worker)
+
+            assert client.fleet.status().quorum.minority
+            if settings:
+                with pytest.raises(ReadOnly):
+                    job.enqueue(client)
+            else:
+                assert job.enqueue(client).result(timeout=60) == "done"

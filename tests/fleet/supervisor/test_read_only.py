@@ -181,3 +181,15 @@ def test_an_unreadable_value_still_stops_work(shard: ShardClient, text: bytes) -
     assert parse_read_only(text) is not None
     with pytest.raises(ReadOnly):
         shard.enqueue_request(task_request())
+
+
+@pytest.mark.parametrize(
+    ("by", "role"),
+    [("operator", "an operator"), ("leader", "the leader"), ("voters", "a process of the fleet")],
+)
+def test_the_mode_says_who_has_set_it(by: str, role: str) -> None:
+    """That decides who can end it."""
+    mode = parse_read_only(f"{by} 7 ada a reason".encode())
+
+    assert mode is not None
+    assert (mode.role, mode.to_json()["by"]) == (role, by)

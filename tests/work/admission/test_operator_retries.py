@@ -8,11 +8,15 @@ import pytest
 
 import coordq
 from coordq import Agent, Backoff, Client, Context, Flow, Reject
-from coordq.errors import Conflict, DuplicateTask, NotFound, QueueFull
+from coordq.errors import Conflict, DuplicateTask, InvalidInput, InvalidOption, NotFound, QueueFull
 from coordq.testing import run_burst
+from coordq.work.handlers.spawn import keep_tasks
+from coordq.work.tasks._sync.budgets import set_budget
+from coordq.work.tasks.dead_letters.calls import describe_kept
 from tests.fixtures.commands import Shell
 from tests.work.manual_worker import claim_task, claim_tasks, fail, finish_task, succeed
-from tests.work.shard_client import ShardClient
+from tests.work.shard_client import ShardClient, error_body
+from tests.work.tasks.retention.spawn_helpers import running_child
 
 pytestmark = pytest.mark.usefixtures("shard")  # it audits the indexes afterwards
 
@@ -250,3 +254,71 @@ def test_nodes_that_become_ready_in_later_pages_have_their_room(
 
     assert len(shard.claim_all(120)) >= 100
     assert client.tasks.enqueue("other", on_full="reject").created
+
+
+@pytest.mark.parametrize(
+    ("how", "words"),
+    [("cancelled", "stays cancelled until you run"), ("succeeded", "has succeeded without it")],
+)
+def test_a_retried_node_says_what_becomes_of_its_ended_flow(
+    client: Client, caplog: pytest.LogCaptureFixture, how: str, words: str
+) -> None:
+    """The operator may expect the flow to go on."""
+    flow = Flow("f")
+    first = flow.task("job")
+    flow.edge(first, flow.task("rescue"), on="failure")
+    handle = client.flows.run(flow)
+    held = claim_task(client)
+    fail(client, held)
+    if how == "cancelled":
+        handle.cancel()
+    else:
+        succeed(client, claim_task(client, "rescue"))
+
+    client.tasks.retry(held.id)
+
+    assert words in caplog.text
+
+
+def test_a_task_with_two_ordered_keys_is_not_retried(client: Client) -> None:
+    """Its limits have become ordered since it failed, and the error says so."""
+    task_id = dead_letter(client, limits=["a", "b"])
+    for name in "ab":
+        client.limits.set(name, ordered=True)
+
+    with pytest.raises(InvalidInput, match=r"cannot be retried: .*ordered"):
+        client.tasks.retry(task_id)
+
+
+def test_a_purge_names_one_of_those_for_whom_it_keeps_dead_letters() -> None:
+    """And how many others there are."""
+    assert "(task a)" in describe_kept({"x": "task a", "y": "task a"})
+    assert "(task a and 1 more)" in describe_kept({"x": "task a", "y": "task b"})
+
+
+def test_a_task_without_a_budget_gets_none_by_a_retry(client: Client) -> None:
+    """Its spending was not counted."""
+    with pytest.raises(InvalidOption, match="no budget to change: leave it out"):
+        client.tasks.retry(dead_letter(client), budget=5)
+
+
+def test_a_higher_budget_requeues_only_what_it_has_stopped(
+    client: Client, shard: ShardClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Not a parent with an error of its own, a stranger, or what a rewind drops."""
+    owner = shard.claim_by_id(shard.enqueue(budget=1))
+    tasks = {key: running_child(shard, owner, key) for key in ("broken", "dropped", "cancelled")}
+    tasks["stopped"] = running_child(shard, tasks["broken"], "stopped")
+    tasks["below dropped"] = running_child(shard, tasks["dropped"], "below")
+    tasks["refused"] = running_child(shard, owner, "refused", unique="k")
+    tasks["stranger"] = shard.claim_by_id(shard.enqueue())
+    shard.run(keep_tasks(tasks["stranger"].key, [owner.id]))
+    for key, held in tasks.items():
+        reason = "exception" if key == "broken" else "budget-exceeded"
+        shard.finish_one(held, key if key == "cancelled" else "failed", error_body(reason))
+    shard.enqueue("child", unique="k")
+
+    set_budget(client.engine, shard.task(owner.id), 5, leave=[tasks["dropped"].id])
+
+    assert [key for key, held in tasks.items() if shard.state(held.id) == "ready"] == ["stopped"]
+    assert f"{tasks['refused'].id} stays a dead letter" in caplog.text

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import json
 import resource
 from collections.abc import Iterator
@@ -14,8 +15,11 @@ import pytest
 
 import coordq
 from coordq import Client, Context, Flow
+from coordq.engine import keys
 from coordq.errors import TaskFailed
 from coordq.testing import InProcessWorker, run_burst
+from coordq.work.tasks.blobs._sync.api import load, sweep
+from coordq.work.tasks.blobs.model import write_reference
 from tests.fixtures.commands import Shell
 from tests.fixtures.processes import NewWorker
 from tests.raising import raises_code
@@ -241,7 +245,18 @@ def test_errors_name_the_setting(client: Client, monkeypatch: pytest.MonkeyPatch
             handle.result(60)
 
 
-@pytest.mark.parametrize("setting", ["blobs", "file://blobs", "gs://b", "s3://key:secret@bucket"])
+@pytest.mark.parametrize(
+    "setting",
+    [
+        "blobs",
+        "file://blobs",
+        "file:///blobs?a=1",
+        "gs://b",
+        "s3://",
+        "s3://b?a=1",
+        "s3://key:secret@bucket",
+    ],
+)
 def test_a_worker_refuses_a_wrong_setting(
     client: Client, setting: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -404,3 +419,19 @@ def test_an_isolated_process_gets_and_returns_large_values(
     new_worker(targets=[str(source)])
 
     assert client.tasks.run("echo", {"value": LARGE}, wait_timeout=60) == LARGE
+
+
+def test_a_name_in_redis_cannot_lead_out_of_the_folder(client: Client, folder: Path) -> None:
+    """Whoever can write to Redis must neither read nor delete other files."""
+    folder.mkdir(parents=True)
+    outside = folder.parent / "outside"
+    outside.write_bytes(b"1")
+    reference = write_reference("../outside", 1, hashlib.sha256(b"1").hexdigest())
+    client.engine.execute(0, "ZADD", keys.root(client.namespace, 0) + "blobs", 1, "../outside")
+
+    with raises_code("blob-lost"):
+        load(client.engine, reference)
+    assert sweep(client.engine, 0, limit=1), "a full page means that more may be due"
+
+    assert outside.exists()
+    assert not sweep(client.engine, 0, limit=1)

@@ -13,8 +13,12 @@ import coordq
 from coordq import Backoff, ClaimedTask, Client, Flow
 from coordq.base.ids import shard_of
 from coordq.engine import agent_keys, keys
-from coordq.errors import CoordqError, StaleClaim, TaskCancelled
+from coordq.engine.codes import DUE
+from coordq.errors import CoordqError, StaleClaim, TaskCancelled, UnrecognizedData
+from coordq.work.claims.model import make_claimant
+from coordq.work.tasks.builtin_names import DJANGO_TASK
 from coordq.work.tasks.calls.agent_totals import AgentTotals, add_agent_totals
+from coordq.work.tasks.calls.maintenance import promote_due
 from tests.lua_keys import lua_key
 from tests.servers import Server
 from tests.waiting import wait_until, wait_until_async
@@ -392,3 +396,56 @@ def test_bad_input_changes_nothing(
         call(**({"me": "bob", **given} if method == "claim" else given))
     assert caught.value.code == code
     task.beat()
+
+
+def test_a_beat_within_the_timeouts_renews_the_claim(client: Client) -> None:
+    """Having a timeout is no reason to stop. Once the total one has been noticed, it is."""
+    client.tasks.enqueue("a", timeout=600, total_timeout=600)
+    task = take(client)
+    task.beat()
+
+    client.engine.execute(0, "ZADD", keys.due(root(client)), 1, DUE.TOTAL_TIMEOUT + task.id)
+    client.engine.run(promote_due(0))
+
+    with pytest.raises(StaleClaim, match="total timeout"):
+        task.beat()
+
+
+def test_a_claim_with_unreadable_options_cannot_be_continued(client: Client) -> None:
+    """Its timeouts and attempts are unknown."""
+    client.tasks.enqueue("a", max_attempts=3)
+    task = take(client)
+    key = keys.task(root(client), task.id)
+    record = client.engine.execute(0, "GET", key)
+    client.engine.execute(0, "SET", key, record.replace(b"m=3", b"m=many"))
+
+    with pytest.raises(UnrecognizedData):
+        task.beat()
+
+
+def test_a_limit_of_all_shards_holds(sharded_url: str) -> None:
+    """The claimant asks shard 0 for a permit, as a worker does."""
+    with coordq.connect(sharded_url) as client:
+        client.limits.set("task", concurrency=1)
+        for _ in range(2):
+            client.tasks.enqueue("a", id=coordq.new_id(1))
+
+        first = take(client)
+        assert client.tasks.claim(me="bob") is None
+        first.finish()
+
+        assert take(client, "bob").id != first.id
+
+
+def test_a_task_of_django_is_left_to_workers(client: Client) -> None:
+    """They run such tasks without declaring them."""
+    client.tasks.enqueue("shop.tasks.ship", role=DJANGO_TASK)
+
+    assert client.tasks.claim(me="ada", role=DJANGO_TASK) is None
+
+
+def test_a_claimant_takes_only_tasks_of_its_queues() -> None:
+    """`why` names it as somebody who could run a task."""
+    claimant = make_claimant("ada", role="", capabilities=(), names=None, queues=["a"], lease=60)
+
+    assert (claimant.takes("a", "job"), claimant.takes("b", "job")) == (True, False)

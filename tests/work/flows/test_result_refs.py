@@ -131,3 +131,10 @@ def test_ids_of_children_are_derived(one: str, other: str, shard: int) -> None:
     assert shard_of(first) == shard
     assert first[:9] == parent[:9]
     assert (first == child_id(parent, other)) == (one == other)
+
+
+@pytest.mark.parametrize("result", [[7], ["no id"], [A, None]], ids=str)
+def test_a_list_of_other_values_names_no_tasks(result: list[Any]) -> None:
+    """They would be looked up as ids."""
+    with pytest.raises(InvalidArguments, match="not a list of tasks"):
+        listed_ids({"all": f"{A}*"}, {A: ParentOutcome("succeeded", result)})

@@ -19,8 +19,10 @@ from coordq.testing import InProcessWorker, run_burst
 from coordq.work.flows.file.parser import parse_file
 from coordq.work.tasks.ambiguous_values import (
     HEADER,
+    AmbiguousValue,
     from_yaml,
     split_readings,
+    text_reading,
     with_other_readings,
 )
 from tests.fixtures.commands import Shell
@@ -173,3 +175,54 @@ def test_other_files_have_text_where_text_is_wanted(
     route = read_routes(routes).routes["404"]
     assert (list(route.texts), route.threshold) == (["1.10"], 0.5)
     assert shown["topology"]["members"] == ["007", "1.10", "3"]
+
+
+@pytest.mark.parametrize(
+    ("args", "readings", "location", "error_type", "expected"),
+    [
+        ({"a": 1}, {"a": {}}, ("a",), "string_type", {"a": "1"}),
+        ({"a": 1}, {"a": {}}, ("a", "str", 0), "string_type", {"a": "1"}),
+        ({"a": {"b": 1}}, {"a": {}}, ("a", "dict", "b"), "string_type", {"a": {"b": "1"}}),
+        ({"a": 1}, {"a": {}}, ("a",), "greater_than", {"a": 1}),
+        ({"a": 1}, {"b": {}}, ("a",), "string_type", {"a": 1}),
+        ({"a": 1}, {"a": {}}, ("b",), "missing", {"a": 1}),
+        ({"a": 1}, {"a": {"": "2"}}, ("a",), "string_type", {"a": 1}),
+        ({"a": None}, {"a": {"": "~"}}, ("a",), "string_type", {"a": None}),
+    ],
+)
+def test_only_another_spelling_replaces_a_value_that_should_be_text(
+    args: dict[str, Any],
+    readings: dict[str, Any],
+    location: tuple[Any, ...],
+    error_type: str,
+    expected: dict[str, Any],
+) -> None:
+    """Headers may come from strangers, so one must not bring a value of its own."""
+    error: Any = {"loc": location, "type": error_type}
+
+    changed = with_other_readings(json.dumps(args).encode(), json.dumps(readings), [error])
+
+    assert json.loads(changed) == expected
+
+
+@pytest.mark.parametrize(
+    ("value", "other", "expected"), [(1.1, "1.10", "1.10"), (1.1, "2", 1.1), ([1], "[1]", [1])]
+)
+def test_a_key_gets_the_text_of_a_number_only(value: Any, other: str, expected: Any) -> None:
+    """And only if it spells that number."""
+    assert text_reading("a", value, {HEADER: json.dumps({"a": {"": other}})}) == expected
+    assert text_reading("a", value, "no mapping") == value
+
+
+def test_a_reading_that_does_not_fit_into_the_headers_is_left_out() -> None:
+    """The task is still enqueued, with the first reading of that parameter."""
+    args = {"long": AmbiguousValue(1, {"": "0" * 100_000 + "1"}), "short": AmbiguousValue(2, {})}
+
+    plain, options = split_readings(args, {})
+
+    assert (plain, options) == ({"long": 1, "short": 2}, {"headers": {HEADER: '{"short":{}}'}})
+
+
+def test_invalid_headers_are_left_to_the_check_of_the_options() -> None:
+    """Which says what is wrong with them."""
+    assert split_readings({"a": AmbiguousValue(1, {})}, {"headers": 7})[1] == {"headers": 7}

@@ -18,6 +18,7 @@ from coordq.interfaces.policy.api import CallerPolicy
 from coordq.interfaces.policy.tokens import Caller
 from coordq.testing import InlineRunner, InProcessWorker
 from coordq.work.tasks.ambiguous_values import AmbiguousValue, split_readings
+from coordq.work.tasks.key_templates import KeyField, KeyTemplate, fill_keys
 from tests.waiting import wait_until
 
 SHOP = UUID("abcdef01-2345-6789-abcd-ef0123456789")
@@ -175,6 +176,10 @@ def _everything(  # noqa: PLR0917
         ({"unique": "{}"}, "only the name"),
         ({"unique": "{user"}, "not a valid template"),
         ({"unique": "{user}{plan}"}, "separator"),
+        ({"unique": "{user}x{plan}"}, "separator"),
+        ({"unique": "{user}%{plan}"}, "separator"),
+        ({"unique": "{user!r}"}, "only the name"),
+        ({"unique": "user}"}, "not a valid template"),
         ({"unique": "{hidden}"}, "SecretStr"),
         ({"unique": "{maybe}"}, "not str, int or UUID"),
         ({"unique": "{flag}"}, "not str, int or UUID"),
@@ -312,3 +317,41 @@ def test_a_task_cannot_continue_with_the_arguments_of_another_key() -> None:
         assert moves.options(limits=["api"]).delay(1, to=2).result() == 2
         with pytest.raises(InvalidArguments, match="keeps its limit 'account:1'"):
             moves.delay(1, to=2)
+
+
+def template(text: str, **kinds: str) -> KeyTemplate:
+    """A declared key whose fields have these kinds."""
+    return KeyTemplate.of(text, {name: KeyField(kind, None) for name, kind in kinds.items()})
+
+
+@pytest.mark.parametrize(
+    ("limit", "args", "options", "expected"),
+    [
+        (template("a:{n}", n="str"), {"n": "x"}, {"tenant": "acme"}, "a:x"),
+        (template("a:{n}", n="str"), {"n": "x", "tenant": "b"}, {"tenant": "acme"}, "a:x"),
+        (template("a:{tenant}", tenant="str"), {"tenant": "acme"}, {"tenant": "acme"}, "a:acme"),
+        (template("a:{n}", n="str"), {"n": AmbiguousValue(8, {"": "8.0"})}, {}, "a:8.0"),
+        (template("a:{n}", n="int"), {"n": AmbiguousValue(8, {"": "8e0"})}, {}, "a:8"),
+    ],
+)
+def test_a_limit_gets_the_value_that_the_handler_will_see(
+    limit: KeyTemplate, args: dict[str, Any], options: dict[str, Any], expected: str
+) -> None:
+    """An argument called `tenant` matters only to a key that names it."""
+    plain, given = split_readings(args, {"limits": [limit], **options})
+
+    assert fill_keys("job", plain, given)["limits"] == (expected,)
+
+
+@pytest.mark.parametrize(("deferred", "expected"), [("n", "a:{n}"), ("other", "a:1")])
+def test_a_key_waits_only_for_the_inputs_that_it_names(deferred: str, expected: str) -> None:
+    """Otherwise a worker would have to claim the task just to fill it."""
+    options = {"limits": (template("a:{n}", n="int"),)}
+
+    assert fill_keys("job", {"n": 1}, options, deferred=[deferred])["limits"] == (expected,)
+
+
+def test_a_call_without_arguments_has_no_key() -> None:
+    """The error names the parameter."""
+    with pytest.raises(InvalidArguments, match="'n': it is missing"):
+        fill_keys("job", None, {"unique": template("{n}", n="int")})

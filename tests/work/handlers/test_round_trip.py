@@ -1,12 +1,14 @@
 """Every typed value arrives equal, or is refused where it is written."""
 
 import json
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, Flag
 from pathlib import Path
 from threading import Lock
+from types import MappingProxyType
 from typing import Annotated, Any, NamedTuple
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
@@ -23,6 +25,8 @@ from coordq.fleet.bus import model as bu_model
 from coordq.work.handlers.replay.checkpoints import dump_checkpoint
 from coordq.work.handlers.signature import Signature
 from coordq.work.tasks.payload import dump_args
+from coordq.work.tasks.text_values import TextConverter
+from coordq.work.tasks.type_codec import first_line, short_repr
 from tests.raising import raises_code
 
 Color = Enum("Color", {"RED": "red", "BLUE": 2})
@@ -269,3 +273,66 @@ def test_a_result_that_no_reader_could_parse_is_refused() -> None:
     """Python writes longer integers than it reads."""
     with raises_code("result-not-json", match="digits"):
         sign(int).dump_result(10**5000)
+
+
+class Guarded(BaseModel):
+    name: str = ""
+    _lock: Any = pydantic.PrivateAttr(default_factory=Lock)
+
+
+class Stamped(BaseModel):
+    at: Annotated[datetime, pydantic.PlainSerializer(lambda at: at.date().isoformat())]
+
+
+@pytest.mark.parametrize(
+    ("hint", "sent", "expected"),
+    [
+        (Mapping[str, date], MappingProxyType({"a": date.min}), {"a": date.min}),
+        (bytes, "", b""),
+    ],
+)
+def test_a_value_of_a_similar_class_arrives(hint: Any, sent: Any, expected: Any) -> None:
+    """JSON has one kind of mapping."""
+    assert as_argument(sign(hint), sent) == expected
+
+
+def test_an_iterable_arrives_with_all_its_items() -> None:
+    """It is read lazily, which must not look like another value."""
+    assert list(as_argument(sign(Iterable[date]), [date.min])) == [date.min]
+
+
+def test_a_generator_is_a_valid_result() -> None:
+    """It is read once, and stored as a list."""
+    assert as_result(sign(list[date]), (day for day in [date.min])) == [date.min]
+
+
+def test_a_private_lock_does_not_keep_a_model_from_being_sent() -> None:
+    """No two locks are equal, so the receiver's is as good."""
+    assert as_argument(sign(Guarded), Guarded(name="a")).name == "a"
+
+
+@pytest.mark.parametrize(
+    ("hint", "sent"),
+    [
+        (Stamped, Stamped(at=datetime(2026, 1, 2, 3, tzinfo=UTC))),
+        (dict[Color, Any], {Color.RED: datetime(2026, 1, 2, 3, tzinfo=UTC)}),
+    ],
+)
+def test_a_time_that_would_change_is_refused(hint: Any, sent: Any) -> None:
+    """It would lose its hour, or arrive as text."""
+    with pytest.raises(InvalidArguments, match="would arrive"):
+        as_argument(sign(hint), sent)
+
+
+def test_a_value_that_its_hint_would_not_restore_is_not_converted() -> None:
+    """The hints of an existing function are not checked, so they may be wrong."""
+    lossy = TextConverter(Annotated[Decimal, pydantic.PlainSerializer(round)])
+
+    assert TextConverter(Decimal).write(Decimal("1.5")) == "1.5"
+    assert lossy.write(Decimal("1.5")) == Decimal("1.5")
+
+
+def test_a_value_in_a_message_is_short_and_an_error_is_never_empty() -> None:
+    """Either may come from the user's code."""
+    assert short_repr(["x" * 50] * 5, 20) == "['xxxxxxxxxxxxxxx..."
+    assert first_line(KeyError()) == "KeyError"

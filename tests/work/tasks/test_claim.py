@@ -8,6 +8,7 @@ import pytest
 
 from coordq.engine.call import Call
 from coordq.errors import UnrecognizedData
+from coordq.work.tasks.builtin_names import DJANGO_TASK
 from coordq.work.tasks.calls import claim
 from coordq.work.tasks.payload import dump_args
 from tests.raising import raises_code
@@ -416,3 +417,13 @@ def test_served_tasks_are_found_behind_many_other_names(
     served = ["a", "b", *(f"unknown-{n}" for n in range(unknown_names))]
 
     assert [one.id for one in shard.claim_all(5, served=served)] == [normal, low]
+
+
+def test_one_handler_serves_all_tasks_of_django(shard: ShardClient) -> None:
+    """Their names are the paths of functions, which no worker declares."""
+    route = f"shop.ship@{DJANGO_TASK}"
+    held = shard.claim_by_id(shard.enqueue("shop.ship", role=DJANGO_TASK))
+
+    assert held.handler_name == DJANGO_TASK
+    assert claim.can_serve(route, [DJANGO_TASK], DJANGO_TASK, ())
+    assert not claim.can_serve(route, ["shop.ship"], DJANGO_TASK, ())

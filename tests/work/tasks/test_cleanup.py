@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
-from coordq.errors import StaleEpoch
+from coordq.errors import CoordqError, StaleEpoch
 from coordq.fleet.supervisor.calls import publish_epoch
 from coordq.work.tasks.calls.maintenance import TaskCleanupPage, cleanup
 from tests.work.shard_client import ShardClient, task_requests
@@ -115,3 +117,12 @@ def test_a_former_leader_deletes_nothing(shard: ShardClient) -> None:
         shard.run(cleanup(0, dead_ms=1, events_ms=1, epoch=7))
 
     assert shard.dump() == before
+
+
+@pytest.mark.parametrize("epoch", ["soon", "1.5"])
+def test_an_epoch_that_is_no_whole_number_is_refused(shard: ShardClient, epoch: Any) -> None:
+    """If it were stored, no later leader could be compared with it."""
+    with pytest.raises(CoordqError, match=f"BADEPOCH {epoch}|{epoch}.* epoch|epoch.*{epoch}"):
+        shard.run(cleanup(0, epoch=epoch))
+
+    assert shard.execute("GET", shard.key("epoch")) is None

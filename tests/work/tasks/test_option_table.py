@@ -17,10 +17,11 @@ from coordq.interfaces.cli.task_options import enqueue_options, execution_option
 from coordq.interfaces.policy.options import check_options
 from coordq.interfaces.policy.tokens import Caller
 from coordq.work.flows.file.values import FieldReader, read_data
+from coordq.work.tasks.builtin_names import check_not_reserved
 from coordq.work.tasks.catalog.declared_options import with_declared_options
 from coordq.work.tasks.catalog.late_declarations import TOO_LATE, make_declaration
 from coordq.work.tasks.option_table import NAMES, NOT_IN_FLOWS, OPTIONS, STORED, Option
-from coordq.work.tasks.options import DEFAULTS, make_template
+from coordq.work.tasks.options import DEFAULTS, make_template, merge_options
 from coordq.work.tasks.spec import LETTERS, TaskSpec, read_spec, write_spec
 from tests.raising import raises_code
 
@@ -159,3 +160,35 @@ def test_a_caller_gets_no_more_than_a_task_declares(declared: dict[str, Any], re
                 check_options(caller, "job", {name: value}, declared)
         else:
             check_options(caller, "job", {name: value}, declared)
+
+
+@pytest.mark.parametrize(
+    ("given", "merged"),
+    [
+        ({"at": 1}, {"at": 1, "unique": "k", "unique_for": 9}),
+        ({"at": 1, "delay": 2}, {"at": 1, "delay": 2, "unique": "k", "unique_for": 9}),
+        ({"unique": None}, {"delay": 5, "unique": None}),
+        ({"unique": None, "unique_for": 2}, {"delay": 5, "unique": None, "unique_for": 2}),
+    ],
+    ids=str,
+)
+def test_a_call_drops_the_declared_options_that_contradict_it(
+    given: dict[str, Any], merged: dict[str, Any]
+) -> None:
+    """Its own contradictions stay, so that the check of the options reports them."""
+    assert merge_options({"delay": 5, "unique": "k", "unique_for": 9}, given) == merged
+
+
+def test_only_names_of_coordq_itself_are_reserved() -> None:
+    """A user's task could pose as a node that only waits."""
+    check_not_reserved("coordq_job")
+
+    with raises_code("invalid-name", match="coordq's own"):
+        check_not_reserved("coordq.approval")
+
+
+def test_a_declared_none_does_not_replace_the_option_of_a_late_task() -> None:
+    """It counts as left out, so the default of a flow or a server stays."""
+    spec = make_template("job", DEFAULTS.merge(max_attempts=3), given_options=()).spec
+
+    assert with_declared_options(spec, {"max_attempts": None}).max_attempts == 3

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from coordq.work.tasks.calls.task_data import LINE_MAX, append_output, clip
+from coordq.work.tasks.journal.model import WriteLabel
+from coordq.work.tasks.output.calls import OutputPosition, emit, read_output
 from tests.work.shard_client import ShardClient
 
 
@@ -68,3 +70,22 @@ def test_half_a_surrogate_pair_does_not_stop_a_log(shard: ShardClient) -> None:
     shard.run(append_output(shard.claim_only().key, lines=["bad \ud800 text"]))
 
     assert log(shard, task_id) == ["bad ? text"]
+
+
+def test_a_task_whose_record_is_gone_emits_nothing(shard: ShardClient) -> None:
+    """Nothing would delete its output."""
+    shard.audit_at_end = False
+    held = shard.claim_by_id(shard.enqueue())
+    shard.execute("DEL", shard.key(f"t:{held.id}"))
+
+    assert not shard.run(emit(held.key, WriteLabel(1), "", 0, b"1"))
+    assert shard.keys_of_task(held.id) == []
+
+
+def test_output_of_another_type_is_a_gap(shard: ShardClient) -> None:
+    """A reader must not take it for a task that has said nothing."""
+    shard.audit_at_end = False
+    task_id = shard.enqueue()
+    shard.execute("SET", shard.key(f"output:{task_id}"), "junk")
+
+    assert shard.run(read_output("me", [OutputPosition(task_id, 0, "", -1)])) == [("gap", -1, [])]

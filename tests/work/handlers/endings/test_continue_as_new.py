@@ -16,9 +16,11 @@ from coordq.errors import InvalidInput, TaskFailed
 from coordq.testing import FakeContext, InProcessWorker
 from coordq.work.tasks.audit._sync.api import Audit
 from coordq.work.tasks.blobs._sync.api import sweep
-from coordq.work.tasks.calls.claim import claim_one
+from coordq.work.tasks.calls.claim import Claim, claim_one
 from coordq.work.tasks.calls.finish import TaskOutcome, finish
 from tests.waiting import wait_until
+from tests.work.shard_client import ShardClient
+from tests.work.tasks.retention.spawn_helpers import spawn
 
 agent = coordq.Agent("endless")
 
@@ -205,3 +207,42 @@ async def test_a_fake_context_records_the_next_arguments() -> None:
     ctx = FakeContext(attempt=2, state="tried")
     count_in_thread(ctx, [])
     assert ctx.continued_with is not None
+
+
+def continue_as_new(shard: ShardClient, held: Claim, **more: Any) -> None:
+    """Ends a round."""
+    assert shard.finish(TaskOutcome("continue", held.id, held.fence, b"{}", **more)).statuses == (
+        "ok",
+    )
+
+
+def test_a_new_round_forgets_the_spending_of_runs_that_are_long_over(shard: ShardClient) -> None:
+    """A run that may still report keeps its total, or that would count twice."""
+    owner = shard.claim_by_id(shard.enqueue(budget=100))
+    runs = {
+        key: shard.claim_by_id(spawn(shard, owner, key)) for key in ("running", "recent", "old")
+    }
+    for key in ("recent", "old"):
+        shard.finish_one(runs[key])
+    record = shard.key(f"t:{runs['old'].id}")
+    words = shard.execute("GET", record).split(b" ", 5)
+    shard.execute("SET", record, b" ".join([*words[:4], b"1", words[5]]))
+    elsewhere = f"{coordq.new_id(1)}|1"
+    totals = [*(run.key for run in runs.values()), f"{'0' * 22}|1", f"{owner.id}|1", elsewhere]
+    budget = shard.key(f"budget:{owner.id}")
+    shard.execute("HSET", budget, *(word for total in totals for word in (total, 1)))
+
+    continue_as_new(shard, owner)
+
+    kept = {field.decode() for field in shard.execute("HKEYS", budget)}.intersection(totals)
+    assert kept == {runs["running"].key, runs["recent"].key, elsewhere}
+
+
+def test_a_new_round_still_cleans_up_if_it_is_cancelled_before_it_runs(shard: ShardClient) -> None:
+    """What the last round has set up is still there."""
+    held = shard.claim_by_id(shard.enqueue())
+    continue_as_new(shard, held, has_clean_up=True)
+
+    shard.cancel(held.id)
+
+    assert shard.state(held.id) == "ready"

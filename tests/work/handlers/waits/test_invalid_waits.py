@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
 from coordq.work.tasks.calls.finish import TaskOutcome
 from tests.scraping import scrape_fleet
 from tests.work.handlers.waits.test_waits import child
-from tests.work.handlers.waits.wait_helpers import resolve, suspend, suspended_task, wait
+from tests.work.handlers.waits.wait_helpers import (
+    condition,
+    first_of,
+    resolve,
+    suspend,
+    suspended_task,
+    wait,
+)
 from tests.work.shard_client import ShardClient
 
 # -- cycles ------------------------------------------------------------------------------------
@@ -69,8 +78,7 @@ def test_a_diamond_is_no_cycle(shard: ShardClient) -> None:
         b'{"kind":"approval"}',
         b'{"kind":"rain","key":"k"}',
         b'{"kind":"first","key":"k","conditions":7}',
-        b'{"kind":"first","key":"k","ids":[7],'
-        b'"conditions":[{"kind":"tasks","id":"a","key":"a","name":"a"}]}',
+        json.dumps(first_of(condition("tasks", "a")) | {"ids": [7]}).encode(),
     ],
 )
 def test_an_invalid_wait_makes_a_dead_letter(shard: ShardClient, body: bytes) -> None:

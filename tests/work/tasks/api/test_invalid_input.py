@@ -423,7 +423,34 @@ UPDATES = [
     ),
 ]
 
-TABLE = [*NAMES, *ARGUMENTS, *OPTIONS, *BULK, *WAITING, *QUERIES, *UPDATES]
+
+def claim(title: str, code: str, text: str, **options: Any) -> Case:
+    """A claim that is refused."""
+    return Case(
+        f"claim: {title}", code, text, lambda c, _: c.tasks.claim(**{"me": "ada"} | options)
+    )
+
+
+WRONG_KINDS = [
+    option("header named by a number", "invalid-option", "text to text", headers={1: "a"}),
+    option("huge negative delay", "invalid-time", "must not be negative", delay=-(10**30)),
+    option("limits as a number", "invalid-limit", "limits", limits=7),
+    claim("by id for a number", "invalid-name", "claimant", task_id=ID, me=7),
+    claim("by id with a wait", "invalid-option", "takes only", task_id=ID, wait=5),
+    claim("capabilities as a number", "invalid-option", "not a list", capabilities=7),
+    claim("patterns as a number", "invalid-option", "not a list", allow_declared=7),
+    claim("patterns as text", "invalid-option", "not a list", allow_declared="job"),
+    call("token as a number", "invalid-option", "not the token", lambda c, _: c.tasks.claimed(7)),
+    call("cursor as a number", "invalid-cursor", "cursor", lambda c, _: c.tasks.list(cursor=7)),
+    call(
+        "cursor of a stream as a number",
+        "invalid-cursor",
+        "not a cursor",
+        lambda c, _: c.tasks.stream("0" * 22, after=7),
+    ),
+]
+
+TABLE = [*NAMES, *ARGUMENTS, *OPTIONS, *BULK, *WAITING, *QUERIES, *UPDATES, *WRONG_KINDS]
 every_row = pytest.mark.parametrize("row", TABLE, ids=[row.title for row in TABLE])
 
 

@@ -11,10 +11,12 @@ import pytest
 
 from coordq import Client, Flow
 from coordq.errors import FlowFailed, TaskFailed, TaskNotFound
+from coordq.work.tasks.blobs._sync.api import load_value
+from coordq.work.tasks.blobs.model import BlobReference
 from coordq.work.tasks.calls import queries
 from coordq.work.tasks.stored_error import error_body
 from tests.waiting import wait_until
-from tests.work.manual_worker import claim_task, claim_tasks, is_awaited, succeed
+from tests.work.manual_worker import claim_task, claim_tasks, fail, is_awaited, succeed
 from tests.work.shard_client import ShardClient
 
 LARGE = {"text": "x" * 100_000, "score": 7}
@@ -161,3 +163,13 @@ def test_a_lost_result_is_an_error(client: Client, shard: ShardClient) -> None:
 
     with pytest.raises(TaskNotFound):
         handle.result(60)
+
+
+def test_a_large_error_is_never_returned_as_a_result(client: Client) -> None:
+    """The task was run again, or deleted, between the news of its success and the read."""
+    task_id = client.tasks.enqueue("job").id
+    fail(client, claim_task(client), "x" * 5000)
+
+    for one in (task_id, "0" * 22):
+        with pytest.raises(TaskNotFound):
+            load_value(client.engine, BlobReference({"$result": one}))

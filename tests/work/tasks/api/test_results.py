@@ -10,7 +10,9 @@ import pytest
 
 import coordq
 from coordq import Client, TaskState
+from coordq.engine import keys
 from coordq.errors import TaskCancelled, TaskFailed, TaskNotFound, WaitTimeout
+from coordq.testing import run_burst
 from tests.raising import raises_code
 from tests.waiting import wait_until, wait_until_async
 from tests.work.manual_worker import claim_task, claim_tasks, fail, is_awaited, succeed
@@ -250,3 +252,47 @@ def test_threads_wait_for_their_own_results(client: Client) -> None:
             succeed(client, claim_task(client), number)
 
         assert [one.result(60) for one in waiting] == list(range(8))
+
+
+async def test_an_async_wait_finds_an_end_whose_message_was_damaged(
+    client: Client, url: str
+) -> None:
+    """It asks Redis for all that it waits for. The other task is still awaited."""
+    first, second = (client.tasks.enqueue("job").id for _ in range(2))
+    async with coordq.connect_async(url) as aclient:
+        waits = [
+            asyncio.create_task(aclient.tasks.result(one, timeout=60)) for one in (first, second)
+        ]
+        await wait_until_async(lambda: is_awaited(client, first) and is_awaited(client, second))
+        key = keys.task(keys.root(client.namespace, 0), first)
+        record = client.engine.execute(0, "GET", key)
+        mailbox = keys.mailbox(keys.root(client.namespace, 0), record.split(b" ")[6].decode())
+        client.engine.execute(0, "SET", key, b"s" + record[1:] + b"\n7")
+
+        client.engine.execute(0, "RPUSH", mailbox, "junk")
+
+        assert await waits[0] == 7
+        succeed(client, claim_task(client), 8)
+        assert await waits[1] == 8
+
+
+def test_an_async_wait_without_time_only_looks(client: Client) -> None:
+    """It does not count as blocking, so a handler may do it."""
+    agent = coordq.Agent("a")
+    other = client.tasks.enqueue("job").id
+
+    @agent.task(max_attempts=1)
+    async def look(ctx: coordq.Context) -> None:
+        with pytest.raises(WaitTimeout):
+            await ctx.client.tasks.result(other, timeout=0)
+
+    handle = look.enqueue(client)
+    run_burst(client, agent)
+
+    assert handle.get().state == "succeeded"
+
+
+def test_the_children_of_an_unknown_task_are_not_an_empty_list(client: Client) -> None:
+    """A mistyped id would look like a task that has spawned nothing."""
+    with pytest.raises(TaskNotFound):
+        client.tasks.children("0" * 22)

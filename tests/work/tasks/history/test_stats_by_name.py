@@ -148,3 +148,31 @@ def test_an_unknown_period_is_refused(client: Client) -> None:
     """The error names the periods that there are."""
     with pytest.raises(InvalidOption, match="hour"):
         client.history.stats("week")  # type: ignore[arg-type]
+
+
+def test_cancelled_runs_count_for_no_duration_and_no_release() -> None:
+    """They say nothing about how the task does, and must not hide a regression."""
+    rows = [
+        read_counter("job v1 succeeded 20", b"50", 0),
+        read_counter("job v2 succeeded 40", b"50", 0),
+        read_counter("job v3 cancelled 60", b"50", 0),
+    ]
+
+    (stats,) = summarize(rows, rows, [Deploy(f"v{at}", at) for at in (1, 2, 3)])
+
+    assert (stats.releases["v3"].median_ms, stats.releases["v3"].error_share) == (None, 0)
+    assert stats.regression.endswith("times slower since release v2")
+
+
+def test_a_release_whose_tasks_never_ran_is_not_slower() -> None:
+    """They have expired in their queue, which counts as errors."""
+    releases = {"v2": AttemptStats(failed=5), "v1": AttemptStats(succeeded=5, median_ms=10)}
+
+    assert TaskNameStats("job", AttemptStats(), {}, releases).regression.startswith("more errors")
+
+
+@pytest.mark.parametrize("cost", [b"-1", b"inf", b"nan"])
+def test_an_impossible_cost_is_not_added(cost: bytes) -> None:
+    """It would spoil the sum of its name."""
+    with pytest.raises(ValueError, match="not a cost"):
+        read_counter("job v1 cost", cost, 0)

@@ -68,3 +68,12 @@ def spawn(shard: ShardClient, parent: Claim, key: str = "child", **how: Any) -> 
     """Spawn a task, and return its id."""
     result = shard.run(spawn_call(parent, key, **how))
     return result.id if result else child_id(parent.id, key)
+
+
+def running_child(shard: ShardClient, parent: Claim, key: str = "child", **options: Any) -> Claim:
+    """Spawn and claim a task that names its parent, and counts against its budgets."""
+    request = task_request("child", id=child_id(parent.id, key), **options)
+    request = request._replace(template=request.template.for_child_of(parent.id, parent.spec))
+    child = SpawnRequest("child", {}, key, has_key=True, after=(), options=options)
+    shard.run(as_spawn(enqueue(request), parent.key, child, request.id))
+    return shard.claim_by_id(request.id)

@@ -8,11 +8,12 @@ from itertools import pairwise
 import pytest
 
 from coordq.base.ids import child_id
-from coordq.errors import TaskCancelled
+from coordq.errors import CoordqError, StaleClaim, TaskCancelled
 from coordq.work.handlers.context_protocols import SpawnRequest
 from coordq.work.handlers.spawn import announce_spawn, as_spawn, keep_tasks
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.enqueue import enqueue
+from coordq.work.tasks.shards._sync.api import flush_outbox
 from tests.work.shard_client import task_request
 from tests.work.tasks.retention.spawn_helpers import run_due
 from tests.work.tasks.shards.sharded_namespace import ShardedNamespace
@@ -155,3 +156,59 @@ def test_a_cancel_reaches_other_shards_without_a_worker(shards: ShardedNamespace
     shards.client.tasks.cancel(parent.id)
 
     assert shards[child].state(child) == "cancelled"
+
+
+def test_a_child_is_not_made_before_its_parent_has_announced_it(shards: ShardedNamespace) -> None:
+    """Its shard could not tell whether the parent still runs."""
+    (parent,) = start(shards, 1)
+
+    with pytest.raises(StaleClaim):
+        create(shards, parent, child_id(parent.id, CHILD.key, 3))
+
+
+def test_a_key_of_a_local_child_is_not_given_to_a_remote_one(shards: ShardedNamespace) -> None:
+    """The parent would have two children for one key."""
+    (parent,) = start(shards, 1)
+    announce(shards, parent)
+
+    with pytest.raises(CoordqError, match="child"):
+        shards[0].run(announce_spawn(parent.key, CHILD, child_id(parent.id, CHILD.key, 2)))
+
+
+def test_a_task_that_is_named_twice_is_awaited_once(shards: ShardedNamespace) -> None:
+    """Its shard reports its end only once."""
+    waiter, other = start(shards, 1, 2)
+    wait(shards, waiter, other, other)
+    shards.deliver()
+
+    shards.finish(other)
+
+    assert shards.state(waiter.id) == "ready"
+
+
+@pytest.mark.parametrize("shard", [1, 3], ids=["own shard", "other shard"])
+def test_a_new_round_keeps_only_the_tasks_that_have_not_ended(
+    shards: ShardedNamespace, shard: int
+) -> None:
+    """Otherwise an endless task would keep all that it has ever waited for."""
+    holder, ended, running = start(shards, 1, shard, shard)
+    shards[0].run(keep_tasks(holder.key, [ended.id, running.id]))
+    shards.deliver()
+    shards.finish(ended)
+
+    shards.finish(holder, "continue", b"{}")
+    shards.deliver()
+
+    assert set(shards.keys("needed-by:")) == {f"needed-by:{running.id}"}
+    shards.finish(running)
+    shards.finish(shards[1].claim_by_id(holder.id), "continue", b"{}")
+    shards.deliver()
+    assert shards.keys("needed-by:") == []
+
+
+def test_a_long_outbox_is_passed_on_completely(shards: ShardedNamespace) -> None:
+    """It is read in pages."""
+    (holder,) = start(shards, 1)
+    shards[0].run(keep_tasks(holder.key, [shards[2].enqueue() for _ in range(51)]))
+
+    assert flush_outbox(shards.client.engine, 1, 2) == 51

@@ -6,6 +6,7 @@ import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from random import Random
+from typing import Any
 
 import pytest
 
@@ -186,3 +187,58 @@ def test_a_task_of_exactly_max_bytes_fits(shards: ShardedNamespace) -> None:
     assert empty.has_room(1, size)
     assert not empty.has_room(1, size + 1)
     check_can_fit(empty, request)
+
+
+def test_a_task_larger_than_its_queue_sheds_no_other(shards: ShardedNamespace) -> None:
+    """No shard could make enough room for it."""
+    client = shards.client
+    client.queues.set("default", max_bytes=1000)
+    low = client.tasks.enqueue("job", id=new_id(1), priority="low")
+
+    large = client.tasks.enqueue("job", {"text": "x" * 1500}, id=new_id(2), on_full="shed")
+
+    assert (low.get().state, large.get().reason) == ("ready", "shed")
+
+
+def test_a_queue_above_its_bound_sheds_one_task_of_any_shard(shards: ShardedNamespace) -> None:
+    """It only has to stay as large as it is."""
+    client = shards.client
+    for _ in range(4):
+        client.tasks.enqueue("job", id=new_id(1), priority="low")
+    client.queues.set("default", max_backlog=2)
+
+    urgent = client.tasks.enqueue("job", id=new_id(2), on_full="shed")
+
+    assert (urgent.get().state, client.dead_letters.count()) == ("ready", 1)
+
+
+def test_a_batch_needs_room_in_each_queue_only_for_its_tasks_there(
+    shards: ShardedNamespace,
+) -> None:
+    """Each queue takes one task, and gets one."""
+    client = shards.client
+    for queue in "ab":
+        client.queues.set(queue, max_backlog=1)
+    items: Any = [("job", {}, {"queue": queue, "id": new_id(1)}) for queue in "ab"]
+
+    handles = client.tasks.enqueue_many(items, on_full="reject")
+
+    assert [handle.get().state for handle in handles] == ["ready", "ready"]
+    assert client.queues.get("a").is_full
+
+
+@pytest.mark.parametrize("room", [0, 1, 2])
+def test_dead_letters_get_the_room_of_all_shards_in_their_order(
+    shards: ShardedNamespace, room: int
+) -> None:
+    """Their own shard has no share of it yet."""
+    client = shards.client
+    ids = []
+    for shard in (1, 1):
+        ids.append(shards[shard].enqueue())
+        shards.finish(shards[shard].claim_only(), "failed")
+    shards[0].enqueue()
+    client.queues.set("default", max_backlog=1 + room)
+
+    assert client.dead_letters.requeue(everything=True) == room
+    assert [shards.state(one) for one in ids] == ["ready"] * room + ["failed"] * (2 - room)
