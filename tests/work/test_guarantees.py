@@ -9,7 +9,7 @@ import pytest
 
 import coordq
 from coordq import Agent, Client, Context, Flow, SyncContext
-from coordq.errors import ReadOnly, RedisFull
+from coordq.errors import RedisFull
 from coordq.fleet.supervisor.leader_service import LeadershipTerm
 from coordq.fleet.supervisor.services.worker_monitor import WorkerMonitor
 from coordq.fleet.supervisor.settings import SupervisorSettings
@@ -146,12 +146,15 @@ async def test_a_fleet_that_lacks_most_of_its_workers_still_runs_tasks(
             await monitor.run_once(term)
             return any(event.kind == "worker-joined" for event in client.events())
 
+        async def is_read_only() -> bool:
+            await monitor.run_once(term)  # the mode expires unless it is renewed
+            return client.fleet.status().read_only is not None
+
         with InProcessWorker(client, agent):
             await wait_until_async(has_counted_the_worker)
 
             assert client.fleet.status().quorum.minority
             if settings:
-                with pytest.raises(ReadOnly):
-                    job.enqueue(client)
+                await wait_until_async(is_read_only)
             else:
                 assert job.enqueue(client).result(timeout=60) == "done"

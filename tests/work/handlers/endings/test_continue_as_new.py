@@ -222,11 +222,11 @@ def test_a_new_round_forgets_the_spending_of_runs_that_are_long_over(shard: Shar
     runs = {
         key: shard.claim_by_id(spawn(shard, owner, key)) for key in ("running", "recent", "old")
     }
-    for key in ("recent", "old"):
+    for key, ended_ms in (("recent", shard.now_ms() + 60_000), ("old", 1)):
         shard.finish_one(runs[key])
-    record = shard.key(f"t:{runs['old'].id}")
-    words = shard.execute("GET", record).split(b" ", 5)
-    shard.execute("SET", record, b" ".join([*words[:4], b"1", words[5]]))
+        record = shard.key(f"t:{runs[key].id}")
+        words = shard.execute("GET", record).split(b" ", 5)
+        shard.execute("SET", record, b" ".join([*words[:4], b"%d" % ended_ms, words[5]]))
     elsewhere = f"{coordq.new_id(1)}|1"
     totals = [*(run.key for run in runs.values()), f"{'0' * 22}|1", f"{owner.id}|1", elsewhere]
     budget = shard.key(f"budget:{owner.id}")

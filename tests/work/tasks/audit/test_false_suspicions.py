@@ -65,8 +65,8 @@ def tasks_that_are_ready_again(shard: ShardClient) -> list[Suspect]:
 
 def tasks_with_limits(shard: ShardClient) -> list[Suspect]:
     held_up(shard)
-    set_limit(shard, "fast", rate="1000/s")
-    shard.claim_by_id(shard.enqueue(limits=["fast"]))
+    set_limit(shard, "slow", rate="1/h")
+    shard.claim_by_id(shard.enqueue(limits=["slow"]))
     return []
 
 
