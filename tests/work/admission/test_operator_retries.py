@@ -322,3 +322,23 @@ def test_a_higher_budget_requeues_only_what_it_has_stopped(
 
     assert [key for key, held in tasks.items() if shard.state(held.id) == "ready"] == ["stopped"]
     assert f"{tasks['refused'].id} stays a dead letter" in caplog.text
+
+
+def test_children_are_requeued_in_the_order_of_their_failures(
+    client: Client, shard: ShardClient
+) -> None:
+    """Their ids have the time of their parent, and so tell no order."""
+    parent = shard.claim_by_id(shard.enqueue())
+    children = sorted((running_child(shard, parent, key) for key in "ab"), key=lambda one: one.id)
+    for failed_ms, child in zip((2, 1), children, strict=True):
+        shard.finish_one(child, "failed")
+        key = shard.key(f"t:{child.id}")
+        words = shard.execute("GET", key).split(b" ", 5)
+        shard.execute("SET", key, b" ".join([*words[:4], b"%d" % failed_ms, words[5]]))
+    shard.claim(served=["child"])  # removes their first entries
+
+    client.dead_letters.requeue(*(child.id for child in children))
+
+    assert [one.id for one in shard.claim(2, served=["child"]).claims] == [
+        one.id for one in children[::-1]
+    ]

@@ -17,8 +17,11 @@ from coordq import (
     OutgoingTask,
     allow_blocking_waits,
 )
+from coordq.base.blocking_waits import current_claims
 from coordq.errors import InvalidArguments
 from coordq.testing import FakeContext, run_burst
+from coordq.work.tasks.options import current_tenant
+from tests.claims import claim_of
 from tests.work.manual_worker import claim_task, fail
 from tests.work.shard_client import ShardClient
 
@@ -252,3 +255,15 @@ def test_a_task_of_an_older_client_is_not_given_to_another_tenant(
     shard.execute("SET", shard.key(f"unique:{probe.spec.unique}"), old.id)
 
     assert client.tasks.enqueue("job", unique="user").created
+
+
+@pytest.mark.parametrize(("tenants", "inherited"), [(["a", "a"], "a"), (["a", "b"], "")])
+def test_a_batch_passes_on_a_tenant_only_if_all_its_tasks_have_it(
+    tenants: list[str], inherited: str
+) -> None:
+    """Otherwise one tenant could see what was enqueued for another."""
+    token = current_claims.set(tuple(claim_of("job", tenant=tenant) for tenant in tenants))
+    try:
+        assert current_tenant() == inherited
+    finally:
+        current_claims.reset(token)

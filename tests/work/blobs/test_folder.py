@@ -16,10 +16,10 @@ import pytest
 import coordq
 from coordq import Client, Context, Flow
 from coordq.engine import keys
-from coordq.errors import TaskFailed
+from coordq.errors import PayloadTooLarge, TaskFailed
 from coordq.testing import InProcessWorker, run_burst
-from coordq.work.tasks.blobs._sync.api import load, sweep
-from coordq.work.tasks.blobs.model import write_reference
+from coordq.work.tasks.blobs._sync.api import check_size, load, sweep
+from coordq.work.tasks.blobs.model import INLINE_MAX, VALUE_MAX, write_reference
 from tests.fixtures.commands import Shell
 from tests.fixtures.processes import NewWorker
 from tests.raising import raises_code
@@ -435,3 +435,16 @@ def test_a_name_in_redis_cannot_lead_out_of_the_folder(client: Client, folder: P
 
     assert outside.exists()
     assert not sweep(client.engine, 0, limit=1)
+
+
+@pytest.mark.parametrize(("has_store", "most"), [(False, INLINE_MAX), (True, VALUE_MAX)])
+def test_a_value_may_be_exactly_as_large_as_its_place_allows(
+    client: Client, monkeypatch: pytest.MonkeyPatch, most: int, *, has_store: bool
+) -> None:
+    """That is checked before a deferred enqueue, whose later error nobody would see."""
+    if not has_store:
+        monkeypatch.delenv("COORDQ_BLOB_URL")
+
+    check_size(client.engine.address, bytes(most), "It")
+    with pytest.raises(PayloadTooLarge):
+        check_size(client.engine.address, bytes(most + 1), "It")

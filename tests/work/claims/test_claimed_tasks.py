@@ -441,7 +441,7 @@ def test_a_task_of_django_is_left_to_workers(client: Client) -> None:
     """They run such tasks without declaring them."""
     client.tasks.enqueue("shop.tasks.ship", role=DJANGO_TASK)
 
-    assert client.tasks.claim(me="ada", role=DJANGO_TASK) is None
+    assert client.tasks.claim(me="ada", role=DJANGO_TASK, names=[DJANGO_TASK]) is None
 
 
 def test_a_claimant_takes_only_tasks_of_its_queues() -> None:

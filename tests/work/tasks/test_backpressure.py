@@ -463,3 +463,11 @@ def test_a_task_without_room_is_no_duplicate(shard: ShardClient, client: Client)
 
     with pytest.raises(QueueFull):
         client.tasks.enqueue_many([("job", {})], **options)
+
+
+def test_a_damaged_note_of_waiting_producers_stops_no_task(shard: ShardClient) -> None:
+    """They ask again by themselves."""
+    shard.set_queue_options(max_backlog=5)
+    shard.execute("HSET", shard.key("queue:default"), "wanted", "junk")
+
+    assert shard.finish_one(shard.claim_by_id(shard.enqueue())) == "ok"

@@ -8,7 +8,8 @@ import pytest
 
 from coordq.errors import CoordqError, StaleEpoch
 from coordq.fleet.supervisor.calls import publish_epoch
-from coordq.work.tasks.calls.maintenance import TaskCleanupPage, cleanup
+from coordq.work.tasks.calls.maintenance import TaskCleanupPage, cleanup, remove_unused_queues
+from coordq.work.tasks.tenants.calls import remove_unused_tenants
 from tests.work.shard_client import ShardClient, task_requests
 
 DAY_MS = 86_400_000
@@ -126,3 +127,13 @@ def test_an_epoch_that_is_no_whole_number_is_refused(shard: ShardClient, epoch: 
         shard.run(cleanup(0, epoch=epoch))
 
     assert shard.execute("GET", shard.key("epoch")) is None
+
+
+def test_what_may_be_in_use_is_not_removed(shard: ShardClient) -> None:
+    """A tenant that has just started a task, and a key that coordq did not write."""
+    shard.audit_at_end = False
+    shard.claim_by_id(shard.enqueue(tenant="acme"))
+    shard.execute("SET", shard.key("queue:foreign"), "junk")
+
+    assert shard.run(remove_unused_tenants(0, "remove", ["acme"], epoch=1)) == set()
+    assert shard.run(remove_unused_queues(0, "remove", ["foreign"], epoch=1)) == set()

@@ -80,6 +80,7 @@ def test_the_step_around_a_rewound_one_gets_a_new_key() -> None:
 
 
 BROKEN = Entry(STEP, "broken#1", FAILED, attempt=1, body=b'{"message":"m"}')
+CLEANS_UP = Entry(INNER_CLEAN_UP, "a", body=b"{}")
 
 
 @pytest.mark.parametrize(
@@ -88,8 +89,9 @@ BROKEN = Entry(STEP, "broken#1", FAILED, attempt=1, body=b'{"message":"m"}')
         (" M=5", "budget-exceeded", [BROKEN, handled(BROKEN.call)], "STEP --budget UNITS`"),
         ("", "budget-exceeded", [BROKEN, handled(BROKEN.call)], "STEP`"),
         (" M=5", "budget-exceeded", [BROKEN], ""),
+        (" M=5", "budget-exceeded", [replace(BROKEN, parent="a"), CLEANS_UP], ""),
         ("", "error", [DONE], ""),
-        ("", "error", [DONE, Entry(INNER_CLEAN_UP, "a", body=b"{}")], "an error outside its steps"),
+        ("", "error", [DONE, CLEANS_UP], "an error outside its steps"),
         ("", "error", [DONE, Entry(STOPPED), BROKEN], "clean-up step 'broken' has failed"),
         ("", "error", [DONE, Entry(STOPPED), replace(BROKEN, parent="a")], "has started clean-up"),
     ],

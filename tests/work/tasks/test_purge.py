@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from coordq.work.tasks.journal.calls import append
+from coordq.work.tasks.journal.model import Entry, WriteLabel
 from tests.work.shard_client import ShardClient
 
 
@@ -106,3 +108,14 @@ def test_a_purge_spares_a_task_of_another_queue_in_its_lists(shard: ShardClient)
 
     assert shard.purge() == (1, False)
     assert shard.state(other) == "ready"
+
+
+def test_a_purged_task_without_clean_up_steps_has_skipped_none(shard: ShardClient) -> None:
+    """Having stored other steps is no reason to alarm the operator."""
+    held = shard.claim_by_id(shard.enqueue())
+    shard.run(append(held.key, WriteLabel(1), [Entry("step", "a", "succeeded")]))
+    shard.release(held)
+
+    shard.purge()
+
+    assert "clean-up" not in str(shard.task(held.id).error)

@@ -17,6 +17,7 @@ from coordq.work.tasks.calls.task_data import append_output
 from coordq.work.tasks.model import TaskState
 from coordq.work.tasks.queues.calls import merge_queues
 from tests.work.flows.flow_client import FlowClient, node
+from tests.work.limits.limit_helpers import set_limit
 from tests.work.shard_client import ShardClient, task_request, task_requests
 from tests.work.tasks.listed import listed
 
@@ -323,3 +324,13 @@ def test_a_queue_of_another_type_does_not_hide_the_others(shard: ShardClient) ->
     shard.execute("SET", shard.key("queue:default"), "junk")
 
     assert [queue.name for queue in shard.stats().queues] == ["other"]
+
+
+def test_a_task_that_has_lost_its_place_can_still_be_read(shard: ShardClient) -> None:
+    """The operator needs to see it before an audit gives it a new one."""
+    shard.audit_at_end = False
+    set_limit(shard, "x", ordered=True)
+    task_id = shard.enqueue(limits=["x"])
+    shard.execute("DEL", shard.key("limit-order:x"))
+
+    assert shard.details(task_id).place is None

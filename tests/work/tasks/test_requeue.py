@@ -230,3 +230,14 @@ def test_a_node_that_never_started_is_not_requeued_without_its_flow(shard: Shard
     shard.execute("DEL", shard.key(f"flow:{flow.id}"))
 
     assert shard.requeue(flow.nodes[1].id) == ["unstarted"]
+
+
+def test_each_task_of_a_requeue_gets_only_its_own_changes(shard: ShardClient) -> None:
+    """One without any keeps its options."""
+    ids = [shard.enqueue(max_attempts=2) for _ in range(2)]
+    for task_id in ids:
+        shard.cancel(task_id)
+
+    shard.run(requeue_tasks(ids, changes={ids[0]: "m=5"}))
+
+    assert [shard.task(task_id).spec.max_attempts for task_id in ids] == [5, 2]

@@ -217,3 +217,17 @@ def test_a_success_is_not_rewound_after_its_dependents_have_gone(
 
     with pytest.raises(Conflict, match="that waited for it has used its outcome"):
         client.tasks.retry(held.id, from_step="first")
+
+
+def test_a_refused_budget_cancels_no_child(shard: ShardClient, client: Client) -> None:
+    """The task has none that could be raised, which is noticed before anything changes."""
+    held = after_a_step(shard)
+    child = running_child(shard, held)
+    shard.run(append(held.key, WriteLabel(2, 1), [spawn_entry(child.id)]))
+    shard.finish_one(held, "failed")
+    shard.release(child)
+
+    with pytest.raises(InvalidOption, match="no budget to change"):
+        client.tasks.retry(held.id, from_step="first", budget=5)
+
+    assert shard.state(child.id) == "ready"

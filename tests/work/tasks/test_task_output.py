@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from coordq.work.tasks.calls.task_data import LINE_MAX, append_output, clip
 from coordq.work.tasks.journal.model import WriteLabel
 from coordq.work.tasks.output.calls import OutputPosition, emit, read_output
@@ -89,3 +91,16 @@ def test_output_of_another_type_is_a_gap(shard: ShardClient) -> None:
     shard.execute("SET", shard.key(f"output:{task_id}"), "junk")
 
     assert shard.run(read_output("me", [OutputPosition(task_id, 0, "", -1)])) == [("gap", -1, [])]
+
+
+def test_the_newest_chunk_stays_however_large_it_is(
+    shard: ShardClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only older ones make room, so a reader that keeps up misses nothing."""
+    monkeypatch.setattr("coordq.work.tasks.output.calls.OUTPUT_MAX", 1)
+    held = shard.claim_by_id(shard.enqueue())
+
+    shard.run(emit(held.key, WriteLabel(1), "", 0, b"1"))
+
+    ((state, _, items),) = shard.run(read_output("me", [OutputPosition(held.id, 0, "", -1)]))
+    assert (state, len(items)) == ("r", 1)

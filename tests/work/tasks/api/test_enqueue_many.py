@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
@@ -11,7 +12,9 @@ import coordq
 from coordq import Client
 from coordq.base.ids import shard_of
 from coordq.errors import DuplicateTask, InvalidArguments, PayloadTooLarge, QueueFull
+from coordq.work.tasks.task_builder import split_into_batches, split_into_rounds
 from tests.work.manual_worker import claim_tasks
+from tests.work.shard_client import task_request, task_requests
 
 
 @pytest.fixture
@@ -195,3 +198,24 @@ async def test_the_async_client_enqueues_the_tasks_that_fit(client: Client, url:
             await aclient.tasks.enqueue_many([("job", {})] * 8, queue="small", on_full_timeout=0)
 
     assert client.queues.get("small").ready == 5
+
+
+@pytest.mark.parametrize(
+    ("options", "calls"), [({}, 1), ({"expires": 60}, 2), ({"total_timeout": 60}, 2)], ids=str
+)
+def test_tasks_with_timers_are_sent_in_smaller_calls(options: dict[str, Any], calls: int) -> None:
+    """Each takes Redis longer, and a call must not block it."""
+    assert len(split_into_batches(task_requests(200, **options), 1)) == calls
+
+
+@pytest.mark.parametrize(
+    ("options", "is_in_order"), [({}, False), ({"limits": ["x"]}, True)], ids=str
+)
+def test_a_bulk_keeps_its_order_only_where_that_can_matter(
+    options: dict[str, Any], *, is_in_order: bool
+) -> None:
+    """Other tasks share calls, and a large bulk of them is sent all at once."""
+    mixed = [task_request(on_full=mode, **options) for mode in ("wait", "force", "wait")]
+
+    assert len(split_into_batches(mixed, 1)) == (3 if is_in_order else 2)
+    assert (len(split_into_rounds(task_requests(501, **options), 1)) > 1) is is_in_order

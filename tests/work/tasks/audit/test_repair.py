@@ -11,7 +11,13 @@ from coordq.engine.codes import DUE
 from coordq.errors import StaleEpoch
 from coordq.fleet.supervisor.calls import publish_epoch
 from coordq.work.flows import calls
-from coordq.work.tasks.audit.calls import repair_inconsistency
+from coordq.work.tasks.audit.calls import (
+    ExpectedEntries,
+    WaitGraphScan,
+    read_records,
+    repair_inconsistency,
+    sort_keys,
+)
 from tests.work.flows.flow_client import FlowClient, node
 from tests.work.handlers.waits.wait_helpers import condition, first_of, suspended_task, wait
 from tests.work.limits.limit_helpers import set_limit
@@ -323,3 +329,24 @@ def test_an_outdated_entry_does_not_decide_whose_list_it_is(shard: ShardClient) 
     findings = shard.run(repair_inconsistency(0, [("line", "default:2job")]))
 
     assert [one.subject for one in findings] == ["default"]
+
+
+def test_a_task_that_is_deleted_during_an_audit_is_passed_over() -> None:
+    """Its key was still there when the keys were listed. A key that is no id names no task."""
+    page = sort_keys("root:", [f"root:t:{UNKNOWN_ID}".encode(), b"root:t:junk"])
+    scan = WaitGraphScan()
+
+    scan.read(page.tasks, [None])
+
+    assert read_records("root:", page.tasks, [None], routes=frozenset()) == ExpectedEntries()
+    assert (page.tasks, scan.suspects()) == ([UNKNOWN_ID], [])
+
+
+def test_a_missing_slot_is_restored_only_in_limits_that_have_slots(shard: ShardClient) -> None:
+    """A rate has none, and nothing would free it there."""
+    set_limit(shard, "x", concurrency=1)
+    set_limit(shard, "slow", rate="1/h")
+    held = shard.claim_by_id(shard.enqueue(limits=["x", "slow"]))
+    shard.execute("DEL", shard.key("slots:x"))
+
+    assert found_errors(run_audit(shard)) == [(held.id, "limit x did not count its slot")]

@@ -82,3 +82,21 @@ def test_a_running_task_without_a_lease_is_not_held(shard: ShardClient) -> None:
 
     assert shard.run(renew_claim(held.key, 60_000)) is None
     assert shard.finish_one(held) == "stale"
+
+
+def test_a_dead_worker_loses_a_task_once_however_many_leases_name_it(shard: ShardClient) -> None:
+    """The lease of an earlier claim is not its own."""
+    held = shard.claim_by_id(shard.enqueue())
+    leave_lease(shard, f"{held.id}|7")
+
+    assert shard.run(release_worker_claims(0, "w1")) == 1
+    assert shard.execute("ZSCORE", shard.key("lease"), held.key) is None
+
+
+def test_claims_are_found_among_several_pages_of_leases(shard: ShardClient) -> None:
+    """The agents that hold them count as active."""
+    shard.audit_at_end = False
+    held = [shard.claim_by_id(shard.enqueue(), claimant="ada:1") for _ in range(8)]
+    shard.execute("ZADD", shard.key("lease"), *(word for n in range(1200) for word in (1, n)))
+
+    assert shard.run(list_external_claims(0)) == {one.key.encode(): "ada" for one in held}
