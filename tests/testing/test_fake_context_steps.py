@@ -11,8 +11,10 @@ from uuid import UUID, uuid4
 
 import pytest
 
-from coordq import Agent, Backoff, Client, Context, CoordqError, RateLimited, SyncContext
+from coordq import Agent, Approval, Backoff, Client, Context, CoordqError, RateLimited, SyncContext
+from coordq.errors import InvalidInput
 from coordq.testing import FakeContext, InProcessWorker
+from coordq.work.tasks.control_exceptions import ContinuedAsNew
 from tests.waiting import wait_until
 
 agent = Agent("shop")
@@ -191,3 +193,110 @@ async def test_a_loop_over_signals_ends_the_test() -> None:
 
     with pytest.raises(CoordqError, match="series of signals"):
         await chat(FakeContext(signals={"chat": "hello"}))
+
+
+def test_a_context_tells_whether_its_task_has_continued() -> None:
+    """It has not before any call, nor after an ordinary step. A plain function may continue."""
+    ctx: Any = FakeContext()
+    assert ctx.continued_with is None
+
+    ctx.step("count", int)
+    assert ctx.continued_with is None
+
+    with pytest.raises(ContinuedAsNew):
+        ctx.continue_as_new({"page": 2})
+
+
+async def test_an_approval_may_be_given_whole() -> None:
+    """So a test can say who has approved."""
+    approval = Approval(by="ann", value=1)
+
+    assert await FakeContext(approval=approval).wait_approval("pay") == approval
+
+
+async def test_a_wait_for_only_a_timeout_ends_with_it() -> None:
+    """A list of signals may turn out to be empty."""
+    assert (await FakeContext().wait_first(signals=[], timeout=60)).kind == "timeout"
+
+
+async def test_a_wait_that_a_worker_refuses_is_refused() -> None:
+    """A unit test must not pass where production fails."""
+
+    @Agent("a").task
+    async def impatient(ctx: Context) -> None:
+        await asyncio.wait_for(ctx.wait_signal("never"), 3600)
+
+    with pytest.raises(InvalidInput, match="has a timeout of asyncio"):
+        await impatient(FakeContext())
+
+
+def test_a_task_that_is_called_after_a_step_shares_the_steps_of_its_caller() -> None:
+    """It is a helper then, and its end is not that of the context."""
+
+    @Agent("a").task
+    def helper(ctx: SyncContext) -> None:
+        ctx.step("second", int)
+
+    ctx: Any = FakeContext()
+    ctx.step("first", int)
+    helper(ctx)
+    ctx.step("third", int)
+
+    assert (ctx.name, [key for key, _ in ctx.steps]) == ("test", ["first", "second", "third"])
+
+
+async def test_output_that_a_later_run_replaces_is_dropped_from_there_on() -> None:
+    """A step that emits the same chunk again also starts anew."""
+
+    @Agent("a").task
+    async def write(ctx: Context) -> None:
+        async def draft() -> None:
+            await ctx.emit("same")
+            if ctx.attempt == 1:
+                await ctx.emit("lost")
+                raise ConnectionError
+
+        await ctx.emit("title")
+        await ctx.emit(f"run {ctx.fence}")
+        await ctx.step("draft", draft)
+
+    ctx = FakeContext()
+    await write(ctx)
+
+    assert ctx.emitted == ["title", "run 2", "same"]
+
+
+async def test_the_contexts_of_two_tasks_do_not_affect_each_other() -> None:
+    """A test may call another task inside a step, with a context of its own."""
+    inner = FakeContext(attempt=5)
+
+    async def call_other_task() -> Any:
+        await inner.step("own", int)
+        return inner.attempt, inner.cancelled
+
+    @Agent("a").task
+    async def outer(ctx: Context) -> Any:
+        return await ctx.step("delegate", call_other_task)
+
+    assert await outer(FakeContext()) == [5, False]
+
+
+async def test_cancelling_the_test_cancels_its_handler() -> None:
+    """Even if a step has asked for another run."""
+    has_failed = asyncio.Event()
+
+    @Agent("a").task
+    async def retried(ctx: Context) -> None:
+        try:
+            await ctx.step("parse", int, "no number")
+        finally:
+            if not has_failed.is_set():
+                has_failed.set()
+                await asyncio.Event().wait()
+
+    call = asyncio.create_task(retried(FakeContext()))
+    await has_failed.wait()
+    call.cancel()
+
+    with pytest.raises(asyncio.CancelledError):
+        await call

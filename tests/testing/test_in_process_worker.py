@@ -17,7 +17,7 @@ import pytest
 import coordq
 from coordq import INJECTED, Agent, Client, Context, Depends, Middleware
 from coordq.errors import InvalidOption, TaskCancelled, TaskFailed, WaitTimeout
-from coordq.testing import InProcessWorker, run_burst
+from coordq.testing import InlineRunner, InProcessWorker, run_burst
 from tests.raising import raises_code
 from tests.waiting import wait_until
 
@@ -209,3 +209,22 @@ def test_a_burst_goes_on_until_a_failure_has_reached_all_nodes(client: Client) -
     run_burst(client, agent, concurrency=1)
 
     assert handle.get().nodes[-1].state == "succeeded"
+
+
+def test_arguments_in_the_wrong_place_are_refused(client: Client) -> None:
+    """The message shows what was given."""
+    mistakes: list[Any] = [(agent, agent), (client, divide)]
+    for arguments in mistakes:
+        with pytest.raises(InvalidOption, match="takes a client and one or more agents"):
+            InProcessWorker(*arguments)
+    with pytest.raises(InvalidOption, match="takes agents, not Client"):
+        InlineRunner(*mistakes[1])
+
+
+def test_a_single_queue_may_be_given_as_text(client: Client) -> None:
+    """Its letters are not taken for queues."""
+    handle = divide.options(queue="sums").enqueue(client, 4)
+
+    run_burst(client, agent, queues="sums")
+
+    assert handle.get().state == "succeeded"

@@ -15,8 +15,16 @@ from freezegun import freeze_time
 
 import coordq
 from coordq import Agent, Backoff, Client, Context, Depends, Flow, Retry, SyncContext
-from coordq.errors import InvalidInput, Refused, TaskFailed, WaitExpired, WaitTimeout
-from coordq.testing import InlineRunner
+from coordq.errors import (
+    InvalidInput,
+    QueueFull,
+    Refused,
+    TaskCancelled,
+    TaskFailed,
+    WaitExpired,
+    WaitTimeout,
+)
+from coordq.testing import InlineRunner, inline_worker
 
 agent = Agent("inline")
 events: list[Any] = []
@@ -480,3 +488,164 @@ def test_a_triggered_schedule_runs_at_once(runner: InlineRunner) -> None:
     runner.client.schedules.trigger("daily")
 
     assert events == ["due here"]
+
+
+def test_a_runner_is_refused_after_its_block() -> None:
+    """Its namespace is gone."""
+    with InlineRunner() as ended:
+        pass
+
+    with pytest.raises(Refused, match="only inside its `with` block"):
+        ended.run()
+
+
+async def test_a_client_of_another_namespace_starts_no_task(runner: InlineRunner) -> None:
+    """Neither its enqueues nor its waits and reads do."""
+    runner.eager = False
+    note.delay("untouched")
+    runner.eager = True
+    url = runner.client.engine.address.url
+    namespace = f"other-{runner.client.namespace}"
+
+    with coordq.connect(url, namespace=namespace) as other:
+        handle = other.tasks.enqueue("note", {"text": "foreign"})
+        other.queues.set("default", max_backlog=1)
+        with pytest.raises(QueueFull):
+            other.tasks.enqueue("note", {"text": "foreign"}, on_full_timeout=0.001)
+        handle.cancel()
+        assert [task.state for task in handle.follow()] == ["cancelled"]
+    async with coordq.connect_async(url, namespace=namespace) as async_other:
+        assert [task.state async for task in async_other.tasks.follow(handle.id)] == ["cancelled"]
+        with pytest.raises(TaskCancelled):
+            await async_other.tasks.result(handle.id)
+
+    assert events == []
+
+
+async def test_an_async_test_that_follows_a_task_runs_it(runner: InlineRunner) -> None:
+    """The task gets an async client, and another task's error is raised only if that is wanted."""
+
+    @Agent("local").task
+    async def delegates(ctx: Context) -> str:
+        return (await ctx.client.tasks.enqueue("note", {"text": "x"}, delay=3600)).id
+
+    runner.eager = runner.raise_errors = False
+    await fails.options(max_attempts=1).delay_async()
+    handle = await delegates.options(max_attempts=1).delay_async()
+
+    assert [task.state async for task in handle.follow(60)][-1] == "succeeded"
+
+
+def test_an_error_that_the_awaited_parent_handles_is_not_raised(runner: InlineRunner) -> None:
+    """The test sees what the parent makes of it."""
+
+    @Agent("local").task
+    def tolerant(ctx: SyncContext) -> str:
+        child = ctx.spawn(fails, max_attempts=1)
+        return type(ctx.wait_for(child, return_errors=True)).__name__
+
+    runner.eager = False
+
+    assert tolerant.delay().result() == "TaskFailed"
+
+
+@pytest.mark.usefixtures("runner")
+def test_a_retry_without_attempts_left_is_an_error() -> None:
+    """The task is a dead letter then."""
+
+    @Agent("local").task(max_attempts=1)
+    def asks_again() -> None:
+        raise Retry
+
+    with pytest.raises(Retry):
+        asks_again.delay()
+
+
+@pytest.mark.parametrize(
+    ("limit", "delay", "problem"),
+    [("RUNS_MAX", 0, "enqueue each other without end"), ("SKIPS_MAX", 60, "repeats for ever")],
+)
+def test_tasks_without_an_end_are_stopped(
+    runner: InlineRunner, monkeypatch: pytest.MonkeyPatch, limit: str, delay: int, problem: str
+) -> None:
+    """The test would hang."""
+    monkeypatch.setattr(inline_worker, limit, 3)
+
+    @Agent("local").task
+    def repeats() -> None:
+        events.append("run")
+        repeats.options(delay=delay).delay()
+
+    runner.eager = False
+    repeats.options(delay=delay).delay()
+
+    with pytest.raises(WaitTimeout, match=problem):
+        runner.run(skip_delays=True)
+    assert len(events) == 3
+
+
+@pytest.mark.usefixtures("runner")
+def test_a_task_may_be_defined_while_another_one_runs() -> None:
+    """A handler may import a module that adds tasks to its agent."""
+    local = Agent("local")
+
+    @local.task
+    def first() -> None:
+        @local.task
+        def second() -> None:
+            events.append("second")
+
+        second.delay()
+
+    first.delay()
+
+    assert events == ["second"]
+
+
+def test_a_wait_for_a_task_that_nobody_runs_does_not_skip_to_its_deadline(
+    runner: InlineRunner,
+) -> None:
+    """The test should learn what is missing, and not that the task has expired."""
+    handle = runner.client.tasks.enqueue("nobody-knows-this", total_timeout=3600)
+
+    with pytest.raises(WaitTimeout, match="does not know which agent"):
+        handle.result()
+
+
+@pytest.mark.parametrize("ends_in_time", [True, False])
+async def test_a_wait_lasts_while_another_caller_runs_its_task(
+    runner: InlineRunner, *, ends_in_time: bool
+) -> None:
+    """It ends with that run, or at its own timeout."""
+    started, may_end = asyncio.Event(), asyncio.Event()
+
+    @Agent("local").task
+    async def gated() -> str:
+        started.set()
+        await may_end.wait()
+        return "done"
+
+    runner.eager = False
+    handle = await gated.delay_async()
+    running = asyncio.create_task(runner.run_async())
+    await started.wait()
+
+    if ends_in_time:
+        asyncio.get_running_loop().call_later(0.05, may_end.set)
+        assert await handle.result(60) == "done"
+    else:
+        with pytest.raises(WaitTimeout) as late:
+            await handle.result(0.02)
+        assert "cannot finish" not in str(late.value)
+        may_end.set()
+    await running
+
+
+@pytest.mark.usefixtures("runner")
+def test_a_task_can_be_run_with_an_async_client() -> None:
+    """`run` then returns a coroutine, whose result has the declared type."""
+
+    async def run() -> Any:
+        return await only_by_name.run(await coordq.get_async_client())
+
+    assert asyncio.run(run()) == ("other", 2)

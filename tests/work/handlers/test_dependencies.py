@@ -15,9 +15,11 @@ from unittest.mock import ANY
 
 import pytest
 
+from coordq.errors import InvalidArguments
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.injection import DependencyContainer, Depends
+from coordq.work.handlers.injection import INJECTED, DependencyContainer, Depends
 from coordq.work.handlers.signature import Signature
+from tests.raising import raises_code
 
 
 def sign(fn: Callable[..., Any], **names: Any) -> Signature:
@@ -382,3 +384,118 @@ def test_sync_providers_run_in_a_thread_with_the_context_variables() -> None:
 
     variable.set("seen")
     assert provided(handler) == {"it": (False, "seen")}
+
+
+def test_a_provider_keeps_its_defaults_and_may_have_hints_that_are_unknown() -> None:
+    """Providers are often functions of libraries, which were not written for coordq."""
+
+    def connect(pool: Any = None, size: Any = 3, *_args: Any, **_options: Any) -> Any:
+        return pool, size
+
+    connect.__annotations__ = {"pool": "OnlyForTypeCheckers"}
+
+    def task(it: Any = Depends(connect)) -> None: ...
+
+    assert provided(task) == {"it": (None, 3)}
+
+
+class Repository:
+    """A provider that is a class, and has a dependency of its own."""
+
+    def __init__(self, session: Annotated[str, Depends(Manager)]) -> None:
+        self.session = session
+
+
+def test_a_class_gets_the_dependencies_of_its_constructor() -> None:
+    """Their hints are looked up in the module of the class."""
+
+    def task(repository: Repository = Depends(Repository)) -> None: ...
+
+    assert provided(task)["repository"].session == "entered"
+
+
+@pytest.mark.parametrize("hint", ["Annotated[str, Depends(missing)]", "MissingAlias"])
+def test_a_hint_that_names_a_provider_must_be_found(hint: str) -> None:
+    """Otherwise the provider would silently get its default."""
+
+    def provider(inner: Any = INJECTED) -> None: ...
+    def task(it: None = Depends(provider)) -> None: ...
+
+    provider.__annotations__["inner"] = hint
+
+    with raises_code("invalid-agent", match="a type hint cannot be found"):
+        sign(task).prepare()
+
+
+def test_a_flow_cannot_fill_in_a_dependency() -> None:
+    """Not even if `**kwargs` would take any other name."""
+
+    def task(it: str = Depends(Manager), **more: int) -> None: ...
+
+    with pytest.raises(InvalidArguments, match="provided by the worker"):
+        sign(task).bind((), {}, deferred=["it"])
+
+
+def test_what_could_not_be_entered_is_not_exited() -> None:
+    """As with a `with` block."""
+    exits: list[object] = []
+
+    class Broken:
+        def __enter__(self) -> None:
+            raise ConnectionError
+
+        def __exit__(self, *error: object) -> None:
+            exits.append(error)
+
+    def task(it: None = Depends(Broken)) -> None: ...
+
+    with pytest.raises(ConnectionError):
+        provided(task)
+    assert exits == []
+
+
+@pytest.mark.parametrize(
+    ("error", "seen"),
+    [
+        (SystemExit, RuntimeError),
+        (StopIteration, RuntimeError),
+        (asyncio.CancelledError, asyncio.CancelledError),
+    ],
+)
+async def test_a_provider_of_the_worker_that_raises_oddly_fails_only_its_task(
+    error: type[BaseException], seen: type[BaseException]
+) -> None:
+    """These would otherwise stop the event loop, or leave the task waiting."""
+
+    async def provider() -> None:
+        raise error
+
+    def task(it: None = Depends(provider, scope="worker")) -> None: ...
+
+    with pytest.raises(seen):
+        await dependencies_of(DependencyContainer(asyncio.to_thread), task)
+
+
+async def test_a_value_of_the_worker_is_opened_once_and_not_after_the_end(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """Nobody would close a late one. One that hangs while closing is reported."""
+    events: list[str] = []
+
+    async def pool() -> AsyncIterator[None]:
+        events.append("opened")
+        yield
+        events.append("closing")
+        await asyncio.Event().wait()
+
+    def task(it: None = Depends(pool, scope="worker")) -> None: ...
+
+    resources = DependencyContainer(asyncio.to_thread)
+    for _ in range(2):
+        await dependencies_of(resources, task)
+    await resources.close(timeout_s=0.001)
+
+    with pytest.raises(RuntimeError, match="the worker is closing"):
+        await dependencies_of(resources, task)
+    assert events == ["opened", "closing"]
+    assert "it stays open" in caplog.text

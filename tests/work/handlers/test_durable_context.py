@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict, namedtuple
+from dataclasses import make_dataclass
 from datetime import timedelta
+from enum import StrEnum
 from typing import Any
 
 import pytest
@@ -11,14 +14,17 @@ from hypothesis import strategies as st
 
 from coordq.base.ids import new_id
 from coordq.errors import (
+    CoordqError,
     InvalidInput,
     PayloadTooLarge,
 )
+from coordq.work.handlers import run_control
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.replay.checkpoints import dump_checkpoint
+from coordq.work.handlers.spawn import value_digest
 from coordq.work.tasks.control_exceptions import Suspended
 from coordq.work.tasks.journal.saved_state import read_saved_state
-from tests.claims import claim_of
+from tests.claims import RecordingReporter, claim_of
 from tests.raising import raises_code
 
 JSON = st.recursive(
@@ -124,3 +130,54 @@ def test_a_context_without_a_worker_raises_an_error(ask: str) -> None:
 
     with raises_code("no-durable-context", match="not available here"):
         getattr(Context(claim_of("n")), ask)(given)
+
+
+@pytest.mark.parametrize(("key", "function"), [(7, int), ("", int), ("plan", "its result")])
+def test_a_step_needs_a_key_and_a_function(key: Any, function: Any) -> None:
+    """The usual mistake is to call the function."""
+    with pytest.raises(InvalidInput, match="takes a key, a function and its arguments"):
+        context().step(key, function).close()
+
+
+def test_a_task_is_told_that_it_has_no_message() -> None:
+    """It would otherwise fail with an AttributeError inside coordq."""
+    with pytest.raises(CoordqError, match="only in a listener"):
+        context().reply("yes").close()
+    with pytest.raises(CoordqError, match="belongs to no session"):
+        _ = context().session
+
+
+def test_reports_go_nowhere_without_a_reporter_or_after_the_run() -> None:
+    """A thread that outlives its run must not overwrite the progress of the next one."""
+    reporter = RecordingReporter()
+    ended = context(reporter=reporter)
+    run_control.close(ended)
+
+    for ctx in (context(), ended):
+        ctx.progress(1, 2)
+        ctx.log("late")
+
+    assert reporter.reports == []
+
+
+@pytest.mark.parametrize(
+    ("value", "plain"),
+    [
+        (make_dataclass("Order", ["b", "a"])({8, 0}, 1), {"a": 1, "b": [0, 8]}),
+        (namedtuple("Pair", "tags n")({8, 0}, 1), [[0, 8], 1]),  # noqa: PYI024
+        (OrderedDict(b=1, a=2), {"a": 2, "b": 1}),
+        (StrEnum("Size", ["large"])["large"], "large"),  # type: ignore[index,unused-ignore]
+    ],
+    ids=["dataclass", "named tuple", "mapping", "enum"],
+)
+def test_arguments_are_recognized_by_their_content(value: object, plain: object) -> None:
+    """The order of a set differs between processes, but a replay must find its child."""
+    assert value_digest(value) == value_digest(plain) != value_digest("another")
+
+
+def test_recognizing_arguments_does_not_use_up_an_iterator() -> None:
+    """The step still needs it."""
+    rows = iter([1, 2])
+    value_digest([rows])
+
+    assert list(rows) == [1, 2]

@@ -137,6 +137,13 @@ def test_invalid_options_are_refused_when_defining(options: dict[str, Any], prob
         ({"task_defaults": {"retry_on": "OSError"}}, "task_defaults: retry_on takes exception"),
         ({"task_defaults": {"schedule": 60}}, "cannot be the same for all tasks"),
         ({"task_defaults": {"at": 5}}, "cannot be the same for all tasks"),
+        ({"interests": ["tax"]}, "is not text"),
+        ({"max_concurrency": -1}, "whole number"),
+        ({"weight": 0}, "give a number"),
+        ({"stand_ins": "b"}, "not a list of agents"),
+        ({"stand_ins": 7}, "not a list of agents"),
+        ({"stand_ins": ["a"]}, "not itself"),
+        ({"stand_ins": list("bcdefghij")}, "up to 8"),
         ({"persona": 7}, "persona"),
         ({"persona": {1: "x"}}, "persona"),
         ({"dependencies": [plain]}, "is not a Depends"),
@@ -167,3 +174,23 @@ def test_an_isolated_task_must_be_importable() -> None:
 
     with raises_code("invalid-agent", match="top level"):
         Agent("a").task(isolation="process")(local)
+
+
+@pytest.mark.parametrize(
+    ("module", "name", "is_advised"),
+    [("elsewhere", None, True), ("elsewhere", "plain", False), (__name__, None, False)],
+)
+def test_qualified_names_are_advised_only_if_they_tell_two_tasks_apart(
+    module: str, name: str | None, *, is_advised: bool
+) -> None:
+    """They help neither within one module, nor against a `name=`."""
+    fresh = Agent("a")
+    fresh.task(plain)
+
+    def namesake() -> None: ...
+
+    namesake.__name__, namesake.__module__ = "plain", module
+
+    with raises_code("invalid-agent") as refusal:
+        fresh.task(name=name)(namesake)
+    assert ("qualified_names" in str(refusal.value)) is is_advised

@@ -19,6 +19,7 @@ from coordq.interfaces.policy.tokens import Caller
 from coordq.testing import InlineRunner, InProcessWorker
 from coordq.work.tasks.ambiguous_values import AmbiguousValue, split_readings
 from coordq.work.tasks.key_templates import KeyField, KeyTemplate, fill_keys
+from tests.raising import raises_code
 from tests.waiting import wait_until
 
 SHOP = UUID("abcdef01-2345-6789-abcd-ef0123456789")
@@ -355,3 +356,54 @@ def test_a_call_without_arguments_has_no_key() -> None:
     """The error names the parameter."""
     with pytest.raises(InvalidArguments, match="'n': it is missing"):
         fill_keys("job", None, {"unique": template("{n}", n="int")})
+@pytest.mark.parametrize(
+    ("hint", "value", "key"),
+    [
+        (int | UUID, 7, "k:7"),
+        (int | UUID, SHOP, f"k:{SHOP}"),
+        (list[int], [7], None),
+    ],
+    ids=str,
+)
+def test_a_field_may_have_several_types_that_fit_into_a_key(
+    hint: Any, value: Any, key: str | None
+) -> None:
+    """A collection does not."""
+
+    def job(n: Any) -> None: ...
+
+    job.__annotations__["n"] = hint
+    define: Any = Agent("a").task(unique="k:{n}")
+    if key is None:
+        with raises_code("invalid-agent", match="not str, int or UUID"):
+            define(job)
+    else:
+        assert define(job).item(value)[2]["unique"] == key
+
+
+def test_a_default_fills_a_key_unless_it_is_a_secret() -> None:
+    """The catalog shows defaults to every caller."""
+
+    def visit(shop: UUID = SHOP, password: str = "hunter2") -> None: ...  # noqa: S107
+
+    assert Agent("a").task(unique="{shop}")(visit).item()[2]["unique"] == str(SHOP)
+    with raises_code("invalid-agent", match="its default is a secret"):
+        Agent("a").task(unique="{password}")(visit)
+
+
+def test_a_key_is_checked_while_another_hint_is_not_defined_yet() -> None:
+    """A result's class may come further down in the file."""
+
+    def untyped(n: Any) -> None: ...
+    def batched(n: list[int]) -> None: ...
+    def provided(n: Annotated[int, Depends(int)]) -> None: ...
+
+    del untyped.__annotations__["n"]
+    for function in (untyped, batched, provided):
+        function.__annotations__["return"] = "FurtherDown"
+
+    Agent("a").task(unique="{n}")(untyped)
+    define: Any = Agent("a").task(unique="{n}", batch=Batch())
+    define(batched)
+    with raises_code("invalid-agent", match="it is a dependency"):
+        define(provided)

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from coordq.errors import InvalidInput
+from coordq.work.worker.rq_settings import RQSettings
 from coordq.work.worker.settings import WorkerSettings
 
 
@@ -39,9 +40,31 @@ def test_explicit_lease_is_kept() -> None:
         {"zone": "x" * 101},
         {"zone": "-x"},
         {"zone": "a,b"},
+        {"name": "a:b"},
+        {"release": "-1"},
+        {"queues": (("mail", 0),)},
+        {"rq": RQSettings(())},
+        {"rq": RQSettings(("high", ""))},
+        {"rq": RQSettings(("high",), django="shop.settings", flask="shop")},
     ],
 )
 def test_invalid_settings_are_refused(wrong: dict[str, Any]) -> None:
     """For example a lease shorter than three heartbeats, or a zone with a space."""
     with pytest.raises(InvalidInput):
         WorkerSettings(("x",), **wrong).check()
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        {"name": "mailer", "release": "v1.2+build/7", "queues": (("mail", 1000), ("rest", None))},
+        {"rq": RQSettings(("high",), django="shop.settings")},
+        {"rq": RQSettings(("high",), flask="shop")},
+    ],
+)
+def test_valid_settings_reach_a_child_unchanged(given: dict[str, Any]) -> None:
+    """They are passed as JSON."""
+    settings = WorkerSettings(("x",), **given)
+    settings.check()
+
+    assert WorkerSettings.from_dict(settings.to_dict()) == settings

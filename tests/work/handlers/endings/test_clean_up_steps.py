@@ -7,6 +7,8 @@ import os
 import signal
 import threading
 import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -16,8 +18,8 @@ import coordq
 from coordq import Client
 from coordq.engine import keys
 from coordq.engine.codes import DUE
-from coordq.testing import InProcessWorker
-from coordq.work.handlers.replay import cancellation
+from coordq.testing import InlineRunner, InProcessWorker
+from coordq.work.handlers.replay import cancellation, clean_up
 from coordq.work.tasks.audit._sync.api import Audit
 from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.worker.executor import run_threads
@@ -389,3 +391,56 @@ def test_a_purged_task_says_that_it_has_not_cleaned_up(client: Client, log: str)
 
     assert "its clean-up steps did not run" in handle.get().error["message"]
     assert reach(plain, "cancelled").error["message"] == "its queue was purged"
+
+
+class Sandbox:
+    """Cleans up in `__aexit__`."""
+
+    def __init__(self, ctx: coordq.Context) -> None:
+        self.ctx = ctx
+
+    async def __aenter__(self) -> None: ...
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.ctx.step("last", int)
+
+
+@asynccontextmanager
+async def publishing(ctx: coordq.Context) -> AsyncIterator[None]:
+    """Goes on with ordinary work, which it would skip after an error."""
+    yield
+    await ctx.step("last", int)
+
+
+@pytest.mark.parametrize(
+    ("manager", "clean_up_s", "state"),
+    [(Sandbox, 3600, "succeeded"), (Sandbox, 0, "failed"), (publishing, 3600, "failed")],
+)
+def test_the_exit_of_a_with_block_may_exceed_the_budget_for_a_while(
+    monkeypatch: pytest.MonkeyPatch, manager: Any, clean_up_s: int, state: str
+) -> None:
+    """The code after a bare `yield` is no clean-up."""
+    monkeypatch.setattr(clean_up, "CLEAN_UP_S", clean_up_s)
+
+    @coordq.Agent("own").task(budget=10)
+    async def run(ctx: coordq.Context) -> None:
+        async with manager(ctx):
+            await ctx.step("ask", ctx.spend, 10)
+
+    with InlineRunner(raise_errors=False):
+        assert run.delay().get().state == state
+
+
+def test_a_step_inside_an_ordinary_step_may_not_exceed_the_budget() -> None:
+    """Only the steps inside a clean-up step may."""
+
+    @coordq.Agent("own").task(budget=10)
+    async def run(ctx: coordq.Context) -> None:
+        async def twice() -> None:
+            for _ in range(2):
+                await ctx.step("ask", ctx.spend, 10)
+
+        await ctx.step("outer", twice)
+
+    with InlineRunner(raise_errors=False):
+        assert run.delay().get().reason == "budget-exceeded"

@@ -9,12 +9,13 @@ from typing import Any
 
 import pytest
 
-from coordq import Client, Context, SyncContext
+from coordq import Agent, Client, Context, SyncContext
+from coordq.testing import FakeContext
 from coordq.work.handlers.replay import order, suspension
 from tests.work.handlers import test_steps
 from tests.work.handlers.replay.test_failed_steps import flaky
 from tests.work.handlers.test_steps import calls, failure, next_request, start
-from tests.work.handlers.waits.test_parallel_waits import first_of, in_group
+from tests.work.handlers.waits.test_parallel_waits import behind_event, first_of, in_group, within
 
 client = test_steps.client
 
@@ -165,3 +166,138 @@ def test_a_loop_does_not_get_swapped_steps(
         await ctx.sleep(0.001)
 
     assert failure(start(client, handler))[0] == "ambiguous-key"
+
+
+async def while_handling(call: Any) -> None:
+    """Awaits a call in an `except` block."""
+    try:
+        raise LookupError  # noqa: TRY301
+    except LookupError:
+        await call
+
+
+async def awaited(call: Any) -> None:
+    await call
+
+
+async def gathered(call: Any) -> None:
+    await asyncio.gather(call)
+
+
+@pytest.mark.parametrize("place", ["handler", "branch", "step"])
+async def test_a_run_cannot_succeed_by_missing_the_error_that_was_cleaned_up(place: str) -> None:
+    """The second run makes no further call, but what it reports as done has been deleted."""
+    calls.clear()
+
+    async def work(ctx: Context) -> None:
+        try:
+            await flaky("settings")
+        except ConnectionError:
+            await helper(ctx, "delete", 1)
+            raise
+
+    @Agent("a").task
+    async def handler(ctx: Context) -> None:
+        if place == "step":
+            await ctx.step.options(max_attempts=1)("outer", work, ctx)
+        else:
+            await (gathered if place == "branch" else awaited)(work(ctx))
+
+    with pytest.raises(ConnectionError, match="settings is down"):
+        await handler(FakeContext())
+
+
+@pytest.mark.parametrize(
+    ("way", "may_start"),
+    [
+        pytest.param(awaited, False, id="in the handler"),
+        pytest.param(gathered, False, id="in an awaited branch"),
+        pytest.param(behind_event, True, id="in the background"),
+        pytest.param(lambda call: while_handling(gathered(call)), True, id="branch in an except"),
+        pytest.param(lambda call: gathered(while_handling(call)), True, id="except in a branch"),
+    ],
+)
+async def test_ordinary_work_does_not_start_before_an_unfinished_clean_up(
+    way: Any, *, may_start: bool
+) -> None:
+    """A call in the background, or one that cleans up too, may still be on its way there."""
+    calls.clear()
+
+    @Agent("a").task
+    async def handler(ctx: Context) -> None:
+        if calls:
+            await way(helper(ctx, "early"))
+        await while_handling(helper(ctx, "delete", 1))
+
+    with suppress(LookupError):
+        await handler(FakeContext())
+
+    assert ("early" in calls) is may_start
+
+
+def test_a_thread_may_start_a_step_before_an_unfinished_clean_up() -> None:
+    """Nothing tells whether the handler is waiting for that thread."""
+    calls.clear()
+
+    def delete() -> None:
+        calls.append("delete")
+        calls.index("early")
+
+    @Agent("a").task
+    def handler(ctx: SyncContext) -> None:
+        ctx.step("create", int)
+        if calls:
+            with ThreadPoolExecutor() as pool:
+                pool.submit(lambda: ctx.step("early", calls.append, "early")).result()
+        try:
+            calls.index("never")
+        except ValueError:
+            ctx.step("delete", delete)
+
+    fake: Any = FakeContext()
+    handler(fake)
+
+    assert calls == ["delete", "early", "delete"]
+
+
+async def beside_a_step(ctx: Context, call: Any) -> None:
+    """Awaits a call while another step runs."""
+    has_ended = asyncio.Event()
+    slow = asyncio.create_task(ctx.step("slow", has_ended.wait))
+    await call
+    has_ended.set()
+    await slow
+
+
+@pytest.mark.parametrize(
+    ("way", "late_s", "is_interrupted"),
+    [
+        pytest.param(lambda _, steps: steps(), 3600, True, id="plain"),
+        pytest.param(lambda ctx, steps: beside_a_step(ctx, steps()), 3600, False, id="parallel"),
+        pytest.param(lambda ctx, steps: ctx.step("outer", steps), 0, False, id="inside a step"),
+        pytest.param(lambda _, steps: while_handling(steps()), 0, False, id="except"),
+        pytest.param(lambda _, steps: while_handling(gathered(steps())), 0, False, id="branch"),
+        pytest.param(lambda _, steps: within(asyncio.timeout(60), steps()), 0, False, id="timeout"),
+    ],
+)
+def test_steps_are_interrupted_to_look_for_answers_only_where_that_is_harmless(
+    client: Client, monkeypatch: pytest.MonkeyPatch, way: Any, late_s: int, *, is_interrupted: bool
+) -> None:
+    """A clean-up must go on, and a timeout would begin anew in each run."""
+    monkeypatch.setattr(suspension, "LOOK_AFTER_S", 0)
+    monkeypatch.setattr(suspension, "LOOK_LATE_AFTER_S", late_s)
+    monkeypatch.setattr(suspension, "WORK_PER_REPLAY", 0)
+
+    async def handler(ctx: Context) -> None:
+        async def steps() -> None:
+            for _ in range(suspension.LOOK_AFTER_STEPS + 3):
+                await helper(ctx, "work")
+
+        calls.append("run")
+        stop = asyncio.create_task(ctx.wait_approval("stop"))
+        await way(ctx, steps)
+        stop.cancel()
+
+    start(client, handler).result(60)
+
+    assert (calls.count("run") > 1) is is_interrupted

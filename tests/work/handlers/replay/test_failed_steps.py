@@ -9,8 +9,18 @@ from typing import Any
 
 import pytest
 
-from coordq import Agent, Backoff, Client, Context, Middleware, RateLimited, Retry, SyncContext
-from coordq.errors import ApprovalRejected, InvalidOption, QueueFull, TaskFailed
+from coordq import (
+    Agent,
+    Backoff,
+    Client,
+    Context,
+    Middleware,
+    RateLimited,
+    Retry,
+    Snooze,
+    SyncContext,
+)
+from coordq.errors import ApprovalRejected, InvalidInput, InvalidOption, QueueFull, TaskFailed
 from coordq.testing import FakeContext, InProcessWorker
 from coordq.work.handlers.replay import order, run
 from tests.waiting import wait_until
@@ -356,3 +366,91 @@ def test_a_requeue_does_not_ask_about_a_draft_that_was_replaced(client: Client) 
     client.tasks.retry(handle.id)
 
     assert handle.result(30) == "b"
+
+
+async def test_a_timeout_of_the_function_is_not_called_that_of_the_step() -> None:
+    """Raising the step's timeout would not help."""
+
+    async def connect() -> None:
+        raise TimeoutError("no route")
+
+    with pytest.raises(TimeoutError, match="no route"):
+        await FakeContext().step.options(timeout=60, max_attempts=1)("connect", connect)
+
+
+async def test_a_misspelled_argument_is_reported_as_python_does() -> None:
+    """The advice about options is only for their names."""
+    with pytest.raises(TypeError, match=r"unexpected keyword argument 'waht'$"):
+        await FakeContext().step("pay", pay, waht=1)
+
+
+async def test_a_request_for_a_later_attempt_counts_also_from_a_task_group() -> None:
+    """It costs no attempt, although it arrives wrapped."""
+    errors = [ExceptionGroup("two", [KeyError(), Snooze(1)])]
+
+    async def call() -> str:
+        if errors:
+            raise errors.pop()
+        return "done"
+
+    assert await FakeContext().step.options(max_attempts=1)("call", call) == "done"
+
+
+def test_a_sync_handler_is_told_that_it_cannot_run_an_async_step() -> None:
+    """The function has not run at all."""
+    ctx: Any = FakeContext()
+
+    with pytest.raises(InvalidInput, match="takes only sync functions"):
+        ctx.step("pay", pay, 1)
+
+
+@pytest.mark.parametrize("fails", [True, False])
+async def test_what_a_step_leaves_running_may_go_on_only_if_the_step_has_succeeded(
+    *, fails: bool
+) -> None:
+    """Late output of a failed step would mix with that of its fallback."""
+    ctx = FakeContext()
+    has_ended = asyncio.Event()
+    left: list[asyncio.Task[str]] = []
+
+    async def emit_later() -> str:
+        await has_ended.wait()
+        await ctx.emit("late")
+        return ctx.idempotency_key
+
+    async def leave_task() -> None:
+        left.append(asyncio.create_task(emit_later()))
+        assert not fails
+
+    with suppress(AssertionError):
+        await ctx.step.options(max_attempts=1)("leave", leave_task)
+    has_ended.set()
+    (key,) = await asyncio.gather(*left, return_exceptions=True)
+
+    assert ctx.emitted == ([] if fails else ["late"])
+    assert (key == ctx.idempotency_key) is not fails
+
+
+async def test_a_replay_notices_that_a_child_would_get_other_arguments() -> None:
+    """It would otherwise take the old child's result for that of the new arguments."""
+    calls.clear()
+
+    @Agent("a").task
+    async def handler(ctx: Context) -> None:
+        await ctx.spawn("child", {"n": len(calls)})
+        await ctx.step("call", flaky, "call")
+
+    with pytest.raises(InvalidInput, match="another name or other arguments"):
+        await handler(FakeContext())
+
+
+async def test_parallel_calls_without_a_key_are_told_so() -> None:
+    """The message has no key to name."""
+    ctx = FakeContext()
+
+    async def branch() -> str:
+        return await ctx.spawn("child")
+
+    _, error = await asyncio.gather(branch(), branch(), return_exceptions=True)
+
+    assert "ctx.spawn is called without a key" in str(error)

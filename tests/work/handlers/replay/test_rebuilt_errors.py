@@ -7,9 +7,12 @@ import subprocess
 import sys
 import threading
 from dataclasses import dataclass
+from datetime import timedelta
 from decimal import Decimal
 from http import HTTPStatus
+from typing import Any
 
+import httpx
 import pydantic
 import pytest
 
@@ -35,6 +38,22 @@ class Locked(Exception):
         return f"locked: {self.lock.locked()}"
 
 
+class Slotted(Exception):
+    """Has an attribute that is not in its `__dict__`."""
+
+    __slots__ = ("hint",)
+
+    def __init__(self) -> None:
+        self.hint = None
+
+
+class Shop:
+    """Has an error that is no attribute of its module."""
+
+    class Closed(Exception):
+        """The error."""
+
+
 @pytest.mark.parametrize(
     ("error", "attributes"),
     [
@@ -48,6 +67,9 @@ class Locked(Exception):
         (ExceptionGroup("two", [KeyError(1), OSError("x")]), ["exceptions"]),
         (ValueError("\ud800"), ["args"]),
         (Locked(), []),
+        (TimeoutError(timedelta(seconds=90), KeyError("inner")), ["args"]),
+        (Slotted(), ["hint"]),
+        (Shop.Closed(), []),
     ],
     ids=lambda value: type(value).__name__,
 )
@@ -81,3 +103,49 @@ def test_a_stored_name_is_neither_imported_nor_called(name: str) -> None:
 
     assert type(load_exception(body)).__name__ == "LookupError"
     assert "tabnanny" not in sys.modules
+
+
+def copy_of(error: Exception) -> Any:
+    return load_exception(dump_exception(error))
+
+
+def test_an_http_error_keeps_its_response_but_no_credentials() -> None:
+    """Handlers look at the status, and whoever may read the task can read its journal."""
+    request = httpx.Request("POST", "https://ann:hunter2@shop.test/pay?key=hunter2")
+    headers = {"Retry-After": "7", "Set-Cookie": "session=hunter2"}
+    response = httpx.Response(429, headers=headers, text="slow down", request=request)
+    error = httpx.HTTPStatusError("refused", request=request, response=response)
+
+    copy = copy_of(error)
+
+    assert (copy.request.method, copy.request.url) == ("POST", "https://shop.test/pay")
+    assert (copy.response.status_code, copy.response.text) == (429, "slow down")
+    assert copy.response.headers["retry-after"] == "7"
+    assert b"hunter2" not in dump_exception(error)
+
+
+def test_a_stored_request_cannot_name_another_module() -> None:
+    """Whoever can write to Redis must not choose what the worker calls."""
+    body = dump_exception(OSError(httpx.Request("GET", "https://shop.test")))
+
+    assert load_exception(body.replace(b'"httpx"', b'"json"')).args == (None,)
+
+
+def test_what_has_no_bound_is_left_out() -> None:
+    """That is a large attribute, and errors inside errors that lead back to themselves."""
+    error: Any = OSError()
+    error.small, error.large = "x" * 60_000, "x" * 70_000
+    assert [hasattr(copy_of(error), name) for name in ("small", "large")] == [True, False]
+
+    circular: Any = KeyError()
+    circular.__cause__ = circular.last_error = circular
+    innermost = copy_of(circular).last_error.last_error.last_error.last_error
+    assert innermost.__cause__ is None
+    assert not hasattr(innermost, "last_error")
+
+
+def test_a_class_is_told_from_its_base_of_the_same_name() -> None:
+    """Some libraries derive such classes, and an `except` may name either."""
+    namesake = type("Slotted", (Slotted,), {"__module__": __name__})
+
+    assert type(copy_of(namesake())) is namesake

@@ -4,6 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from coordq import Agent, Context
+from coordq.errors import Conflict
+from coordq.testing import FakeContext
+from coordq.work.handlers.replay.waits import COPIED_MAX
 from coordq.work.tasks.audit._sync.api import Audit
 from coordq.work.tasks.calls.finish import TaskOutcome
 from tests.work.handlers.waits.wait_helpers import suspend, suspended_task, wait, wait_result
@@ -128,3 +132,27 @@ def test_an_audit_resumes_a_wait_whose_pages_have_stopped(
     Audit(shard.engine).run()
 
     assert (shard.state(waiter), count_edges(shard, ids, waiter)) == ("ready", 0)
+
+
+@pytest.mark.parametrize("has_run_again", [False, True])
+async def test_a_replay_reads_large_results_again_and_refuses_changed_ones(
+    *, has_run_again: bool
+) -> None:
+    """They are too large for the journal, which keeps only their digests, and short errors."""
+    report = ["x" * COPIED_MAX]
+
+    @Agent("a").task
+    async def parent(ctx: Context) -> list[str]:
+        children = [await ctx.spawn("report"), await ctx.spawn("broken")]
+        results = await ctx.wait_for(children, return_errors=True)
+        if has_run_again:
+            report[0] = "changed"
+        await ctx.step("fails once", lambda: 1 / (ctx.attempt - 1))
+        return [results[0][0], type(results[1]).__name__]
+
+    ctx = FakeContext(results={"report": report, "broken": KeyError()})
+    if has_run_again:
+        with pytest.raises(Conflict, match="has run again"):
+            await parent(ctx)
+    else:
+        assert await parent(ctx) == [*report, "TaskFailed"]

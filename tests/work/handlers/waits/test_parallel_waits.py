@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Generator, Iterator
 from concurrent import futures
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Any
@@ -14,6 +14,8 @@ import coordq
 from coordq import Agent, Client, Context, Middleware, SyncContext
 from coordq.errors import TaskFailed
 from coordq.testing import InProcessWorker
+from coordq.work.handlers.replay import suspension
+from coordq.work.tasks.stored_waits import CONDITIONS_MAX, PROPOSAL_MAX
 from tests.work.handlers.waits.wait_helpers import reach
 
 agent = Agent("parallel")
@@ -118,7 +120,29 @@ async def forget_loser(ctx: Context, busy_s: float) -> Any:
     return await ctx.step("go on", asyncio.sleep, 0, winner)
 
 
+async def in_generator(call: Any) -> None:
+    """Hides a timeout behind `async for`."""
+
+    async def results() -> AsyncIterator[Any]:
+        yield await asyncio.wait_for(call, HOUR)
+
+    async for _ in results():
+        pass
+
+
+class TimedAwaitable:
+    """Hides a timeout behind `__await__`."""
+
+    def __init__(self, call: Any) -> None:
+        self.call = call
+
+    def __await__(self) -> Generator[Any, None, None]:
+        yield from within(asyncio.timeout(HOUR), self.call).__await__()
+
+
 REFUSED: dict[str, Any] = {
+    "async for": lambda _, wait: in_generator(wait),
+    "awaitable": lambda _, wait: TimedAwaitable(wait),
     "timeout": lambda _, wait: within(asyncio.timeout(HOUR), wait),
     "hidden timeout": lambda _, wait: within(own_timeout(), in_group(wait)),
     "wait_for": lambda _, wait: asyncio.wait_for(wait, HOUR),
@@ -264,3 +288,42 @@ def test_threads_wait_together(client: Client) -> None:
     for name in "dc":
         client.tasks.signal(name, name, ttl=60)
     assert client.tasks.result(task_id, timeout=30) == ["c", "d"]
+
+
+@agent.task
+async def beside_endless_work(ctx: Context) -> None:
+    """Awaits its wait, and work that never ends."""
+    await asyncio.gather(ctx.wait_signal("never"), asyncio.sleep(HOUR))
+
+
+def test_work_outside_steps_holds_up_a_wait_only_for_a_while(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Then an awaited wait suspends the task, a loser is ignored, and any other is refused."""
+    monkeypatch.setattr(suspension, "BUSY_MAX_S", 0)
+    reach(client, beside_endless_work.enqueue(client).id)
+
+    task_id = reach(client, forget_loser.enqueue(client, 0.06).id)
+    client.tasks.signal("c", "won")
+    assert client.tasks.result(task_id, timeout=60) == "won"
+
+    with pytest.raises(TaskFailed, match="runs in the background"):
+        background.enqueue(client).result(60)
+
+
+@agent.task
+async def ask_many(ctx: Context, count: int, size: int) -> None:
+    """Waits for several approvals at once."""
+    await asyncio.gather(*(ctx.wait_approval(str(n), proposal="x" * size) for n in range(count)))
+
+
+@pytest.mark.parametrize(
+    ("count", "size", "asked"), [(CONDITIONS_MAX + 1, 0, CONDITIONS_MAX), (3, PROPOSAL_MAX - 9, 2)]
+)
+def test_too_many_waits_for_one_call_begin_later(
+    client: Client, count: int, size: int, asked: int
+) -> None:
+    """A call of a script has to stay short."""
+    task_id = reach(client, ask_many.enqueue(client, count, size).id)
+
+    assert len(client.tasks.approvals(task_id)) == asked

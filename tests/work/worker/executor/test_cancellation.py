@@ -12,9 +12,11 @@ from typing import Any
 
 import pytest
 
+from coordq import Batch
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.context import Context
 from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.worker.executor import run_threads
 from coordq.work.worker.executor.executor import Executor
 from tests.claims import (
     agent_of,
@@ -24,7 +26,7 @@ from tests.claims import (
     executed,
     outcome_of,
 )
-from tests.waiting import wait_until
+from tests.waiting import wait_until, wait_until_async
 
 
 def test_async_handler_is_cancelled_at_its_timeout_and_retried() -> None:
@@ -237,3 +239,131 @@ def test_cancellation_of_the_executor_itself_is_passed_on() -> None:
 
     executed(agent, steps)
     assert log == ["cleaned up"]
+
+
+@pytest.mark.parametrize(("name", "is_stuck"), [("poll", True), ("@a.poll", False)])
+async def test_a_task_that_swallows_three_cancellations_is_given_up(
+    name: str, *, is_stuck: bool
+) -> None:
+    """A listener is not: its delivery would not count, and it could end child after child."""
+    agent = Agent("a")
+    caught: asyncio.Queue[None] = asyncio.Queue()
+    may_end = asyncio.Event()
+
+    async def poll() -> None:
+        while not may_end.is_set():
+            try:
+                await may_end.wait()
+            except asyncio.CancelledError:
+                caught.put_nowait(None)
+
+    agent.task(poll)
+    agent.on("topic")(poll)
+    executor = Executor([agent], grace_s=0.001)
+    claim = claim_of(name)
+    run = asyncio.create_task(executor.run(claim))
+    await asyncio.sleep(0)
+
+    executor.cancel(claim.key)
+    assert await executor.give_up(claim.key) is None
+    for _ in range(3):
+        await caught.get()
+
+    assert executor.threads.stuck_keys() == ({claim.key} if is_stuck else set())
+    outcome = await executor.give_up(claim.key)
+    assert (outcome.kind if outcome else None) == ("cancelled" if is_stuck else None)
+    may_end.set()
+    await run
+
+
+@pytest.mark.parametrize("threads", [1, 2])
+async def test_a_stuck_thread_blocks_the_tasks_that_have_no_other_one(
+    monkeypatch: pytest.MonkeyPatch, threads: int
+) -> None:
+    """The child need not wait for those. One that is cancelled meanwhile ends, and never begins."""
+    monkeypatch.setattr(run_threads, "STUCK_AFTER_S", 0)
+    begun: list[int] = []
+    may_end = threading.Event()
+
+    def block(n: int) -> None:
+        begun.append(n)
+        may_end.wait(60)
+
+    agent, task = agent_of(block)
+    executor = Executor([agent], threads=threads)
+    claims = [claim_of(task, n=n) for n in range(3)]
+    runs = [asyncio.create_task(executor.run(claim)) for claim in claims]
+    await wait_until_async(lambda: len(begun) == threads)
+
+    executor.cancel(claims[2].key)
+    assert error_of(await runs[2])["reason"] == "cancelled"
+    assert not runs[0].done()
+    executor.cancel(claims[0].key)
+    await wait_until_async(executor.threads.stuck_keys)
+    blocked = executor.threads.blocked_keys()
+    may_end.set()
+    await asyncio.gather(*runs)
+    await executor.close()
+
+    assert blocked == {claim.key for claim in claims[: 2 if threads == 1 else 1]}
+    assert sorted(begun) == [0, 1]
+
+
+async def test_a_stopped_run_does_not_wait_for_a_thread_that_it_never_awaited() -> None:
+    """Libraries start such threads on purpose."""
+    may_end = threading.Event()
+    background: list[asyncio.Future[bool]] = []
+
+    async def handler() -> None:
+        background.append(asyncio.get_running_loop().run_in_executor(None, may_end.wait, 60))
+        await asyncio.Event().wait()
+
+    agent, task = agent_of(handler)
+    executor = Executor([agent])
+    executor.threads.watch_loop()
+
+    assert error_of(await executor.run(claim_of(task, timeout_ms=1)))["reason"] == "timeout"
+    may_end.set()
+    assert await background[0]
+
+
+@pytest.mark.parametrize(("cancelled", "calls"), [([0], [[1]]), ([0, 1], [])])
+async def test_a_task_that_is_cancelled_as_its_batch_fills_is_left_out(
+    cancelled: list[int], calls: list[list[int]]
+) -> None:
+    """It does not wait for that call either. If no task is left, there is no call."""
+    made: list[list[int]] = []
+    may_end = asyncio.Event()
+
+    async def handler(n: list[int]) -> None:
+        made.append(n)
+        await may_end.wait()
+
+    agent, task = agent_of(handler, batch=Batch(size=2))
+    executor = Executor([agent])
+    claims = [claim_of(task, n=n) for n in range(2)]
+    runs = [asyncio.create_task(executor.run(claim)) for claim in claims]
+    await asyncio.sleep(0)
+
+    for index in cancelled:
+        executor.cancel(claims[index].key)
+    assert error_of(await runs[0])["reason"] == "cancelled"
+    may_end.set()
+    await runs[1]
+    await executor.close()
+
+    assert made == calls
+
+
+def test_a_batch_that_cancels_its_own_call_fails_its_tasks() -> None:
+    """They would wait for their results for ever."""
+
+    async def handler(n: list[int]) -> None:
+        call = asyncio.current_task()
+        assert call is not None
+        call.cancel()
+        await asyncio.sleep(len(n))
+
+    agent, task = agent_of(handler, batch=Batch(size=1))
+
+    assert error_of(outcome_of(agent, claim_of(task, n=1)))["type"] == "CancelledError"

@@ -13,15 +13,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from coordq import Depends, Middleware
 from coordq.base import clock
-from coordq.errors import CoordqError, InvalidInput
+from coordq.errors import CoordqError, InvalidArguments, InvalidInput, Refused
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.context import Context
 from coordq.work.tasks.backoff import Backoff
+from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.control_exceptions import Reject, Retry, Snooze
 from coordq.work.tasks.progress import Progress
-from coordq.work.worker.executor.executor import Executor
+from coordq.work.worker.executor.executor import Executor, current_context
+from coordq.work.worker.executor.outcomes import result_too_large
 from tests.claims import (
     RecordingReporter,
     agent_of,
@@ -403,3 +406,138 @@ def test_thousand_parallel_tasks_leave_nothing_behind() -> None:
     kinds = executed(agent, steps)
 
     assert (kinds.count("retry"), kinds.count("succeeded")) == (667, 333)
+
+
+async def test_an_integration_finds_the_context_of_the_async_task_that_calls_it() -> None:
+    """Also beside other executors. A listener has none, and a thread could not store steps."""
+    agent = Agent("a")
+    found: list[Any] = []
+
+    async def look() -> None:
+        ctx = current_context()
+        found.append(ctx and ctx.name)
+
+    def look_on_own_loop() -> None:
+        with pytest.raises(Refused, match="runs an agent in a thread"):
+            asyncio.run(look())
+
+    @agent.task
+    async def in_thread() -> None:
+        await asyncio.to_thread(look_on_own_loop)
+
+    @agent.task
+    def sync() -> None:
+        with pytest.raises(Refused, match="runs an agent in a thread"):
+            current_context()
+
+    agent.task(look)
+    agent.on("topic")(look)
+    executors = [Executor([agent]), Executor([agent])]
+    for executor in executors:
+        for name in ("look", "@a.look", "in_thread", "sync"):
+            outcome = await executor.run(claim_of(name))
+            assert outcome is not None
+            assert outcome.kind == "succeeded"
+        await executor.close()
+
+    assert found == ["look", None] * 2
+
+
+async def test_a_dump_shows_where_async_handlers_wait(caplog: pytest.LogCaptureFixture) -> None:
+    """It has their lines, and none of coordq. The stacks of threads are written elsewhere."""
+    agent = Agent("a")
+    may_end = asyncio.Event()
+
+    async def wait() -> None:
+        await may_end.wait()
+
+    agent.task(wait)
+    agent.on("topic")(wait)
+    executor = Executor([agent])
+    task, message = claim_of("wait"), claim_of("@a.wait")
+    runs = asyncio.gather(executor.run(task), executor.run(message))
+    await asyncio.sleep(0)
+
+    executor.log_stacks()
+    may_end.set()
+    await runs
+
+    of_task, of_message = caplog.messages
+    assert of_task.startswith(f"task {task.id} (wait) waits at")
+    assert of_message.startswith(f"message {message.id} (@a.wait) waits at")
+    assert "await may_end.wait()" in of_task
+    assert "in _outcome" not in of_task
+
+
+async def test_a_task_without_a_handler_here_is_not_failed_for_its_inputs() -> None:
+    """A newer worker may be able to run it."""
+    outcome = await Executor([]).refuse(claim_of("new"), InvalidArguments("they are gone"))
+
+    assert outcome.kind == "snooze"
+
+
+@pytest.mark.parametrize(
+    ("name", "max_bytes", "is_advised"),
+    [("job", 100, True), ("job", VALUE_MAX, False), ("@a.job", 100, False)],
+)
+def test_the_blob_store_is_advised_only_where_it_would_help(
+    name: str, max_bytes: int, *, is_advised: bool
+) -> None:
+    """It takes no replies to messages, and has a limit itself."""
+    agent = Agent("a")
+
+    @agent.on("topic")
+    def job() -> None: ...
+
+    agent.task(job)
+    handler = Executor([agent]).handlers[name]
+
+    assert ("BLOB_URL" in str(result_too_large(handler, max_bytes + 1, max_bytes))) is is_advised
+
+
+@pytest.mark.parametrize("fails_too", [False, True])
+def test_the_error_of_a_handler_is_not_hidden_by_that_of_a_dependency(
+    caplog: pytest.LogCaptureFixture, *, fails_too: bool
+) -> None:
+    """The second one is logged, unless it is the first one passed on."""
+
+    class Session:
+        async def __aenter__(self) -> None: ...
+
+        async def __aexit__(self, _kind: object, error: BaseException, _trace: object) -> None:
+            raise OSError if fails_too else error
+
+    async def handler(_session: None = Depends(Session)) -> None:
+        raise KeyError
+
+    assert error_of(end_of(handler))["type"] == "KeyError"
+    assert ("closing a dependency failed" in caplog.text) is fails_too
+
+
+def test_a_sync_wrapper_may_answer_in_place_of_the_handler() -> None:
+    """So does a cache. An attribute with a name like that of a hook is no mistake."""
+
+    class Cache(Middleware):
+        after_runs = 0
+
+        def wrap_run(self, ctx: Context, call_next: Any) -> Any:
+            return "cached"
+
+    agent = Agent("a", middleware=[Cache()])
+
+    @agent.task
+    async def compute() -> str:
+        return "computed"
+
+    assert outcome_of(agent, claim_of(compute)).body == b'"cached"'
+
+
+def test_a_total_timeout_applies_in_full_if_what_is_left_is_unknown() -> None:
+    """That is so for a claim that was not made by a worker's own call."""
+
+    def left(ctx: Context) -> float | None:
+        return ctx.remaining()
+
+    outcome = end_of(left, total_timeout_ms=3_600_000, timeout_ms=7_200_000)
+
+    assert 3000 < float(outcome.body) <= 3600
