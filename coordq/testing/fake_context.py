@@ -17,6 +17,7 @@ from coordq.base.json_fields import read_json
 from coordq.base.signatures import read_signature
 from coordq.errors import CoordqError
 from coordq.testing.fake_backend import NOT_GIVEN, FakeBackend
+from coordq.testing.inline_threads import is_loop_running
 from coordq.work.handlers import run_control
 from coordq.work.handlers.context import Context, sending_method
 from coordq.work.handlers.handler import Handler
@@ -298,7 +299,7 @@ class FakeContext(Context[Any]):
     def _is_awaited(self) -> bool:
         # A listener is a plain function, so only its caller shows whether it is async.
         if self._handler is None and self._step is None:
-            self._asynchronous = _on_event_loop()
+            self._asynchronous = is_loop_running()
         return super()._is_awaited()
 
 
@@ -348,14 +349,6 @@ def _repeat(handler: Handler, call: partial[Any]) -> Iterator[Callable[[], Any]]
     while True:
         bound.arguments.update(copy.deepcopy(originals))
         yield partial(call.func, *bound.args, **bound.kwargs)
-
-
-def _on_event_loop() -> bool:
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True
 
 
 def _no_client(_: object, /) -> Any:

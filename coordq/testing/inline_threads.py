@@ -27,7 +27,7 @@ Work = Callable[["InlinePool"], Coroutine[Any, Any, T]]
 
 def run_in_this_thread(work: Work[T]) -> T:
     """Runs `work` for a caller that blocks, with a pool whose thread is the caller's."""
-    if _is_loop_running():
+    if is_loop_running():
         return _run_beside_blocked_loop(work)
     if "django.db" in sys.modules:
         from asgiref.sync import async_to_sync
@@ -45,7 +45,8 @@ async def run_on_this_loop(work: Work[T]) -> T:
     return await work(InlinePool(lambda call: sync_to_async(call)()))
 
 
-def _is_loop_running() -> bool:
+def is_loop_running() -> bool:
+    """Returns whether the calling thread runs an event loop."""
     try:
         asyncio.get_running_loop()
     except RuntimeError:

@@ -474,10 +474,9 @@ class _WorkerScopedValue:
             self._ready.cancel()
             return
         # A StopIteration cannot travel through a future, nor may a SystemExit stop the loop.
-        carried = error if isinstance(error, Exception) else RuntimeError(repr(error))
-        if isinstance(carried, StopIteration):
-            carried = RuntimeError(repr(error))
-        self._ready.set_exception(carried)
+        if isinstance(error, StopIteration) or not isinstance(error, Exception):
+            error = RuntimeError(repr(error))
+        self._ready.set_exception(error)
         self._ready.exception()  # marks it as seen, in case nobody waits any more
 
     async def close(self, timeout_s: float) -> None:

@@ -37,6 +37,7 @@ from typing import Any, Final
 from coordq.base.wording import closest
 from coordq.errors import invalid_agent
 from coordq.work.handlers.context import Context
+from coordq.work.handlers.injection import function_name
 from coordq.work.tasks.control_exceptions import ControlException, Suspended
 
 CallNext = Callable[[], Awaitable[Any]]
@@ -163,7 +164,7 @@ class Hooks:
             except (asyncio.CancelledError, GeneratorExit, Suspended):
                 raise
             except BaseException:  # noqa: BLE001 - as promised in the module's docstring
-                _log.exception("%s failed", _name_of(hook))
+                _log.exception("%s failed", function_name(hook))
 
     def wrap(self, ctx: Context, run: CallNext) -> CallNext:
         """Puts `run` inside every `wrap_run`."""
@@ -182,7 +183,7 @@ class Hooks:
             try:
                 hook(task, handle)
             except Exception:  # noqa: BLE001 - as promised in the module's docstring
-                _log.exception("%s failed", _name_of(hook))
+                _log.exception("%s failed", function_name(hook))
 
 
 def _bind_hook(hook: Hook, ctx: Context, run: CallNext) -> CallNext:
@@ -220,7 +221,3 @@ def _check_middleware(middleware: object) -> None:
             raise invalid_agent(
                 f"{type(middleware).__name__}.{name} is not a hook: did you mean {meant}?"
             )
-
-
-def _name_of(hook: Hook) -> str:
-    return str(getattr(hook, "__qualname__", hook))

@@ -324,7 +324,7 @@ class ChildPool:
 
     async def replace_all(self) -> None:
         """Replaces every child, and starts those that are missing."""
-        for child in [child for child in self.children if not child.replaced]:
+        for child in list(self.children):
             await self.replace(child)
         alive_indexes = {child.index for child in self.children if child.alive}
         for index in range(self._settings.processes):

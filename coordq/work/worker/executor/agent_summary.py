@@ -32,9 +32,7 @@ def task_modules(agents: Sequence[Agent]) -> dict[str, dict[str, str]]:
 
 def task_queues(agents: Sequence[Agent]) -> list[str]:
     """Returns the queues that the agents and their tasks name."""
-    handlers = [handler for agent in agents for handler in agent.handlers.values()]
-    named = [getattr(handler.options, "queue", None) for handler in handlers]
-    queues = [queue for queue in named if queue]
+    queues = [handler.options.queue for agent in agents for handler in agent.handlers.values()]
     for agent in agents:
         queues.extend(agent.more_queues)
     return queues

@@ -58,7 +58,7 @@ class _PendingBatch:
     def __init__(self) -> None:
         self.items: list[_BatchItem] = []
         self.bytes = 0
-        self.timer: asyncio.TimerHandle | None = None
+        self.timer: asyncio.TimerHandle
         self.run: Execution | None = None
         """The call, once it has begun."""
         self.ended = asyncio.Event()
@@ -157,12 +157,9 @@ class TaskBatcher:
         pending.bytes -= len(item.run.claim.args)
 
     def _start_call(self, handler: Handler, pending: _PendingBatch) -> None:
-        if self._open.get(handler.name) is pending:
-            del self._open[handler.name]
-        if pending.timer is not None:
-            pending.timer.cancel()
-        if pending.items:
-            self._calls.start(self._call(handler, pending))
+        del self._open[handler.name]
+        pending.timer.cancel()
+        self._calls.start(self._call(handler, pending))
 
     async def _call(self, handler: Handler, pending: _PendingBatch) -> None:
         """Calls the handler, and gives each task its result."""

@@ -534,9 +534,7 @@ class ChildMain:
             self._cut_off.add(shard)
             silence = format_duration(silent_s * 1000)
             _log.error("no heartbeat was answered for %s: cancelling what runs", silence)
-        self._runner.cancel_all(
-            LOST, where=lambda active: shard_of(active.claim.id) == shard and not active.ended
-        )
+        self._runner.cancel_all(LOST, where=lambda active: shard_of(active.claim.id) == shard)
 
     # -- shutting down -------------------------------------------------------------------------
 
@@ -625,10 +623,8 @@ class ChildMain:
         async def release_all() -> None:
             for shard in range(self._engine.shards):
                 on_shard = [member for member in members if shard_of(member) == shard]
-                pages = list(chunks(on_shard, SMALL_PAGE))
-                if not pages:
-                    pages = [[]]  # the call also releases claims whose reply was lost
-                for page in pages:
+                # Without claims, one call still releases those whose reply was lost.
+                for page in list(chunks(on_shard, SMALL_PAGE)) or [[]]:
                     await self._engine.run(release(shard, page, claimants=claimants))
 
         await last_call(release_all(), f"{len(members)} claims could not be given back", log=_log)

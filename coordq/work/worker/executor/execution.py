@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Final
 from coordq.base import clock
 from coordq.base.terminal import printable
 from coordq.work.handlers import run_control
+from coordq.work.handlers.replay.identity import running_task
 from coordq.work.tasks.stored_error import TimedOut, is_own_frame
 from coordq.work.worker.executor.outcomes import attempts_of
 from coordq.work.worker.executor.stop_reasons import GIVEN_BACK, LOST, SUSPENDED, TIMEOUT
@@ -39,14 +40,6 @@ STUCK_CANCELLATIONS: Final = 3
 """A handler that needs so many is stuck. The second one may only have to end a slow cleanup."""
 
 _log: Final = logging.getLogger("coordq.worker")
-
-
-def is_current_task(task: asyncio.Task[Any] | None) -> bool:
-    """Returns whether the caller runs in this asyncio task, and not in the garbage collector."""
-    try:
-        return asyncio.current_task() is task
-    except RuntimeError:
-        return False
 
 
 class Execution:
@@ -92,8 +85,8 @@ class Execution:
 
     @property
     def is_current(self) -> bool:
-        """Whether the current asyncio task is the one of this run."""
-        return is_current_task(self.task)
+        """Whether the caller runs in its asyncio task, and not in the garbage collector."""
+        return running_task() is self.task
 
     @property
     def ignores_cancellation(self) -> bool:

@@ -600,10 +600,10 @@ class Executor:
         """
         wait = run.suspension
         assert wait is not None
-        if run.ctx is not None:
-            run_control.note_exit(run.ctx, wait)
-            if error is not None and error is not wait:
-                run_control.note_exit(run.ctx, error)
+        assert run.ctx is not None
+        run_control.note_exit(run.ctx, wait)
+        if error is not None and error is not wait:
+            run_control.note_exit(run.ctx, error)
         run.mark_ended()
         if isinstance(wait, WaitRefused):
             outcome = self._error_outcome(run, wait.error, "exception")
@@ -617,7 +617,7 @@ class Executor:
         if isinstance(wait, StepRetry):
             outcome = outcomes.of_step_retry(run.claim, wait)
             return await self._call_end_hooks(run, outcome, wait.error)
-        if run.handler.hooks.has_run_hooks and run.ctx is not None:
+        if run.handler.hooks.has_run_hooks:
             await self._middleware.notify(run.handler.hooks, "on_suspend", run.ctx, wait=wait)
         return outcomes.suspended(run.claim, wait)
 

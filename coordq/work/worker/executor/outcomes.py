@@ -30,7 +30,6 @@ from coordq.errors import (
     InvalidInput,
     PayloadTooLarge,
     Refused,
-    is_error,
 )
 from coordq.work.handlers.middleware import AttemptError
 from coordq.work.handlers.replay.final_errors import causes, is_final
@@ -161,8 +160,6 @@ def _postponed(
         try:
             limit = encode_limit_name(error.key)
         except InvalidInput as invalid_name:
-            if not is_error(invalid_name, "invalid-limit"):
-                raise
             return failed(claim, invalid_name, "exception")
     else:
         limit = next(iter(claim.spec.limits), "")

@@ -23,13 +23,13 @@ from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.ids import shard_of
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import CoordqError, InvalidInput, UnrecognizedData, is_error
+from coordq.work.handlers.replay.identity import running_task
 from coordq.work.tasks.calls.claim import Claim, ClaimResult
 from coordq.work.tasks.calls.finish import DECODED_MAX, TaskOutcome
 from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.calls.task_data import start_suspect
 from coordq.work.tasks.payload import PAYLOAD_MAX
 from coordq.work.worker.agent_counters import AgentCounterTable
-from coordq.work.worker.executor.execution import is_current_task
 from coordq.work.worker.executor.input_loader import InputLoader, needs_inputs
 from coordq.work.worker.executor.outcomes import failed, released, snoozed
 from coordq.work.worker.executor.progress_reporter import ProgressReporter
@@ -280,7 +280,7 @@ class TaskRunner:
         try:
             outcome = await self._executor.run(claim)
         except (asyncio.CancelledError, GeneratorExit) as error:
-            if isinstance(error, GeneratorExit) and not is_current_task(active.task):
+            if isinstance(error, GeneratorExit) and running_task() is not active.task:
                 raise  # nobody awaits this run any more
             # Without a reason, the handler has cancelled or closed the asyncio task of its run.
             if not active.reason:
