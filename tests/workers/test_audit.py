@@ -323,3 +323,22 @@ def test_a_file_cannot_choose_any_codec(codec: str, tmp_path: Path) -> None:
 
     with pytest.raises(Reject, match="does not decode"):
         audit.audit_file(str(tmp_path / "a.py"))
+
+
+def test_a_summary_of_files_without_functions_has_no_division_by_zero() -> None:
+    """Files that could not be read are counted apart, and a last line needs no line break."""
+    file = audit.measure("empty.py", "x = 1\ny = 2")
+
+    summary = audit.audit_summary([file, None], [[], None])
+
+    assert (file.lines, summary.missing, summary.complexity_mean) == (2, 1, 0)
+    assert (summary.docstring_coverage, audit.audit_summary([]).docstring_coverage) == (0, 1)
+
+
+def test_a_loop_in_an_else_is_nested_but_an_elif_is_not() -> None:
+    """Python's syntax tree has both in the same place."""
+
+    def depth(rest: str) -> int:
+        return int(audit._depth(ast.parse(f"def f(a):\n  if a: pass\n  {rest}").body[0]))
+
+    assert (depth("elif a: pass"), depth("else:\n    while a: pass")) == (1, 2)

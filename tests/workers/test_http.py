@@ -497,7 +497,17 @@ def test_a_server_cannot_choose_a_costly_encoding(site: Site) -> None:
     site.pages["/1"] = (200, {"content-encoding": "gzip"}, gzip.compress(b"a"))
     site.pages["/2"] = (200, {"content-encoding": "gzip, gzip"}, gzip.compress(gzip.compress(b"a")))
     site.pages["/3"] = (200, {"content-type": "text/plain; charset=punycode"}, b"abc")
+    site.pages["/4"] = (200, {"content-encoding": "zstd"}, b"")
 
-    once, twice, text = asyncio.run(fetch_all(*map(site.url, site.pages)))
+    once, twice, text, zstd = asyncio.run(fetch_all(*map(site.url, site.pages)))
 
-    assert (once.bytes, type(twice), text.text) == (1, Reject, "abc")
+    assert (once.bytes, type(twice), text.text, type(zstd)) == (1, Reject, "abc", Reject)
+
+
+def test_json_is_text_and_a_port_out_of_range_is_no_address(site: Site) -> None:
+    """Neither needs a retry or a download."""
+    site.pages["/data"] = (200, {"content-type": "application/json"}, b"{}")
+
+    assert fetch(site.url("/data")).text == "{}"
+    with pytest.raises(Reject, match="is not an http"):
+        fetch("http://127.0.0.1:65536/")

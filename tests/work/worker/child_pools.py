@@ -1,12 +1,25 @@
-"""The child processes of a worker, without the rest of it."""
+"""A worker, or only its pool of children, on the event loop of a test."""
 
 from __future__ import annotations
 
-from typing import Any
+import asyncio
+import socket
+from collections.abc import AsyncIterator
+from concurrent.futures import Future
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from typing import Any, Self
 
+from coordq import Agent, Client
 from coordq.engine.async_engine import AsyncEngine
+from coordq.testing.child_thread import ChildThread
+from coordq.work.process.shutdown import ShutdownStage
+from coordq.work.worker import ipc
 from coordq.work.worker.child_pool import ChildPool
+from coordq.work.worker.child_process import ChildPhase
 from coordq.work.worker.settings import WorkerSettings
+from coordq.work.worker.worker import Worker
+from tests.waiting import wait_until_async
 
 
 def child_pool_of(engine: AsyncEngine, settings: WorkerSettings, **options: Any) -> ChildPool:
@@ -19,3 +32,96 @@ def child_pool_of(engine: AsyncEngine, settings: WorkerSettings, **options: Any)
         on_change=lambda: None,
         **options,
     )
+
+
+READY: dict[str, Any] = {
+    "event": "ready",
+    "agents": [],
+    "profiles": [],
+    "queues": ["default"],
+    "schedules": {},
+    "modules": {},
+    "groups": [],
+    "example": "",
+}
+
+
+class SilentChild(ChildThread):
+    """A child that runs no code. The test holds the other end of its socket."""
+
+    _peer: socket.socket
+
+    @classmethod
+    async def open(cls, _settings: WorkerSettings, **identity: Any) -> Self:
+        """Takes the place of `ChildProcess.spawn`."""
+        child = cls(**identity)
+        child._exit_code = Future()
+        ours, child._peer = socket.socketpair()
+        child._peer.setblocking(False)  # noqa: FBT003 - the name says what it is
+        child._ipc = await ipc.IPCConnection.open(ours)
+        return child
+
+    def say(self, **message: Any) -> None:
+        """Sends a message to the parent."""
+        ipc.send(self._peer, message)
+
+    async def serve(self, **fields: Any) -> None:
+        """Reports that it is ready, and waits until the parent knows that."""
+        self.say(**READY | fields)
+        await wait_until_async(lambda: self.queues)
+
+    def heard(self) -> list[str]:
+        """Returns the commands that the parent has sent since the last call."""
+        commands = []
+        with suppress(BlockingIOError):
+            while message := ipc.receive(self._peer):
+                commands.append(message["do"])
+        return commands
+
+    async def exit(self, code: int) -> None:
+        """Ends, and waits until the parent has noticed."""
+        self._exited(code)
+        await wait_until_async(lambda: self.phase is ChildPhase.EXITED)
+
+    def close(self) -> None:
+        super().close()
+        self._peer.close()
+
+
+class LoopWorker(Worker):
+    """A worker's parent on the event loop of the test."""
+
+    exit_code: asyncio.Task[int]
+
+    @property
+    def children(self) -> list[Any]:
+        return self._child_pool.children
+
+    def _watch_signals(self) -> None:
+        """Does nothing: they belong to the test."""
+
+
+def settings_of(client: Client, **settings: Any) -> WorkerSettings:
+    """The settings of a worker in the client's namespace, whose leases outlast the test."""
+    usual: dict[str, Any] = {"targets": (), "lease_s": 3600, "stall_after_s": 3600}
+    return WorkerSettings(
+        url=client.engine.address.url, namespace=client.namespace, **usual | settings
+    )
+
+
+@asynccontextmanager
+async def worker_of(client: Client, *agents: Agent, **settings: Any) -> AsyncIterator[LoopWorker]:
+    """Runs a worker with any settings. Its children are threads, or silent without agents."""
+    spawn: Any = partial(ChildThread.start, list(agents)) if agents else SilentChild.open
+    worker = LoopWorker(settings_of(client, **settings), name="w1", spawn=spawn)
+    worker.exit_code = asyncio.create_task(worker.run())
+    await wait_until_async(
+        lambda: worker.exit_code.done() or (hasattr(worker, "_child_pool") and worker.children)
+    )
+    try:
+        yield worker
+    finally:
+        if not worker.exit_code.done():
+            stage = ShutdownStage.STOPPING if agents else ShutdownStage.KILLED
+            worker._shutdown.advance(stage, "the test is over")
+        await worker.exit_code

@@ -14,7 +14,7 @@ from coordq import Client
 from coordq.engine import keys
 from coordq.work.worker import agent_counters
 from coordq.work.worker.agent_counters import AgentCounterTable
-from coordq.work.worker.agent_stats import AgentStats
+from coordq.work.worker.agent_stats import AgentStats, summarize
 from coordq.work.worker.heartbeat import COUNTERS
 from coordq.work.worker.shared_claim_table import AGENT_ROWS, SharedClaimTable
 from tests.fixtures.processes import NewWorker
@@ -185,3 +185,13 @@ def test_stats_outlive_workers(new_worker: NewWorker, client: Client, tmp_path: 
 
     assert counts(client, "ada") == (1, 1, 0, 0)
     assert client.agents.get("ada").success_percent == 50
+
+
+def test_damaged_entries_in_the_info_of_a_worker_are_left_out() -> None:
+    """The statistics of the other agents are still shown."""
+    info = {
+        "agents": ["a", {"name": 7}, {"name": "good"}],
+        "by_agent": {"bad": [], "good": {"succeeded": 1}},
+    }
+
+    assert [(stats.name, stats.succeeded) for stats in summarize([info])] == [("good", 1)]

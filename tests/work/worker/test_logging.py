@@ -8,12 +8,14 @@ import re
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from coordq import Client
 from coordq.base.blocking_waits import current_claims
-from coordq.work.process.logs import JSONFormatter, TextFormatter
+from coordq.work.process import logs
+from coordq.work.process.logs import JSONFormatter, TextFormatter, mask_record
 from tests.claims import claim_of
 from tests.fixtures.processes import NewWorker
 from tests.pages import read_example
@@ -217,3 +219,63 @@ def test_formats_name_the_tasks_of_a_batch_and_protect_their_own_fields() -> Non
     assert f" worker w1 [app] warning: task {first.id} and 1 more (embed): a" in line
     assert (entry["task_id"], entry["task_ids"]) == (first.id, [first.id, second.id])
     assert (entry["worker"], entry["extra_worker"]) == ("w1", "forged")
+
+
+def formatted(claim: Any, **fields: Any) -> tuple[str, dict[str, Any]]:
+    """A record of a handler, as text and as JSON."""
+    record = logging.makeLogRecord({"name": "app", **fields})
+    token = current_claims.set((claim,))
+    try:
+        mask_record(record)
+        return TextFormatter().format(record), json.loads(JSONFormatter().format(record))
+    finally:
+        current_claims.reset(token)
+
+
+def test_a_line_has_the_trace_of_its_task_and_the_extra_fields_as_they_are() -> None:
+    """A process without a name adds no field, and a value that JSON lacks becomes text."""
+    claim = claim_of("job", headers={"traceparent": f"00-{'a' * 32}-{'b' * 16}-01"})
+
+    text, entry = formatted(claim, msg="hi", order=7, path=Path("p"))
+
+    assert text.endswith(f"task {claim.id} (job) trace_id={'a' * 32} span_id={'b' * 16}: hi")
+    assert (entry["order"], entry["path"]) == (7, "p")
+    assert not {"worker", "extra_order"} & entry.keys()
+
+
+def test_secrets_of_a_task_are_masked_in_its_lines() -> None:
+    """A traceback without them stays an exception, which Sentry and the like need."""
+    claim = claim_of("job", password="hunter2hunter2")
+    error = KeyError("harmless")
+
+    text, entry = formatted(claim, msg="login with %s", args=("hunter2hunter2",))
+    assert "login with" in text
+    assert "hunter2" not in text + entry["message"]
+
+    record = logging.makeLogRecord({"exc_info": (KeyError, error, None)})
+    token = current_claims.set((claim,))
+    mask_record(record)
+    current_claims.reset(token)
+    assert record.exc_info
+
+
+def test_a_traceback_inside_a_message_is_shown_on_lines_of_its_own() -> None:
+    """RQ writes it there."""
+    text, _ = formatted(claim_of("job"), msg="failed\nTraceback (most recent call last):\n  here")
+
+    assert text.splitlines()[1:] == ["  | Traceback (most recent call last):", "  |   here"]
+
+
+def test_a_record_is_written_by_default_if_the_applications_handlers_pass_it_by(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    """That is so for a higher level, and for a handler above a logger that does not propagate."""
+    logger = logging.getLogger("coordq")
+    picky = logging.StreamHandler()
+    picky.setLevel(logging.ERROR)
+    logger.propagate, logger.handlers = False, [picky]
+    logger.addHandler(logs._DefaultHandler(JSONFormatter("w"), None))
+
+    logger.warning("careful")
+
+    assert json.loads(capsys.readouterr().err)["message"] == "careful"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import subprocess
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
@@ -18,7 +19,7 @@ from coordq.work.worker.recycling import RecyclingLimits
 from coordq.work.worker.settings import WorkerSettings
 from coordq.work.worker.shared_claim_table import ClaimPhase, CounterField, SharedClaimTable
 from coordq.work.worker.stall_detector import StallDetector
-from tests.work.worker.child_pools import child_pool_of
+from tests.work.worker.child_pools import SilentChild, child_pool_of
 
 
 @pytest.fixture
@@ -145,3 +146,45 @@ async def test_blocked_child_is_killed_for_a_timeout_that_it_cannot_enforce(
     assert child.stalled is (stall_after_s == 1)
     assert child.blamed == ({timed} if is_killed else None)
     assert (process.returncode != 0) is is_killed
+
+
+def test_burst_does_not_end_while_a_child_starts(children: list[ChildProcess]) -> None:
+    """It may have answered before it was replaced."""
+    done = asyncio.Event()
+    burst = Burst(done=done.set)
+    burst.restart(children)
+    children[1].phase = ChildPhase.STARTING
+
+    for round_number in (1, 2):
+        for child in children:
+            burst.on_idle(child, round_number, 0, children)
+
+    assert not done.is_set()
+
+
+@pytest.mark.parametrize("policy", ["report", "kill"])
+async def test_a_stall_is_reported_once_and_ends_by_a_tick_or_a_kill(
+    redis_url: str, namespace: str, policy: Any
+) -> None:
+    """The kill comes at twice the limit, and only if the policy asks for it."""
+    settings = WorkerSettings(("x",), stall_after_s=1000, stall_policy=policy)
+    stalls: list[float] = []
+    async with await open_async_engine(redis_url, namespace=namespace) as engine:
+        pool = child_pool_of(engine, settings)
+        detector = StallDetector(
+            settings, child_pool=pool, on_stall=lambda _, age_s: stalls.append(age_s)
+        )
+    table = SharedClaimTable.create(slots=1, shards=1)
+    child: Any = await SilentChild.open(
+        settings, worker="w", index=0, generation=0, claim_table=table
+    )
+
+    def after(age_s: int) -> tuple[bool, bool]:
+        child.tick_age_s = lambda: age_s
+        detector._check(child)
+        return child.stalled, child._exit_code.done()
+
+    assert [after(1001), after(2000), after(0)] == [(True, False), (True, False), (False, False)]
+    assert stalls == [1001]
+    assert after(2001) == (True, policy == "kill")
+    child.close()

@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -164,3 +165,16 @@ def _origin(table: SharedClaimTable) -> int:
 
 def _numbered() -> Iterator[tuple[int, tuple[str, str]]]:
     return enumerate(zip("abcdef", "123456", strict=True))
+
+
+def test_only_valid_claims_are_read() -> None:
+    """The parent passes them to Redis. A key that would be cut is not even written."""
+    table = SharedClaimTable.create(slots=2, shards=1)
+    unknown_phase: Any = 9
+    table.write(0, b"no id|1")
+    table.write(1, f"{new_id()}|1".encode(), phase=unknown_phase)
+
+    assert table.claims() == []
+    with pytest.raises(ValueError, match="does not fit"):
+        table.write(0, b"x" * 51)
+    table.close()

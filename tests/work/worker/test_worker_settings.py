@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from coordq.errors import InvalidInput
+from coordq.work.process.gossip import process_gossip
 from coordq.work.worker.rq_settings import RQSettings
 from coordq.work.worker.settings import WorkerSettings
 
@@ -68,3 +69,9 @@ def test_valid_settings_reach_a_child_unchanged(given: dict[str, Any]) -> None:
     settings.check()
 
     assert WorkerSettings.from_dict(settings.to_dict()) == settings
+
+
+def test_an_address_to_advertise_needs_one_to_gossip_on() -> None:
+    """The worker would silently take no part."""
+    with pytest.raises(InvalidInput, match="add --gossip"):
+        process_gossip(WorkerSettings(("x",), gossip_advertise="a:1"), name="w", kind="worker")

@@ -63,7 +63,7 @@ def pass_time_limit(client: Client, task_id: str) -> None:
         ("nested", "step"),
         ("nested", "retry"),
         pytest.param("isolated-async", "step", marks=slow),
-        pytest.param("isolated-sync", "blocked", marks=slow),
+        ("isolated-sync", "blocked"),
         pytest.param("isolated-sync", "wait", marks=slow),
     ],
 )

@@ -110,6 +110,11 @@ def leave_thread(note):
 PLACES = ["loop", "thread", "process"]
 
 
+def quick_in(*places: str) -> list[Any]:
+    """Marks places as quick: they need no process beside the shared worker."""
+    return [pytest.param(place, marks=pytest.mark.quick) for place in places]
+
+
 @pytest.fixture(scope="module")
 def worker(tmp_path_factory: pytest.TempPathFactory, redis_url: str) -> Iterator[WorkerProcess]:
     folder = tmp_path_factory.mktemp("containment")
@@ -131,7 +136,7 @@ def run(client: Client, place: str, code: str) -> Any:
     return client.tasks.enqueue(place, {"code": code}, max_attempts=1).result(timeout=90)
 
 
-@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("place", [*quick_in("thread"), "loop", "process"])
 def test_fork_can_be_terminated_at_once(shared: Client, place: str) -> None:
     """Pools end that way; the signal must neither be lost nor reach the worker."""
     assert run(shared, place, "[terminate() for _ in range(10)]") == [-signal.SIGTERM] * 10
@@ -143,14 +148,17 @@ def test_pools_find_the_functions_of_the_tasks_file(shared: Client, place: str) 
     assert run(shared, place, "[*map(pool, ['fork', 'spawn', 'forkserver'])]") == [4, 4, 4]
 
 
-@pytest.mark.parametrize("place", [*PLACES, "subtask"])
-@pytest.mark.parametrize(("end", "code"), [("'forked'", 0), ("sys.exit(7)", 7), ("1 / 0", 1)])
+@pytest.mark.parametrize("place", [*quick_in("loop", "thread", "subtask"), "process"])
+@pytest.mark.parametrize(
+    ("end", "code"),
+    [("'forked'", 0), ("sys.exit(7)", 7), ("sys.exit('why')", 1), ("1 / 0", 1)],
+)
 def test_fork_exits_with_its_handler(shared: Client, place: str, end: str, code: int) -> None:
     """It would go on as a second worker, and report an outcome of its own."""
     assert run(shared, place, f"fork(lambda: {end})") == code
 
 
-@pytest.mark.parametrize("place", ["loop", "subtask"])
+@pytest.mark.parametrize("place", quick_in("loop", "subtask"))
 def test_fork_never_reaches_the_workers_loop(shared: Client, place: str) -> None:
     """An await is a second way back into the worker's code."""
     assert run(shared, place, "fork(lambda: asyncio.sleep(0))") == 1
@@ -171,6 +179,7 @@ def test_fork_that_waits_runs_no_other_task(
     assert forking.result(timeout=90) == 0
 
 
+@pytest.mark.quick
 def test_fork_does_not_hide_the_crash_of_an_isolated_task(shared: Client) -> None:
     """It would keep the socket open whose end tells the worker."""
     with pytest.raises(TaskFailed, match="exited with code 3"):
@@ -221,13 +230,14 @@ def test_isolated_sync_handler_has_the_main_thread(shared: Client) -> None:
     assert run(shared, "process", code) == "ran"
 
 
-@pytest.mark.parametrize("place", [*PLACES, "subtask", "batch"])
+@pytest.mark.parametrize("place", [*quick_in("loop", "thread"), "process", "subtask", "batch"])
 def test_working_directory_is_restored(shared: Client, place: str) -> None:
     """Later tasks open their files by relative paths."""
     assert run(shared, place, "os.chdir('/') or os.getcwd()") == "/"
     assert run(shared, "thread", "os.getcwd()") == str(Path.cwd())
 
 
+@pytest.mark.quick
 def test_working_directory_lasts_as_long_as_its_handler(shared: Client, tmp_path: Path) -> None:
     """The end of another task does not undo it, and an isolated task does not inherit it."""
     staying = shared.tasks.enqueue("thread", {"code": f"stay_in({str(tmp_path)!r})"})

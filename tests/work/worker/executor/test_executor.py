@@ -504,8 +504,10 @@ def test_the_error_of_a_handler_is_not_hidden_by_that_of_a_dependency(
     class Session:
         async def __aenter__(self) -> None: ...
 
-        async def __aexit__(self, _kind: object, error: BaseException, _trace: object) -> None:
-            raise OSError if fails_too else error
+        async def __aexit__(
+            self, _kind: object, error: BaseException | None, _trace: object
+        ) -> None:
+            raise OSError if fails_too or error is None else error
 
     async def handler(_session: None = Depends(Session)) -> None:
         raise KeyError

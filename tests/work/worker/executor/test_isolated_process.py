@@ -148,6 +148,7 @@ def pids_in(file: Path) -> list[int]:
     return [int(word) for word in file.read_text().split()]
 
 
+@pytest.mark.quick
 def test_arguments_context_progress_and_logs_cross_the_process_boundary(agent: Agent) -> None:
     """A handler need not know that it is isolated."""
     reporter = RecordingReporter()

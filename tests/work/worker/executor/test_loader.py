@@ -12,7 +12,12 @@ from coordq import Agent
 from coordq.base.module_paths import APP
 from coordq.errors import CoordqError
 from coordq.work.worker.executor import loader
-from coordq.work.worker.executor.loader import builtin_workers, load, source_files
+from coordq.work.worker.executor.loader import (
+    application_folders,
+    builtin_workers,
+    load,
+    source_files,
+)
 from tests.raising import raises_code
 
 ECHO = """
@@ -399,3 +404,133 @@ def test_built_in_workers_are_loaded_by_default() -> None:
     loaded = load([str(builtin_workers())])
 
     assert {"echo", "shell", "http", "audit"} <= set(names(loaded))
+
+
+def test_object_of_a_folder_is_refused(folder: Path) -> None:
+    """It is not clear which file would have it."""
+    agent_file(folder / "echo.py")
+
+    with raises_code("invalid-agent", match="a folder has no objects"):
+        load([f"{folder}:agent"])
+
+
+def test_subfolder_with_the_name_of_a_file_is_not_loaded(folder: Path) -> None:
+    """Only files are."""
+    agent_file(folder / "echo.py")
+    (folder / "old.copy.py").mkdir()
+
+    assert names(load([str(folder)])) == ["echo"]
+
+
+def test_only_python_files_outside_caches_are_watched(folder: Path) -> None:
+    """A log that the application writes must not restart it. A missing target has no files."""
+    file = agent_file(folder / "echo.py")
+    for ignored in ("app.log", "node_modules/tool.py", "__pycache__/old.py"):
+        write(folder / ignored, "")
+
+    assert source_files([str(folder), "no_such_module"]) == [file]
+    assert application_folders(["no_such_module"]) == []
+
+
+def test_neighbours_of_a_module_are_not_watched(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It may lie among all installed libraries. Those of a file are, up to a limit."""
+    file = agent_file(folder / "watched_module.py")
+    neighbour = write(folder / "neighbour.py", "")
+    monkeypatch.chdir(folder)
+
+    assert source_files(["watched_module"]) == [file]
+    monkeypatch.setattr(loader, "WATCHED_MAX", 1)
+    assert source_files([str(file)]) == [neighbour]
+
+
+@pytest.mark.parametrize(
+    ("code", "error"),
+    [
+        ("compile('(', 'no such file', 'exec')", "SyntaxError"),
+        ("raise SyntaxError('of a template')", "SyntaxError"),
+        ("raise ModuleNotFoundError('install it')", "ModuleNotFoundError: install it"),
+    ],
+)
+def test_error_without_a_place_of_its_own_is_reported_with_the_line_that_raised_it(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, code: str, error: str
+) -> None:
+    """A file below the current folder is shown by its relative path."""
+    write(folder / "raises_at_import.py", f"\n{code}\n")
+    monkeypatch.chdir(folder.parent)
+
+    with raises_code("invalid-agent", match=f"': app/raises_at_import.py:2: {error}"):
+        load([str(folder)])
+
+
+@pytest.mark.usefixtures("folder")
+def test_missing_part_of_a_built_in_module_is_reported() -> None:
+    """It has no folder in which to look for the cause."""
+    with raises_code("invalid-agent", match="No module named 'sys.tasks'"):
+        load(["sys.tasks"])
+
+
+def test_error_of_an_absolute_import_of_a_subfolder_shows_the_relative_one(folder: Path) -> None:
+    """As for a file."""
+    write(folder / "shared_folder" / "tools.py", "")
+    write(folder / "uses_subfolder.py", "import shared_folder.tools")
+
+    with raises_code("invalid-agent", match=r"from \. import shared_folder"):
+        load([str(folder)])
+
+
+def test_agent_from_a_factory_is_found_again_through_its_target(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The module that defines its handlers has no agent that an isolated process could load."""
+    write(folder / "factory_of_agents.py", ECHO.format(agent="own", task="job"))
+    made = """
+        import coordq, factory_of_agents
+        agent = coordq.Agent("made")
+        agent.task(factory_of_agents.job.handler.fn)
+    """
+    file = write(folder / "uses_factory.py", made)
+    monkeypatch.chdir(folder)
+
+    for target, source in [("uses_factory.py", str(file)), ("uses_factory", "uses_factory")]:
+        (agent,) = load([target])
+        assert agent.handlers["job"].source == source
+
+
+def test_files_of_the_current_folder_may_import_each_other_relatively(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They need a package for that, which they otherwise do not get."""
+    write(folder / "_settings.py", "")
+    write(
+        folder / "relative_tasks.py", "from . import _settings" + ECHO.format(agent="a", task="t")
+    )
+    monkeypatch.chdir(folder)
+
+    assert names(load(["relative_tasks.py"])) == ["a"]
+
+
+def test_file_in_the_current_folder_does_not_hide_a_library(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The folder comes last on the path then, and the file is loaded under another name."""
+    agent_file(folder / "json.py")
+    monkeypatch.chdir(folder)
+
+    assert names(load(["json.py"])) == ["echo"]
+    assert sys.path.index(str(folder)) > sys.path.index(str(Path(json.__file__).parents[1]))
+
+
+def test_refused_file_of_the_current_folder_is_imported_anew(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It has its own name in `sys.modules`, which must not keep the old code."""
+    write(folder / "corrected_later.py", "")
+    monkeypatch.chdir(folder)
+    with raises_code("invalid-agent", match="defines no agent"):
+        load(["corrected_later.py"])
+
+    agent_file(folder / "corrected_later.py")
+
+    assert names(load(["corrected_later.py"])) == ["echo"]

@@ -11,6 +11,7 @@ from coordq import Client
 from coordq.engine import keys
 from coordq.engine.async_engine import open_async_engine
 from coordq.work.tasks.calls.claim import ClaimRequest, ClaimResult
+from coordq.work.worker.executor import queue_window
 from coordq.work.worker.executor.claim_filter import (
     QUEUES_MAX,
     ROUTES_MAX,
@@ -18,6 +19,7 @@ from coordq.work.worker.executor.claim_filter import (
     ClaimFilter,
 )
 from coordq.work.worker.executor.queue_window import QueueWindow
+from tests.claims import claim_of
 
 NOTHING = ClaimResult(claims=(), next_due_ms=None, more=False, routes_version=0)
 
@@ -85,3 +87,61 @@ async def test_many_routes_are_narrowed_to_the_ready_ones(client: Client, redis_
         selected = await window.select(connection, request)
 
     assert (selected.queues, selected.served.split()) == ("q1", ["#v1", "job5"])
+
+
+async def test_an_emptied_queue_is_asked_again_only_for_a_new_task_or_in_a_sweep(
+    client: Client, url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Neither the end of a task nor a task in an unserved queue is a reason."""
+    monkeypatch.setattr(queue_window, "SWEEP_S", 3600)
+    window, request = window_and_request(client, names=1)
+    task = client.tasks.enqueue("job0", queue="q1")
+    async with await open_async_engine(url) as engine, await engine.dedicated(0) as connection:
+
+        async def asked() -> str:
+            selected = await window.select(connection, request)
+            window.record_claim(selected, NOTHING)
+            return selected.queues
+
+        assert [await asked(), await asked()] == ["q1", ""]
+        task.cancel()
+        client.tasks.enqueue("job0", queue="unserved")
+        await window.wait(connection, 0.01)
+        assert await asked() == ""
+
+        client.tasks.enqueue("job0", queue="q2")
+        assert [await asked(), await asked()] == ["q2", ""]
+        window._sweep_at = 0.0
+        assert "q2" in await asked()
+
+
+async def test_with_many_routes_a_queue_is_empty_only_when_the_same_claim_finds_nothing_twice(
+    client: Client, url: str
+) -> None:
+    """A claim names only the first routes, and others may have moved up since."""
+    window, request = window_and_request(client, names=ROUTES_MAX + 1)
+    client.tasks.enqueue("unknown", queue="q1")
+    something = replace(NOTHING, claims=(claim_of("job0"),))
+    async with await open_async_engine(url) as engine, await engine.dedicated(0) as connection:
+        goes_on = [
+            window.record_claim(await window.select(connection, request), claimed)
+            for claimed in (NOTHING, something, NOTHING)
+        ]
+        idle = await window.select(connection, request)
+
+    assert goes_on == [True, True, False]
+    assert (idle.queues, idle.served.split()) == ("", ["#v1"])
+
+
+@pytest.mark.parametrize(
+    ("queues", "names", "is_large"),
+    [(1, ROUTES_MAX, False), (1, ROUTES_MAX + 1, True), (100, 20, False), (100, 21, True)],
+)
+def test_a_child_with_too_many_routes_or_pairs_does_not_block_on_them(
+    queues: int, names: int, *, is_large: bool
+) -> None:
+    """One command with all their keys would hold up Redis."""
+    agent = AgentCapabilities(frozenset(map(str, range(names))), "", frozenset())
+    served = tuple((f"q{number}", None) for number in range(queues))
+
+    assert (ClaimFilter([agent], served, rng=random.Random()).wakeup_keys("") == []) is is_large

@@ -12,6 +12,7 @@ from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.spec import TaskSpec
 from coordq.work.worker.executor.slots import Slots
 from coordq.work.worker.shared_claim_table import ClaimPhase, SharedClaimTable
+from tests.claims import claim_of
 
 
 @pytest.fixture
@@ -126,3 +127,18 @@ async def test_one_free_slot_wakes_the_claim_loop(table: SharedClaimTable) -> No
     slots.release(1)
     await asyncio.sleep(0)
     assert waiting.done()
+
+
+async def test_a_name_is_saturated_only_by_its_own_waiting_handlers() -> None:
+    """Waits of different tasks that add up to the number of slots stop none of them."""
+    table = SharedClaimTable.create(slots=4, shards=1)
+    slots = Slots(table, 2)
+    saturated = []
+    for name in ("a", "b", "a"):
+        claim = claim_of(name)
+        slots.add(claim, phase=ClaimPhase.RUNNING)
+        slots.count_wait(claim, 1, "")
+        saturated.append(set(slots.saturated_names()))
+    table.close()
+
+    assert saturated == [set(), set(), {"a"}]

@@ -65,3 +65,24 @@ async def test_abandoned_call_gives_its_place_to_a_queued_one() -> None:
     await asyncio.wait_for(queued.future, 60)
     gate.set()
     threads.close()
+
+
+async def test_an_abandoned_call_makes_room_once_and_only_while_it_runs() -> None:
+    """Otherwise the pool would keep more threads than `--threads` allows."""
+    pool = ThreadPool(1)
+    may_end = threading.Event()
+    ended = pool.submit(int)
+    await ended.future
+    running = pool.submit(may_end.wait, 60)
+    await wait_until_async(lambda: running.started)
+
+    for job in (ended, running, running):
+        pool.abandon(job)
+    may_end.set()
+    await wait_until_async(lambda: running.ended)
+    jobs = [pool.submit(threading.get_ident) for _ in range(5)]
+    await asyncio.gather(*(job.future for job in jobs))
+    pool.close()
+
+    assert pool._abandoned == 0
+    assert len({job.result() for job in jobs}) == 1
