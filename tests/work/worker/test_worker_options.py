@@ -161,3 +161,16 @@ async def test_a_child_gives_up_the_tasks_of_a_shard_that_does_not_answer_its_pa
 
         assert (states, len(started), cut_off.get().attempt) == (["running", "ready"], 3, 0)
         assert "no heartbeat was answered" in caplog.text
+
+
+async def test_the_schedules_that_a_child_has_loaded_are_stored(client: Client) -> None:
+    """Only the child imports the application, and only the parent stores them."""
+    reporter = Agent("reporter")
+
+    @reporter.task(schedule="0 0 29 2 *")
+    async def report() -> None: ...
+
+    async with worker_of(client, reporter):
+        (stored,) = await wait_until_async(client.schedules.list)
+
+    assert stored.schedule.task == "report"

@@ -10,13 +10,14 @@ from typing import TypeVar
 
 import pytest
 
-from coordq import Agent, Client, Context, Reject
-from coordq.base.ids import child_id
+from coordq import Agent, Client, Context, Reject, connect
+from coordq.base.ids import child_id, new_id
 from coordq.errors import TaskFailed
-from coordq.testing import run_burst
+from coordq.testing import InlineRunner, InProcessWorker, run_burst
 from coordq.work.flows.flow import Flow
 from tests.fixtures.processes import NewThreadWorker, NewWorker
 from tests.waiting import wait_until
+from tests.work.manual_worker import claim_task, succeed
 from tests.work.worker.worker_process import started
 
 AGENT = """
@@ -230,3 +231,50 @@ def test_a_callback_that_is_retried_after_its_flow_can_spawn(client: Client) -> 
 
     assert client.tasks.result(callback_id, timeout=60) == "sent"
     assert handle.get().state == "succeeded"
+
+
+def test_a_child_waits_only_for_those_tasks_of_other_shards_that_have_not_succeeded(
+    sharded_url: str,
+) -> None:
+    """No script can look there, so the worker does. A missing task would never let it start."""
+    own = Agent("own")
+
+    @own.task(max_attempts=1)
+    async def follow(ctx: Context, other: str) -> str:
+        return await ctx.spawn("next", after=[other], detached=True)
+
+    with connect(sharded_url) as client:
+        done = client.tasks.enqueue("job", id=new_id(1)).id
+        succeed(client, claim_task(client, shard=1))
+        unfinished = client.tasks.enqueue("job", id=new_id(1)).id
+        parents = [
+            follow.options(id=new_id(0)).enqueue(client, other)
+            for other in (done, unfinished, new_id(1))
+        ]
+        with InProcessWorker(client, own):
+            children = [client.tasks.get(parent.result(60)) for parent in parents[:2]]
+            with pytest.raises(TaskFailed, match="TaskNotFound"):
+                parents[2].result(60)
+
+    assert [child.state == "ready" for child in children] == [True, False]
+
+
+@pytest.mark.parametrize("detached", [True, False])
+def test_a_child_joins_the_flow_of_its_parent_unless_it_is_detached(*, detached: bool) -> None:
+    """The flow does not wait for a detached one."""
+    own = Agent("own")
+
+    @own.task
+    async def leaf() -> None: ...
+
+    @own.task
+    async def root(ctx: Context) -> str:
+        return await ctx.spawn(leaf, detached=detached)
+
+    flow = Flow("family")
+    flow.task(root, key="root")
+    with InlineRunner(own) as runner:
+        runner.client.flows.run(flow).result()
+        (child,) = (task for task in runner.enqueued if task.name == "leaf")
+
+    assert bool(child.spec.flow) is not detached
