@@ -19,7 +19,7 @@ import coordq
 from coordq import Agent, Client, Context, Middleware, OutgoingTask, SyncContext
 from coordq.errors import InvalidArguments
 from coordq.testing import InProcessWorker
-from coordq.work.handlers.default_client import forget_clients
+from coordq.work.handlers.default_client import connect_defaults, forget_clients, worker_options
 
 announced: list[str] = []
 
@@ -252,3 +252,13 @@ def test_a_task_is_pickled_and_copied_like_a_function() -> None:
     assert delay.__self__.item(1) == changed.item(1)
     assert delay.__self__.handler is send_mail.handler
     assert copy.deepcopy(send_mail) is send_mail
+
+
+def test_connect_without_an_address_means_the_redis_of_the_worker(
+    monkeypatch: pytest.MonkeyPatch, redis_url: str, namespace: str
+) -> None:
+    """Also in a thread that a library has started, which knows of no task."""
+    monkeypatch.setitem(worker_options, "url", redis_url)
+    monkeypatch.setitem(worker_options, "namespace", namespace)
+
+    assert connect_defaults() == {"url": redis_url, "namespace": namespace}

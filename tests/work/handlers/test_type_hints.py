@@ -7,6 +7,7 @@ import subprocess
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,6 +15,7 @@ from pydantic import BaseModel
 
 from coordq.errors import UnrecognizedData
 from coordq.work.handlers.signature import Signature
+from coordq.work.handlers.type_checking_names import load_name
 from tests.raising import raises_code
 from tests.work.handlers.invalid_values import cyclic, deep
 
@@ -134,3 +136,13 @@ def test_simple_signatures_do_not_import_pydantic() -> None:
         assert "pydantic" not in sys.modules
     """
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+
+
+def test_only_the_blocks_for_type_checkers_are_run_to_find_a_name(tmp_path: Path) -> None:
+    """Any other block may have been skipped for a reason."""
+    file = tmp_path / "app.py"
+    file.write_text("if TYPE_CHECKING:\n    Id = int\nif DEBUG:\n    Fake = str\n")
+
+    assert load_name("Id", {"__file__": str(file)}) is int
+    with pytest.raises(NameError):
+        load_name("Fake", {"__file__": str(file)})

@@ -17,6 +17,8 @@ from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.replay import cancellation
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.tasks.journal.history import JournalHistory
+from coordq.work.tasks.journal.model import STEP, SUCCEEDED, Entry
 from coordq.work.worker.executor.executor import Executor
 from tests.claims import agent_of
 from tests.waiting import wait_until, wait_until_async
@@ -285,6 +287,51 @@ async def test_a_clean_up_run_is_cancelled_where_it_would_continue_as_new(client
     async with running(client, agent_of(handler)[0], stop_reason="cancelled") as run:
         assert (await run.outcome).kind == "cancelled"
     assert seen == [asyncio.CancelledError]
+
+
+async def test_a_cancel_during_a_replay_leaves_the_clean_up_to_another_run(client: Client) -> None:
+    """The handler does not know yet what its earlier runs have created."""
+    deleted: list[str] = []
+
+    async def handler(ctx: Context) -> None:
+        try:
+            await forever()
+        finally:
+            await ctx.step("delete", deleted.append, "nothing")
+
+    history = JournalHistory([Entry(STEP, "create#1", SUCCEEDED, number=1)])
+    async with running(client, agent_of(handler)[0], history=history) as run:
+        run.stop()
+        outcome = await run.outcome
+
+    assert (outcome.kind, outcome.has_clean_up, deleted) == ("cancelled", True, [])
+
+
+async def test_a_cancelled_run_does_not_wait_for_a_branch_that_goes_on_as_before(
+    client: Client,
+) -> None:
+    """Only those that were cancelled may still clean up."""
+    branches: list[asyncio.Task[None]] = []
+    has_worked = asyncio.Event()
+
+    async def background(ctx: Context) -> None:
+        await ctx.step("work", int)
+        has_worked.set()
+        await forever()
+
+    async def handler(ctx: Context) -> None:
+        branches.append(asyncio.create_task(background(ctx)))
+        try:
+            await forever()
+        finally:
+            await ctx.step("delete", int)
+
+    async with running(client, agent_of(handler)[0]) as run:
+        await has_worked.wait()
+        run.stop()
+
+        assert (await run.outcome).has_clean_up is False
+        assert not branches[0].cancelling()
 
 
 CALLS: dict[str, Callable[[Context], Any]] = {
