@@ -76,3 +76,14 @@ def test_a_loop_that_fails_is_logged_and_restarted(caplog: pytest.LogCaptureFixt
 
     assert caplog.text.count("receive_loop failed; it restarts") == 2
     assert "RecursionError: deep" in caplog.text
+
+
+async def test_an_error_that_nobody_handles_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+    """Otherwise the work would just be missing."""
+
+    async def broken() -> None:
+        raise ValueError("no")
+
+    await asyncio.wait([BackgroundTasks().start(broken())])
+
+    assert "broken failed" in caplog.text

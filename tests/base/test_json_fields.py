@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import pkgutil
 from collections.abc import Iterator
 from dataclasses import fields
@@ -11,7 +12,7 @@ from typing import Any
 import pytest
 
 import coordq
-from coordq.base.json_fields import JSONFields
+from coordq.base.json_fields import READ_DEPTH_MAX, JSONFields, read_json
 
 
 def kinds(parent: type[JSONFields]) -> Iterator[type[JSONFields]]:
@@ -43,3 +44,12 @@ def test_hidden_fields_and_added_properties_exist() -> None:
 
     assert found
     assert missing == []
+
+
+def test_objects_count_towards_the_depth_of_json_and_brackets_in_a_text_do_not() -> None:
+    """Deeper values would end in a RecursionError wherever they are shown."""
+    levels = READ_DEPTH_MAX + 1
+
+    assert read_json(json.dumps("[" * levels)) == "[" * levels
+    with pytest.raises(ValueError, match="deep"):
+        read_json('{"a":' * levels + "1" + "}" * levels)

@@ -7,10 +7,13 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
+from coordq.engine.async_batcher import AsyncBatcher
 from coordq.engine.async_engine import CALLS_MAX, AsyncEngine, open_async_engine
-from coordq.errors import QueueFull, RedisUnreachable
+from coordq.errors import QueueFull, RedisUnreachable, TaskNotFound
 from coordq.work.tasks.calls.enqueue import enqueue, enqueue_many
+from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.queues.calls import count_tasks, set_queue_options
+from coordq.work.tasks.task_builder import EnqueueCalls
 from tests.proxy import LossyProxy
 from tests.raising import raises_code
 from tests.servers import Server
@@ -278,3 +281,18 @@ def test_close_closes_all_connections(redis_server: Server, namespace: str) -> N
         await wait_until_async(lambda: name not in redis_server.ask("CLIENT", "LIST"))
 
     run_scenario(scenario, redis_server.url, namespace)
+
+
+async def test_an_item_that_is_given_up_is_not_sent_and_harms_no_other(url: str) -> None:
+    """One caller gives up before its batch is sent, and another while it is on its way."""
+    requests = task_requests(3)
+    async with await open_async_engine(url) as engine:
+        batcher = AsyncBatcher(engine, EnqueueCalls())
+        early, late, patient = map(batcher.add, requests)
+        early.cancel()
+        await asyncio.sleep(0)  # the batch is taken
+        late.cancel()
+
+        assert (await patient).created
+        with pytest.raises(TaskNotFound):
+            await engine.run(get_task(requests[0].id))

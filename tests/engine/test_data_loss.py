@@ -6,14 +6,15 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 import coordq
 from coordq import Client
-from coordq.base.clock import redis_now_ms
+from coordq.base.clock import now_ms, redis_now_ms
 from coordq.base.ids import new_id
-from coordq.engine import keys
+from coordq.engine import keys, scripts
 from coordq.engine.data_loss import RECENT_MS, LossDetector
 from coordq.errors import FlowNotFound, TaskFailed, TaskNotFound
 from coordq.fleet.topology._sync.current import TopologyCache
@@ -326,3 +327,62 @@ def test_a_handler_that_waits_for_a_lost_task_is_told_of_the_loss(
     handle = client.tasks.enqueue("waits", max_attempts=1)
     with InProcessWorker(client, agent), pytest.raises(TaskFailed, match="has lost all data"):
         handle.result(30)
+
+
+def count_losses(
+    server: Server, root: str, *, kind: str = "plain", durable: bool = False, repaired_ms: int = 0
+) -> int:
+    """Runs the check without an engine, which would make checks of its own."""
+    source = scripts.load("engine/check_data_loss").source
+    *_, reports = server.ask("EVAL", source, 1, root, 0, 1, kind, int(durable), "", repaired_ms)
+    return len(reports)
+
+
+@pytest.mark.parametrize(
+    ("options", "setting", "losses"),
+    [
+        pytest.param({}, "", 1, id="failover"),
+        pytest.param({"durable": True}, "", 0, id="durable by its URL"),
+        pytest.param({}, "replicas", 0, id="durable by the setting"),
+        pytest.param({"durable": True}, "off", 1, id="turned off"),
+        pytest.param({"kind": "cluster"}, "", 0, id="a slot that has moved"),
+        pytest.param({"kind": "embedded"}, "", 0, id="embedded"),
+        pytest.param({"kind": "fake"}, "", 0, id="fake"),
+    ],
+)
+def test_another_server_is_a_possible_loss_unless_the_change_was_safe(
+    redis_server: Server, namespace: str, options: dict[str, Any], setting: str, losses: int
+) -> None:
+    """The last mark is from another server, although this one was running already."""
+    root, mark = keys.root(namespace, 0), now_ms() + 60_000
+    redis_server.ask("ZADD", f"{root}marks", mark, mark)
+    redis_server.ask("HSET", f"{root}marks:server", "run", "a", "history", "b")
+    if setting:
+        redis_server.ask("HSET", keys.meta(root), "durability", setting)
+
+    assert count_losses(redis_server, root, **options) == losses
+
+
+@pytest.mark.parametrize(("after_mark_ms", "losses"), [(-1, 0), (1, 1), (3_600_000, 0)])
+def test_a_repair_of_the_embedded_server_is_a_possible_loss_of_what_came_before(
+    redis_server: Server, namespace: str, after_mark_ms: int, losses: int
+) -> None:
+    """A time in the future is wrong, and would be reported again and again."""
+    root, mark = keys.root(namespace, 0), now_ms() - 60_000
+    redis_server.ask("ZADD", f"{root}marks", mark, mark)
+
+    found = count_losses(redis_server, root, kind="embedded", repaired_ms=mark + after_mark_ms)
+
+    assert found == losses
+
+
+def test_old_marks_are_trimmed_and_a_damaged_report_is_ignored(
+    redis_server: Server, namespace: str
+) -> None:
+    """The first mark stays, since it tells a loss of everything from a loss of the end."""
+    root = keys.root(namespace, 0)
+    redis_server.ask("ZADD", f"{root}marks", *(1 + number // 2 for number in range(2 * 600)))
+    redis_server.ask("RPUSH", f"{root}data-losses", "junk")
+
+    assert count_losses(redis_server, root) == 0
+    assert redis_server.ask("ZRANGE", f"{root}marks", 0, 1) == [b"1", b"3"]

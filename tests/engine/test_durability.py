@@ -4,21 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
+from itertools import count
 from pathlib import Path
 from typing import Any
 
 import pytest
+import redis
 
 from coordq import Client, Flow, connect, connect_async
 from coordq.engine import async_engine, durability, keys, scripts
 from coordq.engine._sync.durability_setting import read_status, turn_off
 from coordq.engine.call import Call
+from coordq.engine.deadline import NO_DEADLINE
 from coordq.engine.redis_url import parse
 from coordq.engine.schema import read_info
-from coordq.errors import NotReplicated
+from coordq.engine.wire import CommandEncoder
+from coordq.errors import NotReplicated, RedisUnreachable
 from coordq.interfaces.cli.doctor.durability_checks import check_durability
 from coordq.interfaces.cli.global_options import GlobalOptions
 from tests.clusters import Cluster
@@ -29,6 +34,7 @@ from tests.redis_users import add_user, denials
 from tests.replicas import Trio, cut, resume_replication
 from tests.servers import Server
 from tests.waiting import wait_until, wait_until_async
+from tests.work.shard_client import ShardClient
 from tests.work.worker.worker_process import started
 
 PATIENT_S = 60
@@ -456,3 +462,145 @@ def test_the_scripts_that_never_wait_exist() -> None:
     """After a rename, a heartbeat would wait without anybody noticing."""
     listed = {name for name in durability.NEVER_WAIT if "/" in name}
     assert listed <= set(scripts.names())
+
+
+@pytest.mark.parametrize(
+    ("calls", "nonces"),
+    [
+        ([("a", NotReplicated), ("a", None), ("a", None)], "001"),
+        ([("a", NotReplicated), ("a", RedisUnreachable), ("a", None)], "000"),
+        ([("a", RedisUnreachable), ("a", None)], "01"),
+        ([("a", NotReplicated), ("b", None), ("a", None)], "012"),
+    ],
+)
+def test_only_the_repeat_of_an_unconfirmed_call_has_its_nonce(
+    calls: list[tuple[str, type[RedisUnreachable] | None]], nonces: str
+) -> None:
+    """It then has one effect, even after a failover. Any other call has an effect of its own."""
+    unconfirmed_calls, numbers, used = durability.UnconfirmedCalls(), count(), ""
+    for content, error in calls:
+        with (
+            suppress(RedisUnreachable),
+            unconfirmed_calls.nonce("task", content, lambda: str(next(numbers))) as nonce,
+        ):
+            used += nonce
+            if error:
+                raise error("no")
+
+    assert used == nonces
+
+
+def test_an_unconfirmed_call_names_its_first_id_and_counts_the_others() -> None:
+    """The facts have all of them."""
+    error = durability.with_ids(NotReplicated("No.", ids=[]), ["a", "b", "c"])
+
+    assert "The call's id is a and 2 more." in str(error)
+
+
+def new_confirmation() -> durability.Confirmation:
+    """The wait of a call, to which a test gives the replies of Redis."""
+    address = parse("redis://h?durability=replicas")
+    state = durability.Durability(address, CommandEncoder(address.namespace))
+    return durability.Confirmation(state, 0, NO_DEADLINE)
+
+
+def round_of(*, confirmed: int, history: bytes = b"first", may_write: bool = True) -> list[Any]:
+    """The reply of durability/prepare_wait when two replicas are required."""
+    return [2, confirmed, b"100", history, int(may_write)]
+
+
+@pytest.mark.parametrize(
+    "replies",
+    [
+        [round_of(confirmed=2, history=b"second"), 2],
+        [round_of(confirmed=0), redis.ResponseError("WAIT cannot be used with replica instances")],
+    ],
+    ids=["other data", "demoted"],
+)
+def test_a_server_that_has_changed_during_a_wait_confirms_nothing(replies: list[Any]) -> None:
+    """Its offsets say nothing about the write, so the call is repeated."""
+    confirmation = new_confirmation()
+    assert not confirmation.is_complete([round_of(confirmed=0), 0])
+
+    with pytest.raises(ConnectionError):
+        confirmation.is_complete(replies)
+
+
+def test_a_reader_does_not_rely_on_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without a write it returns at once. Nor can a reader record that a replica is gone."""
+    monkeypatch.setattr(durability, "READER_GRACE_S", 3600.0)
+    reader, writer = new_confirmation(), new_confirmation()
+
+    assert not reader.is_complete([round_of(confirmed=1, may_write=False), 2])
+    assert (len(reader.next_round()), reader.pause_s) == (1, durability.READER_PAUSE_S)
+
+    monkeypatch.setattr(durability, "READER_GRACE_S", -1.0)
+    assert reader.is_complete([round_of(confirmed=1, may_write=False)])
+    assert not writer.is_complete([round_of(confirmed=1), 1])
+
+
+@pytest.mark.parametrize(
+    ("replies", "reason"),
+    [
+        ([b"off", 0], "durability was turned off"),
+        ([round_of(confirmed=2), 2], "confirm them again"),
+    ],
+)
+def test_a_long_stall_is_logged_once_and_so_is_its_end(
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    replies: list[Any],
+    reason: str,
+) -> None:
+    """The warning must not stay the last line of the log."""
+    monkeypatch.setattr(durability, "LOG_AFTER_S", -1.0)
+    caplog.set_level(logging.INFO, "coordq")
+    confirmation = new_confirmation()
+    for _ in range(4):
+        assert not confirmation.is_complete([round_of(confirmed=0), 0])
+        confirmation.next_round()
+
+    assert confirmation.is_complete(replies)
+
+    warning, end = caplog.messages
+    assert warning.startswith("Calls are waiting for replicas")
+    assert end.endswith(reason)
+
+
+def test_a_url_does_not_undo_that_an_operator_has_turned_it_off(
+    url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """It warns. A process that only watches the fleet does not even try."""
+    with durability.skip_replica_wait(), connect(f"{url}&durability=replicas") as watcher:
+        assert watcher.engine.durability.stored is None
+        turn_off(watcher.engine)
+
+    with connect(f"{url}&durability=replicas") as client:
+        client.tasks.enqueue("job")
+        assert client.engine.run(Call("durability/prepare_wait", 0, ("",), bytes)) == b"off"
+    assert "but it was turned off" in caplog.text
+
+
+def test_no_task_is_stored_while_no_replica_is_connected(url: str) -> None:
+    """The call could only end unconfirmed, and each repeat would store another."""
+    with durability.skip_replica_wait(), connect(url, redis_timeout=0) as client:
+        shard = ShardClient(client.engine)
+        shard.execute("HSET", shard.key("meta"), "durability", "replicas")
+
+        with raises_code("read-only", match="no replica is connected"):
+            shard.enqueue()
+
+
+@pytest.mark.parametrize(("missing_for_ms", "required"), [(None, 2), (60_000, 1)])
+def test_a_missing_replica_is_required_until_its_grace_is_over(
+    url: str, missing_for_ms: int | None, required: int
+) -> None:
+    """It may just have been promoted. After that, work has to go on without it."""
+    prepare = Call("durability/prepare_wait", 0, ("",), list)
+    with durability.skip_replica_wait(), connect(url) as client:
+        shard = ShardClient(client.engine)
+        shard.run(prepare)
+        since = shard.now_ms() - missing_for_ms if missing_for_ms else 0
+        shard.execute("HSET", shard.key("meta"), "required", 2, "missing_since", since)
+
+        assert shard.run(prepare)[0] == required

@@ -55,6 +55,7 @@ def test_projects_share_a_server_only_on_request(
     assert url_in(home / "two/shop") == one
 
 
+@pytest.mark.quick
 def test_the_worktrees_of_a_repository_share_a_server(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -6,6 +6,7 @@ import asyncio
 import ssl
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -13,6 +14,7 @@ import redis
 
 from coordq import connect, connect_async, errors
 from coordq.engine.async_engine import open_async_engine
+from coordq.engine.redis_url import CheckedProvider
 from coordq.engine.sync_engine import open_engine
 from tests.clusters import Cluster
 from tests.fixtures.processes import NewWorker
@@ -111,6 +113,7 @@ def test_a_provider_that_stays_wrong_is_reported(server: Server, answer: Any, re
             "leave out user and password",
         ),
         ("redis://h", {"credential_provider": Provider}, "must be a redis.CredentialProvider"),
+        ("redis://h?credential_provider=os:environ", {}, "CredentialProvider, not _Environ"),
         ("fake://", {"credential_provider": Provider("a")}, "is for a Redis server"),
         ("redis://h?credential_provider=nowhere:name", {}, "No module named 'nowhere'"),
         ("redis+cluster://h?ssl_context=os:getpid", {}, "must be an ssl.SSLContext, not int"),
@@ -236,7 +239,6 @@ def test_sentinels_get_a_login_if_they_want_one(server: Server) -> None:
             open_engine(f"{url}?sentinel_password=wrong", redis_timeout_s=None)
 
 
-@pytest.mark.integration
 def test_a_sentinel_is_recognized_though_it_refuses_the_handshake(server: Server) -> None:
     """It has no databases, and often no password where its master has one."""
     with Sentinel(server, down_after_ms=600_000) as sentinel:
@@ -247,7 +249,6 @@ def test_a_sentinel_is_recognized_though_it_refuses_the_handshake(server: Server
                 asyncio.run(open_async_engine(url))
 
 
-@pytest.mark.integration
 def test_a_sentinel_gets_the_login_if_strangers_may_not_ask(server: Server) -> None:
     """Its default user needs no password, but has no rights."""
     with Sentinel(server, down_after_ms=600_000) as sentinel:
@@ -286,3 +287,19 @@ def test_sentinels_get_the_tls_of_their_master(certificate: tuple[Path, Path]) -
             ):
                 with engine, open_rq_redis(engine) as for_rq:
                     assert for_rq.ping()
+
+
+@pytest.mark.parametrize("login", ["pw", ("a", "b", "c"), ("app", "")], ids=str)
+def test_a_provider_must_return_a_user_and_a_password(login: object) -> None:
+    """Redis would be sent the letters of a text, or the user as the password."""
+    provider: Any = SimpleNamespace(get_credentials=lambda: login)
+
+    with pytest.raises(redis.AuthenticationError, match=r"returned no \(user, password\)"):
+        CheckedProvider(provider).get_credentials()
+
+
+def test_a_provider_may_leave_the_user_empty() -> None:
+    """That is the default user."""
+    provider: Any = SimpleNamespace(get_credentials=lambda: ("", "pw"))
+
+    assert CheckedProvider(provider).get_credentials() == ("pw",)

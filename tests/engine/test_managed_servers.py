@@ -13,6 +13,7 @@ from coordq.engine import schema
 from coordq.engine.redis_url import parse, wrong_url
 from coordq.interfaces.cli.doctor.server_checks import check_info
 from tests.clusters import Cluster
+from tests.engine.stub_server import StubServer, bulk
 from tests.fixtures.commands import Shell
 from tests.replicas import SentinelGroup
 from tests.servers import ManagedServer, Server
@@ -124,3 +125,38 @@ def test_the_address_of_a_replica_is_explained(new_server: Callable[..., Server]
     replica = new_server(replicaof="127.0.0.1 1")
     with pytest.raises(errors.ReadOnly, match="use the address of the primary"):
         connect(replica.url, redis_timeout=0)
+
+
+@pytest.mark.parametrize(
+    ("url", "mode", "right"),
+    [
+        ("redis://h", "cluster", "redis+cluster://h"),
+        ("redis+cluster://h", "sentinel", "redis+sentinel://h/NAME"),
+        ("redis+cluster://h,i", "standalone", "redis://h"),
+    ],
+)
+def test_the_mode_of_a_server_decides_which_url_is_suggested(
+    url: str, mode: str, right: str
+) -> None:
+    """And the suggested one is accepted."""
+    with pytest.raises(errors.InvalidInput) as caught:
+        schema.check_mode({"redis_mode": mode}, parse(url))
+
+    assert str(caught.value).endswith(f"Use {right}")
+    schema.check_mode({"redis_mode": mode}, parse(right))
+
+
+def test_a_single_server_with_few_databases_says_so(redis_server: Server) -> None:
+    """Its refusal is no error of a script."""
+    with pytest.raises(errors.InvalidInput, match="refuses database 99"):
+        connect(f"redis://{redis_server.address}/99")
+
+
+def test_a_cluster_is_recognized_though_it_refuses_the_database() -> None:
+    """Leaving the number out would only lead to the next error."""
+    refusal = b"-ERR SELECT is not allowed in cluster mode\r\n"
+    with (
+        StubServer(select=refusal, info=bulk(b"redis_mode:cluster\r\n")) as node,
+        pytest.raises(errors.InvalidInput, match="is a node of a Cluster"),
+    ):
+        connect(node.url.removesuffix("0") + "3")

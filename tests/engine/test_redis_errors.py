@@ -33,6 +33,8 @@ SCRIPT = "tasks/claim"
         (redis.ResponseError("LOADING Redis is loading"), False),
         (redis.ResponseError("BUSY Redis is busy running a script"), False),
         (exceptions.TryAgainError("Multiple keys request"), False),
+        (exceptions.AskError("3999 127.0.0.1:6381"), False),
+        (redis.ResponseError("ASK 3999 127.0.0.1:6381"), False),
         (exceptions.MovedError("3999 127.0.0.1:6381"), True),
         (exceptions.ClusterDownError("The cluster is down"), True),
         (exceptions.MasterDownError("Link with MASTER is down"), True),
@@ -63,6 +65,8 @@ def test_a_transient_error_is_retried(error: Exception, *, moved: bool) -> None:
         (exceptions.AuthorizationError("no"), RedisAccessDenied),
         (exceptions.NoPermissionError("this user has no permissions"), RedisAccessDenied),
         (redis.ResponseError("NOPERM this user has no permissions"), RedisAccessDenied),
+        (redis.ResponseError("WRONGPASS invalid username-password pair"), RedisAccessDenied),
+        (redis.ResponseError("OOM when the script began"), RedisFull),
         (exceptions.OutOfMemoryError("command not allowed when used memory"), RedisFull),
         (
             redis.ResponseError(

@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from redis.connection import parse_url
 
-from coordq.engine.redis_url import mask_password, parse
+from coordq.engine.redis_url import mask_password, parse, wrong_url
 from coordq.errors import InvalidInput, is_error
 from tests.raising import raises_code
 
@@ -154,6 +154,8 @@ def test_a_cluster_address_names_hosts() -> None:
         "redis://:6379/0",
         "redis://h?retry=3",
         "redis://h?socket_timeout=-1",
+        "unix://:123/x@/tmp/redis.sock",
+        "redis+cluster://h,[::1",
         "redis://:123#x@db/0",
         "redis://:123?x@db/0",
         "redis://h?ssl_cert_reqs=none",
@@ -290,3 +292,27 @@ def test_a_pod_without_a_url_gets_one_warning(url: str | None, warnings: int) ->
     )
 
     assert ended.stderr.count("COORDQ_URL is not set") == warnings
+
+
+def test_nothing_is_shown_if_a_password_may_begin_anywhere() -> None:
+    """Its first part stands before what looks like a parameter."""
+    assert mask_password(f"redis://:{SECRET}?password=x@db") == "***"
+
+
+def test_a_path_may_contain_an_at_sign() -> None:
+    """It is no password there."""
+    assert parse("embedded:///srv/ada@home").path == "/srv/ada@home"
+
+
+def test_the_url_for_another_process_keeps_its_parameters() -> None:
+    """The number of shards is added to them."""
+    address = parse("redis://h?socket_timeout=9&shards=4")
+
+    assert parse(address.with_shards) == address
+
+
+def test_a_suggested_url_keeps_its_durability() -> None:
+    """Following the advice must not turn it off."""
+    error = wrong_url(parse("rediss://h?durability=replicas"), "does not use TLS", "redis://h")
+
+    assert str(error).endswith("Use redis://h?durability=replicas")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
 
@@ -14,11 +14,17 @@ from coordq.base.ids import new_id
 from coordq.engine.async_engine import open_async_engine
 from coordq.engine.redis_errors import ConnectionLost
 from coordq.engine.redis_url import parse
-from coordq.engine.server_discovery import ClusterLocator, StaticLocator, make_locator
+from coordq.engine.server_discovery import (
+    ClusterLocator,
+    SentinelLocator,
+    StaticLocator,
+    make_locator,
+)
 from coordq.engine.sync_engine import Engine, open_engine
-from coordq.errors import RedisUnreachable
+from coordq.errors import RedisAccessDenied, RedisUnreachable
 from coordq.work.tasks.calls.enqueue import enqueue
 from tests.clusters import Cluster
+from tests.engine.stub_server import StubServer, bulk
 from tests.replicas import Sentinel, SentinelGroup
 from tests.servers import Server
 from tests.waiting import wait_until
@@ -209,3 +215,88 @@ def test_a_sentinel_that_was_cut_off_is_asked_once(monkeypatch: pytest.MonkeyPat
             silent.accept()
 
     asked[0].close()
+
+
+def names_master(port: int) -> bytes:
+    """The reply of a Sentinel."""
+    return b"*2\r\n" + bulk(b"127.0.0.1") + bulk(b"%d" % port)
+
+
+def host_of(stub: StubServer) -> str:
+    return stub.url.removeprefix("redis://").removesuffix("/0")
+
+
+@pytest.mark.quick
+def test_a_master_is_replaced_when_a_sentinel_that_knows_the_name_says_so(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Its answer is believed for a while."""
+    monkeypatch.setattr("coordq.engine.server_discovery.MASTER_VALID_S", 3600.0)
+    with StubServer(sentinel=b"*-1\r\n") as other, StubServer(sentinel=names_master(1)) as sentinel:
+        address = parse(f"redis+sentinel://{host_of(other)},{host_of(sentinel)}/mymaster")
+        with closing(SentinelLocator(address)) as locator:
+            old = locator.locate(0)
+            sentinel.answers[b"SENTINEL"] = names_master(2)
+            assert locator.locate(0) == old
+
+            assert locator.replaced(old)
+            new = locator.locate(0)
+            sentinel.answers[b"SENTINEL"] = names_master(3)
+
+            assert not locator.replaced(new)
+    assert (old.options["port"], new.options["port"]) == (1, 2)
+    assert [command[0] for command in sentinel.received].count(b"SENTINEL") == 2
+
+
+@pytest.mark.quick
+def test_a_sentinel_that_refuses_is_an_error_only_before_any_has_answered() -> None:
+    """Later, its address may belong to another server for a while."""
+    denied = b"-NOPERM this user has no permissions to run the 'sentinel' command\r\n"
+    with StubServer(sentinel=denied) as sentinel:
+        address = parse(f"redis+sentinel://{host_of(sentinel)}/mymaster")
+        with closing(SentinelLocator(address)) as locator:
+            with pytest.raises(RedisAccessDenied, match="give it in the URL as sentinel_username"):
+                locator.locate(0)
+            sentinel.answers[b"SENTINEL"] = names_master(1)
+            locator.locate(0)
+            sentinel.answers[b"SENTINEL"] = denied
+
+            with pytest.raises(ConnectionLost):
+                locator.locate(0, refresh=True)
+
+
+@pytest.mark.quick
+def test_a_sentinel_with_a_login_of_its_own_never_gets_that_of_the_master() -> None:
+    """Not even after it has refused its own."""
+    with StubServer(auth=b"-WRONGPASS invalid username-password pair\r\n") as sentinel:
+        url = f"redis+sentinel://app:secret@{host_of(sentinel)}/mymaster?sentinel_password=own"
+        with (
+            closing(SentinelLocator(parse(url))) as locator,
+            pytest.raises((RedisAccessDenied, ConnectionLost)),
+        ):
+            locator.locate(0)
+
+    assert {tuple(words) for words in sentinel.received if words[0] == b"AUTH"} == {
+        (b"AUTH", b"own")
+    }
+
+
+@pytest.mark.quick
+async def test_both_engines_leave_a_master_that_still_answers_when_it_was_replaced(
+    new_server: Callable[..., Server],
+    redis_server: Server,
+    namespace: str,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """What they wrote there would be lost when it becomes a replica."""
+    monkeypatch.setattr("coordq.engine.server_discovery.MASTER_VALID_S", 0.0)
+    promoted, get_port = new_server(), ("CONFIG", "GET", "port")
+    with StubServer(sentinel=names_master(redis_server.port)) as sentinel:
+        url = f"redis+sentinel://{host_of(sentinel)}/mymaster?ns={namespace}"
+        async with await open_async_engine(url) as async_engine:
+            with open_engine(url) as engine:
+                sentinel.answers[b"SENTINEL"] = names_master(promoted.port)
+
+                replies = [engine.execute(0, *get_port), await async_engine.execute(0, *get_port)]
+
+    assert replies == [[b"port", b"%d" % promoted.port]] * 2

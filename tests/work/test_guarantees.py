@@ -158,3 +158,27 @@ async def test_a_fleet_that_lacks_most_of_its_workers_still_runs_tasks(
                 await wait_until_async(is_read_only)
             else:
                 assert job.enqueue(client).result(timeout=60) == "done"
+def test_a_schedule_in_code_follows_the_live_workers(client: Client) -> None:
+    """The newest worker decides, an older one takes over again, and none is needed to keep it."""
+
+    def release(cron: str | None) -> Agent:
+        agent = Agent("billing")
+
+        @agent.task(schedule=cron)
+        async def invoice() -> None: ...
+
+        return agent
+
+    def crons() -> list[str]:
+        return [view.schedule.cron for view in client.schedules.list()]
+
+    daily, weekly = "0 3 * * *", "0 3 * * 1"
+    with InProcessWorker(client, release(daily)):
+        wait_until(lambda: crons() == [daily])
+        with InProcessWorker(client, release(weekly)):
+            wait_until(lambda: crons() == [weekly])
+        wait_until(lambda: crons() == [daily])
+    assert crons() == [daily]
+
+    with InProcessWorker(client, release(None)):
+        wait_until(lambda: crons() == [])

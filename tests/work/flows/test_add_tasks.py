@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from coordq.base.ids import new_id
-from coordq.errors import Conflict, FlowNotFound, StaleClaim, TaskNotFound
+from coordq.errors import Conflict, FlowNotFound, ReadOnly, StaleClaim, TaskNotFound
 from coordq.work.flows import calls
 from coordq.work.flows.model import Edge
 from coordq.work.flows.status.calls import get_graph_page
@@ -267,3 +267,135 @@ def test_nodes_added_after_a_requeued_node_wait_for_its_next_end(
     flows.end("old")
     flows.settle()
     assert flows.outcome(submitted) == how
+
+
+def test_an_added_edge_counts_although_its_parent_has_other_children(flows: FlowClient) -> None:
+    """Only the same edge is taken for a repeat."""
+    one, two = node("one"), node("two")
+    children = [node("a", one), node("b", one)]
+    submitted = flows.start(one, two, *children)
+    for child in children:
+        flows.add_tasks(submitted, links=[(child, after(two))])
+
+    flows.finish(flows.take()["one"])
+
+    assert flows.states(*children) == ["waiting", "waiting"]
+
+
+def test_a_cycle_is_found_among_several_new_parents(flows: FlowClient) -> None:
+    """It may close at the first of them, and lead through a fallback."""
+    root, spare = node("root"), node("spare", is_fallback=True)
+    first = node("first", root, fallback=spare.id)
+    submitted = flows.start(root, first, spare)
+
+    with raises_code("dependency-cycle"):
+        flows.add_tasks(submitted, links=[(first, after(spare)), (first, after(root, "always"))])
+
+
+def test_a_long_cycle_is_shortened_in_the_message(flows: FlowClient) -> None:
+    """The facts have all of it."""
+    nodes = [node("root")]
+    for number in range(30):
+        nodes.append(node(f"n{number}", nodes[-1]))
+    submitted = flows.start(*nodes)
+
+    with raises_code("dependency-cycle", match=r" for \.\.\. for ") as refused:
+        flows.add_tasks(submitted, links=[(nodes[1], after(nodes[-1]))])
+
+    assert len(refused.value.facts["path"]) == 31
+
+
+def test_a_fallback_cannot_be_given_a_parent(flows: FlowClient) -> None:
+    """That would start it although its task has not failed."""
+    spare, other = node("spare", is_fallback=True), node("other")
+    submitted = flows.start(node("first", fallback=spare.id), spare, other)
+
+    with pytest.raises(Conflict):
+        flows.add_tasks(submitted, links=[(spare, after(other))])
+
+
+def test_an_existing_task_cannot_be_given_a_parent_of_another_shard(flows: FlowClient) -> None:
+    """Nobody could tell whether that closes a cycle."""
+    root = node("root")
+    child = node("child", root)
+    submitted = flows.start(root, child)
+
+    with pytest.raises(TaskNotFound):
+        flows.add_tasks(submitted, links=[(child, Edge(new_id(1)))])
+
+
+def test_a_repeated_addition_does_not_forget_a_parent_that_has_ended(flows: FlowClient) -> None:
+    """The join would wait for it a second time."""
+    one, two = node("one"), node("two")
+    submitted = flows.start(one, two)
+    added = [node("first"), node("second", one, two)]
+    held = flows.take()
+    flows.add_tasks(submitted, added[1])
+    flows.finish(held["one"])
+
+    flows.add_tasks(submitted, *added)
+    flows.finish(held["two"])
+
+    assert flows.states(*added) == ["ready", "ready"]
+
+
+def test_what_a_callback_adds_has_no_part_in_the_outcome(flows: FlowClient) -> None:
+    """Nor is it run again by a retry: the callback adds it anew."""
+    submitted = flows.start(node("first"), node("page", callback_on="failure"))
+    flows.end("first", how="failed")
+    callback, added = flows.take()["page"], node("added")
+    flows.add_tasks(submitted, added, added_by=callback.key)
+    flows.finish(callback)
+    flows.end("added", how="failed")
+
+    flows.retry(submitted)
+    flows.end("first")
+
+    assert (flows.state(added), flows.outcome(submitted)) == ("failed", "succeeded")
+
+
+@pytest.mark.parametrize("args_bytes", [1, 100_000], ids=["at once", "staged"])
+def test_only_a_forced_addition_passes_a_read_only_fleet(
+    flows: FlowClient, args_bytes: int
+) -> None:
+    """Large arguments make it take several calls, each of which has to pass."""
+    submitted = flows.start(node("root"))
+    added = [node(f"n{n}", args=b'{"a":"%s"}' % (b"x" * args_bytes)) for n in range(3)]
+    flows.shard.execute("SET", flows.shard.key("read-only"), "operator x")
+
+    with pytest.raises(ReadOnly):
+        flows.add_tasks(submitted, *added)
+    flows.add_tasks(submitted, *added, force=True)
+
+    assert flows.states(*added) == ["ready"] * 3
+
+
+def test_an_edge_that_is_added_after_the_end_of_a_fallback_waits_for_nothing(
+    flows: FlowClient,
+) -> None:
+    """While the fallback runs, the new child waits for it."""
+    spare = node("spare", is_fallback=True)
+    first = node("first", fallback=spare.id)
+    submitted = flows.start(first, spare, node("holds"))
+    flows.finish(flows.take()["first"], "failed")
+    early, late = node("early", first), node("late", first)
+
+    flows.add_tasks(submitted, early)
+    assert flows.state(early) == "waiting"
+    flows.end("spare")
+    flows.add_tasks(submitted, late)
+
+    assert flows.states(early, late) == ["ready", "ready"]
+
+
+def test_a_fallback_that_was_not_needed_does_not_stand_for_its_task(flows: FlowClient) -> None:
+    """The task was cancelled, so a new child is cancelled too, and not skipped."""
+    root, spare = node("root"), node("spare", is_fallback=True)
+    first = node("first", root, fallback=spare.id)
+    submitted = flows.start(root, first, spare, node("holds"))
+    flows.finish(flows.take()["root"], "failed")
+    child = node("child", first)
+
+    flows.add_tasks(submitted, child)
+
+    assert flows.states(spare, child) == ["skipped", "unmet"]

@@ -10,7 +10,17 @@ import pytest
 import coordq
 from coordq import Client, Flow
 from coordq.engine import keys
-from coordq.errors import Conflict, FlowFailed, FlowNotFound, InvalidFlow, TaskNotFound, WaitTimeout
+from coordq.errors import (
+    Conflict,
+    FlowFailed,
+    FlowNotFound,
+    InvalidFlow,
+    ReadOnly,
+    TaskNotFound,
+    WaitTimeout,
+)
+from coordq.work.flows import calls
+from coordq.work.flows.model import CALLBACKS_MAX
 from coordq.work.flows.status.calls import get_graph_page
 from tests.raising import raises_code
 from tests.waiting import wait_until
@@ -317,3 +327,77 @@ def test_a_node_that_always_runs_can_handle_a_failure(client: Client, way: str) 
     succeed(client, claim_task(client))
 
     assert handle.get().state == "succeeded"
+
+
+def test_a_result_has_only_the_nodes_that_no_other_follows_on_success(client: Client) -> None:
+    """Neither a callback nor a node for failures takes the place of the node before it."""
+    flow = Flow("f")
+    last = flow.task("job", key="last")
+    flow.task("job", key="rescue", after=last, on="failure")
+    flow.on_success("job", {"x": last}, key="cheer")
+    handle = client.flows.run(flow)
+    for result in ("done", "told"):
+        succeed(client, claim_task(client), result)
+
+    assert handle.result(60) == {"last": "done"}
+
+
+def test_added_nodes_cannot_follow_a_callback(client: Client) -> None:
+    """The callback would wait for them, and they for it."""
+    flow = chain("a")
+    flow.on_success("job", key="cheer")
+    handle = client.flows.run(flow)
+
+    with pytest.raises(InvalidFlow, match="Nothing can come after the callback 'cheer'"):
+        client.flows.add_tasks(handle.id, chain("b"), after="cheer")
+
+
+def test_added_callbacks_count_towards_those_of_the_flow(client: Client) -> None:
+    """One script starts them all."""
+
+    def with_callbacks(key: str, amount: int) -> Flow:
+        flow = chain(key)
+        for number in range(amount):
+            flow.on_success("job", key=f"{key}{number}")
+        return flow
+
+    handle = client.flows.run(with_callbacks("a", CALLBACKS_MAX - 1))
+    client.flows.add_tasks(handle.id, with_callbacks("b", 1))
+
+    with pytest.raises(InvalidFlow, match="may have 100 callbacks"):
+        client.flows.add_tasks(handle.id, with_callbacks("c", 1))
+    assert states(client, handle.id)["b0"] == "waiting"
+
+
+def test_an_added_fallback_does_not_start_with_the_parent_of_the_addition(client: Client) -> None:
+    """It runs only if its task fails."""
+    handle = client.flows.run(chain("a"))
+    added = Flow("added")
+    added.task("job", key="b", fallback="job")
+
+    client.flows.add_tasks(handle.id, added, after="a")
+    succeed(client, claim_task(client))
+
+    assert states(client, handle.id) == {"a": "succeeded", "b": "ready", "b.fallback": "waiting"}
+
+
+def test_a_deleted_flow_is_not_listed_although_its_index_entry_is_left(
+    client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    """One flow that an operator has removed by hand must not break the list."""
+    kept, removed = (client.flows.run(chain("a")) for _ in range(2))
+    client.engine.execute(0, "DEL", f"{keys.root(client.namespace, 0)}flow:{removed.id}")
+
+    assert [view.id for view in client.flows.list()] == [kept.id]
+    assert caplog.text == ""
+
+
+def test_a_flow_does_not_start_in_a_fleet_that_has_just_become_read_only(client: Client) -> None:
+    """Its pages were stored a moment before."""
+    compiled = chain("a").compile()
+    client.engine.run_many(calls.stage_pages(compiled))
+    client.engine.execute(0, "SET", f"{keys.root(client.namespace, 0)}read-only", "operator x")
+
+    with pytest.raises(ReadOnly):
+        client.engine.run(calls.start(compiled))
+    assert states(client, compiled.id) == {"a": "waiting"}

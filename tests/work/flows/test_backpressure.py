@@ -157,3 +157,19 @@ def test_arguments_in_the_blob_store_do_not_count(
     handle = client.tasks.enqueue("job", {"text": "x" * INLINE_MAX}, on_full="reject", **options)
 
     assert handle.get().state == "waiting"
+
+
+def test_a_flow_needs_room_for_the_bytes_of_its_first_tasks(client: Client) -> None:
+    """The number of tasks is not the only bound of a queue."""
+
+    def with_text(length: int) -> Flow:
+        flow = Flow("f")
+        flow.task("job", {"text": "x" * length})
+        return flow
+
+    client.queues.set("default", max_bytes=1000)
+    client.flows.run(with_text(500), on_full="reject")
+
+    with pytest.raises(QueueFull):
+        client.flows.run(with_text(500), on_full="reject")
+    client.flows.run(with_text(100), on_full="reject")

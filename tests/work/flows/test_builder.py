@@ -11,7 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coordq.base.ids import is_id, shard_of
-from coordq.errors import InvalidFlow
+from coordq.errors import InvalidArguments, InvalidFlow
+from coordq.work.flows.condition_parser import parse
 from coordq.work.flows.flow import Flow
 from coordq.work.flows.node import Node
 from coordq.work.handlers.agent import Agent
@@ -289,3 +290,75 @@ def test_a_result_cannot_be_tested_while_the_flow_is_built() -> None:
     """It would always count as true."""
     with pytest.raises(InvalidFlow, match="when="):
         bool(Flow("check").task("first")["passed"])
+
+
+def test_a_parsed_condition_stands_for_its_text() -> None:
+    """In an edge and in a branch."""
+    flow = Flow("f")
+    first = flow.task("a")
+    flow.task("b", after=first, when=parse("x > 1"))
+    flow.branch(first, (parse("y"), "c"))
+
+    assert {(edge[1], edge[4]) for edge in edges(flow.compile())} == {("b", "x > 1"), ("c", "y")}
+
+
+def test_alternatives_can_be_combined_further() -> None:
+    """Brackets do not matter."""
+    flow = Flow("f")
+    a, b, c = (flow.task(name) for name in "abc")
+    flow.task("left", {"x": (a | b) | c})
+    flow.task("right", {"x": a | (b | c)})
+    plan = flow.compile()
+
+    assert inputs(plan, "left") == inputs(plan, "right")
+
+
+def test_a_node_that_continues_may_take_the_error_of_its_parent() -> None:
+    """It runs after a failure too, although its edge is one for success."""
+    flow = Flow("f")
+    flow.task("b", {"why": flow.task("a").error}, on="success", if_failed="continue")
+
+    assert inputs(flow.compile(), "b") == {"why": "a!"}
+
+
+def test_a_group_finds_a_node_by_its_whole_key() -> None:
+    """And not only by the end of it."""
+    flow = Flow("f")
+
+    assert flow.group("a", "b")["b"] is flow["b"]
+
+
+def test_the_first_task_of_a_chain_gets_no_input() -> None:
+    """`into` would otherwise replace the default of its parameter with null."""
+    flow = Flow("f")
+    flow.chain("a", "b", into="x")
+
+    assert json.loads(nodes_by_key(flow)["a"].args) == {}
+
+
+def test_a_fallback_may_take_an_empty_map_as_its_task_does() -> None:
+    """A flow that is valid for one item must be valid for none."""
+    flow = Flow("f")
+    parts = flow.map("each", [])
+    flow.task("main", {"parts": parts}, fallback=[("rescue", {"parts": parts})])
+
+    assert json.loads(nodes_by_key(flow)["main.fallback"].args) == {"parts": []}
+
+
+def test_an_empty_map_has_only_the_queue_and_the_tenant_of_its_tasks() -> None:
+    """Its tenant must see the flow, but no limit is used up by tasks that do not exist."""
+    flow = Flow("f")
+    flow.map("each", [], queue="slow", tenant="acme", limits=["api"])
+    (empty,) = flow.compile().nodes
+    spec = empty.template.spec
+
+    assert (spec.queue, spec.tenant, spec.limits) == ("slow", "acme", ())
+
+
+def test_arguments_that_contain_themselves_are_refused() -> None:
+    """The search for nodes among them must end."""
+    endless: list[Any] = [{1}]
+    endless.append(endless)
+
+    with pytest.raises(InvalidArguments):
+        Flow("f").task("a", {"x": endless})

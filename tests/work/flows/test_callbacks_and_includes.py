@@ -118,3 +118,41 @@ def test_representations() -> None:
     assert (repr(flow), repr(node)) == ("<Flow f: 1 node>", "<Node x (a) of flow f>")
     assert repr(flow.group(node)) == "<Group of 1 in flow f>"
     assert repr(flow.map("b", node)) == "<Group over b in flow f>"
+
+
+def test_an_included_flow_avoids_the_keys_that_are_taken() -> None:
+    """Even if only one key collides, and no node has the flow's name."""
+    inner, flow = Flow("inner"), Flow("f")
+    inner.task("a")
+    flow.task("a", key="inner.a")
+
+    (copy,) = flow.include(inner)
+
+    assert copy.key != "inner.a"
+    assert len(flow.compile().nodes) == 2
+
+
+def test_a_callback_does_not_decide_what_a_failure_means() -> None:
+    """The one for success is skipped, and the one for failure leaves the failure unhandled."""
+    flow = Flow("f")
+    first = flow.task("a")
+    flow.on_success("cheer", {"x": first})
+    flow.on_failure("page", {"why": first.error})
+
+    assert {
+        spec.node.key: [edge.policy for edge in spec.edges.values()] for spec in flow.specs.values()
+    } == {
+        "a": [],
+        "cheer": ["skip"],
+        "page": ["ignore"],
+    }
+
+
+def test_only_a_signal_that_is_awaited_twice_is_numbered() -> None:
+    """Each wait gets a signal of its own, in the order of the edges."""
+    flow = Flow("f")
+    first = flow.signal("go", key="first")
+    second = flow.signal("go", key="second", after=flow.task("between", after=first))
+    flow.signal("stop", key="other", after=second)
+
+    assert [node.occurrence for node in flow.compile().nodes] == [1, 1, 2, 1]

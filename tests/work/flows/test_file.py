@@ -163,3 +163,35 @@ def test_unreadable_files_are_refused(tmp_path: Path) -> None:
     with pytest.raises(InvalidFlow, match="byte 6 is not UTF-8"):
         read_file(tmp_path / "latin.yaml")
     assert len(read_file(tmp_path / "fine.yaml")) == 1
+
+
+def test_a_fallback_may_be_a_later_task_or_have_arguments_of_its_own() -> None:
+    """Without any, it gets those of the task that has failed."""
+    nodes = planned(
+        """
+        name: f
+        tasks:
+          a: {args: {n: 1}, fallback: [{task: own, args: {n: 2}}, {task: same}]}
+          b: {fallback: spare}
+          spare: {task: rescue}
+        """
+    )
+
+    assert json.loads(nodes["a.fallback"].args) == {"n": 2}
+    assert json.loads(nodes["a.fallback.2"].args) == {"n": 1}
+    assert nodes["b"].fallback == nodes["spare"].id
+
+
+def test_alternative_inputs_may_have_paths() -> None:
+    """A whole result and a part of another may stand side by side."""
+    nodes = planned("name: f\ntasks: {a: {}, b: {}, c: {inputs: {x: a.n | b}}}")
+
+    assert [edge.parent for edge in nodes["c"].parents] == [nodes["a"].id, nodes["b"].id]
+    assert "/n" in json.dumps(json.loads(nodes["c"].args)["$from"]["x"])
+
+
+def test_a_milestone_needs_no_deadline() -> None:
+    """It is then only reached, and never late."""
+    flow = parse_file("name: f\ntasks: {a: }\nmilestones: [{name: m, needs: a}]", Path("f.yaml"))
+
+    assert flow.compile().about["milestones"] == [{"name": "m", "needs": ["a"]}]

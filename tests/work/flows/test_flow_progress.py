@@ -60,3 +60,34 @@ def test_a_report_counts_before_earlier_runs_and_those_before_an_estimate() -> N
     assert node_left_s(estimated, {"job": 10_000}) == 6
     assert node_left_s(estimated, {"other": 10_000}) == 56
     assert node_left_s(RUNNING, {"other": 10_000}) is None
+
+
+def test_a_flow_that_has_only_just_started_has_no_speed() -> None:
+    """Nothing is divided by zero, and no time is counted from 1970."""
+    for started_ms in (0, NOW_MS):
+        view = replace(FLOW, started_ms=started_ms)
+
+        assert (
+            compute_progress(view, durations_ms={}, progress={}, now_ms=NOW_MS).tasks_per_s is None
+        )
+    assert replace(FLOW, total=0, left=0).fraction == 1
+
+
+def test_only_the_estimates_of_unfinished_nodes_lengthen_the_time_that_is_left() -> None:
+    """Otherwise the speed of the flow decides, whatever earlier runs took."""
+
+    def left_s(*nodes: NodeView) -> float | None:
+        view = replace(FLOW, nodes=nodes)
+        return compute_progress(
+            view, durations_ms={"job": 10_000}, progress={}, now_ms=NOW_MS
+        ).left_s
+
+    ended = NodeView("other", "first", "job", "default", state="succeeded", estimate_ms=60_000)
+
+    assert left_s(replace(RUNNING, estimate_ms=60_000)) == 6
+    assert left_s(ended, RUNNING) == 2
+
+
+def test_a_node_that_does_not_run_has_no_time_left() -> None:
+    """Nobody knows when it goes on."""
+    assert node_left_s(replace(RUNNING, state="suspended"), {"job": 10_000}) is None

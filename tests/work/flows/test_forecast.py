@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from itertools import pairwise
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -166,3 +167,22 @@ def test_the_critical_path_adds_up_to_the_duration(
     assert forecast.finish_ms == sum(weights[at] for at in path)
     assert all(pair in pairs for pair in pairwise(path))
     assert max(timing.finish_ms for timing in forecast.timings.values()) == forecast.finish_ms
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ({}, set()),
+        ({"on": "always"}, {"parse", "sum"}),
+        ({"if_failed": "continue"}, {"parse", "sum"}),
+    ],
+)
+def test_only_tasks_that_run_despite_a_failure_are_expected(
+    options: dict[str, Any], expected: set[str]
+) -> None:
+    """That also decides about the tasks after them."""
+    flow = Flow("f")
+    flow.task("sum", after=flow.task("parse", after=flow.task("fetch"), **options))
+    graph = in_states(graph_of_compiled(flow.compile()), fetch="failed")
+
+    assert compute_forecast(graph, PACE).timings.keys() == expected

@@ -14,7 +14,7 @@ from coordq.errors import InvalidFlow, InvalidInput
 from coordq.work.flows.condition_parser import all_of, parse
 from coordq.work.flows.file.parser import parse_file
 from coordq.work.flows.flow import Flow
-from coordq.work.flows.model import EDGES_INTO_MAX
+from coordq.work.flows.model import CALLBACKS_MAX, EDGES_INTO_MAX
 from coordq.work.flows.node import Node
 from coordq.work.handlers.agent import Agent
 
@@ -70,6 +70,19 @@ def many_parents(flow: Flow) -> None:
     flow.join("sum", [flow.task("x", key=f"x{at}") for at in range(EDGES_INTO_MAX + 1)])
 
 
+def many_callbacks(flow: Flow) -> None:
+    """One callback more than allowed."""
+    flow.task("a")
+    for number in range(CALLBACKS_MAX + 1):
+        flow.on_failure("tell", key=f"tell{number}")
+
+
+def dynamic_map(flow: Flow) -> Node:
+    """The node that creates the tasks of a map over a result."""
+    flow.map("each", flow.task("list"))
+    return flow["each"]
+
+
 BAD_FLOWS: list[tuple[Callable[[Flow], object], str, str]] = [
     # the graph
     (lambda f: f.compile(), "invalid-flow", "flow 'f': it has no tasks"),
@@ -77,6 +90,7 @@ BAD_FLOWS: list[tuple[Callable[[Flow], object], str, str]] = [
     (lambda f: f.edge(a := f.task("a"), a), "invalid-flow", "'a': it waits for itself"),
     (fallback_cycle, "invalid-flow", "it is a fallback of"),
     (many_parents, "invalid-flow", "10,001 tasks; 10,000 are allowed: join them in groups"),
+    (many_callbacks, "invalid-flow", "it has 101 callbacks; 100 are allowed"),
     (after_callback, "invalid-flow", "'b': nothing can come after the callback 'tell'"),
     (lambda f: f.task("b", after=Flow("g").task("a")), "invalid-flow", "belongs to flow 'g'"),
     (lambda f: f.task("b", {"x": Flow("g").task("a")}), "invalid-flow", "add that flow with incl"),
@@ -105,6 +119,11 @@ BAD_FLOWS: list[tuple[Callable[[Flow], object], str, str]] = [
         lambda f: f.task("b", after=f.task("a").link(on="failure", if_failed="skip")),
         "invalid-flow",
         "if_failed='skip' goes with on='success'",
+    ),
+    (
+        lambda f: f.task("b", after=f.task("a").link(on="always", if_failed="skip"), need=1),
+        "invalid-flow",
+        "not with on='always'",
     ),
     (lambda f: f.task("b", after=f.task("a"), need=2), "invalid-flow", "it needs 2 of 1 parents"),
     (lambda f: f.task("b", after=f.task("a"), need=0), "invalid-flow", "need=0: give a number"),
@@ -142,6 +161,7 @@ BAD_FLOWS: list[tuple[Callable[[Flow], object], str, str]] = [
         "invalid-flow",
         "'b' is many tasks: put the condition on a task after it",
     ),
+    (lambda f: f.task("b", after=f.map("a", []), when="x"), "invalid-flow", "give after= or of="),
     (lambda f: f.branch(f.task("a")), "invalid-flow", "a branch needs a case"),
     (
         lambda f: [f.branch(f.task("a"), ("x", "b")), f.branch(f["a"], ("y", f["b"]))],
@@ -163,6 +183,7 @@ BAD_FLOWS: list[tuple[Callable[[Flow], object], str, str]] = [
     (lambda f: f.task("b", {"x": [f.group("a")]}), "invalid-flow", "give the group itself"),
     (lambda f: f.task("b", {"x": f.task("a")[-1]}), "invalid-flow", "count from the start"),
     (lambda f: f.task("b", {"x": f.task("a")[1.5]}), "invalid-flow", "neither a field nor an in"),  # type: ignore[index]
+    (lambda f: f.task("a")[True], "invalid-flow", "[True] is neither a field nor an index"),
     (lambda f: f.task("a") | 3, "invalid-flow", "cannot be combined with the result"),  # type: ignore[operator]
     (lambda f: f.task("b", {"x": Flow.ERROR}), "invalid-flow", "Flow.ERROR is for fallbacks"),
     (
@@ -190,9 +211,14 @@ BAD_FLOWS: list[tuple[Callable[[Flow], object], str, str]] = [
     (lambda _: Flow("f", ttl=-1), "invalid-time", "ttl=-1"),
     (lambda _: Flow("f", description="x" * 10_001), "invalid-flow", "at most 10,000"),
     (lambda _: Flow("f", labels={"a": 1}), "invalid-flow", "labels: give texts by name"),  # type: ignore[dict-item]
+    (lambda _: Flow("f", labels={"a": "x" * 10_000}), "invalid-flow", "by name, at most 10,000"),
+    (lambda _: Flow("f", labels=["ab"]), "invalid-flow", "labels: give texts"),  # type: ignore[arg-type]
+    (lambda _: Flow("f", description=["a"]), "invalid-flow", "description: give text"),  # type: ignore[arg-type]
     (lambda _: Flow(""), "invalid-name", "flow name ''"),
     # maps, chains, fallbacks, waits
     (lambda f: f.map("a", "abc", into="x"), "invalid-flow", "neither a list nor a node"),
+    (lambda f: f.map("a", 3), "invalid-flow", "over=3 is neither a list nor a node"),  # type: ignore[arg-type]
+    (lambda f: f.map("a", [], fallback=f.task("b")), "invalid-flow", "the fallback of one task"),
     (lambda f: f.map("a", [1, 2]), "invalid-flow", "1 is not a mapping of arguments: give into="),
     (lambda f: f.map("a", f.task("l"), fallback="b"), "invalid-flow", "has no fallback"),
     (
@@ -214,6 +240,12 @@ BAD_FLOWS: list[tuple[Callable[[Flow], object], str, str]] = [
     (lambda f: f.chain(("a", 3)), "invalid-flow", "give a task, (task, args), or"),
     (lambda f: f.task("a", fallback=[("b", {}, {"after": ()})]), "invalid-flow", "has no after="),
     (lambda f: f.task("a", fallback=f.on_failure("b")), "invalid-flow", "neither a callback nor"),
+    (lambda f: f.task("a", fallback=dynamic_map(f)), "invalid-flow", "a map can be a fallback"),
+    (
+        lambda f: f.task("a", fallback=[b := f.task("b"), ("c", {"x": b})]),
+        "invalid-flow",
+        "'b' may not have ended when it runs",
+    ),
     (unrelated_input, "invalid-flow", "'other' may not have ended when it runs"),
     (late_edge, "invalid-flow", "it is a fallback of 'main' and comes after nothing else"),
     (lambda f: f.on_failure("a", after=f.task("b")), "invalid-flow", "it comes after everything"),  # type: ignore[call-arg]
@@ -227,6 +259,7 @@ BAD_FLOWS: list[tuple[Callable[[Flow], object], str, str]] = [
     (lambda f: f.returns("a"), "invalid-flow", "give one node, such as a join"),  # type: ignore[arg-type]
     (lambda f: f.returns(f.group("a")), "invalid-flow", "cannot return <Group of 1"),  # type: ignore[arg-type]
     (lambda f: f.returns(Flow("g").task("b")), "invalid-flow", "'b' belongs to flow 'g'"),
+    (lambda f: f.returns(dynamic_map(f)), "invalid-flow", "a map can be returned"),
     (lambda f: f.returns(f.on_failure("b")), "invalid-flow", "neither a callback nor a map can be"),
     (
         lambda f: f.returns(f.task("a")) or f.returns(f.task("b")),  # type: ignore[func-returns-value]
@@ -234,6 +267,12 @@ BAD_FLOWS: list[tuple[Callable[[Flow], object], str, str]] = [
         "the flow returns 'a' already",
     ),
     (lambda f: f.milestone("", needs=[f.task("a")]), "invalid-flow", "give it a name"),
+    (lambda f: f.milestone(7, needs=f.task("a")), "invalid-flow", "milestone 7: give it a name"),  # type: ignore[arg-type]
+    (
+        lambda f: [f.milestone(name, needs=f.task("a")) for name in "mnn"],  # type: ignore[func-returns-value]
+        "invalid-flow",
+        "there is a milestone 'n' already",
+    ),
     (lambda f: f.milestone("m", needs=[]), "invalid-flow", "milestone 'm' needs nodes"),
     (
         lambda f: f.milestone("m", needs=f.task("a"), by=datetime(2026, 1, 1)),  # noqa: DTZ001
@@ -307,6 +346,7 @@ BAD_CONDITIONS: list[tuple[Any, int, str]] = [
     ("(x := 3)", 1, "cannot be used"),
     ("x > __import__('os').system('id')", 4, "cannot be called here"),
     ("len(x, y) > 1", 0, "cannot be called here"),
+    ("len(x, of=y) > 1", 0, "cannot be called here"),
     ("has(3)", 4, "is not a path"),
     ("x[y] == 1", 0, "is not a path"),
     ("x[True]", 0, "is not a path"),
@@ -354,6 +394,8 @@ BAD_FILES: list[tuple[str, str]] = [
     ("tasks: {a: {}}", "name: write what the flow is called"),
     ("name: f", "tasks: write at least one task"),
     ("name: f\ntasks: []", "tasks: write at least one task"),
+    ("name: f\ntasks: {}", "tasks: write at least one task"),
+    ("name: f\n---\nname: g", "line 2: a second document (---) is not read"),
     ("nam: f", "nam is not known; did you mean 'name'?"),
     (HEAD + "  a: {arg: {}}", "tasks.a: arg is not known; did you mean 'args'?"),
     (HEAD + "  a: {zzzz: 1}", "tasks.a: zzzz is not known; known here: task, args"),
@@ -375,13 +417,22 @@ BAD_FILES: list[tuple[str, str]] = [
     (HEAD + "  a: {map: {over: [1], in: x}}", "tasks.a.map: in is not known"),
     (HEAD + "  a: {map: {over: {}}}", "tasks.a: flow 'f', 'a': over={} is neither a list nor"),
     (HEAD + "  a: {map: {over: [{}]}}\n  b: {inputs: {x: a.0}}", "a is many tasks: take all"),
+    (HEAD + "  a: {map: {over: [{}]}}\n  b: {inputs: {x: 'a?'}}", "x: a is many tasks"),
+    (HEAD + "  a: {map: {over: [{}]}}\n  b: {inputs: {x: a=.0}}", "take all of it, as a"),
+    (HEAD + "  a: {map: {over: [{}]}}\n  c: {}\n  b: {inputs: {x: a | c}}", "a map cannot stand"),
+    (HEAD + "  a: {map: {over: [{}]}}\n  b: {after: {task: a}}", "write on and if_failed beside"),
+    (HEAD + "  a: {}\n  b: {of: [a], when: x}", "tasks.b: there is no task ['a']"),
+    (HEAD + "  a: {args: [1]}", "tasks.a.args: write a mapping"),
     (HEAD + "  a: {fallback: {args: {}}}", "tasks.a.fallback: it has no task"),
     (HEAD + "  a: {backoff: [x]}", "tasks.a.backoff: write a length of time"),
     (HEAD + "  a: {args: {x: '${y}'}}", "${y} has no value: add --set y=..."),
     (HEAD + "  a: {args: {x: '${y'}}", "'${y' names no variable: write ${NAME}, or $$ for $"),
+    (HEAD + "  a: {args: {x: '${1y}'}}", "'${1y}' names no variable"),
+    ("parameters: [x]\n" + HEAD + "  a: {}", "parameters: write names with texts, such as"),
     ("parameters: {x: [1]}\n" + HEAD + "  a: {}", "parameters: write names with texts"),
     ("parameters: {x: y}\n" + HEAD + "  a: {}", "it does not use ${x}: leave out --set x=..."),
     (HEAD + "  a: {}\non_failure: {args: {}}", "on_failure: it has no task"),
+    (HEAD + "  a: {}\nmilestones: 3", "milestones: write a list, not 3"),
     (HEAD + "  a: {}\nmilestones: [{name: m, needs: [b]}]", "milestones[0]: there is no task 'b'"),
     (HEAD + "  a: {}\nmilestones: [{name: m, needs: a, by: noon}]", "[0].by: write a moment"),
     (HEAD + "  a: {args: " + "[" * 60 + "]" * 60 + "}", "nested more than 50 levels deep"),

@@ -6,7 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from coordq.errors import Conflict, FlowNotFound
+from coordq.errors import Conflict, DuplicateTask, FlowNotFound
+from coordq.work.flows import calls
+from coordq.work.flows.encoding import PAGE_NODES_MAX
+from coordq.work.flows.status import causes
 from coordq.work.flows.status.calls import get_flow
 from tests.raising import raises_code
 from tests.work.flows.flow_client import FlowClient, after, node, plan
@@ -192,3 +195,81 @@ def test_the_end_of_a_flow_is_announced(flows: FlowClient) -> None:
     assert b'"state":"succeeded"' in letters[0]
     kinds = [event.kind for event in flows.shard.events() if event.subject == submitted.id]
     assert kinds == ["flow-started", "flow-ended"]
+
+
+def test_a_second_cancel_finds_that_the_flow_has_ended(flows: FlowClient) -> None:
+    """It neither changes the flow nor announces its end again."""
+    submitted = flows.start(node("a"))
+    flows.cancel(submitted)
+
+    with raises_code("flow-ended"):
+        flows.cancel(submitted)
+
+
+def test_a_flow_is_not_deleted_during_a_retry(flows: FlowClient) -> None:
+    """Its tasks are about to run again."""
+    submitted = flows.start(node("a"), node("b"))
+    flows.cancel(submitted)
+    flows.run(calls.retry(submitted.id, retry_id="again", limit=1))
+
+    with pytest.raises(Conflict):
+        flows.delete(submitted)
+    flows.retry(submitted)
+
+
+def test_a_flow_that_is_being_deleted_does_not_start(flows: FlowClient) -> None:
+    """Some of its tasks are gone, so its submitter must not be told that it runs."""
+    compiled = plan(node("a"), node("b"))
+    flows.stage(compiled)
+    assert flows.run(calls.delete(compiled.id, limit=1)).more
+
+    with pytest.raises(FlowNotFound):
+        flows.stage(compiled)
+    with pytest.raises(FlowNotFound):
+        flows.run(calls.start(compiled))
+    flows.delete(compiled)
+
+
+def test_a_flow_that_lacks_a_page_does_not_start(flows: FlowClient) -> None:
+    """A failover may have lost one."""
+    compiled = plan(*(node(f"n{n}") for n in range(PAGE_NODES_MAX + 1)))
+    first, second = calls.stage_pages(compiled)
+
+    with pytest.raises(FlowNotFound):
+        flows.run(second)
+    flows.run(first)
+    with pytest.raises(FlowNotFound):
+        flows.run(calls.start(compiled))
+
+
+def test_a_flow_cannot_have_the_task_of_another(flows: FlowClient) -> None:
+    """Its record would be overwritten."""
+    shared = node("a")
+    flows.start(shared)
+
+    with pytest.raises(DuplicateTask):
+        flows.start(shared)
+
+
+def test_a_flow_that_has_moved_on_is_not_marked_as_stuck(flows: FlowClient) -> None:
+    """The supervisor has read it a moment before."""
+    submitted = flows.start(node("a"))
+    moved_ms = int(flows.shard.execute("ZSCORE", flows.shard.key("flows:open"), submitted.id))
+    blocker = causes.Blocker("sign", "a waits")
+
+    assert not flows.run(causes.mark_stuck(submitted.id, moved_ms - 1, blocker))
+    flows.end("a")
+    assert not flows.run(causes.mark_stuck(submitted.id, moved_ms, blocker))
+
+
+def test_the_first_sixteen_waiters_are_told_of_the_end_of_a_flow(flows: FlowClient) -> None:
+    """The script that ends it has bounded work. Other waiters look again by themselves."""
+    submitted = flows.start(node("a"))
+    mailboxes = [f"m{number}" for number in range(17)]
+    for mailbox in mailboxes:
+        flows.run(get_flow(submitted.id, mailbox=mailbox))
+
+    flows.end("a")
+
+    told = [flows.shard.execute("LLEN", flows.shard.key(f"mailbox:{one}")) for one in mailboxes]
+    assert told == [1] * 16 + [0]

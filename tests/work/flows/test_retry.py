@@ -12,6 +12,7 @@ from coordq.errors import Conflict
 from coordq.work.flows import calls
 from coordq.work.flows.model import CompiledFlow, CompiledNode, Edge
 from coordq.work.tasks.audit._sync.api import Audit
+from tests.raising import raises_code
 from tests.work.flows.flow_client import FlowClient, after, node
 from tests.work.shard_client import ShardClient, task_request
 from tests.work.tasks.retention.spawn_helpers import run_due
@@ -242,5 +243,98 @@ def test_what_a_cancel_has_left_to_do_does_not_fail_the_retry(flows: FlowClient)
     while claims := flows.take():
         for claim in claims.values():
             flows.finish(claim)
+
+    assert flows.outcome(submitted) == "succeeded"
+
+
+def test_nobody_outside_adds_tasks_during_the_first_pass(flows: FlowClient) -> None:
+    """The flow is being counted anew."""
+    submitted, _ = failed_join(flows)
+    continue_retry(flows, submitted, 1)
+
+    with raises_code("flow-ended"):
+        flows.add_tasks(submitted, node("new"))
+    continue_retry(flows, submitted)
+
+
+def test_a_late_repeat_of_a_retry_does_not_begin_another(flows: FlowClient) -> None:
+    """The flow has failed again before the caller repeated its call."""
+    first = node("first")
+    submitted = flows.start(first)
+    flows.end("first", how="failed")
+    continue_retry(flows, submitted)
+    flows.end("first", how="failed")
+
+    call = calls.retry(submitted.id, retry_id="n", limit=2)
+
+    assert not flows.run(call).more
+    assert flows.state(first) == "failed"
+
+
+@pytest.mark.parametrize(
+    ("end", "state"), [("", "waiting"), ("succeeded", "ready"), ("failed", "unmet")]
+)
+def test_a_retried_node_looks_again_at_its_parent_outside_the_flow(
+    flows: FlowClient, end: str, state: str
+) -> None:
+    """No pass of the retry visits that parent."""
+    outside = flows.shard.enqueue(args={"key": "outside"})
+    submitted = flows.start(node("holds"))
+    child = node("child", Edge(outside))
+    flows.add_tasks(submitted, child)
+    held = flows.take()
+    flows.shard.cancel(child.id)
+    flows.finish(held["holds"], "failed")
+    if end:
+        flows.finish(held["outside"], end)
+
+    flows.retry(submitted)
+
+    assert flows.state(child) == state
+    if not end:
+        flows.finish(held["outside"])
+        assert flows.state(child) == "ready"
+
+
+@pytest.mark.parametrize(
+    ("spare_ends", "states"),
+    [
+        ("failed", ["ready", "failed", "failed", "unmet"]),
+        ("succeeded", ["ready", "failed", "succeeded", "succeeded"]),
+    ],
+)
+def test_a_requeue_leaves_another_node_and_its_fallback_as_they_are(
+    flows: FlowClient, spare_ends: str, states: list[str]
+) -> None:
+    """Only a retry of the whole flow runs them again."""
+    requeued, spare = node("requeued"), node("spare", is_fallback=True)
+    first = node("first", fallback=spare.id)
+    child = node("child", first)
+    submitted = flows.start(requeued, first, spare, child)
+    flows.end("requeued", "first", how="failed")
+    flows.end("spare", how=spare_ends)
+    flows.end(*(["child"] if spare_ends == "succeeded" else []))
+
+    flows.shard.requeue(requeued.id)
+    flows.settle()
+
+    assert flows.states(requeued, first, spare, child) == states
+    flows.end("requeued")
+    assert flows.outcome(submitted) == spare_ends
+    assert flows.fields(submitted)["handled"] == "1"
+
+
+def test_a_retry_finds_the_last_of_several_fallbacks(flows: FlowClient) -> None:
+    """The second fallback has succeeded, so neither the task nor its first fallback runs again."""
+    last = node("last", is_fallback=True)
+    spare = node("spare", is_fallback=True, fallback=last.id)
+    first = node("first", fallback=spare.id)
+    submitted = flows.start(first, spare, last, node("bad"))
+    flows.end("first", "bad", how="failed")
+    flows.end("spare", how="failed")
+    flows.end("last")
+
+    flows.retry(submitted)
+    flows.end("bad")
 
     assert flows.outcome(submitted) == "succeeded"

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from coordq.base.ids import new_id
-from coordq.engine.call import Call
+from coordq.engine.call import SMALL_PAGE, Call
 from coordq.errors import Conflict, DuplicateTask, FlowNotFound, StaleClaim, TaskNotFound
 from coordq.work.flows import calls
 from coordq.work.flows.encoding import PAGE_NODES_MAX
@@ -19,6 +19,7 @@ from coordq.work.flows.status.calls import cleanup, get_graph_page
 from coordq.work.tasks.calls.finish import TaskOutcome
 from tests.raising import raises_code
 from tests.work.flows.flow_client import FlowClient, after, node
+from tests.work.flows.test_cancel_losers import early_task
 from tests.work.flows.test_concurrency import end_and_claim, run, run_together
 from tests.work.shard_client import ShardClient
 
@@ -224,3 +225,48 @@ def test_a_child_waits_for_all_new_parents_or_none(flows: FlowClient, redis_url:
         assert ended == (1 if refused else MANY + 1)
         assert flows.fields(submitted)["total"] == str(ended + 1)
         assert flows.outcome(submitted) == "succeeded"
+
+
+def few_staged_nodes(*before: Edge) -> list[CompiledNode]:
+    """Just enough nodes to be staged."""
+    return [node(f"n{n}", *before) for n in range(SMALL_PAGE + 1)]
+
+
+def test_a_staged_edge_into_an_unknown_task_is_refused(flows: FlowClient) -> None:
+    """Nothing is added."""
+    submitted = flows.start(node("root"))
+    added = few_staged_nodes()
+
+    with pytest.raises(TaskNotFound):
+        run_all(flows, add_calls(submitted, added, (node("nobody"), after(added[0]))))
+    assert flows.fields(submitted)["total"] == "1"
+
+
+def test_staged_edges_that_are_lost_are_noticed(flows: FlowClient) -> None:
+    """Their tasks would wait for ever."""
+    root = node("root")
+    submitted = flows.start(root)
+    *pages, last = add_calls(submitted, few_staged_nodes(after(root)))
+    run_all(flows, pages)
+    (edges,) = (key for key in flows.shard.keys_of_shard() if ":staged-edges:" in key)
+    flows.shard.execute("RPOP", edges)
+
+    with pytest.raises(Conflict, match="are not complete"):
+        flows.run(last)
+
+
+def test_an_early_task_cancels_only_those_staged_tasks_that_are_its_parents(
+    flows: FlowClient,
+) -> None:
+    """The others of the same addition go on."""
+    roots = [node("fast"), node("slow")]
+    submitted = flows.start(*roots, winner := early_task(*roots))
+    held = flows.take()["fast"]
+    rival, other, *rest = few_staged_nodes()
+    added = [rival, other, node("next", other), *rest]
+    run_all(flows, add_calls(submitted, added, (winner, after(rival, policy="ignore"))))
+
+    flows.finish(held)
+    flows.settle()
+
+    assert flows.states(rival, other) == ["cancelled", "ready"]

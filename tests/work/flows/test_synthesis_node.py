@@ -361,3 +361,24 @@ def test_voters_are_named_and_sameness_is_warned_of() -> None:
     assert not synthesize(["ada"], {"ok": ada})["warnings"]
     with pytest.raises(InvalidArguments, match="`model` is int, not a text"):
         synthesize(["ada"], {"ok": ada | {"model": 4}})
+
+
+def test_a_fixed_group_is_asked_by_the_keys_of_its_nodes() -> None:
+    """Only a map over a result is asked as a whole."""
+    flow = Flow("f")
+    flow.synthesize("verdict", flow.group("ada", "bob"))
+
+    assert json.loads(node(flow.compile(), "verdict").args)["asked"] == ["ada", "bob"]
+
+
+def test_one_text_is_one_piece_of_evidence() -> None:
+    """And not a list of its letters."""
+    as_text, as_list = ({"ok": {"value": 1, "evidence": given}} for given in ("seen", ["seen"]))
+
+    assert synthesize(["ada"], as_text) == synthesize(["ada"], as_list)
+
+
+def test_an_object_that_is_no_outcome_is_not_taken_for_a_failure() -> None:
+    """Somebody has passed the result itself."""
+    with pytest.raises(InvalidArguments, match="is not the outcome of a task"):
+        synthesize(["ada"], {"value": 1})

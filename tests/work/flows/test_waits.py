@@ -103,3 +103,15 @@ def test_a_retried_wait_has_a_new_time_limit(flows: FlowClient) -> None:
 
     assert flows.state(waiting) == "suspended"
     assert float(time_limit(flows.shard, waiting)) > flows.shard.now_ms()
+
+
+def test_a_signal_that_is_still_valid_ends_a_node_at_once(flows: FlowClient) -> None:
+    """It was sent before the parent had ended."""
+    first = node("first")
+    heard = signal(first)
+    flows.start(first, heard)
+    send_signal_page(flows.shard, "go", ttl=600)
+
+    flows.end("first")
+
+    assert flows.state(heard) == "succeeded"

@@ -14,7 +14,8 @@ import coordq
 from coordq import Client
 from coordq.base.ids import shard_of
 from coordq.testing import InProcessWorker
-from coordq.work.limits.calls import LimitWait
+from coordq.work.limits.calls import LimitView, LimitWait, merge_limits
+from coordq.work.limits.model import make_limit
 from coordq.work.tasks.calls.claim import claim
 from tests.fixtures.commands import Shell
 from tests.raising import raises_code
@@ -276,3 +277,35 @@ def test_the_earlier_name_of_a_quota_names_the_new_one(client: Client) -> None:
     """Tasks have an option `budget`, so it is the first guess for a limit too."""
     with raises_code("invalid-limit", match="use quota="):
         client.limits.set("tenant:acme", budget="2000/day")
+
+
+IDLE = LimitView(
+    slot="once",
+    limit=None,
+    is_exact=True,
+    paused_ms=0,
+    running=1,
+    spent=0,
+    waiting=0,
+    tokens=None,
+    next_start_ms=0,
+)
+
+
+def test_the_limit_of_unique_keys_is_added_up_over_the_shards() -> None:
+    """Each shard keeps it for its own keys. Only a shard on which tasks wait says for how long."""
+    blocked = replace(IDLE, waiting=2, next_start_ms=None)
+    paused = replace(IDLE, waiting=1, paused_ms=500, next_start_ms=500)
+
+    (view,) = merge_limits([IDLE, paused, blocked])
+
+    assert (view.running, view.waiting, view.paused_ms, view.next_start_ms) == (3, 3, 500, 500)
+    assert merge_limits([paused, replace(IDLE, paused_ms=None)])[0].paused_ms is None
+
+
+@pytest.mark.parametrize("settings", [None, {"concurrency": 1}])
+def test_without_a_rate_all_waiting_tasks_start_when_a_pause_ends(settings: Any) -> None:
+    """A name can be paused although it has no limit."""
+    view = replace(IDLE, limit=settings and make_limit("api", **settings), next_start_ms=500)
+
+    assert LimitWait(7, view).starts_in_ms == 500

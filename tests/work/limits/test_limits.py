@@ -385,3 +385,77 @@ def test_a_task_above_the_quota_starts_in_a_new_period(shard: ShardClient) -> No
     enqueue_limited(shard, 2, "llm", cost=50)
 
     assert len(shard.claim(10).claims) == 1
+
+
+def test_a_crashed_task_passes_those_that_its_limit_has_just_refused(shard: ShardClient) -> None:
+    """It still has its slot, although a more urgent task comes first in the same claim."""
+    set_limit(shard, "api", concurrency=1)
+    crashed = shard.enqueue(limits=["api"], queue="second")
+    shard.release(shard.claim_only(queues="second"), reason="crash")
+    shard.enqueue(limits=["api"])
+
+    assert ids_of(shard.claim(10, queues="default second").claims) == [crashed]
+
+
+def test_a_strict_queue_is_not_last_in_the_line_of_a_limit(shard: ShardClient) -> None:
+    """Its ranks are on another scale, but a normal priority means the same in each queue."""
+    set_limit(shard, "api", concurrency=1)
+    shard.set_queue_options("strict", strict_priority=True)
+    shard.enqueue(limits=["api"])
+    held = shard.claim_only()
+    older = shard.enqueue(limits=["api"], queue="strict")
+    shard.enqueue(limits=["api"])
+    shard.claim(10, queues="default strict")
+
+    shard.finish_one(held)
+
+    assert ids_of(shard.claim(10, queues="default strict").claims) == [older]
+
+
+def test_a_waiting_task_whose_record_is_lost_does_not_take_the_free_slot(
+    shard: ShardClient,
+) -> None:
+    """The one behind it gets it."""
+    shard.audit_at_end = False
+    set_limit(shard, "api", concurrency=1)
+    _, lost, last = enqueue_limited(shard, 3, "api")
+    (held,) = shard.claim(10).claims
+    shard.execute("DEL", shard.key(f"t:{lost}"))
+
+    shard.finish_one(held)
+
+    assert shard.claim_only().id == last
+
+
+@pytest.mark.parametrize("key", ["limit-waiting:api", "bucket:api", "pauses"])
+def test_a_key_of_another_type_does_not_stop_claims(shard: ShardClient, key: str) -> None:
+    """Another program may have written it. No task is lost by that."""
+    shard.audit_at_end = False
+    set_limit(shard, "api", concurrency=1, rate="9/day", burst=9)
+    shard.execute("HSET", shard.key(key), "junk", 1)
+    first, second = enqueue_limited(shard, 2, "api")
+
+    (held,) = shard.claim(10).claims
+    shard.finish_one(held)
+
+    assert [held.id, shard.claim_only().id] == [first, second]
+
+
+def test_a_limit_that_cannot_be_read_does_not_stop_claims(shard: ShardClient) -> None:
+    """It counts as not set."""
+    shard.execute("HSET", shard.key("limits"), "api", "junk")
+    ids = enqueue_limited(shard, 2, "api")
+
+    assert ids_of(shard.claim(10).claims) == ids
+
+
+def test_a_reported_cost_is_booked_only_where_there_is_a_quota(shard: ShardClient) -> None:
+    """A task may have limits of both kinds."""
+    set_limit(shard, "api", quota=f"100/{LONG}")
+    set_limit(shard, "slots", concurrency=1)
+    shard.enqueue(limits=["api", "slots"])
+    held = shard.claim_only()
+
+    shard.finish(TaskOutcome("succeeded", held.id, held.fence, b"1", units=7))
+
+    assert [get_limit(shard, name).spent for name in ("api", "slots")] == [7, 0]

@@ -156,3 +156,40 @@ def test_tasks_without_limits_are_unaffected(shard: ShardClient) -> None:
     assert held.id == task_id
     assert b" h" not in shard.execute("GET", shard.key(f"t:{task_id}"))
     assert task_request().template.spec_line == "default job"
+
+
+def test_skip_still_applies_among_the_waiting_tasks_of_a_tenant(shard: ShardClient) -> None:
+    """One of them waits for the slot that another tenant holds, and no more."""
+    set_limit(shard, "task:job", concurrency=1, on_conflict="skip")
+    shard.enqueue(tenant="other")
+    shard.claim_only()
+    ids = [shard.enqueue(tenant="acme") for _ in range(2)]
+
+    shard.claim(10)
+
+    assert [shard.state(one) for one in ids] == ["ready", "cancelled"]
+
+
+def test_a_task_that_pushes_out_a_crashed_one_starts_at_once(shard: ShardClient) -> None:
+    """No worker has to stop that one first, and it does not start again."""
+    set_limit(shard, "api", concurrency=1, on_conflict="cancel-oldest")
+    crashed = shard.enqueue("gone", limits=["api"])
+    shard.release(shard.claim_only(served=["gone"]), reason="crash")
+    new = shard.enqueue(limits=["api"], priority="critical")
+
+    assert ids_of(shard.claim(10, served=["job", "gone"]).claims) == [new]
+    assert shard.state(crashed) == "cancelled"
+
+
+def test_a_holder_that_is_being_cancelled_does_not_compete(shard: ShardClient) -> None:
+    """The newest task waits for its slot, and is not cancelled for it."""
+    set_limit(shard, "task:job", concurrency=1, on_conflict="cancel-newest")
+    shard.enqueue()
+    held = shard.claim_only()
+    shard.cancel(held.id)
+    new = shard.enqueue()
+    shard.claim(10)
+
+    shard.finish_one(held, "cancelled")
+
+    assert shard.claim_only().id == new

@@ -11,7 +11,7 @@ import pytest
 import coordq
 from coordq import Agent, Backoff, Client, Context, Flow
 from coordq.base.ids import shard_of
-from coordq.errors import TaskFailed
+from coordq.errors import Conflict, TaskFailed
 from coordq.testing import InProcessWorker, run_burst
 from coordq.work.limits import calls
 from coordq.work.limits.model import make_limit
@@ -19,6 +19,7 @@ from coordq.work.tasks.catalog import late_declarations
 from tests.fixtures.commands import Shell
 from tests.raising import raises_code
 from tests.waiting import wait_until
+from tests.work.handlers.waits.wait_helpers import suspend, wait
 from tests.work.limits.test_ordered_keys import claimed, run_all
 from tests.work.shard_client import ShardClient
 from tests.work.tasks.audit.planted_errors import edit_record
@@ -452,3 +453,88 @@ def test_a_call_that_could_overtake_an_undeclared_task_is_warned(
     client.tasks.enqueue("overtaking", priority="high")
 
     assert "No worker has declared task 'overtaking' yet" in caplog.text
+
+
+@pytest.mark.parametrize("link", ["wait", "depends_on"])
+def test_a_task_cannot_wait_for_one_that_waits_for_its_key(
+    client: Client, shard: ShardClient, link: str
+) -> None:
+    """The task in between has no key. The error has the whole way round."""
+    client.limits.set("chat", ordered=True)
+    first, behind = enqueue(client), enqueue(client)
+    held = shard.claim_only()
+    if link == "wait":
+        between = shard.enqueue()
+        suspend(shard, shard.claim_only(), wait("tasks", ids=(behind,)))
+    else:
+        between = client.tasks.enqueue("job", depends_on=behind).id
+
+    assert suspend(shard, held, wait("tasks", ids=(between,))) == "dependency-cycle"
+    assert (shard.task(first).error or {})["path"] == [between, behind, first]
+
+
+def test_a_task_may_wait_for_one_whose_other_parent_is_gone(
+    client: Client, shard: ShardClient
+) -> None:
+    """The search for a cycle ends at tasks without a key, and at those that have ended."""
+    client.limits.set("chat", ordered=True)
+    enqueue(client)
+    held = shard.claim_only()
+    parents = [shard.enqueue(), shard.enqueue()]
+    between = client.tasks.enqueue("job", depends_on=parents).id
+    shard.finish_one(shard.claim_only())
+    shard.execute("DEL", shard.key(f"t:{parents[0]}"))
+    shard.audit_at_end = False
+
+    assert suspend(shard, held, wait("tasks", ids=(between,))) == "ok"
+
+
+def test_a_key_with_a_limit_of_its_own_is_not_ordered_with_the_others(
+    client: Client, shard: ShardClient
+) -> None:
+    """Its tasks may be of a kind that could not be ordered."""
+    client.limits.set("chat:7", concurrency=5)
+    dependent = enqueue(client, depends_on=shard.enqueue(delay=600))
+    ids = [enqueue(client), enqueue(client)]
+
+    client.limits.set("chat", ordered=True)
+
+    assert claimed(shard) == ids
+    assert shard.state(dependent) == "waiting"
+
+
+def test_a_single_key_is_not_ordered_over_a_task_that_cannot_be(
+    client: Client, shard: ShardClient
+) -> None:
+    """As the limit of all keys is not."""
+    enqueue(client, depends_on=shard.enqueue())
+
+    with raises_code("cannot-order"):
+        client.limits.set("chat:7", ordered=True)
+
+
+def test_a_claim_fails_a_task_that_an_interrupted_call_could_not_have_ordered(
+    client: Client, shard: ShardClient
+) -> None:
+    """Running it might overtake others, and it must not block the key."""
+    unfit = enqueue(client, limits=["chat:7", "chat:8"])
+    other = enqueue(client)
+    shard.run(calls.set_limit(0, make_limit("chat", ordered=True)))
+
+    with pytest.raises(Conflict):
+        shard.claim_by_id(unfit)
+    assert claimed(shard) == [other]
+    assert shard.task(unfit).reason == "cannot-order"
+
+
+def test_a_key_does_not_wait_for_a_task_whose_worker_died_while_filling_it(
+    client: Client, shard: ShardClient
+) -> None:
+    """Nobody may ever take that task again."""
+    client.limits.set("chat", ordered=True)
+    older = client.tasks.enqueue("gone").id
+    edit_record(shard, older, b" G=-", b" V=x")
+    shard.release(shard.claim_only(served=["gone"]), reason="crash")
+    younger = enqueue(client)
+
+    assert claimed(shard) == [younger]

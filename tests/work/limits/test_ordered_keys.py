@@ -327,3 +327,22 @@ def test_any_sequence_of_events_keeps_the_order(shard: ShardClient, seed: int) -
         if not any(events.unfinished.values()):
             break
     assert not any(events.unfinished.values())
+
+
+def test_a_key_shows_no_start_while_its_first_task_is_not_due(shard: ShardClient) -> None:
+    """Its slot is free, but the tasks that wait cannot have it."""
+    shard.enqueue(limits=KEY, delay=600)
+    shard.enqueue(limits=KEY)
+
+    assert get_limit(shard, "chat:7").next_start_ms is None
+
+
+def test_the_next_task_of_a_paused_key_stays_out_of_the_ready_list(shard: ShardClient) -> None:
+    """It is still shown as waiting for its limit."""
+    enqueue_limited(shard, 2, *KEY)
+    held = shard.claim_only()
+    shard.execute("ZADD", shard.key("pauses"), 2**50, "chat")
+
+    shard.finish_one(held)
+
+    assert get_limit(shard, "chat:7").waiting == 1

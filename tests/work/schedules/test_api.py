@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from typing import Any
 
 import pytest
 
 import coordq
-from coordq import Client, TaskState
+from coordq import Agent, Client, TaskState
 from coordq.base.ids import shard_of
 from coordq.errors import Conflict, InvalidOption, QueueFull, ReadOnly
 from coordq.work.schedules import calls
+from coordq.work.schedules.declared import declared_schedules
 from coordq.work.tasks.shards.placement import shard_of_schedule
 from tests.raising import raises_code
+from tests.work.schedules.schedule_client import ScheduleClient
 
 
 def test_the_lifecycle_of_a_schedule(client: Client) -> None:
@@ -115,3 +118,80 @@ def test_many_schedules_are_all_listed(sharded_url: str) -> None:
         assert [view.name for view in client.schedules.list()] == names
         assert shard_of(task.id) == shard_of_schedule(names[0], 4), "a schedule's own shard"
         assert client.schedules.get(names[0]).runs[0].state is TaskState.READY
+
+
+async def job() -> None:
+    """An example task."""
+
+
+def test_a_triggered_run_has_the_delay_of_its_schedule_from_now_on(client: Client) -> None:
+    """It has no occurrence from which to count."""
+    client.schedules.add("s", "job", every=3600, delay=600)
+
+    assert client.schedules.trigger("s").get().state is TaskState.SCHEDULED
+
+
+def test_a_schedule_leaves_out_the_options_of_its_task_that_it_cannot_have(client: Client) -> None:
+    """The task stays usable for both."""
+    task = Agent("a").task(queue="slow", on_full="shed", unique="one")(job)
+
+    view = client.schedules.add("s", task, every=3600, overlap="skip")
+
+    assert view.schedule.options == {"queue": "slow"}
+
+
+def test_two_tasks_cannot_declare_one_schedule() -> None:
+    """Neither in one agent nor in two: one of them would silently never run."""
+    first, second = Agent("first"), Agent("second")
+    nightly = {"name": "nightly", "cron": "@daily"}
+    first.task(name="a", schedule=nightly)(job)
+    second.task(name="b", schedule=nightly)(job)
+
+    with raises_code("invalid-agent", match="nightly"):
+        first.task(name="c", schedule=nightly)(job)
+    with raises_code("invalid-agent", match="nightly"):
+        declared_schedules([first, second])
+
+
+def test_a_schedule_that_is_over_can_be_paused_and_changed(
+    client: Client, schedule_client: ScheduleClient
+) -> None:
+    """Nothing of it is due any more."""
+    client.schedules.add("s", "job", every=3600)
+    schedule_client.shard.execute("ZADD", schedule_client.shard.key("schedules"), "inf", "s")
+
+    assert client.schedules.get("s").state == "over"
+    assert client.schedules.pause("s").state == "paused"
+
+
+def test_a_schedule_can_be_ended_while_a_run_is_due(
+    client: Client, schedule_client: ScheduleClient
+) -> None:
+    """No later run falls before its end, but that one is not skipped."""
+    client.schedules.add("s", "job", every=3600)
+    due_ms = schedule_client.make_due(ago_ms=5000).next_ms
+    assert due_ms is not None
+
+    assert client.schedules.add("s", "job", every=3600, end=due_ms / 1000 + 1).next_ms == due_ms
+
+
+def test_adding_an_overdue_schedule_again_logs_a_warning(
+    client: Client, schedule_client: ScheduleClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Its runs may overlap, so an unfinished one is not the reason."""
+    options: dict[str, Any] = {"every": 3600, "missed": "all", "overlap": "queue"}
+    client.schedules.add("s", "job", **options)
+    client.schedules.trigger("s")
+    schedule_client.make_due(ago_ms=60_000)
+
+    client.schedules.add("s", "job", **options)
+
+    assert "Schedule 's' is overdue: no worker is running" in caplog.text
+
+
+def test_a_schedule_may_have_a_limit_that_is_not_ordered_on_any_shard(sharded_url: str) -> None:
+    """Only an ordered key needs shard 0."""
+    with coordq.connect(sharded_url) as client:
+        client.limits.set("api", concurrency=1)
+
+        assert client.schedules.add("s", "job", every=3600, limits=["api"]).change == "added"

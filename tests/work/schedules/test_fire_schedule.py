@@ -373,3 +373,27 @@ def test_a_handler_knows_its_scheduled_time(shard: ShardClient, client: coordq.C
     run_burst(client, agent)
 
     assert seen == [due.next_ms, None]
+
+
+def test_a_run_whose_record_is_gone_does_not_block_its_schedule(
+    schedule_client: ScheduleClient, shard: ShardClient
+) -> None:
+    """Its retention may be shorter than the interval."""
+    schedule_client.add()
+    first = schedule_client.fire().detail
+    shard.finish_one(shard.claim_only())
+    shard.delete(first)
+
+    assert schedule_client.fire().outcome == "fired"
+
+
+def test_an_occurrence_that_lacks_only_bytes_for_now_stays_due(
+    schedule_client: ScheduleClient, shard: ShardClient
+) -> None:
+    """It will fit when the queue is empty."""
+    shard.set_queue_options(max_bytes=1000)
+    shard.enqueue(args={"text": "x" * 600})
+    schedule_client.add(args={"text": "x" * 600})
+
+    assert schedule_client.fire().outcome == "full"
+    assert schedule_client.view().skipped == 0

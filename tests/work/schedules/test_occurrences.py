@@ -315,3 +315,21 @@ def test_a_step_is_refused_if_it_is_longer_than_its_field(field: int, longest: i
     for term in ("2-4/5", "1,*/90", "3/90", *(f"*/{n}" for n in range(longest + 1, 99))):
         with raises_code("invalid-schedule", match="use `every`"):
             check_cron(with_term(term))
+
+
+def test_a_fixed_time_is_not_due_again_when_the_clock_shows_it_a_second_time() -> None:
+    """A leader that asks during the repeated hour gets the next day."""
+    made = make_schedule("s", "job", cron="30 2 * * *", tz="Europe/Berlin")
+
+    found = occurrences.next_occurrence(made, anchor_ms=0, after_ms=ms("2026-10-25T02:10+01:00"))
+
+    assert found == ms("2026-10-26T02:30+01:00")
+
+
+def test_an_hourly_expression_occurs_in_both_of_the_repeated_hours() -> None:
+    """Its minute is fixed, but its hour is not."""
+    made = make_schedule("s", "job", cron="30 * * * *", tz="Europe/Berlin")
+
+    found = occurrences.next_occurrence(made, anchor_ms=0, after_ms=ms("2026-10-25T02:40+02:00"))
+
+    assert found == ms("2026-10-25T02:30+01:00")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
 from coordq.base.ids import new_id
@@ -147,3 +149,19 @@ def test_a_run_whose_record_expired_has_no_state(
     shard.execute("HSET", shard.key("schedule:s"), "runs", f"1000 {new_id()} - 2000")
 
     assert [run.state for run in schedule_client.view().runs] == [None]
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_stored"), [({}, True), ({"anchor_ms": 5}, False), ({"paused": True}, False)]
+)
+def test_a_concurrent_change_counts_as_stored_only_if_it_is_the_same(
+    shard: ShardClient, changes: dict[str, Any], *, is_stored: bool
+) -> None:
+    """A pause must not be reported as done because another client has stored the definition."""
+    made = make_schedule("s", "job", every=60)
+    first: dict[str, Any] = {"expected_version": 0, "anchor_ms": 0, "next_ms": 1, "paused": False}
+    shard.run(calls.set_schedule(0, made, **first))
+
+    version = shard.run(calls.set_schedule(0, made, **(first | changes)))
+
+    assert (version is not None) is is_stored

@@ -9,6 +9,11 @@ import pytest
 
 from coordq.base.ids import child_id
 from coordq.errors import CoordqError, StaleClaim, TaskCancelled
+from coordq import Flow
+from coordq.base.ids import child_id, new_id
+from coordq.errors import TaskCancelled
+from coordq.work.flows.calls import add_dependent_task
+from coordq.work.flows.model import Edge
 from coordq.work.handlers.context_protocols import SpawnRequest
 from coordq.work.handlers.spawn import announce_spawn, as_spawn, keep_tasks
 from coordq.work.tasks.calls.claim import Claim
@@ -182,6 +187,18 @@ def test_a_task_that_is_named_twice_is_awaited_once(shards: ShardedNamespace) ->
     shards.deliver()
 
     shards.finish(other)
+def test_a_task_waits_for_the_fallback_of_a_node_on_another_shard(shards: ShardedNamespace) -> None:
+    """The node has failed before the wait began, and its fallback has taken over."""
+    flow = Flow("f")
+    flow.task("job", fallback="job")
+    shards.client.flows.run(flow.compile(2))
+    (first,) = shards.claim_all()
+    shards.finish(first, "failed")
+    (waiter,) = start(shards, 1)
+
+    wait(shards, waiter, first)
+    assert shards.state(waiter.id) == "suspended"
+    shards.finish(*shards.claim_all())
 
     assert shards.state(waiter.id) == "ready"
 
@@ -212,3 +229,50 @@ def test_a_long_outbox_is_passed_on_completely(shards: ShardedNamespace) -> None
     shards[0].run(keep_tasks(holder.key, [shards[2].enqueue() for _ in range(51)]))
 
     assert flush_outbox(shards.client.engine, 1, 2) == 51
+def test_a_wait_ends_if_the_task_on_the_other_shard_is_gone(shards: ShardedNamespace) -> None:
+    """Nobody would ever tell of its end."""
+    (waiter,) = start(shards, 1)
+
+    what = {"kind": "tasks", "key": "k", "ids": [new_id(2)]}
+    shards.finish(waiter, "suspend", json.dumps(what).encode())
+
+    assert shards.state(waiter.id) == "ready"
+
+
+def test_a_repeated_message_about_a_wait_adds_no_second_edge(shards: ShardedNamespace) -> None:
+    """It is sent again and again while the wait lasts, which may be for weeks."""
+    waiter, other = start(shards, 1, 2)
+    wait(shards, waiter, other)
+    for _ in range(2):
+        shards.deliver()
+        shards.skip_time()
+
+    assert shards[2].execute("LLEN", shards[2].key(f"children:{other.id}")) == 1
+
+
+def test_a_cycle_through_a_dependency_on_another_shard_is_found(shards: ShardedNamespace) -> None:
+    """A handler waits for a task that was enqueued to run after it."""
+    (first,) = start(shards, 1)
+    later = shards.client.tasks.enqueue("job", id=new_id(2), depends_on=first.id)
+
+    what = {"kind": "tasks", "key": "k", "ids": [later.id]}
+    shards.finish(first, "suspend", json.dumps(what).encode())
+    shards.deliver()
+
+    assert "dependency-cycle" in {shards[one.id].task(one.id).reason for one in (first, later)}
+
+
+def test_a_dependency_that_has_succeeded_on_another_shard_counts_at_once(
+    shards: ShardedNamespace,
+) -> None:
+    """The task takes the room that it was admitted to, but still waits for its other parents."""
+    done, running = start(shards, 1, 3)
+    shards.finish(done)
+    free, held = (task_request(shard=2) for _ in range(2))
+
+    for request, parents in ((free, [done]), (held, [done, running])):
+        edges = [Edge(parent.id) for parent in parents]
+        shards[2].run(add_dependent_task(request, edges, succeeded=[done.id]))
+
+    assert [shards[2].state(one.id) for one in (free, held)] == ["ready", "waiting"]
+    shards.deliver()

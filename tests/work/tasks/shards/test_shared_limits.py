@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -222,3 +223,189 @@ def test_limits_hold_whichever_call_is_late_or_lost(shards: ShardedNamespace, se
 
     assert {shards.state(one) for one in ids} == {"succeeded"}
     assert shards.keys("slots:", "permit:", "limit-waiting:", "outbox:") == []
+
+
+def decide(shards: ShardedNamespace, shard: int) -> Call[Any]:
+    """Lets the tasks of a shard ask for permits. Returns the call that acts on the decisions."""
+    decisions = shards[0].run(grant_permits(shards[shard].claim(10).permit_requests))
+    return claim_permitted(shard, claim_request(), decisions)
+
+
+OBSTACLES: dict[str, Callable[[ShardedNamespace], object]] = {
+    "paused queue": lambda shards: shards[1].set_queue_options(paused=True),
+    "read-only": lambda shards: shards[1].execute("SET", shards[1].key("read-only"), "operator"),
+    "paused limit": lambda shards: shards[1].execute(
+        "ZADD", shards[1].key("pauses"), 2**50, "task"
+    ),
+}
+
+
+@pytest.mark.parametrize("hinder", OBSTACLES.values(), ids=OBSTACLES)
+def test_a_permit_is_given_back_if_its_task_may_not_start_any_more(
+    shards: ShardedNamespace, hinder: Callable[[ShardedNamespace], object]
+) -> None:
+    """That has changed while shard 0 decided. The task stays ready, and others get the slot."""
+    shards.client.limits.set("task:job", concurrency=1)
+    task_id = shards[1].enqueue()
+    call = decide(shards, 1)
+    hinder(shards)
+
+    assert shards[1].run(call).claims == ()
+    assert shards.state(task_id) == "ready"
+    assert shards.client.limits.get("task:job").running == 0
+    assert shards.keys("limit-waiting:") == []
+
+
+def test_a_task_that_was_cancelled_while_it_asked_does_not_start(shards: ShardedNamespace) -> None:
+    """Its slot is free again."""
+    shards.client.limits.set("task:job", concurrency=1)
+    task_id = shards[1].enqueue()
+    call = decide(shards, 1)
+    shards[1].cancel(task_id)
+
+    assert shards[1].run(call).claims == ()
+    assert shards.state(task_id) == "cancelled"
+    assert shards.client.limits.get("task:job").running == 0
+
+
+def test_a_task_asks_again_when_shard_0_did_not_answer(shards: ShardedNamespace) -> None:
+    """The permit that it never learned of is given back."""
+    shards.client.limits.set("task:job", concurrency=1)
+    task_id = shards[1].enqueue()
+    requests = shards[1].claim().permit_requests
+    shards[0].run(grant_permits(requests))
+
+    shards[1].run(claim_permitted(1, claim_request(), refuse_all(requests)))
+    shards.deliver()
+
+    view = shards.client.limits.get("task:job")
+    assert (view.running, view.waiting) == (0, 1)
+    shards.skip_time()
+    assert [claim.id for claim in shards.claim_all()] == [task_id]
+
+
+def test_a_lost_request_is_repeated_and_its_late_arrival_changes_nothing(
+    shards: ShardedNamespace,
+) -> None:
+    """The worker that made it has stalled, and goes on when the task runs already."""
+    shards.client.limits.set("task:job", concurrency=1)
+    task_id = shards[1].enqueue()
+    stalled = shards[1].claim().permit_requests
+    assert shards.claim_all() == []
+
+    shards.skip_time()
+    assert [claim.id for claim in shards.claim_all()] == [task_id]
+    decisions = shards[0].run(grant_permits(stalled))
+
+    assert decisions[0].endswith(b" stale -")
+    assert shards[1].run(claim_permitted(1, claim_request(), decisions)).claims == ()
+    shards[2].enqueue()
+    assert shards.claim_all() == []
+
+
+def test_shard_0_takes_back_only_permits_that_nobody_uses(shards: ShardedNamespace) -> None:
+    """One task runs, one still waits for its decision, and the release of the third was lost."""
+    shards.client.limits.set("task:job", concurrency=3)
+    running, asking, _ = (shards[shard].enqueue() for shard in (1, 2, 3))
+    shards.claim(1)
+    decide(shards, 2)
+    shards.finish(*shards.claim(3))
+    shards[3].execute("DEL", shards[3].key("outbox:0"))
+
+    shards[0].make_due(*shards[0].execute("ZRANGE", shards[0].key("due"), 0, -1))
+    shards[0].promote()
+    shards.deliver()
+
+    assert sorted(shards.keys("permit:")) == sorted([f"permit:{running}", f"permit:{asking}"])
+
+
+def test_tasks_behind_a_refused_one_wait_without_asking(shards: ShardedNamespace) -> None:
+    """A long backlog must not keep shard 0 busy. But a more urgent task asks, and is next."""
+    shards.client.limits.set("task:job", concurrency=1)
+    enqueue_in_order(shards, 1, 1)
+    (holder,) = shards.claim(1)
+
+    enqueue_in_order(shards, 1)
+    assert not shards[1].claim(10).permit_requests
+    urgent = shards[1].enqueue(priority="critical")
+    shards.claim(1)
+    shards.finish(holder)
+
+    assert [claim.id for claim in shards.claim_all()] == [urgent]
+
+
+def test_the_place_of_an_invited_task_is_kept_for_it(shards: ShardedNamespace) -> None:
+    """A task of shard 0, which needs no permit, would otherwise always be faster."""
+    shards.client.limits.set("task:job", concurrency=1)
+    _, invited = enqueue_in_order(shards, 0, 1)
+    (holder,) = shards.claim_all()
+    shards.finish(holder)
+    shards[0].execute("ZADD", shards[0].key("limit-invited:task:job"), "XX", 2**50, invited)
+    shards[0].execute("PERSIST", shards[0].key("limit-invited:task:job"))
+    shards[0].enqueue()
+
+    assert [claim.id for claim in shards.claim_all()] == [invited]
+
+
+def test_the_place_of_a_cancelled_task_goes_to_the_next_at_once(shards: ShardedNamespace) -> None:
+    """Shard 0 learns of the cancel only when it invites the task."""
+    shards.client.limits.set("task:job", concurrency=1)
+    _, cancelled, following = enqueue_in_order(shards, 0, 1, 2)
+    (holder,) = shards.claim_all()
+    shards[1].cancel(cancelled)
+
+    shards.finish(holder)
+
+    assert [claim.id for claim in shards.claim_all()] == [following]
+
+
+def test_a_task_that_has_paid_its_rate_needs_no_second_permit(shards: ShardedNamespace) -> None:
+    """It was given back at a shutdown. Nor does a crashed task, which keeps its slots."""
+    shards.client.limits.set("task:job", rate="1/day", burst=1)
+    task_id = shards[1].enqueue()
+    shards.finish(*shards.claim(1), "release")
+
+    assert shards[1].claim_only().id == task_id
+
+
+@pytest.mark.parametrize("waits_on", [0, 2])
+def test_a_policy_cancels_no_waiting_task_of_another_tenant(
+    shards: ShardedNamespace, waits_on: int
+) -> None:
+    """On whichever shard that waits."""
+    shards.client.limits.set("task:job", concurrency=1, on_conflict="cancel-oldest")
+    ids = []
+    for shard, tenant in ((0, "holds"), (waits_on, "waits"), (0, "comes")):
+        ids.append(shards[shard].enqueue(tenant=tenant))
+        shards.claim_all()
+
+    assert [shards.state(one) for one in ids] == ["running", "ready", "ready"]
+
+
+def test_a_policy_cancels_a_waiting_task_of_another_shard(shards: ShardedNamespace) -> None:
+    """Another tenant holds the slot, so the older of two waiting tasks gives way."""
+    shards.client.limits.set("task:job", concurrency=1, on_conflict="cancel-oldest")
+    shards[0].enqueue(tenant="holds")
+    shards.claim_all()
+    old, new = enqueue_in_order(shards, 1, 2)
+
+    assert shards.claim_all() == []
+    assert (shards.state(old), shards.state(new)) == ("cancelled", "ready")
+    assert shards[old].task(old).reason == "gave-way"
+
+
+def test_a_policy_leaves_a_task_of_another_shard_that_has_just_ended(
+    shards: ShardedNamespace,
+) -> None:
+    """The message that it has to give way comes too late, and its result stays."""
+    shards.client.limits.set("task:job", concurrency=1, on_conflict="cancel-oldest")
+    old, new = enqueue_in_order(shards, 1, 0)
+    (held,) = shards.claim(1)
+    shards.claim(0)
+    shards.deliver()
+    shards.claim(0)
+
+    shards.finish(held)
+
+    assert shards.state(old) == "succeeded"
+    assert [claim.id for claim in shards.claim_all()] == [new]

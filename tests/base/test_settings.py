@@ -1,0 +1,54 @@
+"""What child processes inherit of the settings."""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+
+import pytest
+
+from coordq.base import settings
+
+
+def test_a_child_finds_the_folders_of_the_application_but_not_those_of_python(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """It may start another version of Python. Afterwards the environment is as before."""
+    packages = tmp_path / "site-packages"
+    packages.mkdir()
+    folders = [tmp_path, packages, tmp_path / "missing", Path(os.__file__).parent]
+    monkeypatch.setattr(sys, "path", [str(folder) for folder in folders])
+    monkeypatch.delenv("PYTHONPATH", raising=False)
+
+    with settings.for_children({"NAMESPACE": "shop"}):
+        assert (os.environ["PYTHONPATH"], settings.get("NAMESPACE")) == (str(tmp_path), "shop")
+    assert settings.get("NAMESPACE") is None
+
+    monkeypatch.setenv("PYTHONPATH", "own")
+    with settings.for_children({}):
+        assert os.environ["PYTHONPATH"].split(os.pathsep) == [str(tmp_path), "own"]
+
+
+def test_a_child_replaces_only_the_value_that_its_parent_has_replaced(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Code that names the old value follows the parent's option; code that names another does not."""
+    monkeypatch.setenv("COORDQ_URL", "old")
+    assert settings.override_variables({"URL": "old"}) == {"COORDQ_URL": "old"}
+    assert settings.get_replacement("URL", None) is None
+
+    for name, value in settings.override_variables({"URL": "new"}).items():
+        monkeypatch.setenv(name, value)
+
+    assert [settings.get_replacement("URL", url) for url in ("old", "other")] == ["new", "other"]
+
+
+def test_a_chosen_module_of_django_settings_replaces_that_of_the_environment(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Child processes inherit it."""
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "shop.local")
+
+    assert settings.django_settings_module("shop.live") == "shop.live"
+    assert settings.django_settings_module() == "shop.live"
