@@ -33,7 +33,7 @@ def test_a_child_finds_the_folders_of_the_application_but_not_those_of_python(
 def test_a_child_replaces_only_the_value_that_its_parent_has_replaced(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Code that names the old value follows the parent's option; code that names another does not."""
+    """Only code that names the old value follows the parent's option."""
     monkeypatch.setenv("COORDQ_URL", "old")
     assert settings.override_variables({"URL": "old"}) == {"COORDQ_URL": "old"}
     assert settings.get_replacement("URL", None) is None

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
 
 import pytest
 
 from coordq.engine.async_batcher import AsyncBatcher
+from coordq.engine.async_concurrency import result_of
 from coordq.engine.async_engine import CALLS_MAX, AsyncEngine, open_async_engine
-from coordq.errors import QueueFull, RedisUnreachable, TaskNotFound
+from coordq.errors import ClientClosed, QueueFull, RedisUnreachable, TaskNotFound
 from coordq.work.tasks.calls.enqueue import enqueue, enqueue_many
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.queues.calls import count_tasks, set_queue_options
@@ -296,3 +298,23 @@ async def test_an_item_that_is_given_up_is_not_sent_and_harms_no_other(url: str)
         assert (await patient).created
         with pytest.raises(TaskNotFound):
             await engine.run(get_task(requests[0].id))
+
+
+async def test_work_that_a_closing_client_cancels_does_not_cancel_its_caller() -> None:
+    """That gets an error. A cancel of the caller itself stays one."""
+    closed, running = Future[None](), Future[None]()
+    closed.cancel()
+    caller = asyncio.create_task(result_of(running))
+    await asyncio.sleep(0)
+    caller.cancel()
+
+    with pytest.raises(ClientClosed):
+        await result_of(closed)
+    with pytest.raises(asyncio.CancelledError):
+        await caller
+
+
+async def test_a_missing_socket_is_named() -> None:
+    """And not a host and port that nobody gave."""
+    with pytest.raises(RedisUnreachable, match=r"connecting to /.*no\.sock"):
+        await open_async_engine("unix:///nowhere/no.sock", redis_timeout_s=0)

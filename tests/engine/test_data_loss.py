@@ -386,3 +386,22 @@ def test_old_marks_are_trimmed_and_a_damaged_report_is_ignored(
 
     assert count_losses(redis_server, root) == 0
     assert redis_server.ask("ZRANGE", f"{root}marks", 0, 1) == [b"1", b"3"]
+
+
+def test_a_loss_is_joined_only_with_a_report_of_the_same_period(
+    redis_server: Server, namespace: str
+) -> None:
+    """A report of a later period must not swallow it."""
+    root, mark = keys.root(namespace, 0), now_ms() - 60_000
+    redis_server.ask("ZADD", f"{root}marks", mark, mark)
+    redis_server.ask("RPUSH", f"{root}data-losses", f"{mark + RECENT_MS} {mark + 2 * RECENT_MS} 1 ")
+
+    assert count_losses(redis_server, root, repaired_ms=mark + 1) == 2
+
+
+@pytest.mark.parametrize("facts", [{}, {"id": "no-id"}])
+def test_only_an_id_can_be_explained_by_a_loss(facts: dict[str, Any]) -> None:
+    """Anything else has no time of creation."""
+    error = TaskNotFound("There is no such task.", **facts)
+
+    assert LossDetector("plain").explain(error) is error

@@ -604,3 +604,17 @@ def test_a_missing_replica_is_required_until_its_grace_is_over(
         shard.execute("HSET", shard.key("meta"), "required", 2, "missing_since", since)
 
         assert shard.run(prepare)[0] == required
+
+
+def test_an_error_of_the_script_ends_the_wait() -> None:
+    """Only a script that Redis has forgotten is sent again."""
+    with pytest.raises(redis.ResponseError, match="READONLY"):
+        new_confirmation().is_complete([redis.ResponseError("READONLY a replica now"), 0])
+
+
+def test_a_setting_that_all_shards_have_on_is_shown_as_on(url: str) -> None:
+    """Looking at it does not wait for replicas."""
+    with durability.skip_replica_wait(), connect(url) as client:
+        client.engine.run(Call("durability/set", 0, ("replicas",), int))
+
+        assert read_status(client.engine).is_on

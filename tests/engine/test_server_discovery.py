@@ -300,3 +300,13 @@ async def test_both_engines_leave_a_master_that_still_answers_when_it_was_replac
                 replies = [engine.execute(0, *get_port), await async_engine.execute(0, *get_port)]
 
     assert replies == [[b"port", b"%d" % promoted.port]] * 2
+
+
+@pytest.mark.quick
+def test_a_master_that_wants_tls_may_have_sentinels_that_do_not() -> None:
+    """They get none of its settings for TLS, and the master keeps them."""
+    with StubServer(sentinel=names_master(1)) as sentinel:
+        query = "sentinel_ssl=false&ssl_cert_reqs=none"
+        address = parse(f"rediss+sentinel://{host_of(sentinel)}/mymaster?{query}")
+        with closing(SentinelLocator(address)) as locator:
+            assert locator.locate(0).kind == "ssl"

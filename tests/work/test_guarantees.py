@@ -159,7 +159,12 @@ async def test_a_fleet_that_lacks_most_of_its_workers_still_runs_tasks(
             else:
                 assert job.enqueue(client).result(timeout=60) == "done"
 def test_a_schedule_in_code_follows_the_live_workers(client: Client) -> None:
+def test_a_schedule_in_code_follows_the_live_workers(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The newest worker decides, an older one takes over again, and none is needed to keep it."""
+    for bound in ("PAUSE_MIN_S", "PAUSE_MAX_S"):  # workers look more often
+        monkeypatch.setattr(f"coordq.work.worker.schedule_registrar.{bound}", 0.05)
 
     def release(cron: str | None) -> Agent:
         agent = Agent("billing")

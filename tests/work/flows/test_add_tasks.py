@@ -355,17 +355,16 @@ def test_what_a_callback_adds_has_no_part_in_the_outcome(flows: FlowClient) -> N
 
 
 @pytest.mark.parametrize("args_bytes", [1, 100_000], ids=["at once", "staged"])
-def test_only_a_forced_addition_passes_a_read_only_fleet(
-    flows: FlowClient, args_bytes: int
-) -> None:
+def test_only_a_running_task_adds_to_a_read_only_fleet(flows: FlowClient, args_bytes: int) -> None:
     """Large arguments make it take several calls, each of which has to pass."""
     submitted = flows.start(node("root"))
     added = [node(f"n{n}", args=b'{"a":"%s"}' % (b"x" * args_bytes)) for n in range(3)]
+    held = flows.take()["root"]
     flows.shard.execute("SET", flows.shard.key("read-only"), "operator x")
 
     with pytest.raises(ReadOnly):
         flows.add_tasks(submitted, *added)
-    flows.add_tasks(submitted, *added, force=True)
+    flows.add_tasks(submitted, *added, added_by=held.key)
 
     assert flows.states(*added) == ["ready"] * 3
 

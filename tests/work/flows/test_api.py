@@ -21,7 +21,7 @@ from coordq.errors import (
 )
 from coordq.work.flows import calls
 from coordq.work.flows.model import CALLBACKS_MAX
-from coordq.work.flows.status.calls import get_graph_page
+from coordq.work.flows.status.calls import get_graph_page, is_abandoned
 from tests.raising import raises_code
 from tests.waiting import wait_until
 from tests.work.manual_worker import claim_task, claim_tasks, fail, finish_task, succeed
@@ -401,3 +401,26 @@ def test_a_flow_does_not_start_in_a_fleet_that_has_just_become_read_only(client:
     with pytest.raises(ReadOnly):
         client.engine.run(calls.start(compiled))
     assert states(client, compiled.id) == {"a": "waiting"}
+
+
+def test_a_flow_that_is_still_being_submitted_is_waited_for(client: Client) -> None:
+    """Another process may know its id before the last page is stored."""
+    compiled = chain("a").compile()
+    client.engine.run_many(calls.stage_pages(compiled))
+
+    assert not is_abandoned(client.flows.get(compiled.id))
+
+
+def test_a_number_is_no_id_of_a_flow(client: Client) -> None:
+    """It may come from a request."""
+    with pytest.raises(FlowNotFound, match="7 is not a flow's id"):
+        client.flows.get(7)  # type: ignore[arg-type]
+
+
+def test_a_flow_whose_key_has_another_type_is_reported(client: Client) -> None:
+    """It is neither missing nor an error of a script."""
+    flow_id = coordq.new_id()
+    client.engine.execute(0, "SET", f"{keys.root(client.namespace, 0)}flow:{flow_id}", "junk")
+
+    with raises_code("unrecognized-data"):
+        client.flows.get(flow_id)

@@ -362,3 +362,29 @@ def test_arguments_that_contain_themselves_are_refused() -> None:
 
     with pytest.raises(InvalidArguments):
         Flow("f").task("a", {"x": endless})
+
+
+def test_a_second_fallback_may_take_the_inputs_of_the_first() -> None:
+    """Whether they may be missing follows from the edges of the task itself."""
+    flow = Flow("f")
+    source = flow.task("source")
+    spare = flow.task("spare", {"x": source})
+    flow.task("main", after=source, if_failed="continue", fallback=[spare, ("last", {"x": source})])
+    plan = flow.compile()
+
+    assert inputs(plan, "spare") == inputs(plan, "main.fallback") == {"x": "source?"}
+
+
+def test_a_node_as_a_fallback_may_come_after_an_empty_group() -> None:
+    """That is no parent that it would have to wait for."""
+    flow = Flow("f")
+    parts = flow.map("each", [])
+    spare = flow.task("spare", {"parts": parts})
+    flow.task("main", {"parts": parts}, fallback=spare)
+
+    assert nodes_by_key(flow)["spare"].is_fallback
+
+
+def test_a_verdict_is_the_one_task_of_coordq_that_a_flow_may_name() -> None:
+    """The others are made by methods of the flow."""
+    assert Flow("f").task("coordq.verdict", key="verdict").key == "verdict"

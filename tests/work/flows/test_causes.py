@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from coordq.work.flows.api import flow_failed
 from coordq.work.flows.status import causes
 from coordq.work.flows.status.view import EdgeView, FlowView, NodeView
 from tests.work.flows.test_flow_progress import FLOW
@@ -100,3 +101,18 @@ def test_a_node_that_restarts_again_and_again_shows_its_last_error() -> None:
     """A crash leaves none."""
     assert causes.restart_loop(FLOW, A_FAILED, 9).reason.endswith("; its last error: Boom: a broke")
     assert "error" not in causes.restart_loop(FLOW, RAN, 9).reason
+
+
+def test_a_parent_or_fallback_that_the_view_lacks_is_left_out() -> None:
+    """A parent may be outside the flow, and a fallback on a page that is not stored yet."""
+    failed = replace(A_FAILED, fallback="UNKNOWN")
+    view = flow(failed, RAN, edges=(HANDLES_A, EdgeView("OUTSIDE", "RAN")))
+
+    assert view.parents_of("RAN") == (failed,)
+
+
+def test_the_error_of_a_flow_without_a_cause_invents_none() -> None:
+    """It still says how to go on."""
+    error = flow_failed(replace(FLOW, state="cancelled"))
+
+    assert "(flow) was cancelled. See `coordq flow show flow`" in str(error)

@@ -169,6 +169,7 @@ def test_the_largest_condition_is_evaluated(ask_redis: Ask) -> None:
         '["==",1]',
         '["==",1,1,1]',
         '["lit",1,2]',
+        '["get",["a"]]',
         '["get",0.5]',
         '["not"]',
         '["len",[1],2]',
@@ -223,3 +224,8 @@ def test_names_and_texts_mean_what_was_written(ask_redis: Ask, letters: str, tex
 
     for escaped in (True, False):
         assert ask_redis(condition.encode(), json.dumps({name: {name: text}}, ensure_ascii=escaped))
+
+
+def test_a_fraction_is_no_index(ask_redis: Ask) -> None:
+    """It is not rounded."""
+    assert ask_redis('["has",0.5]', "[1]") is evaluate(["has", 0.5], [1]) is False

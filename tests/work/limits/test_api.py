@@ -309,3 +309,13 @@ def test_without_a_rate_all_waiting_tasks_start_when_a_pause_ends(settings: Any)
     view = replace(IDLE, limit=settings and make_limit("api", **settings), next_start_ms=500)
 
     assert LimitWait(7, view).starts_in_ms == 500
+
+
+def test_the_keys_of_a_limit_are_not_suggested_as_limits(client: Client) -> None:
+    """There may be thousands, and nobody has set them."""
+    client.limits.set("api", concurrency=1)
+    client.tasks.enqueue_many([("job", {})] * 2, limits=["api:a"])
+    claim_all(client)
+
+    with raises_code("limit-not-found", match=r"there are: api\.$"):
+        client.limits.get("other")

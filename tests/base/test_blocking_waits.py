@@ -1,0 +1,19 @@
+"""Who may block on a result."""
+
+from __future__ import annotations
+
+import pytest
+
+from coordq.base import blocking_waits
+from tests.raising import raises_code
+
+
+def test_a_thread_of_a_handler_may_not_block_on_a_flow_of_its_namespace(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """It has no context that would say whose it is, but it runs in a worker."""
+    monkeypatch.setattr(blocking_waits, "served_namespaces", {"shop"})
+
+    blocking_waits.refuse_wait_in_task("other", "flow", "f")
+    with raises_code("blocking-wait", match="ids of the flow's last nodes"):
+        blocking_waits.refuse_wait_in_task("shop", "flow", "f")
