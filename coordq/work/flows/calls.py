@@ -146,7 +146,6 @@ def add_tasks(
     edges: Sequence[tuple[str, Edge]] = (),
     *,
     added_by: str = "",
-    force: bool = False,
 ) -> Iterator[Call[None]]:
     """Yields the calls that add tasks and edges to a running flow: all of them, or none.
 
@@ -156,7 +155,6 @@ def add_tasks(
     Args:
         edges: Edges into tasks that still wait, as pairs of the child's id and the edge.
         added_by: The claim of the task that adds them, as `id|fence`.
-        force: Whether to add them even while the fleet is read-only.
 
     Raises:
         FlowNotFound: There is no such flow. Like the others, this is raised by a reply.
@@ -169,7 +167,7 @@ def add_tasks(
     parts = len(nodes) + sum(len(node.parents) for node in nodes[1:])
     if parts > SMALL_PAGE or sum(len(node.args) for node in nodes[1:]) > PAGE_BYTES_MAX:
         staging = StagedAddition(flow_id, nodes, edges)
-        yield from _stage_pages(staging, flow_id, "!" if force or added_by else "")
+        yield from _stage_pages(staging, flow_id, "!" if added_by else "")
         staging_id = staging.id
         graph, *lists = staging.arguments()
     else:
@@ -177,7 +175,7 @@ def add_tasks(
     args: NamedArguments = {
         "flow": flow_id,
         "member": added_by,
-        "on_full": "force!" if force else "force",
+        "on_full": "force",
         "mailbox": "",
         "staged": staging_id,
         "graph": graph,

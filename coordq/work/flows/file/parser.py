@@ -346,13 +346,11 @@ class _FlowFileParser(FieldReader):
             return node
         return NodeResult(node, mark, path) if mark or path else node
 
-    def _split_input(self, place: str, text: Any) -> tuple[str, str, tuple[str, ...]]:
+    def _split_input(self, place: str, text: str) -> tuple[str, str, tuple[str, ...]]:
         """Splits an input such as `fetch.pages.0?` into its key, its mark and its path.
 
         The longest key wins, since keys may contain dots. The mark may also follow the key.
         """
-        if not isinstance(text, str):
-            self.refuse(place, "write the key of a task")
         if text.count(".") > _INPUT_DOTS_MAX:  # the search for the key takes quadratic time
             self.refuse(place, f"it has more than {_INPUT_DOTS_MAX} dots: write a shorter path")
         text = text.strip()

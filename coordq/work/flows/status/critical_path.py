@@ -209,7 +209,7 @@ class _Forecaster:
         )
         unknown = bool(waits) or (bool(guessed) and not self.durations_ms)
         return Forecast(
-            finish_ms=None if unknown and self.pending else end,
+            finish_ms=None if unknown else end,
             path=tuple(self.nodes[node_id].key for node_id in path),
             timings=timings,
             bottlenecks=self._bottlenecks(path, remaining_ms),
