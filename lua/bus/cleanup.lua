@@ -110,8 +110,7 @@ end
 
 local function remove_dead_consumers(group, stream)
   local key = KEYS[1] .. 'bus:s:' .. stream
-  local consumers = redis.pcall('XINFO', 'CONSUMERS', key, group)
-  for _, fields in ipairs(consumers.err and {} or consumers) do
+  for _, fields in ipairs(redis.pcall('XINFO', 'CONSUMERS', key, group)) do
     local facts = {}
     for i = 1, #fields, 2 do
       facts[fields[i]] = fields[i + 1]

@@ -113,11 +113,8 @@ def overrides_text(agent: str, before: Mapping[str, Any], changes: Mapping[str, 
     facts = check_facts(
         agent, {name: value for name, value in changes.items() if name not in dropped}
     )
-    values = {
-        name: list(value) if isinstance(value, tuple) else value for name, value in facts.items()
-    }
     return _line(
-        {name: value for name, value in (dict(before) | values).items() if name not in dropped}
+        {name: value for name, value in (dict(before) | facts).items() if name not in dropped}
     )
 
 

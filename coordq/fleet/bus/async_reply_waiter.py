@@ -84,8 +84,7 @@ class AsyncReplyWaiter:
                     reply = read_reply(fields)
                     if reply is not None and reply.question in self._waiting:
                         self._waiting[reply.question].received.put_nowait(reply)
-                if entries:
-                    await connection.execute("XDEL", key, *(entry for entry, _ in entries))
+                await connection.execute("XDEL", key, *(entry for entry, _ in entries))
         except Exception as error:  # noqa: BLE001 - those who wait raise it
             self._fail(error)
         finally:

@@ -227,8 +227,6 @@ def encode_message(
     Args:
         id: From coordq.new_id; by default a new one.
     """
-    if id is not None and (not isinstance(id, str) or not is_id(id)):
-        raise invalid_message(f"id={id!r}: give an id from coordq.new_id().")
     return new_template(**envelope).encode_message(channel, body, id or new_id(shard))
 
 

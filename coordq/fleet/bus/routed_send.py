@@ -239,9 +239,8 @@ class RoutedSend:
         """Returns the error that best explains why nobody got the message."""
         if self._full is not None:
             return self._full
-        denied = [error for name, error in self._denied.items() if name in self._skipped]
-        if denied and len(denied) == len(self._skipped):
-            return denied[0]
+        if self._denied and len(self._denied) == len(self._skipped):
+            return next(iter(self._denied.values()))
         nearest = decision.candidates[0] if decision.candidates else None
         if self._skipped:
             name, why = next(iter(self._skipped.items()))

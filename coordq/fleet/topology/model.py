@@ -158,7 +158,7 @@ def invalid_topology(rule: str, message: str, *agents: str) -> InvalidInput:
 
 
 def _names(field: str, value: object) -> tuple[str, ...]:
-    if isinstance(value, str) or not isinstance(value, list | tuple | set | frozenset):
+    if not isinstance(value, list | tuple | set | frozenset):
         raise invalid_topology("form", f"{field}={value!r}: give a list of names of agents.")
     if len(value) > MEMBERS_MAX:
         raise invalid_topology(
@@ -175,7 +175,7 @@ def _hub(value: object) -> str:
 def _pairs(field: str, value: object) -> tuple[Pair, ...]:
     if isinstance(value, Mapping):
         value = list(value.items())
-    if isinstance(value, str) or not isinstance(value, list | tuple):
+    if not isinstance(value, list | tuple):
         raise invalid_topology(
             "form", f"{field}={value!r}: give pairs of names, such as [('a', 'b')]."
         )
@@ -187,13 +187,13 @@ def _pairs(field: str, value: object) -> tuple[Pair, ...]:
 
 
 def _pair(field: str, value: object) -> Pair:
-    if isinstance(value, str) or not isinstance(value, list | tuple) or len(value) != 2:  # noqa: PLR2004 - a pair
+    if not isinstance(value, list | tuple) or len(value) != 2:  # noqa: PLR2004 - a pair
         raise invalid_topology("form", f"{field}: {value!r} is not a pair of names.")
     return check_name("agent", value[0]), check_name("agent", value[1])
 
 
 def _groups(value: object) -> tuple[tuple[str, ...], ...]:
-    if isinstance(value, str) or not isinstance(value, list | tuple):
+    if not isinstance(value, list | tuple):
         raise invalid_topology(
             "form", f"groups={value!r}: give lists of names, one for each group."
         )

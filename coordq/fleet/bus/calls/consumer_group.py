@@ -109,15 +109,9 @@ def new_group(name: str, *patterns: str, **options: Any) -> ConsumerGroup:
         **options: `visibility` and `abandon` as durations, and `max_deliveries`,
             `ordered` and `ephemeral` as in `ConsumerGroup`. None means the default.
     """
-    values: dict[str, Any] = {}
-    for option, value in options.items():
-        if option not in _FIELDS:
-            raise InvalidOption(
-                f"A group has no {option!r}; it has: {', '.join(_FIELDS)}.", option=option
-            )
-        if value is not None:
-            seconds = as_seconds(value)
-            values[_FIELDS[option]] = seconds
+    values: dict[str, Any] = {
+        _FIELDS[option]: as_seconds(value) for option, value in options.items() if value is not None
+    }
     return ConsumerGroup(name, tuple(patterns), **values)
 
 

@@ -28,7 +28,6 @@ from coordq.errors import (
     InvalidOption,
     NotFound,
     Refused,
-    is_error,
 )
 from coordq.fleet.bus import operations, publishing
 from coordq.fleet.bus.calls.consumer_group import (
@@ -128,9 +127,9 @@ async def claim_group(engine: AsyncEngine, group: ConsumerGroup, consumer: str) 
     if not group.patterns:
         try:
             group = (await operations.group(engine, group.name)).group
-        except NotFound as error:
+        except NotFound:
             # A mailbox is created by its first consumer.
-            if not is_error(error, "group-not-found") or group.name[:1] != CHANNEL.MAILBOX:
+            if group.name[:1] != CHANNEL.MAILBOX:
                 raise
     _check_not_ordered(group)
     for shard in range(engine.shards):

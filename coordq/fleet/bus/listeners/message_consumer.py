@@ -130,7 +130,7 @@ class MessageConsumer:
                 room=self._dispatcher.room,
                 room_of=self._room_of,
             )
-            for shard in range(engine.shards if listeners else 0)
+            for shard in range(engine.shards)
         ]
 
     # -- start and end -------------------------------------------------------------------------

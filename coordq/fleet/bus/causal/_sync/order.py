@@ -27,7 +27,6 @@ from coordq.errors import (
     InvalidOption,
     NotFound,
     Refused,
-    is_error,
 )
 from coordq.fleet.bus import publishing
 from coordq.fleet.bus._sync import operations
@@ -128,9 +127,9 @@ def claim_group(engine: Engine, group: ConsumerGroup, consumer: str) -> None:
     if not group.patterns:
         try:
             group = (operations.group(engine, group.name)).group
-        except NotFound as error:
+        except NotFound:
             # A mailbox is created by its first consumer.
-            if not is_error(error, "group-not-found") or group.name[:1] != CHANNEL.MAILBOX:
+            if group.name[:1] != CHANNEL.MAILBOX:
                 raise
     _check_not_ordered(group)
     for shard in range(engine.shards):
