@@ -370,3 +370,148 @@ def test_names_of_publishers_are_checked(name: Any) -> None:
         CausalContext(name)
 
     assert refused.value.code == "invalid-name"
+
+
+def new_buffer() -> CausalBuffer[str]:
+    """A buffer for all channels, whose messages wait for ten seconds."""
+    return CausalBuffer(lambda _: True, max_size=100, timeout_s=10)
+
+
+def arrive(
+    buffer: CausalBuffer[str], name: str, *after: str, item: str = "", at_s: float = 0
+) -> list[str]:
+    """Adds the message "a2", the second of publisher a in channel a. Returns what is released."""
+    clock = CausalClock(name[0], int(name[1]), {(one[0], one[0]): int(one[1]) for one in after})
+    return [released.item for released in buffer.add(item or name, name[0], clock, at_s)]
+
+
+def losses(buffer: CausalBuffer[str]) -> list[str]:
+    """The predecessors that were given up."""
+    return [f"{loss.missing.publisher}{loss.missing.number}" for loss in buffer.losses]
+
+
+def test_a_redelivery_replaces_the_message_that_waits() -> None:
+    """Only the later delivery can be settled."""
+    buffer = new_buffer()
+    arrive(buffer, "a2", "a1")
+    arrive(buffer, "a2", "a1", item="a2 again")
+
+    assert arrive(buffer, "a1") == ["a1", "a2 again"]
+    assert len(buffer) == 0
+
+
+def test_a_predecessor_that_waits_itself_is_not_missing() -> None:
+    """Only its own predecessor is looked for, and is given up first."""
+    buffer = new_buffer()
+    arrive(buffer, "c1", "b1")
+    arrive(buffer, "b1", "a1", at_s=5)
+
+    assert buffer.incomplete_channels() == {"a"}
+    assert buffer.give_up_missing({"b"}) == []
+    assert [one.item for one in buffer.release_expired(10)] == ["b1", "c1"]
+    assert losses(buffer) == ["a1"]
+
+
+def test_a_message_is_told_of_predecessors_that_were_skipped_with_a_later_one() -> None:
+    """Unless they have come after all, or came before the gap."""
+    buffer = new_buffer()
+    arrive(buffer, "a1")
+    arrive(buffer, "a5", "a4")
+    buffer.release_expired(10)
+    arrive(buffer, "a3")
+
+    def missing_after(number: int) -> list[int]:
+        (released,) = buffer.add("b", "b", CausalClock("b", number, {("a", "a"): number}), 0)
+        return [predecessor.number for predecessor in released.missing]
+
+    assert [missing_after(number) for number in range(1, 6)] == [[], [2], [], [4], []]
+
+
+def test_giving_up_one_returned_message_keeps_the_wait_for_a_later_one() -> None:
+    """That one may still come again."""
+    buffer = new_buffer()
+    for number in (1, 2):
+        arrive(buffer, f"a{number}")
+        buffer.wait_for_redelivery("a", CausalClock("a", number, {}))
+    arrive(buffer, "b1", "a1")
+    buffer.release_expired(10)
+
+    assert arrive(buffer, "c1", "a2") == []
+    assert arrive(buffer, "a2") == ["a2", "c1"]
+
+
+def test_messages_that_depend_on_each_other_are_released_once() -> None:
+    """Only a faulty publisher makes such clocks. Nothing is looked for afterwards."""
+    buffer = new_buffer()
+    arrive(buffer, "a1", "b1", "c1")
+    arrive(buffer, "b1", "c1", "a1")
+    arrive(buffer, "d1", "d1")
+
+    assert sorted(one.item for one in buffer.release_expired(10)) == ["a1", "b1", "d1"]
+    assert (len(buffer), buffer.incomplete_channels()) == (0, set())
+
+
+def test_the_oldest_of_too_many_publishers_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Memory is bounded, at the price of looking for a message that has come."""
+    monkeypatch.setattr("coordq.fleet.bus.causal.buffer.STREAMS_MAX", 2)
+    buffer = new_buffer()
+    for name in ("a1", "b1", "c1"):
+        arrive(buffer, name)
+
+    assert (arrive(buffer, "b2", "b1"), arrive(buffer, "a2", "a1")) == (["b2"], [])
+
+
+def test_the_oldest_of_too_many_losses_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Memory is bounded, and later messages are told of the newest losses."""
+    monkeypatch.setattr("coordq.fleet.bus.causal.buffer.LOST_MAX", 1)
+    buffer = new_buffer()
+    arrive(buffer, "a2", "a1")
+    arrive(buffer, "b2", "b1")
+    buffer.release_expired(10)
+
+    (released,) = buffer.add("c1", "c", CausalClock("c", 1, {("a", "a"): 1, ("b", "b"): 1}), 10)
+
+    assert released.missing == (MissingMessage("b", "b", 1),)
+
+
+def test_a_clock_may_leave_out_its_predecessors_and_its_vector() -> None:
+    """It can then not be compared with that of another publisher."""
+    short = read_clock(["p", 1], "a")
+    (whole,) = CausalContext("q").draw("a").clocks
+
+    assert short == CausalClock("p", 1, {})
+    assert (short.compare(whole), whole.compare(short)) == ("unknown", "unknown")
+
+
+def test_a_vector_with_too_many_publishers_is_refused() -> None:
+    """Merging it would be slow for every consumer."""
+    times = {str(number): 1 for number in range(1024)}
+    assert read_clock(["0", 1, {}, times, 0], "a").vector is not None
+
+    with pytest.raises(ValueError, match="vector clock"):
+        read_clock(["p", 1, {}, times | {"p": 1}, 0], "a")
+
+
+def test_giving_up_several_channels_reports_each_loss_once() -> None:
+    """A message that is released by the first loss makes the second one unnecessary."""
+    buffer = new_buffer()
+    for name in ("a1", "b1"):
+        arrive(buffer, name)
+    arrive(buffer, "b3", "a2")
+    arrive(buffer, "c1", "b2")
+
+    assert [one.item for one in buffer.give_up_missing({"a", "b"})] == ["b3", "c1"]
+    assert losses(buffer) == ["a2"]
+
+
+def test_a_message_that_was_released_early_is_not_looked_at_again() -> None:
+    """Its predecessor is no longer missing, and releases nothing when it comes."""
+    buffer = new_buffer()
+    arrive(buffer, "a1")
+    buffer.wait_for_redelivery("a", CausalClock("a", 1, {}))
+    arrive(buffer, "b1", "c2")
+    arrive(buffer, "c2", "b1", "d1")
+    assert len(buffer.release_expired(10)) == 2
+
+    assert arrive(buffer, "b2", "b1") == ["b2"]
+    assert buffer.incomplete_channels() == set()

@@ -6,14 +6,18 @@ import threading
 
 import pytest
 
-from coordq import Client
+from coordq import Agent, Client, Context
 from coordq.base.ids import new_id
+from coordq.engine.codes import CHANNEL_FIELD
 from coordq.engine.sync_engine import open_engine
 from coordq.errors import ChannelFull
 from coordq.fleet.bus import keys
 from coordq.fleet.bus.calls import queries
+from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
+from coordq.fleet.bus.calls.publish import find_channel_cycle
 from coordq.fleet.bus.publishing import PublishResult
 from coordq.fleet.bus.sessions.calls import SessionRules, open_session
+from coordq.testing import InProcessWorker
 from tests.fleet.bus.bus_shard import BusShard
 from tests.lua_keys import lua_key
 from tests.waiting import wait_until
@@ -263,3 +267,165 @@ def test_malformed_capacities_are_ignored(bus: BusShard) -> None:
     assert bus.run(queries.get_channel_capacities(bus.shard)) == [
         queries.ChannelCapacity("orders.*", 5, 1000)
     ]
+
+
+@pytest.mark.parametrize("limit", ["entries", "bytes"])
+def test_shed_drops_as_many_messages_as_the_new_one_needs(bus: BusShard, limit: str) -> None:
+    """After the capacity was lowered, one is not enough."""
+    bus.new_group("g", "t.*")
+    bus.publish("t.x", *range(9), priority="low")
+    view = bus.channel("t.x")
+    assert view is not None
+    bus.set_capacity("t.x", *{"entries": (3, 2**30), "bytes": (100, view.bytes // 3)}[limit])
+
+    bus.publish("t.x", 9, mode="shed")
+
+    assert bus.receive_bodies("g") == [9, 7, 8]
+
+
+def test_a_low_message_sheds_no_other(bus: BusShard) -> None:
+    """It is dropped itself."""
+    bus.new_group("g", "t.*")
+    bus.set_capacity("t.x", 5)
+
+    bus.publish("t.x", *range(5), priority="low", mode="shed")
+
+    assert bus.receive_bodies("g") == [0, 1, 2, 3]
+
+
+def test_shedding_a_long_backlog_goes_on_in_further_calls(bus: BusShard) -> None:
+    """No single call blocks Redis for long, and the new message still finds room."""
+    bus.new_group("g", "t.*")
+    bus.publish("t.x", *range(300), priority="low")
+    bus.set_capacity("t.x", 1)
+
+    bus.publish("t.x", "new", mode="shed")
+
+    assert bus.receive_bodies("g") == ["new"]
+
+
+def test_listeners_in_a_loop_may_use_a_reserve(bus: BusShard) -> None:
+    """Their own messages take up the room that they would wait for."""
+    bus.new_group("g", "t.*")
+    bus.set_capacity("t.x", 1)
+
+    assert [reply.full for reply in bus.publish("t.x", 1, 2, mode="loop")] == [False, False]
+    assert bus.publish("t.x", 3)[0].full
+
+
+def test_a_listener_that_publishes_to_its_own_full_topic_does_not_wait(client: Client) -> None:
+    """It does wait for room in a topic that its message has not passed."""
+    agent = Agent("ada")
+    outcomes: list[str] = []
+
+    @agent.on("t.own")
+    async def echo(ctx: Context, body: str) -> None:
+        if body == "first":
+            for topic in ("t.other", "t.own"):
+                try:
+                    await ctx.publish(topic, "second", timeout=0.01)
+                    outcomes.append("published")
+                except ChannelFull:
+                    outcomes.append("full")
+
+    client.bus.add_group(ConsumerGroup("g", ("t.other",)))
+    client.bus.set_channel_capacity("t.*", max_entries=1)
+    client.bus.publish("t.other", "fills it")
+    with InProcessWorker(client, agent):
+        client.bus.publish("t.own", "first")
+        wait_until(lambda: len(outcomes) == 2)
+
+    assert outcomes == ["full", "published"]
+
+
+def test_a_channel_with_more_capacity_is_no_longer_listed_as_full(client: Client) -> None:
+    """Even before anybody has published to it again."""
+    client.bus.add_group(ConsumerGroup("g", ("t.*",)))
+    client.bus.set_channel_capacity("t.x", max_entries=1)
+    client.bus.publish("t.x", 1)
+    assert [view.name for view in client.bus.full_channels()] == ["t.x"]
+
+    client.bus.set_channel_capacity("t.x", max_entries=100)
+
+    assert client.bus.full_channels() == []
+
+
+def test_all_capacities_are_listed_except_damaged_ones(bus: BusShard) -> None:
+    """They are read in pages."""
+    many = {f"t.{number:04}": "5 1000" for number in range(1200)} | {"damaged": "5 x"}
+    words = [word for pair in many.items() for word in pair]
+    bus.execute("HSET", lua_key(bus.root, "bus:capacities"), *words)
+
+    assert len(bus.run(queries.get_channel_capacities(0))) == 1200
+
+
+def test_waits_for_room_are_a_cycle_only_if_they_lead_back(bus: BusShard) -> None:
+    """One that only leads into a cycle of others ends when that one is broken."""
+
+    def waits(source: str, target: str) -> bool:
+        is_cycle: bool = bus.run(find_channel_cycle(source, target))
+        key = f"{bus.root}bus:room-waits:{source}"
+        bus.execute("ZADD", key, 2**50, target)  # it stays fresh however slow the test is
+        bus.execute("PERSIST", key)
+        return is_cycle
+
+    assert [waits("a", "b"), waits("b", "a"), waits("c", "a")] == [False, True, False]
+
+
+@pytest.mark.parametrize(("acknowledged", "is_woken"), [(1, False), (3, True)])
+def test_publishers_are_woken_when_a_fifth_of_the_bytes_is_free(
+    bus: BusShard, acknowledged: int, *, is_woken: bool
+) -> None:
+    """Free entries alone are no room."""
+    bus.new_group("g", "t.*")
+    bus.publish("t.x", *range(10))
+    view = bus.channel("t.x")
+    assert view is not None
+    bus.set_capacity("t.x", 1000, view.bytes)
+    bus.publish("t.x", 0)
+    full_at = CHANNEL_FIELD.FULL_AT + "n"
+    bus.execute("HSET", lua_key(bus.root, "bus:ch:<channel>", "t.x"), full_at, 2**50)
+
+    bus.ack(*bus.receive("g", want=acknowledged).entries)
+
+    assert bus.execute("EXISTS", keys.space(bus.root, "nt.x")) == is_woken
+
+
+def test_a_shed_message_no_longer_counts_for_any_group(bus: BusShard) -> None:
+    """Some have read it, and some have not. The audit compares their lags with their streams."""
+    for name in "abcde":
+        bus.new_group(name, "t.*")
+    bus.set_capacity("t.x", 5)
+    bus.publish("t.x", 0, priority="low")
+    for name in "ab":
+        bus.ack(*bus.receive(name).entries)
+
+    bus.publish("t.x", *range(5), mode="shed")
+
+    view = bus.channel("t.x")
+    assert view is not None
+    assert view.lags == dict.fromkeys("abcde", 5)
+
+
+def test_the_capacity_of_broadcasts_can_be_set(client: Client) -> None:
+    """Their channel is a star, which is no pattern here."""
+    assert client.bus.set_channel_capacity("*", max_entries=3).max_entries == 3
+
+
+def test_a_listener_does_not_wait_for_a_channel_whose_listeners_wait_for_it(client: Client) -> None:
+    """Neither would ever get room."""
+    agent = Agent("ada")
+
+    @agent.on("t.own")
+    async def forward(ctx: Context) -> None:
+        await ctx.publish("t.other", 2, timeout=None)
+
+    bus = BusShard(client.engine)
+    bus.new_group("g", "t.other")
+    bus.set_capacity("t.other", 1)
+    bus.publish("t.other", 1)
+    bus.execute("ZADD", f"{bus.root}bus:room-waits:t.other", 2**50, "t.own")
+
+    with InProcessWorker(client, agent):
+        client.bus.publish("t.own", 0)
+        wait_until(lambda: bus.count_messages("t.other") == 2)

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from coordq import Client
+from coordq.engine.sync_engine import Engine
 from coordq.fleet.bus import keys
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup, RemovedGroup, unsubscribe
 from coordq.fleet.bus.calls.listener_registry import register_subscription
 from coordq.work.tasks.events.model import read_entry
 from tests.fleet.bus.bus_shard import BusShard
+from tests.lua_keys import lua_key
 
 MINUTE_MS = 60_000
 DAY_MS = 86_400_000
@@ -192,3 +195,133 @@ def test_lost_index_entries_are_restored(bus: BusShard) -> None:
     bus.cleanup()
 
     assert bus.receive_bodies("g") == [1]
+
+
+def test_an_ephemeral_group_stays_for_a_minute_without_a_consumer(bus: BusShard) -> None:
+    """Its consumer may not have made its first call yet."""
+    bus.new_group("g", "t.*", ephemeral=True)
+
+    assert bus.removed_groups() == []
+    bus.pass_time(MINUTE_MS + 1)
+    assert bus.removed_groups() == [RemovedGroup("g", "ephemeral", 0)]
+
+
+def test_a_group_with_an_idle_timeout_of_zero_is_never_abandoned(bus: BusShard) -> None:
+    """Its messages wait for as long as it takes."""
+    bus.new_group("g", "t.*", abandon=0)
+    bus.publish("t.x", 1)
+    bus.pass_time(400 * DAY_MS)
+
+    assert bus.removed_groups() == []
+
+
+def test_damaged_groups_do_not_stop_the_cleanup_or_the_list(bus: BusShard) -> None:
+    """One that has lost its last activity counts as active now."""
+    bus.execute("HSET", keys.groups(bus.root), "damaged", "nonsense")
+    bus.new_group("g", "t.*", ephemeral=True)
+    bus.execute("HDEL", f"{bus.root}bus:g:g", "seen")
+
+    assert bus.removed_groups() == []
+    assert [view.name for view in Client(bus.engine).bus.groups()] == ["g"]
+
+
+def test_the_cleanup_does_not_shorten_the_delay_of_a_rejected_message(bus: BusShard) -> None:
+    """Nobody holds it, which is not the same as a dead consumer."""
+    bus.new_group("g", "t.*")
+    bus.publish("t.x", 1)
+    bus.settle("n", *bus.receive("g").entries, delay_ms=DAY_MS)
+
+    bus.cleanup()
+
+    assert bus.receive_bodies("g") == []
+
+
+def test_the_cleanup_corrects_the_size_of_an_empty_channel(bus: BusShard) -> None:
+    """A wrong count would take up its capacity for ever."""
+    bus.new_group("g", "t.*")
+    bus.publish("t.x", 1)
+    bus.ack(*bus.receive("g").entries)
+    bus.execute("HSET", lua_key(bus.root, "bus:ch:<channel>", "t.x"), "b", 1000)
+
+    bus.cleanup()
+
+    view = bus.channel("t.x")
+    assert view is not None
+    assert view.bytes == 0
+
+
+def test_deleting_a_group_releases_more_than_one_page_of_messages(client: Client) -> None:
+    """It needs no supervisor for that."""
+    client.bus.add_group(ConsumerGroup("g", ("t.*",)))
+    client.bus.publish_many([("t.x", number) for number in range(250)])
+
+    client.bus.delete_group("g")
+
+    assert client.bus.channels() == []
+
+
+def test_a_full_channel_keeps_a_group_whose_member_has_not_received_yet(bus: BusShard) -> None:
+    """Its registration shows that it is alive."""
+    group = ConsumerGroup("g", ("t.*",), ephemeral=True)
+    bus.run(register_subscription(0, "r1", group, "join"))
+    bus.set_capacity("t.x", 1)
+    bus.pass_time(2 * MINUTE_MS)
+    bus.execute("ZADD", *bus.keys_of_shard("bus:group-members:*"), 2**50, "r1")
+
+    bus.publish("t.x", 1, 2)
+
+    assert bus.receive_bodies("g") == [1]
+
+
+def test_a_group_that_returns_to_a_channel_keeps_its_lag(bus: BusShard) -> None:
+    """A publisher had already noticed that it was leaving."""
+    bus.new_group("other", "t.*")
+    bus.new_group("g", "t.*")
+    bus.publish("t.x", 1)
+    bus.new_group("g", "u.*")
+    bus.publish("t.x", 2)
+
+    bus.new_group("g", "t.*")
+    bus.publish("t.x", 3)
+
+    view = bus.channel("t.x")
+    assert view is not None
+    assert view.lags["g"] == len(bus.receive_bodies("g"))
+
+
+def test_a_group_joins_a_channel_whose_messages_are_all_acknowledged(bus: BusShard) -> None:
+    """Its stream is empty."""
+    bus.new_group("first", "t.*")
+    bus.publish("t.x", 1)
+    bus.ack(*bus.receive("first").entries)
+
+    bus.new_group("late", "t.*")
+    bus.publish("t.x", 2)
+
+    assert bus.receive_bodies("late") == [2]
+
+
+def test_a_late_acknowledgement_of_a_deleted_group_frees_its_message(bus: BusShard) -> None:
+    """Its consumer has not noticed yet."""
+    bus.new_group("g", "t.*")
+    bus.publish("t.x", 1)
+    held = bus.receive("g").entries
+    bus.run(unsubscribe(0, "g"))
+
+    bus.ack(*held)
+
+    assert bus.count_messages("t.x") == 0
+
+
+def test_a_held_entry_that_was_deleted_by_hand_leaves_no_dead_letter(engine: Engine) -> None:
+    """Its group no longer subscribes to the topic."""
+    bus = BusShard(engine)
+    bus.new_group("g", "t.*")
+    bus.publish("t.x", 1, 2)
+    gone, _ = bus.receive("g").entries
+    bus.execute("XDEL", keys.stream(bus.root, "nt.x"), gone.entry_id)
+    bus.new_group("g", "u.*")
+
+    bus.cleanup()
+
+    assert [letter.message().body for letter in bus.dead_letters()] == [2]

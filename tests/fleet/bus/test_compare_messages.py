@@ -20,6 +20,7 @@ from coordq.fleet.bus.causal.clock import (
     VectorClock,
     read_clock,
 )
+from coordq.fleet.bus.model import Message
 from tests.fleet.bus.causal_histories import ReceivedMessage, Step, publish_history, steps
 from tests.raising import raises_code
 
@@ -131,3 +132,12 @@ def test_a_chain_through_a_message_without_a_vector_is_unknown() -> None:
 
     assert (between.vector, between.after) == (None, {("a", first.publisher): 1})
     assert first.compare(reader.draw("a").clocks[0]) == "unknown"
+
+
+def test_a_message_without_a_clock_is_only_known_to_be_itself() -> None:
+    """Whichever of the two lacks it."""
+    plain = Message("1", "t.x", 1)
+    clocked = Message("2", "t.x", 1, clock=CausalContext("ada").draw("t.x").clocks[0])
+
+    assert (plain.compare(clocked), clocked.compare(plain)) == ("unknown", "unknown")
+    assert plain.compare(plain) == "same"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from coordq.engine.sync_engine import Engine
 from coordq.fleet.bus.calls.consumer_group import (
     LATER,
     NOTHING,
@@ -101,4 +102,13 @@ def test_the_search_in_a_large_group_is_limited(bus: BusShard) -> None:
 
 def test_a_missing_group_has_nothing(bus: BusShard) -> None:
     """It counts as empty."""
+    assert remaining(bus) == NOTHING
+
+
+def test_damaged_entries_in_flight_are_not_waited_for(engine: Engine) -> None:
+    """They will never be delivered."""
+    bus = BusShard(engine)
+    bus.new_group("g", "t.*")
+    bus.execute("ZADD", f"{bus.root}bus:in-flight:g", 2**50, "nonsense", 2**50, "nt.x 1-0")
+
     assert remaining(bus) == NOTHING

@@ -20,6 +20,7 @@ from coordq.fleet.bus.model import Message, read_message
 Wrong = Callable[[BusAPI], Any]
 LOOP: list[Any] = []
 LOOP.append(LOOP)
+NOT_TEXT: Any = 7
 
 REFUSED: list[tuple[str, Wrong]] = [
     ("invalid-topic", lambda bus: bus.publish("", 1)),
@@ -86,6 +87,16 @@ REFUSED: list[tuple[str, Wrong]] = [
     ("invalid-option", lambda bus: bus.subscribe("@ada", group="other")),
     ("invalid-option", lambda bus: bus.set_channel_capacity("a", max_entries=-1, max_bytes=1)),
     ("invalid-option", lambda bus: bus.set_channel_capacity("a", max_entries=1, max_bytes=2**50)),
+    ("invalid-option", lambda bus: bus.set_channel_capacity("a")),
+    ("invalid-option", lambda bus: bus.dead_letters.requeue(NOT_TEXT)),
+    ("invalid-message", lambda bus: bus.delivery(NOT_TEXT)),
+    ("invalid-message", lambda bus: bus.publish("a", 1, trace=NOT_TEXT)),
+    ("invalid-name", lambda bus: bus.ask(NOT_TEXT, 1)),
+    ("invalid-name", lambda bus: bus.group(NOT_TEXT)),
+    ("invalid-name", lambda bus: bus.channel("!g g")),
+    ("invalid-topic", lambda bus: bus.publish(NOT_TEXT, 1, sender="ada")),
+    ("invalid-topic", lambda bus: bus.publish_many([(["a"], 1)])),  # type: ignore[list-item]
+    ("agent-not-found", lambda bus: bus.ask("@nobody", 1, timeout=60)),
     ("invalid-option", lambda bus: bus.dead_letters.requeue("17")),
     ("invalid-option", lambda bus: bus.dead_letters.purge("9/1-0")),
     ("invalid-message", lambda _: reply(Message("x", "a", 1), 1, sender="s", nonce="n")),
@@ -160,3 +171,17 @@ def test_an_invalid_group_setting_is_named_as_written(client: Client, option: st
 
     with pytest.raises(CoordqError, match=f"^{option}=-1"):
         client.bus.subscribe("a", **given)
+
+
+@pytest.mark.parametrize("header", [b'{"f":"%b"}' % (b"x" * 22), b'{"i":"%b"]' % (b"x" * 22)])
+def test_an_envelope_that_only_has_the_length_of_an_id_is_refused(header: bytes) -> None:
+    """Envelopes of this length are read without a JSON parser."""
+    with pytest.raises(ValueError, match=r"."):
+        read_message("t.x", "normal", header, b"1")
+
+
+def test_fields_of_a_newer_version_are_ignored() -> None:
+    """Publishers may be upgraded before consumers."""
+    message = read_message("t.x", "normal", b'{"i":"x","new":[1],"f":"ada"}', b"1")
+
+    assert (message.id, message.sender) == ("x", "ada")

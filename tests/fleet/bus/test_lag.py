@@ -190,3 +190,14 @@ def test_a_larger_capacity_ends_the_warning(client: Client, bus: BusShard, shell
     bus.set_capacity("orders.new", 20)
 
     assert client.bus.full_channels() == []
+
+
+def test_a_priority_without_messages_adds_nothing_to_the_lag(bus: BusShard) -> None:
+    """Its stream is still listed as unread."""
+    bus.new_group("g", "t.*")
+    bus.publish("t.x", 1, priority="critical")
+    bus.publish("t.x", 2)
+
+    bus.ack(*bus.receive("g", want=1).entries)
+
+    assert Client(bus.engine).bus.group("g").lag == 1

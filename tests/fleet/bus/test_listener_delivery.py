@@ -9,12 +9,15 @@ from typing import Any
 
 import pytest
 
-from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
+from coordq import Client
+from coordq.engine.codes import SETTLEMENT
+from coordq.fleet.bus.calls.consumer_group import ConsumerGroup, unsubscribe
 from coordq.fleet.bus.calls.listener_registry import (
     RegisteredListener,
     get_listeners,
     group_version,
     register_listeners,
+    register_subscription,
     renew_listeners,
 )
 from coordq.fleet.bus.calls.receive import (
@@ -289,3 +292,166 @@ def test_one_call_gives_up_a_limited_number_of_expired_messages(bus: BusShard) -
 
     assert bus.receive("g", want=1).more
     assert 300 <= bus.count_messages("t") < 500
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        "86400001 5 0 0 1000 0 b",
+        "1000 1001 0 0 1000 0 b",
+        "1000 5 0 0 315360000001 0 b",
+        "1000 5 2 0 1000 0 b",
+        "1000 5 0 0 1000 0 b/c",
+        "1000 5 0 0 1000 0 " + "b" * 201,
+    ],
+    ids=["visibility", "deliveries", "idle timeout", "ordered", "pattern", "long pattern"],
+)
+def test_a_version_with_invalid_settings_is_left_out(bus: BusShard, settings: str) -> None:
+    """It would make the whole group unreadable."""
+    register(bus, "w1", "join", "a")
+    bus.execute("HSET", f"{bus.root}bus:group-versions:g", "damaged", f"{settings}\n[]\n")
+
+    register(bus, "w2", "join", "a")
+
+    assert Client(bus.engine).bus.group("g").group == ConsumerGroup("g", ("a",))
+
+
+@pytest.mark.parametrize(
+    ("stored", "deliveries"), [("2=0", 0), ("2=1", 1), ("2=1000", 1000), ("2=1001", 0)]
+)
+def test_a_named_setting_counts_only_within_its_bounds(
+    bus: BusShard, stored: str, deliveries: int
+) -> None:
+    """A damaged one is replaced by the default of the listeners."""
+    bus.execute("HSET", f"{bus.root}bus:explicit-settings", "g", stored)
+    version = group_version(ConsumerGroup("g", ("a",)), [])
+
+    assert bus.run(register_listeners(0, "w", version, "join")) == deliveries
+    assert Client(bus.engine).bus.group("g").group.max_deliveries == (deliveries or 5)
+
+
+@pytest.mark.parametrize("damage", ["deleted", "overwritten"])
+def test_a_renewal_restores_the_topics_of_a_worker(bus: BusShard, damage: str) -> None:
+    """An older version of coordq, or an operator, may have changed the group."""
+    version = group_version(ConsumerGroup("g", ("a", "b")), [])
+    bus.run(register_listeners(0, "w", version, "join"))
+    groups = f"{bus.root}bus:groups"
+    if damage == "deleted":
+        bus.execute("HDEL", groups, "g")
+    else:
+        bus.execute("HSET", groups, "g", ConsumerGroup("g", ("a",)).text())
+
+    bus.run(register_listeners(0, "w", version, "renew"))
+
+    assert Client(bus.engine).bus.group("g").group.patterns == ("a", "b")
+
+
+def test_a_worker_whose_version_was_forgotten_registers_it_again(bus: BusShard) -> None:
+    """Its settings count again, although the group has all its topics."""
+    register(bus, "other", "join", "a")
+    version = group_version(ConsumerGroup("g", ("a",), max_deliveries=9), [])
+
+    assert bus.run(renew_listeners(0, "w", [version])) == {"g"}
+    bus.run(register_listeners(0, "w", version, "renew"))
+
+    assert Client(bus.engine).bus.group("g").group.max_deliveries == 9
+
+
+def test_a_subscription_does_not_bring_back_a_deleted_group(bus: BusShard) -> None:
+    """Its renewal comes too late."""
+    group = ConsumerGroup("g", ("a",))
+    bus.run(register_subscription(0, "r1", group, "join"))
+    bus.run(unsubscribe(0, "g"))
+
+    bus.run(register_subscription(0, "r1", group, "renew"))
+
+    assert bus.group_view("g") is None
+
+
+@pytest.mark.parametrize(
+    ("member", "away_s", "kept"),
+    [("worker", 60, {"a", "b"}), ("worker", 700, {"b"}), ("subscription", 0, {"b"})],
+)
+def test_a_change_of_a_group_keeps_only_the_topics_of_workers_that_may_restart(
+    bus: BusShard, member: str, away_s: int, kept: set[str]
+) -> None:
+    """A subscription that has left is not waited for."""
+    if member == "worker":
+        register(bus, "w", "join", "a")
+        register(bus, "w", "leave", "a")
+    else:
+        bus.run(register_subscription(0, "r1", ConsumerGroup("g", ("a",)), "join"))
+        bus.run(register_subscription(0, "r1", ConsumerGroup("g", ("a",)), "leave"))
+    bus.pass_time(away_s * 1000)
+
+    bus.new_group("g", "b")
+
+    assert topics(bus) == kept
+    assert not bus.execute("EXISTS", f"{bus.root}events")
+
+
+def test_members_whose_lease_has_ended_are_forgotten(bus: BusShard) -> None:
+    """Workers get new names all the time."""
+    register(bus, "old", "join", "a")
+    bus.pass_time(60_000)
+
+    register(bus, "new", "join", "a")
+
+    assert bus.execute("ZRANGE", *bus.keys_of_shard("bus:group-members:*"), 0, -1) == [b"new"]
+
+
+def test_a_version_that_has_left_does_not_become_live_after_an_outage(bus: BusShard) -> None:
+    """Only workers that may be late get more time."""
+    register(bus, "old", "join", "a")
+    register(bus, "new", "join", "b")
+    register(bus, "old", "leave", "a")
+    bus.pass_time(3_600_000)
+
+    register(bus, "new", "renew", "b")
+
+    assert len(bus.run(get_listeners(0, "g", restarting=True))) == 1
+
+
+def test_a_deferred_message_is_not_taken_before_its_listener_has_room(bus: BusShard) -> None:
+    """Not even when it is due for any consumer."""
+    bus.new_group("g", "t.*")
+    bus.publish("t.x", 1)
+    bus.settle(SETTLEMENT.DEFER, *take(bus, slow=1), delay_ms=10_000, reason="slow ")
+    bus.pass_time(10_001)
+
+    assert take(bus, slow=0, quick=1) == ()
+    assert len(take(bus, slow=1, quick=1)) == 1
+
+
+def test_a_suspect_that_has_survived_its_run_alone_is_cleared(bus: BusShard) -> None:
+    """It has failed without a crash."""
+    bus.new_group("g", "t.*")
+    bus.publish("t.x", 1)
+    (held,) = take(bus, one=1)
+    bus.settle(SETTLEMENT.RUN_ALONE, held)
+
+    bus.settle(SETTLEMENT.NACK, held)
+
+    assert [entry.suspicion for entry in take(bus, one=1)] == [""]
+
+
+def test_a_damaged_version_does_not_keep_a_group_from_being_changed(bus: BusShard) -> None:
+    """Its topics are unknown."""
+    register(bus, "w", "join", "a")
+    versions = f"{bus.root}bus:group-versions:g"
+    bus.execute("HSET", versions, *bus.execute("HKEYS", versions), "nonsense\n")
+
+    bus.new_group("g", "b")
+
+    assert topics(bus) == {"b"}
+
+
+def test_a_version_whose_time_to_restart_is_over_gets_no_messages(bus: BusShard) -> None:
+    """They would wait for ever."""
+    register(bus, "w", "join", "a")
+
+    register(bus, "w", "leave", "a")
+
+    bus.pass_time(3_600_000)
+
+    assert bus.run(get_listeners(0, "g", restarting=True)) == []

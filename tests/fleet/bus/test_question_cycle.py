@@ -71,3 +71,19 @@ def test_listeners_of_other_kinds_and_unreadable_waits_do_not_count(bus: BusShar
     bus.execute("ZADD", question_waits(bus.root, "a"), str(2**50), "{}")
 
     assert ask(bus, 3, HeldResource("b"), "a") == []
+
+
+def test_several_questions_of_one_run_take_up_one_place(bus: BusShard) -> None:
+    """The listener's other place is still free to answer."""
+    ada = HeldResource("a", 2)
+    for wait_id in ("000", "001"):
+        bus.run(find_question_cycle(QuestionWait(wait_id, "a", "one run", "ask", ["b"]), [ada], 1))
+
+    assert ask(bus, 2, HeldResource("b", 1), "a") == []
+
+
+def test_a_wait_without_a_valid_limit_does_not_count(bus: BusShard) -> None:
+    """Its resource would always look exhausted."""
+    ask(bus, 0, HeldResource("a", 0), "b")
+
+    assert ask(bus, 1, HeldResource("b", 1), "a") == []

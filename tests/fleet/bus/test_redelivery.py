@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from coordq import Client
+from coordq.engine.codes import SETTLEMENT
+from coordq.engine.sync_engine import Engine
 from coordq.fleet.bus.calls.consumer_group import unsubscribe
-from coordq.fleet.bus.calls.receive import extend_visibility
+from coordq.fleet.bus.calls.receive import ack_and_receive, extend_visibility, start_deliveries
 from coordq.fleet.bus.dead_letters.calls import requeue_dead_letters
 from tests.fleet.bus.bus_shard import BusShard
 from tests.waiting import wait_until
@@ -255,3 +258,113 @@ def test_an_ordered_group_keeps_the_order_after_a_rejection(bus: BusShard) -> No
     assert again.message().body == 1
     bus.settle("d", again, reason="hopeless")
     assert bus.receive_bodies("g") == [2]
+
+
+def test_the_messages_of_a_deleted_group_cannot_be_kept_or_settled(bus: BusShard) -> None:
+    """Its consumer gets no error, and makes no dead letters."""
+    bus.new_group("g", "t.*")
+    bus.publish("t.x", 1)
+    held = bus.receive("g").entries
+    bus.run(unsubscribe(0, "g"))
+
+    assert bus.run(extend_visibility(0, "r1", held)) == 0
+    assert bus.run(start_deliveries(0, "r1", held)) == [0]
+    bus.settle(SETTLEMENT.DEAD_LETTER, *held)
+    assert bus.dead_letters() == []
+
+
+def test_a_prefetched_delivery_cannot_start_after_a_later_one(bus: BusShard) -> None:
+    """The same consumer has got the message again, and would handle it twice."""
+    bus.new_group("g", "t.*")
+    bus.publish("t.x", 1)
+    first = bus.receive("g").entries
+    bus.pass_time(60_000)
+    second = bus.receive("g").entries
+
+    assert bus.run(start_deliveries(0, "r1", [*first, *second])) == [0, 1]
+
+
+@pytest.mark.parametrize("command", ["XACK", "XDEL"])
+def test_a_held_entry_that_was_removed_by_hand_does_not_stop_the_group(
+    engine: Engine, command: str
+) -> None:
+    """It is forgotten when it is due."""
+    bus = BusShard(engine)
+    bus.new_group("g", "t.*")
+    bus.publish("t.x", 1, 2)
+    gone, _ = bus.receive("g").entries
+    group = ["g"] if command == "XACK" else []
+    bus.execute(command, f"{bus.root}bus:s:nt.x", *group, gone.entry_id)
+    bus.pass_time(60_000)
+
+    assert bus.receive_bodies("g") == [2]
+    assert bus.execute("ZCARD", f"{bus.root}bus:in-flight:g") == 1
+
+
+def test_a_restarted_consumer_goes_on_after_a_stream_was_deleted_by_hand(engine: Engine) -> None:
+    """It gets the messages of the other topics."""
+    bus = BusShard(engine)
+    bus.new_group("g", "t.*")
+    bus.publish("t.gone", 1, 2)
+    bus.publish("t.x", 3)
+    bus.receive("g")
+    bus.publish("t.gone", 4)
+    bus.execute("DEL", f"{bus.root}bus:s:nt.gone")
+
+    assert bus.receive_bodies("g", is_first_call=True) == [3]
+    assert [view.name for view in Client(engine).bus.groups()] == ["g"]
+    assert bus.removed_groups() == []
+
+
+def test_a_requeued_dead_letter_keeps_its_topic_when_it_fails_again(bus: BusShard) -> None:
+    """It is not named after the channel that has brought it back."""
+    bus.new_group("g", "t.*")
+    bus.publish("t.x", 1)
+    bus.settle(SETTLEMENT.DEAD_LETTER, *bus.receive("g").entries)
+    bus.run(requeue_dead_letters(0, [bus.dead_letters()[0].id.partition("/")[2]]))
+
+    bus.settle(SETTLEMENT.DEAD_LETTER, *bus.receive("g").entries)
+
+    assert [letter.channel for letter in bus.dead_letters()] == ["t.x"]
+
+
+def test_an_ordered_group_goes_on_after_a_stream_was_deleted_by_hand(engine: Engine) -> None:
+    """It gets the messages of the other topics, and its lag can still be read."""
+    bus = BusShard(engine)
+    bus.new_group("g", "t.*", ordered=True)
+    bus.publish("t.gone", 1)
+    bus.publish("t.x", 2)
+    bus.execute("DEL", f"{bus.root}bus:s:nt.gone")
+
+    assert Client(engine).bus.group("g").lag == 1
+    assert bus.receive_bodies("g") == [2]
+
+
+def test_an_event_that_is_rejected_is_no_dead_letter(engine: Engine) -> None:
+    """It stays in the stream of events. An entry that is no event is skipped."""
+    bus = BusShard(engine)
+    bus.new_group("g", "task.*")
+    bus.execute("XADD", f"{bus.root}events", "*", "e", "nonsense")
+    client = Client(engine)
+    client.tasks.cancel(client.tasks.enqueue("job").id)
+    lag = client.bus.group("g").lag
+    events = bus.receive("g").entries
+
+    bus.settle(SETTLEMENT.DEAD_LETTER, *events)
+
+    assert lag == len(events) > 0
+    assert (bus.dead_letters(), client.bus.group("g").lag) == ([], 0)
+    bus.execute("DEL", f"{bus.root}events")
+    assert (client.bus.group("g").lag, bus.receive("g").entries) == (0, ())
+
+
+def test_a_repeated_receive_leaves_out_what_was_deleted_meanwhile(engine: Engine) -> None:
+    """Its first reply was lost."""
+    bus = BusShard(engine)
+    bus.new_group("g", "t.*")
+    bus.publish("t.x", 1, 2)
+    call = ack_and_receive(0, "r1", ["g"], limit=2, nonce="same")
+    gone, kept = bus.run(call).entries
+    bus.execute("XDEL", f"{bus.root}bus:s:nt.x", gone.entry_id)
+
+    assert bus.run(call).entries == (kept,)

@@ -26,6 +26,7 @@ PAIRS = (
     ("*", "a.b", False),
     ("*.*", "a.b", True),
     ("a.*", "a", False),
+    ("a.*.**", "a", False),
     ("a.b", "a.b.c", False),
     ("*.b.**", "a.b", True),
 )

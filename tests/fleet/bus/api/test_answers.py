@@ -149,3 +149,19 @@ def test_an_error_reply_acknowledges_the_question(client: Client) -> None:
 
         assert isinstance(answer.exception(), AskFailed)
         assert client.bus.group("g").in_flight == 0
+
+
+def test_a_late_reply_to_another_question_is_ignored() -> None:
+    """Questions of one client share their reply address."""
+    collector = ReplyCollector("q", "ada", 1, parts=False)
+
+    assert list(collector.take(Reply("earlier", 1, "last", "ada", 1, "g", "1"))) == []
+    assert not collector.ended
+
+
+def test_an_error_reply_may_be_plain_text() -> None:
+    """A consumer in another language need not send a code."""
+    collector = ReplyCollector("q", "ada", 1, parts=False)
+
+    with pytest.raises(AskFailed, match="ada answered with an error: no paper"):
+        list(collector.take(Reply("q", 1, "error", "ada", "no paper", "g", "1")))

@@ -373,3 +373,51 @@ def test_a_missing_or_ordered_group_is_refused(client: Client) -> None:
     with client.bus.subscribe("t.x", group="g", ordered=True), pytest.raises(CoordqError) as no:
         client.bus.subscribe(group="g", order="causal")
     assert no.value.code == "invalid-option"
+
+
+def test_a_shed_message_is_not_a_predecessor(client: Client) -> None:
+    """Nobody would ever receive it."""
+    ada = CausalContext("ada")
+    client.bus.set_channel_capacity("t.x", max_entries=1)
+    with client.bus.subscribe("t.*", group="g"):
+        client.bus.publish("t.x", 1, causal=ada)
+        before = dict(ada.after)
+
+        assert client.bus.publish("t.x", 2, on_full="shed", causal=ada).shed
+
+    assert ada.after == before
+
+
+def test_a_mailbox_does_not_wait_for_the_mailbox_of_another_agent(client: Client) -> None:
+    """Nor does it report that message as missing."""
+    eve = CausalContext("eve")
+    with client.bus.subscribe("@bob"), client.bus.subscribe("@ada", order="causal") as ada:
+        client.bus.send("bob", 1, causal=eve)
+        client.bus.send("ada", 2, causal=eve)
+
+        assert receive_next(ada).missing == ()
+
+
+def test_a_rejected_message_without_a_clock_comes_again(client: Client) -> None:
+    """A causal subscription also gets messages that were published without a context."""
+    with client.bus.subscribe("t.*", order="causal") as messages:
+        client.bus.publish("t.x", 1)
+        next(iter(messages)).nack(0)
+
+        assert receive_next(messages).message.attempt == 2
+
+
+def test_a_mailbox_is_told_only_of_lost_messages_that_were_for_it(client: Client) -> None:
+    """One for another agent is never looked for, even if that agent's messages were read."""
+    eve = CausalContext("eve")
+    with (
+        client.bus.subscribe("@bob"),
+        client.bus.subscribe("@ada", order="causal", causal_timeout=LONG_TIMEOUT) as ada,
+    ):
+        client.bus.send("ada", 0, causal=eve)
+        receive_next(ada)
+        lost = publish_expired(client, "@ada", eve)
+        client.bus.send("bob", 1, causal=eve)
+        client.bus.send("ada", 2, causal=eve)
+
+        assert receive_next(ada).missing == (lost,)

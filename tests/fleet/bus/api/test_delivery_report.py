@@ -7,7 +7,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from coordq import Client, ConsumerGroup, connect, new_id
+from coordq.engine.codes import SETTLEMENT
 from coordq.errors import ChannelFull
+from coordq.fleet.bus.calls.receive import extend_consumer
+from tests.fleet.bus.bus_shard import BusShard
 from tests.raising import raises_code
 
 
@@ -99,3 +102,74 @@ def test_a_broadcast_that_was_shed_does_not_pass_as_delivered(client: Client) ->
 
     with pytest.raises(ChannelFull):
         client.bus.broadcast("stop", on_full="shed", wait=60)
+
+
+def test_waiting_for_a_report_ends_after_the_given_time(client: Client) -> None:
+    """The report then says who has not acknowledged."""
+    client.bus.add_group(ConsumerGroup("g", ("t.*",)))
+
+    report = client.bus.delivery(client.bus.publish("t.x", 1).id, wait=0.01)
+
+    assert (report.ended, report.missing) == (False, ("g",))
+
+
+@pytest.mark.parametrize(("silent", "end"), [(10, r"@a9 \(waiting\): "), (11, " and 1 more: ")])
+def test_an_incomplete_broadcast_names_up_to_ten_agents(
+    client: Client, silent: int, end: str
+) -> None:
+    """The facts of the error name all."""
+    for number in range(silent):
+        client.bus.add_group(ConsumerGroup(f"@a{number}"))
+
+    with raises_code("delivery-incomplete", match=end) as caught:
+        client.bus.broadcast(1, wait=0.001)
+
+    assert len(caught.value.facts["missing"]) == silent
+
+
+def test_a_message_is_held_only_within_its_visibility_time(client: Client) -> None:
+    """A worker may have extended all of its messages at once."""
+    bus = BusShard(client.engine)
+    bus.new_group("g", "t.*", visibility=600)
+    sent = client.bus.publish("t.x", 1).id
+    bus.receive("g")
+
+    bus.pass_time(600_001)
+    assert states(client, sent) == {"g": "waiting"}
+
+    bus.run(extend_consumer(0, "r1", keep_s=600))
+    assert states(client, sent) == {"g": "held r1"}
+
+
+def test_a_dropped_message_is_reported_with_its_reason(client: Client) -> None:
+    """It is neither delivered again nor a dead letter."""
+    bus = BusShard(client.engine)
+    bus.new_group("g", "t.*")
+    sent = client.bus.publish("t.x", 1).id
+
+    bus.settle(SETTLEMENT.DROP, *bus.receive("g").entries, reason="a duplicate")
+
+    assert states(client, sent) == {"g": "dropped a duplicate"}
+    assert (bus.count_messages("t.x"), bus.dead_letters()) == (0, [])
+    bus.audit()
+
+
+def test_a_message_is_not_mistaken_for_one_with_a_similar_id(client: Client) -> None:
+    """The log stores the common beginning of ids only once."""
+    client.bus.add_group(ConsumerGroup("g", ("t.*",)))
+    stem = new_id()[:20]
+    client.bus.publish("t.x", 1, id=f"{stem}00")
+
+    with raises_code("message-not-found"):
+        client.bus.delivery(f"{stem}01")
+
+
+def test_a_message_whose_publication_has_left_the_log_is_not_found(client: Client) -> None:
+    """Its later lines name only some of its groups."""
+    with client.bus.subscribe("t.*", group="g") as messages:
+        sent = client.bus.publish("t.x", 1).id
+        client.engine.execute(0, "DEL", f"{BusShard(client.engine).root}bus:delivery-log")
+        next(iter(messages)).reject("no")
+
+    with raises_code("message-not-found"):
+        client.bus.delivery(sent)

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
 import coordq
-from coordq import Client, connect_async
+from coordq import Agent, Client, connect_async
+from coordq.base.content_hash import NonceOwner
 from coordq.base.ids import created_ms, is_id, new_id, shard_of
 from coordq.engine import keys
 from coordq.errors import AgentNotFound, ChannelFull
 from coordq.fleet.bus.subscriptions.sync_subscription import Subscription
+from coordq.testing import run_burst
 from tests.fleet.bus.api.mailbox_helpers import receive_bodies
 from tests.lua_keys import lua_key
 
@@ -161,3 +163,27 @@ def test_derive_id_refuses_invalid_arguments(
         client.bus.derive_id(*args)
 
     assert caught.value.code == code
+
+
+@pytest.mark.usefixtures("messages")
+@pytest.mark.parametrize("state", ["ready", "succeeded", "cancelled", "deleted"])
+def test_what_a_task_has_published_is_remembered_only_while_it_may_run_again(
+    client: Client, state: str
+) -> None:
+    """Nothing would delete the record after the task has ended."""
+    agent = Agent("ada")
+
+    @agent.task
+    def work() -> None:
+        """Succeeds."""
+
+    task_id = new_id() if state == "deleted" else client.tasks.enqueue("work").id
+    if state == "succeeded":
+        run_burst(client, agent)
+    elif state == "cancelled":
+        client.tasks.cancel(task_id)
+
+    client.bus.publish("t.x", 1, id=new_id(), once=cast("bool", NonceOwner(task_id)))
+
+    record = f"{keys.root(client.namespace, 0)}spawned:{task_id}"
+    assert client.engine.execute(0, "EXISTS", record) == (state == "ready")

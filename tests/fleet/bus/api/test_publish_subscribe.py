@@ -5,14 +5,22 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from typing import Any
+from zlib import crc32
 
 import pytest
 
 from coordq import AsyncClient, Client, connect, connect_async
-from coordq.errors import AskFailed, RedisUnreachable, WaitTimeout
+from coordq.base.ids import new_id
+from coordq.engine import keys
+from coordq.errors import AskFailed, CoordqError, RedisUnreachable, WaitTimeout
+from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
+from coordq.fleet.bus.channel import shard_of_channel
+from coordq.fleet.bus.keys import dead_letters, replies
 from tests.fleet.bus.api.causal_helpers import now_ms
+from tests.fleet.bus.bus_shard import BusShard
 from tests.raising import raises_code
 from tests.servers import Server
 from tests.waiting import wait_until
@@ -351,3 +359,147 @@ def test_events_are_read_again_after_their_stream_was_deleted(client: Client) ->
         assert found is not None
         assert found.topic == "task.ready"
         found.ack()
+
+
+def test_a_batch_with_an_id_gives_it_to_the_message_of_each_topic(client: Client) -> None:
+    """It is a field of the shared envelope like any other."""
+    chosen = new_id()
+
+    results = client.bus.publish_many([("t.x", 1), ("t.y", 2)], id=chosen)
+
+    assert [result.id for result in results] == [chosen, chosen]
+
+
+def test_a_batch_names_only_the_messages_to_unknown_agents(client: Client) -> None:
+    """The others were published, and must not be sent again."""
+    client.bus.add_group(ConsumerGroup("@ada"))
+    lost = new_id()
+
+    with raises_code("agent-not-found") as refused:
+        client.bus.publish_many([("@ada", 1), ("@nobody", 2, {"id": lost})])
+
+    assert refused.value.facts["ids"] == [lost]
+
+
+def test_dead_letters_are_listed_by_channel_beyond_one_page(client: Client) -> None:
+    """An old one is found behind a page of others."""
+    with client.bus.subscribe("t.*", group="g") as messages:
+        client.bus.publish("t.old", 1)
+        next(iter(messages)).reject("old")
+    key = dead_letters(keys.root(client.namespace, 0))
+    ((_, fields),) = client.engine.execute(0, "XRANGE", key, "-", "+")
+    newer = [word.replace(b"t.old", b"t.new") for word in fields]
+    add = "for _ = 1, 500 do redis.call('XADD', KEYS[1], '*', unpack(ARGV)) end"
+    client.engine.execute(0, "EVAL", add, 1, key, *newer)
+
+    assert [letter.channel for letter in client.bus.dead_letters.list(channel="t.old")] == ["t.old"]
+    assert [letter.channel for letter in client.bus.dead_letters.list(limit=1)] == ["t.new"]
+
+
+def test_a_message_is_settled_only_once(client: Client) -> None:
+    """A `finally` block that rejects must not undo or repeat what came before it."""
+    with client.bus.subscribe("t.*", group="g") as messages:
+        client.bus.publish_many([("t.x", 1), ("t.x", 2)])
+        first, second = messages.receive_many(2, 60)
+
+        first.nack(600)
+        first.reject("too late")
+        messages.ack_many([first])
+        assert messages.receive_many(1, 0, ack=[first, second]) == []
+
+    assert client.bus.dead_letters.list() == []
+    assert (client.bus.group("g").lag, client.bus.group("g").counters["handled"]) == (1, 1)
+
+
+def test_a_message_that_another_consumer_has_got_cannot_be_extended(client: Client) -> None:
+    """The handler learns that it should stop."""
+    with client.bus.subscribe("t.*", group="g") as slow, client.bus.subscribe(group="g") as other:
+        client.bus.publish("t.x", 1)
+        late = next(iter(slow))
+        BusShard(client.engine).pass_time(31_000)
+        again = next(iter(other))
+
+        assert (late.extend_visibility(), again.extend_visibility()) == (False, True)
+
+
+async def test_an_async_consumer_acknowledges_with_its_next_receive(url: str) -> None:
+    """Iteration ends when the subscription is closed."""
+    async with connect_async(url) as client, client.bus.subscribe("t.*", group="g") as messages:
+        await client.bus.publish_many([("t.x", 1), ("t.x", 2)])
+        first = await messages.receive_many(1, 60)
+
+        (second,) = await messages.receive_many(1, 60, ack=first)
+
+        assert (second.body, (await client.bus.group("g")).lag) == (2, 1)
+        await messages.close()
+        assert [delivery async for delivery in messages] == []
+
+
+def test_a_question_to_a_topic_without_groups_hints_at_mailboxes(client: Client) -> None:
+    """A topic without a dot may be the name of an agent."""
+    with raises_code("group-not-found", match="An agent is '@ada'"):
+        client.bus.ask("topic:ada", 1)
+    with raises_code("group-not-found", match=r"nobody to answer\.$"):
+        client.bus.ask("a.b", 1)
+
+
+def test_the_channel_of_a_session_is_on_the_shard_that_its_id_names() -> None:
+    """Any other channel has the shard of its hash, also if it looks like a session."""
+    session_id = "0" * 22
+    sessions = [f"~{new_id(shard)}" for shard in range(4) for _ in range(4)]
+
+    assert [shard_of_channel(name, 4) for name in sessions] == sorted([0, 1, 2, 3] * 4)
+    for name in (f"@{session_id}", f"x{session_id}", "~plan", "~talk"):
+        assert shard_of_channel(name, 4) == crc32(name.encode()) % 4
+
+
+async def test_a_question_ends_with_an_error_when_its_client_is_closed(url: str) -> None:
+    """Before that, a reply that coordq did not write is skipped."""
+    async with connect_async(url) as other, other.bus.subscribe("@ada") as mailbox:
+        client = await connect_async(url)
+        answer = asyncio.ensure_future(client.bus.ask("ada", 1, timeout=600))
+        question = await anext(aiter(mailbox))
+        key = replies(keys.root(other.namespace, 0), question.message.reply_to.split(":")[1])
+        await other.engine.execute(0, "XADD", key, "*", "not", "a reply")
+        await question.reply(2)
+        assert await answer == 2
+        unanswered = asyncio.ensure_future(client.bus.ask("ada", 3, timeout=600))
+        await anext(aiter(mailbox))
+
+        await client.close()
+
+        with pytest.raises(CoordqError, match="closed"):
+            await unanswered
+
+
+def test_the_asker_skips_a_reply_that_coordq_did_not_write(client: Client) -> None:
+    """The real one follows."""
+    with client.bus.subscribe("@ada") as mailbox, ThreadPoolExecutor(1) as pool:
+        answer = pool.submit(client.bus.ask, "ada", 1, timeout=60)
+        question = next(iter(mailbox))
+        key = replies(keys.root(client.namespace, 0), question.message.reply_to.split(":")[1])
+        client.engine.execute(0, "XADD", key, "*", "not", "a reply")
+
+        question.reply(2)
+
+        assert answer.result(60) == 2
+
+
+def test_an_address_for_replies_must_name_a_shard(client: Client) -> None:
+    """A publisher in another language may have made it up."""
+    with client.bus.subscribe("t.*") as messages:
+        client.bus.publish("t.x", 1, reply_to="some:where")
+
+        with raises_code("invalid-message", match="is not a request"):
+            next(iter(messages)).reply(2)
+
+
+def test_acknowledgements_go_out_with_the_next_receive(client: Client) -> None:
+    """Also when that needs no fetch, because it has prefetched messages."""
+    with client.bus.subscribe("t.*", group="g") as messages:
+        client.bus.publish_many([("t.x", number) for number in range(12)])
+        held: list[Any] = []
+        for _ in range(12):
+            held = messages.receive_many(1, 60, ack=held)
+
+        assert client.bus.group("g").counters["handled"] == 11

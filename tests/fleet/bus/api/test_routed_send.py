@@ -315,3 +315,27 @@ def test_invalid_arguments_are_refused(
 
     assert caught.value.code == code
     assert fleet.bus.channels() == []
+
+
+def test_a_declared_route_is_skipped_if_its_agent_is_offline_or_unknown(fleet: Client) -> None:
+    """A name without a dot is not taken for a topic. The error counts the others."""
+    fleet.agents.unregister("support")
+    fleet.routing.configure(routes={"support": ["boil an egg"]})
+    with pytest.raises(NoRoute, match=r"support, because it is offline and has no stand-in\.$"):
+        fleet.bus.route("boil an egg", 1)
+
+    fleet.routing.configure(routes={"ghost": ["boil an egg"], "support": ["boil an egg"]})
+
+    with pytest.raises(NoRoute, match=r"ghost, because no agent .* is registered, and 1 more\.$"):
+        fleet.bus.route("boil an egg", 1)
+
+
+def test_the_topology_is_blamed_only_if_it_has_denied_all_agents(fleet: Client) -> None:
+    """Here the message could have been sent, had a breaker been closed."""
+    fleet.topology.set("star", ["ann", "bob", "cas"], hub="ann")
+    fleet.breakers.open("agent:ann")
+
+    with pytest.raises(NoRoute) as caught:
+        fleet.bus.route(CHARGE, 1, sender="cas")
+
+    assert caught.value.facts["skipped"].keys() == {"ann", "bob"}

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
 from coordq import Client
+from coordq.base.ids import new_id
 from coordq.engine import keys
+from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
 from coordq.fleet.bus.sessions.calls import cleanup_sessions
 from coordq.fleet.bus.subscriptions.sync_subscription import Subscription
 from tests.fleet.bus.api.mailbox_helpers import (
@@ -148,3 +151,112 @@ def test_the_opener_joins_and_gets_a_mailbox(client: Client) -> None:
 
     with client.bus.subscribe("@grace") as mailbox:
         assert receive_bodies(mailbox) == ["hello"]
+
+
+def test_opening_a_session_again_changes_nothing(client: Client) -> None:
+    """A handler that runs again may use the same id."""
+    session = client.sessions.open("first", agent="ada")
+    session.say(1)
+
+    again = client.sessions.open("second", agent="ada", id=session.id).get()
+
+    assert (again.about, again.last_turn) == ("first", 1)
+
+
+def participant_states(client: Client, session_id: str) -> dict[str, str]:
+    """The state of each participant."""
+    return {one.name: one.state for one in client.sessions.get(session_id).get().participants}
+
+
+def test_inviting_a_participant_does_not_remove_it(client: Client) -> None:
+    """It has joined already."""
+    ada = open_session(client)["ada"]
+
+    ada.invite("bob")
+
+    assert participant_states(client, ada.id)["bob"] == "joined"
+
+
+def test_an_invited_agent_can_decline_without_a_notice(client: Client) -> None:
+    """It has never counted as a participant."""
+    sessions = open_session(client, participants=["ada"])
+    sessions["ada"].invite("bob")
+    sessions["ada"].invite("eve")
+
+    assert sessions["bob"].leave() == 0
+
+    states = participant_states(client, sessions["ada"].id)
+    assert states == {"ada": "joined", "bob": "left", "eve": "invited"}
+    assert [view.participant_count for view in client.sessions.list()] == [1]
+
+
+def test_nobody_joins_a_closed_session_or_leaves_an_unknown_one(client: Client) -> None:
+    """Each has its own error."""
+    sessions = open_session(client, participants=["ada"])
+    sessions["ada"].close()
+    not_text: Any = 7
+
+    with raises_code("session-closed"):
+        sessions["bob"].join()
+    with raises_code("session-not-found"):
+        client.sessions.get(new_id(), agent="bob").leave()
+    with raises_code("session-not-found"):
+        client.sessions.get(not_text)
+
+
+@pytest.mark.parametrize(("is_late", "reason"), [(False, "idle"), (True, "deadline")])
+def test_the_cleanup_says_why_it_has_closed_a_session(
+    client: Client, reason: str, *, is_late: bool
+) -> None:
+    """A session with a deadline may be idle before it."""
+    ada = open_session(client, deadline=600)["ada"]
+    make_due(client, ada.id)
+    if is_late:
+        key = lua_key(keys.root(client.namespace, 0), "bus:session:<session_id>", ada.id)
+        client.engine.execute(0, "HSET", key, "until", 1)
+
+    page = client.engine.run(cleanup_sessions(0, limit=1))
+
+    assert (page.closed, page.more) == (1, True)
+    assert ada.transcript()[-1].body == {"why": reason}
+
+
+def test_the_cleanup_forgets_a_session_whose_state_was_lost(client: Client) -> None:
+    """Otherwise it would be due for ever."""
+    make_due(client, new_id())
+
+    assert client.engine.run(cleanup_sessions(0, limit=1)).more
+    assert not client.engine.run(cleanup_sessions(0, limit=1)).more
+
+
+def test_a_session_without_a_due_time_is_listed_as_open(client: Client) -> None:
+    """Lost data must not hide the other sessions."""
+    open_session(client)
+    client.engine.execute(0, "DEL", lua_key(keys.root(client.namespace, 0), "bus:sessions:due"))
+
+    assert [view.state for view in client.sessions.list()] == ["open"]
+
+
+def test_damaged_turns_and_sessions_do_not_hide_the_others(client: Client) -> None:
+    """They are left out."""
+    ada = open_session(client)["ada"]
+    ada.say(1)
+    root = keys.root(client.namespace, 0)
+    client.engine.execute(0, "XADD", f"{root}bus:s:n~{ada.id}", "2-0", "not", "a turn")
+    damaged = new_id()
+    client.engine.execute(0, "ZADD", lua_key(root, "bus:sessions"), 1, damaged)
+    client.engine.execute(0, "SET", lua_key(root, "bus:session:<session_id>", damaged), "nonsense")
+
+    assert [turn.body for turn in ada.transcript()] == [1]
+    assert [view.id for view in client.sessions.list()] == [ada.id]
+
+
+def test_a_session_with_many_participants_is_deleted_over_several_calls(client: Client) -> None:
+    """No single call blocks Redis for long."""
+    names = [f"a{number}" for number in range(90)]
+    for name in names:
+        client.bus.add_group(ConsumerGroup(f"@{name}"))
+    session = client.sessions.open(participants=names, max_participants=90, retention=0)
+    session.close()
+
+    assert [client.engine.run(cleanup_sessions(0)).deleted for _ in range(2)] == [0, 1]

@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from itertools import count
 from typing import Any
 
 import pytest
 
 from coordq import Client
+from coordq.base.ids import new_id
 from coordq.engine import keys
 from coordq.errors import AskFailed, Conflict, CoordqError, WaitTimeout
 from coordq.fleet.bus import keys as bu_keys
+from coordq.fleet.bus.calls.publish import reply_address
+from coordq.fleet.bus.model import Message
 from coordq.fleet.bus.sessions._sync.api import Session
 from coordq.fleet.bus.sessions.arguments import SessionSpeaker
 from coordq.fleet.bus.subscriptions.sync_subscription import Subscription
@@ -359,3 +364,126 @@ def test_an_acknowledged_turn_wakes_a_consumer_only_for_another(
     assert client.engine.execute(0, "ZCARD", unread) == speakers.count("eve")
     sessions["ada"].say("last")
     assert receive_bodies(mailboxes["bob"]) == ["eve"] * speakers.count("eve") + ["last"]
+
+
+def test_the_first_to_join_an_empty_round_begins(client: Client) -> None:
+    """One who leaves out of turn does not change whose turn it is."""
+    sessions = open_session(client, participants=[], order="round-robin")
+    for name in NAMES:
+        sessions[name].join()
+    sessions["bob"].leave()
+
+    with raises_code("not-your-turn"):
+        sessions["eve"].say("first")
+    sessions["ada"].say("first")
+
+
+def test_a_reply_is_exempt_from_round_robin(client: Client) -> None:
+    """Anybody may reply to a turn that is no question, or to a question for all."""
+    sessions = open_session(client, order="round-robin")
+    sessions["ada"].say("for bob", to="bob")
+    (said,) = sessions["ada"].transcript()
+    question = said.message._replace(reply_to=reply_address(0, said.message.id))
+
+    assert said.to == ("bob",)
+    with raises_code("invalid-message", match="so 'eve' cannot answer"):
+        sessions["eve"].reply(replace(said, message=question), "mine")
+    assert sessions["eve"].reply(replace(said, message=question, to=()), "mine").turn == 2
+
+
+def test_a_turn_of_a_stand_in_names_it(client: Client) -> None:
+    """The speaker is still the agent that takes part."""
+    session_id = open_session(client)["ada"].id
+    for acting in ("ada", "bob"):
+        client.sessions.for_handler(SessionSpeaker(session_id, "ada", acting=acting)).say(1)
+
+    turns = client.sessions.get(session_id).transcript()
+
+    assert [(turn.speaker, turn.message.causation_id) for turn in turns] == [
+        ("ada", ""),
+        ("ada", "stand-in:bob"),
+    ]
+
+
+def test_an_offer_that_was_never_made_cannot_be_accepted(client: Client) -> None:
+    """Its number is after the last turn."""
+    with raises_code("invalid-option", match="is not an offer"):
+        open_session(client)["bob"].accept(1)
+
+
+def test_an_offer_before_more_than_a_page_of_turns_cannot_be_accepted(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A later turn that was not read may have declined it."""
+    monkeypatch.setattr("coordq.fleet.bus.sessions.calls.PAGE", 2)
+    sessions = open_session(client)
+    offer = sessions["ada"].offer(10).turn
+    sessions["ada"].say("well?")
+    sessions["eve"].decline(offer)
+
+    with pytest.raises(Conflict, match="make a new one"):
+        sessions["bob"].accept(offer)
+
+
+def test_a_second_run_asks_again_what_was_answered_with_an_error(
+    client: Client, mailboxes: dict[str, Subscription]
+) -> None:
+    """Without `on_part`, it gets only the end of the new answer."""
+    session_id = open_session(client)["ada"].id
+
+    def run() -> Any:
+        speaker = SessionSpeaker(session_id, "ada", key="turn")
+        return client.sessions.for_handler(speaker).ask("bob", "now?", timeout=60)
+
+    with ThreadPoolExecutor(1) as pool:
+        first = pool.submit(run)
+        next(iter(mailboxes["bob"])).reply_error("busy", "not now")
+        assert isinstance(first.exception(60), AskFailed)
+
+        second = pool.submit(run)
+        again = mailboxes["bob"].receive(60)
+        assert again is not None
+        again.reply("well", more=True)
+        again.reply("yes")
+        assert second.result(60) == "yes"
+
+
+def test_a_question_of_a_listener_counts_a_hop(client: Client) -> None:
+    """So two listeners cannot ask each other for ever."""
+    session_id = open_session(client)["ada"].id
+    handled = Message(new_id(), f"~{session_id}", 1, hops=3, turn=1)
+    ada = client.sessions.for_handler(SessionSpeaker(session_id, "ada", handles=handled))
+
+    with pytest.raises(WaitTimeout):
+        ada.ask("bob", 1, timeout=0.001)
+
+    assert [turn.message.hops for turn in ada.transcript()] == [4]
+
+
+def test_a_participant_gets_its_turn_after_many_for_others(
+    client: Client, mailboxes: dict[str, Subscription]
+) -> None:
+    """Skipping them takes more than one call."""
+    ada = open_session(client)["ada"]
+    for number in range(110):
+        ada.say(number, to="eve")
+    ada.say("for bob", to="bob")
+
+    assert client.bus.group("@bob").lag == 1
+    delivery = mailboxes["bob"].receive(60)
+    assert delivery is not None
+    assert delivery.body == "for bob"
+
+
+def test_a_turn_that_is_no_question_has_no_reply(
+    client: Client, mailboxes: dict[str, Subscription]
+) -> None:
+    """Nobody waits for one. A session can still add one as a turn, whoever was addressed."""
+    sessions = open_session(client)
+    sessions["ada"].say(1, to="bob")
+    (said,) = sessions["ada"].transcript()
+
+    with raises_code("invalid-message", match="is not a request"):
+        next(iter(mailboxes["bob"])).reply(2)
+    assert sessions["eve"].reply(said, 2).turn == 2
+    assert said.to_json()["to"] == ["bob"]

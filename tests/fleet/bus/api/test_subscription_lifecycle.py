@@ -9,6 +9,9 @@ from dataclasses import replace
 import pytest
 
 from coordq import Client, ConsumerGroup, connect, connect_async
+from coordq.errors import CoordqError
+from coordq.fleet.bus.model import encode_message
+from tests.fleet.bus.bus_shard import BusShard
 from tests.waiting import wait_until, wait_until_async
 
 
@@ -112,3 +115,89 @@ def test_a_publisher_wakes_an_async_consumer(client: Client, url: str) -> None:
             assert messages._woken.is_set()
 
     asyncio.run(main())
+
+
+def test_iteration_ends_when_the_subscription_is_closed(client: Client) -> None:
+    """It yields only messages, never the None of a receive that was ended."""
+    messages = client.bus.subscribe("t.*", group="g")
+    with ThreadPoolExecutor(1) as pool:
+        received = pool.submit(lambda: list(messages))
+        wait_until(lambda: "cmd=bzpopmin" in client.engine.execute(0, "CLIENT", "LIST").decode())
+
+        messages.close()
+
+        assert received.result(60) == []
+    assert list(messages) == []
+
+
+async def test_async_iteration_ends_when_the_subscription_is_closed(url: str) -> None:
+    """It yields only messages, never the None of a receive that was ended."""
+    async with connect_async(url) as client, client.bus.subscribe("t.*", group="g") as messages:
+        first = asyncio.ensure_future(anext(aiter(messages), "ended"))
+        await asyncio.sleep(0)
+
+        await messages.close()
+
+        assert await first == "ended"
+
+
+def test_an_async_subscription_receives_only_on_its_first_event_loop(url: str) -> None:
+    """Another loop gets an error that says what to do."""
+    with asyncio.Runner() as first:
+        client = first.run(connect_async(url).__aenter__())
+        messages = client.bus.subscribe("t.*", group="g")
+        first.run(messages.receive(0))
+
+        with pytest.raises(CoordqError, match="Subscribe again on this loop"):
+            asyncio.run(messages.receive(0))
+
+        first.run(client.close())
+
+
+async def test_a_subscription_that_is_opened_twice_at_once_joins_once(url: str) -> None:
+    """A second join would give back what the first caller has received."""
+    async with connect_async(url) as client:
+        await client.bus.add_group(ConsumerGroup("g", ("t.*",)))
+        await client.bus.publish_many([("t.x", 1), ("t.x", 2)])
+        messages = client.bus.subscribe(group="g")
+
+        received = await asyncio.gather(messages.receive(60), messages.receive(60))
+
+        assert {(one.body, one.message.attempt) for one in received if one} == {(1, 1), (2, 1)}
+
+
+def test_a_receive_without_a_timeout_waits_for_the_next_message(client: Client) -> None:
+    """One that coordq did not write becomes a dead letter meanwhile."""
+    with client.bus.subscribe("t.*", group="g") as messages, ThreadPoolExecutor(1) as pool:
+        received = pool.submit(messages.receive)
+        wait_until(lambda: "cmd=bzpopmin" in client.engine.execute(0, "CLIENT", "LIST").decode())
+
+        BusShard(client.engine).publish_all([encode_message("t.x", 1)._replace(header=b"{")])
+        client.bus.publish("t.x", 2)
+
+        delivery = received.result(60)
+    assert delivery is not None
+    assert (delivery.body, len(client.bus.dead_letters.list())) == (2, 1)
+
+
+async def test_another_event_loop_can_close_a_subscription(url: str) -> None:
+    """A receive that waits on the first loop returns."""
+    async with connect_async(url) as client:
+        messages = client.bus.subscribe("t.*")
+        await messages.receive(0)
+        waiting = asyncio.ensure_future(messages.receive())
+
+        await asyncio.to_thread(asyncio.run, messages.close())
+
+        assert (await waiting, await client.bus.groups()) == (None, [])
+
+
+def test_patterns_with_wildcards_select_events(client: Client) -> None:
+    """A pattern with more words than the topic does not match."""
+    bus = BusShard(client.engine)
+    bus.new_group("all", "task.**")
+    bus.new_group("none", "task.*.*.**")
+
+    client.tasks.cancel(client.tasks.enqueue("job").id)
+
+    assert {entry.group for entry in bus.receive("all", "none").entries} == {"all"}

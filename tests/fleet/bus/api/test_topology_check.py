@@ -102,3 +102,11 @@ def test_the_async_client_checks_the_topology(
 
     with client.bus.subscribe("@ada") as mailbox:
         assert receive_bodies(mailbox) == [1]
+
+
+def test_a_malformed_item_beside_a_checked_one_is_refused(client: Client) -> None:
+    """The check of the topology leaves it to the check of the items."""
+    items: list[Any] = [("@ada", 1), ("@ada",)]
+
+    with raises_code("invalid-message"):
+        client.bus.publish_many(items, sender="bob")

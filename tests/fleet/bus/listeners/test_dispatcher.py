@@ -10,11 +10,14 @@ from itertools import combinations
 from typing import Any, cast
 
 from coordq import Agent
+from coordq.base.ids import new_id
+from coordq.engine.codes import SETTLEMENT
 from coordq.fleet.bus.calls.receive import SUSPECT, ReceivedEntry
-from coordq.fleet.bus.listeners.dispatcher import MessageDispatcher
+from coordq.fleet.bus.listeners.dispatcher import BLOCKED_MAX, MessageDispatcher
 from coordq.fleet.bus.listeners.message_claim import MessageClaim, ReceivedEntryState, message_claim
 from coordq.fleet.bus.listeners.shard_consumer import ShardConsumer
-from coordq.fleet.bus.model import Message
+from coordq.fleet.bus.model import Message, dump
+from coordq.work.tasks.calls.question_cycle import turn_resource
 from tests.waiting import wait_until_async
 
 NO_CONSUMER = cast("ShardConsumer", None)
@@ -274,3 +277,143 @@ def test_an_entry_of_events_is_settled_last_and_by_its_worst_outcome() -> None:
             assert not entry.end_message(earlier, reason=earlier)
             assert entry.end_message(later, reason=later)
             assert (entry.action, entry.reason) == (worse, worse)
+
+
+def held_by(entry: ReceivedEntry, message: Message, listener: str) -> list[str]:
+    """Return the names of the resources that a handler holds."""
+    one = message_claim(message, agent.listeners[listener], ReceivedEntryState(entry, 1), nth=0)
+    return [resource.name for resource in one.holds()]
+
+
+def test_a_handler_holds_only_what_a_question_could_wait_for() -> None:
+    """That is its own question, its turn in a session, and a place of a limited listener."""
+    entry = ReceivedEntry("@ada", "nb.x", "1-0", 2, 1, b"", b"{}")
+
+    assert held_by(entry, Message("1", "a.x", {}), "@ada.first") == []
+    assert held_by(entry, Message("1", "b.x", {}, reply_to="0/me"), "@ada.second") == ["1", "b.x"]
+    turn = Message("1", "~plan", {}, turn=1)
+    assert held_by(entry, turn, "@ada.first") == [turn_resource("plan", "ada")]
+
+
+def test_a_handler_gets_a_compressed_body_as_json() -> None:
+    """A message outside of a session has no speaker."""
+    body = "x" * 5000
+    entry = ReceivedEntry("g", "na.x", "1-0", 2, 1, b"", dump(body, compress=True))
+    listener = agent.listeners["@ada.first"]
+
+    one = message_claim(Message("1", "a.x", body), listener, ReceivedEntryState(entry, 1), nth=0)
+
+    assert (one.args, one.session_speaker) == (dump(body), None)
+
+
+def test_what_a_handler_publishes_after_its_end_is_not_remembered() -> None:
+    """Nothing would remove the record any more."""
+    one = claim("a", 1)
+    assert one.note_published(new_id()) == one.nonce_owner
+
+    one.entry.end_message(SETTLEMENT.ACK)
+
+    assert one.note_published(new_id()) == ""
+
+
+def suspect(topic: str, number: int) -> MessageClaim:
+    """Return a message that crashed processes have held."""
+    one = claim(topic, number)
+    one.entry.received = one.entry.received._replace(suspicion=SUSPECT)
+    return one
+
+
+def test_a_suspect_that_is_next_is_not_given_back() -> None:
+    """It waits for the others to end, and would never run alone otherwise."""
+    dispatcher = new_dispatcher(slots=1)
+    for one in (suspect("a", 0), claim("a", 1)):
+        one.entry.taken_s = -math.inf
+        dispatcher.add(NO_CONSUMER, one)
+
+    assert [one.id for _, one in dispatcher.remove_stale_prefetch()] == ["1"]
+
+
+async def test_a_suspect_that_waits_for_an_answer_lets_other_messages_run() -> None:
+    """One of them may be the question. Its end does not release the lock of the next suspect."""
+    answers = {"0": asyncio.Event(), "1": asyncio.Event()}
+    log: list[str] = []
+
+    async def handle(_: ShardConsumer, one: MessageClaim) -> bool:
+        async with dispatcher.lock_for_suspect(one, lambda: log.append(f"{one.id} unlocks")):
+            log.append(f"{one.id} runs")
+            dispatcher.set_waiting(one, waiting=one.id == "0")
+            await answers[one.id].wait()
+        return True
+
+    dispatcher = new_dispatcher(handle, slots=1)
+    dispatcher.add(NO_CONSUMER, suspect("a", 0))
+    dispatcher.add(NO_CONSUMER, suspect("a", 1))
+    dispatcher.start_ready()
+    await wait_until_async(lambda: "1 runs" in log)
+    answers["0"].set()
+    await wait_until_async(lambda: len(dispatcher.running) == 1)
+    assert log == ["0 runs", "0 unlocks", "1 runs"]
+
+    answers["1"].set()
+    await dispatcher.wait_until_idle()
+    assert log[3:] == ["1 unlocks"]
+
+
+async def test_a_listener_gets_nothing_more_while_too_many_of_its_runs_wait() -> None:
+    """They hold no slots, so nothing else limits them."""
+    answered = asyncio.Event()
+
+    async def handle(_: ShardConsumer, one: MessageClaim) -> bool:
+        dispatcher.set_waiting(one, waiting=True)
+        await answered.wait()
+        return True
+
+    dispatcher = new_dispatcher(handle, slots=4)
+    for number in range(BLOCKED_MAX):
+        assert dispatcher.room_of(agent.listeners["@ada.first"])
+        dispatcher.add(NO_CONSUMER, claim("a", number))
+        dispatcher.start_ready()
+        while len(dispatcher.running) <= number:  # noqa: ASYNC110 - it takes two turns of the loop
+            await asyncio.sleep(0)
+
+    assert dispatcher.room_of(agent.listeners["@ada.first"]) == 0
+    answered.set()
+    await dispatcher.wait_until_idle()
+
+
+async def test_a_quick_handler_takes_no_slot_that_an_older_child_has_taken_meanwhile() -> None:
+    """Its asyncio task would otherwise go on with the next message."""
+    begun: list[str] = []
+
+    async def handle(_: ShardConsumer, one: MessageClaim) -> bool:
+        begun.append(one.id)
+        dispatcher.set_held_by_predecessors({"@ada.second": 1})
+        return True
+
+    dispatcher = new_dispatcher(handle, slots=1)
+    for number in range(2):
+        dispatcher.add(NO_CONSUMER, claim("a", number))
+    dispatcher.start_ready()
+    await wait_until_async(lambda: begun)
+    await dispatcher.wait_until_idle()
+
+    assert begun == ["0"]
+
+
+async def test_a_listener_whose_messages_were_given_back_starts_nothing() -> None:
+    """It was already in line for a slot."""
+    begun: list[str] = []
+
+    async def handle(_: ShardConsumer, one: MessageClaim) -> bool:
+        begun.append(one.id)
+        return True
+
+    dispatcher = new_dispatcher(handle, slots=1)
+    dispatcher.add(NO_CONSUMER, claim("a", 0))
+    assert len(list(dispatcher.clear())) == 1
+    dispatcher.add(NO_CONSUMER, claim("b", 1))
+
+    dispatcher.start_ready()
+
+    await wait_until_async(lambda: begun)
+    assert begun == ["1"]

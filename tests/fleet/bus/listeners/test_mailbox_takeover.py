@@ -9,10 +9,13 @@ from pathlib import Path
 import pytest
 from redis import Redis
 
-from coordq import Client
+from coordq import Agent, Client, connect_async
 from coordq.engine import agent_keys, keys
 from coordq.fleet.agents.calls import StandIn, resolve_stand_ins
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
+from coordq.fleet.bus.listeners.mailbox_takeover import StandInTracker
+from coordq.fleet.bus.model import Message
+from coordq.testing import InProcessWorker
 from tests.fixtures.processes import NewWorker
 from tests.fleet.agents.agent_states import wait_until_hosted
 from tests.proxy import LossyProxy
@@ -161,3 +164,52 @@ def test_stand_in_of_a_stand_in_acts_for_both_agents() -> None:
     assert resolve_stand_ins({"a": by("b"), "b": by("c")}) == {"a": "c", "b": "c"}
     assert resolve_stand_ins({"a": by("b"), "b": by("a")}).keys() == {"a", "b"}
     assert resolve_stand_ins({}) == {}
+
+
+def test_a_stand_in_handles_the_messages_of_both_mailboxes_once(client: Client) -> None:
+    """A broadcast is in both. Mailboxes with another stand-in are left alone."""
+    bob = Agent("bob")
+    heard: list[str] = []
+
+    @bob.on()
+    async def hears(body: str) -> None:
+        heard.append(body)
+
+    for name in ("ann", "bob", "cas", "eve"):
+        client.bus.add_group(ConsumerGroup(f"@{name}"))
+        client.agents.register(name)
+        client.agents.unregister(name)
+    client.agents.set_stand_in("ann", "bob")
+    client.agents.set_stand_in("cas", "eve")
+    client.bus.send("ann", "for ann")
+    client.bus.broadcast("for all")
+
+    with InProcessWorker(client, bob):
+        wait_until(lambda: client.bus.group("@ann").lag + client.bus.group("@bob").lag == 0)
+
+    assert sorted(heard) == ["for all", "for ann"]
+    assert client.bus.group("@cas").counters["taken"] == 0
+
+
+async def test_a_worker_follows_the_end_of_stand_ins_and_of_the_topology(url: str) -> None:
+    """It does not stand in for an agent that it has itself."""
+    others: list[list[str]] = []
+    async with connect_async(url) as client:
+        tracker = StandInTracker(
+            client.engine, {"@bob", "@eve"}, on_change=lambda names: others.append(list(names))
+        )
+        for name in ("ann", "bob", "eve"):
+            await client.agents.register(name)
+            await client.agents.unregister(name)
+        for stand_in in ("bob", None):
+            for name in ("ann", "eve"):
+                await client.agents.set_stand_in(name, stand_in)
+            await tracker._update()
+        assert others == [["@ann"], []]
+
+        await client.topology.set("star", ["ann", "bob", "eve"], hub="ann")
+        await tracker._update()
+        message = Message("1", "@bob", 1, sender="eve", topology_version=1)
+        assert tracker.rejection_reason("@bob", message).startswith("topology-denied")
+        assert tracker.rejection_reason("@bob", message._replace(topology_version=2)) == ""
+        assert tracker.rejection_reason("readers", message) == ""

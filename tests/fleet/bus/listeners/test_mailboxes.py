@@ -4,12 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from coordq import Client, connect
+import pytest
+
+from coordq import Agent, Client, Context, connect
 from coordq.engine import keys
+from coordq.engine.codes import GROUP_FIELD
 from coordq.fleet.bus import keys as bu_keys
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
 from coordq.fleet.bus.calls.publish import reply_address
 from coordq.fleet.bus.subscriptions._sync.prefetch_buffer import UNREADABLE
+from coordq.testing import InProcessWorker
+from tests.fleet.bus.bus_shard import BusShard
 from tests.fleet.bus.listeners.message_agents import (
     NewListeningWorker,
     ReadNotes,
@@ -148,3 +153,40 @@ def test_question_comes_again_if_its_answer_could_not_be_stored(
         server.config(maxmemory="0")
 
         assert wait_until(lambda: replies(client, "me"), what="the reply") == [("last", "HELLO")]
+
+
+def test_a_listener_is_told_of_missed_events_whatever_it_subscribes_to(client: Client) -> None:
+    """The notice has a topic of its own."""
+    agent = Agent("ada")
+    topics: list[str] = []
+
+    @agent.on("task.cancelled", group="g")
+    async def hears(ctx: Context) -> None:
+        topics.append(ctx.message.topic)
+
+    bus = BusShard(client.engine)
+    bus.new_group("g", "task.cancelled")
+    client.tasks.cancel(client.tasks.enqueue("job").id)
+    bus.execute("HSET", f"{bus.root}bus:g:g", GROUP_FIELD.LAST_EVENT, "1-0")
+
+    with InProcessWorker(client, agent):
+        wait_until(lambda: len(topics) >= 2)
+
+    assert set(topics) == {"bus.gap", "task.cancelled"}
+
+
+def test_a_question_is_asked_again_while_redis_has_no_room_for_the_answer(
+    new_server: Callable[..., Server], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It is not acknowledged, or its sender would wait in vain."""
+    monkeypatch.setattr("coordq.fleet.bus.listeners.message_consumer.RETRY_MS", 0)
+    server = new_server()
+    agent = Agent("ada")
+
+    @agent.on()
+    def answers(ctx: Context) -> int:
+        server.ask("CONFIG", "SET", "maxmemory", "1" if ctx.attempt == 1 else "0")
+        return ctx.attempt
+
+    with connect(server.url) as client, InProcessWorker(client, agent):
+        assert client.bus.ask("ada", None, timeout=60) == 2

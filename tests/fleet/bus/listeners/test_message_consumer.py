@@ -2,13 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 import signal
+import threading
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from coordq import Client
+from coordq import Agent, Client, Context
+from coordq.engine.codes import SETTLEMENT
+from coordq.errors import AskFailed
+from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
+from coordq.fleet.bus.calls.listener_registry import register_subscription
+from coordq.fleet.bus.calls.publish import reply_address
+from coordq.testing import InProcessWorker
+from tests.fleet.bus.bus_shard import BusShard
 from tests.fleet.bus.listeners.message_agents import (
     NewListeningWorker,
     ReadNotes,
@@ -178,3 +187,125 @@ def test_ordered_messages_are_handled_one_by_one(
     wait_until(lambda: len(notes("steps")) == 40, what="all steps")
     expected = [[what, str(number)] for number in range(20) for what in ("begin", "end")]
     assert notes("steps") == expected
+
+
+def test_notices_of_a_session_go_only_to_listeners_of_their_kind(client: Client) -> None:
+    """The others are acknowledged, and do not become dead letters."""
+    ada, bob = Agent("ada"), Agent("bob")
+    heard: list[tuple[str, str]] = []
+
+    @ada.on()
+    async def hears(ctx: Context) -> None:
+        heard.append(("ada", ctx.message.kind))
+
+    @bob.on(kind="closed")
+    async def ends(ctx: Context) -> None:
+        heard.append(("bob", ctx.message.kind))
+
+    with InProcessWorker(client, ada, bob):
+        session = client.sessions.open(participants=["ada", "bob"])
+        eve = client.sessions.get(session.id, agent="eve")
+        eve.join()
+        eve.say(1, to="ada")
+        session.close()
+        wait_until(lambda: client.bus.group("@ada").counters["handled"] == 3 and len(heard) >= 2)
+
+    assert sorted(heard) == [("ada", "say"), ("bob", "closed")]
+    assert client.bus.dead_letters.list() == []
+
+
+def test_a_message_without_a_listener_becomes_a_dead_letter_that_says_so(client: Client) -> None:
+    """A sender that waits for an answer is told."""
+    agent = Agent("ada")
+
+    @agent.on(kind="greeting")
+    async def greets() -> None:
+        """Takes only one kind."""
+
+    with (
+        InProcessWorker(client, agent),
+        pytest.raises(AskFailed, match="unhandled: no listener for kind 'ask'"),
+    ):
+        client.bus.ask("ada", 1, timeout=60)
+
+    assert [letter.group for letter in client.bus.dead_letters.list()] == ["@ada"]
+
+
+def test_a_message_is_given_back_uncounted_when_its_worker_stops(client: Client) -> None:
+    """Its sender gets no answer yet, and the next worker has all deliveries left."""
+    agent = Agent("ada")
+    started = threading.Event()
+
+    @agent.on("t.*", group="g")
+    async def waits() -> None:
+        started.set()
+        await asyncio.Event().wait()
+
+    with InProcessWorker(client, agent, drain_timeout=0):
+        client.bus.publish("t.x", 1, reply_to=reply_address(0, "me"))
+        assert started.wait(60)
+
+    assert [entry.attempt for entry in BusShard(client.engine).receive("g").entries] == [1]
+
+
+def test_a_worker_creates_its_group_again_after_it_was_deleted(client: Client) -> None:
+    """It notices at its next call, and goes on receiving."""
+    agent = Agent("ada")
+    heard: list[int] = []
+
+    @agent.on("t.*", group="g")
+    def hears(body: int) -> None:
+        if body == 1:
+            client.bus.delete_group("g")
+        heard.append(body)
+
+    with InProcessWorker(client, agent):
+        client.bus.publish("t.x", 1)
+        wait_until(lambda: heard)
+        wait_until(lambda: client.bus.publish("t.x", 2).receivers)
+        wait_until(lambda: heard == [1, 2])
+
+
+def test_a_dead_letter_says_whether_a_listener_has_tried_to_read_it(client: Client) -> None:
+    """Another version of the code has passed one of them on."""
+    agent = Agent("ada")
+
+    @agent.on("t.mine", group="g")
+    async def hears() -> None:
+        """Takes only one topic."""
+
+    bus = BusShard(client.engine)
+    bus.run(register_subscription(0, "other", ConsumerGroup("g", ("t.*",)), "join"))
+    bus.publish("t.tried", 1)
+    bus.settle(SETTLEMENT.DEFER, *bus.receive("g").entries, reason="gone older")
+    bus.publish("t.new", 2)
+
+    with InProcessWorker(client, agent):
+        wait_until(lambda: len(client.bus.dead_letters.list()) == 2)
+
+    assert {letter.reason for letter in client.bus.dead_letters.list()} == {
+        "invalid-arguments: no listener for topic 't.tried' can read it",
+        "unhandled: no listener for topic 't.new'",
+    }
+
+
+def test_a_message_that_has_crashed_workers_runs_alone_and_is_acknowledged(client: Client) -> None:
+    """It was innocent."""
+    agent = Agent("ada")
+    heard: list[int] = []
+
+    @agent.on("t.*", group="g")
+    async def hears(body: int) -> None:
+        heard.append(body)
+
+    bus = BusShard(client.engine)
+    bus.new_group("g", "t.*")
+    bus.publish("t.x", 1)
+    for _ in range(2):
+        bus.receive("g", listener_limits={"g": {"any": 1}}, is_first_call=True)
+    bus.pass_time(600_000)
+
+    with InProcessWorker(client, agent):
+        wait_until(lambda: client.bus.group("g").lag == 0)
+
+    assert (heard, client.bus.dead_letters.list()) == ([1], [])

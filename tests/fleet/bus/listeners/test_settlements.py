@@ -1,0 +1,116 @@
+"""What a child tells Redis about a message, for each way in which its run can end."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import pytest
+
+from coordq import Agent, AsyncClient, connect_async
+from coordq.fleet.bus.calls.publish import reply_address
+from coordq.fleet.bus.channel import shard_of_channel
+from coordq.fleet.bus.listeners.message_claim import MessageClaim
+from coordq.fleet.bus.listeners.message_consumer import MessageConsumer
+from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.worker.shared_claim_table import SharedClaimTable
+from tests.waiting import wait_until_async
+
+agent = Agent("ada")
+
+
+@agent.on("t.*", group="g", max_deliveries=1)
+async def hears() -> None:
+    """The test ends its runs."""
+
+
+class ManualExecutor:
+    """Runs last until the test gives their outcome."""
+
+    def __init__(self) -> None:
+        self.started: asyncio.Queue[MessageClaim] = asyncio.Queue()
+        self.outcomes: asyncio.Queue[TaskOutcome | None] = asyncio.Queue()
+        self.cancelled: list[tuple[str, str]] = []
+
+    async def run(self, claim: MessageClaim, /) -> TaskOutcome | None:
+        self.started.put_nowait(claim)
+        return await self.outcomes.get()
+
+    def cancel(self, key: str, reason: str, /) -> None:
+        self.cancelled.append((key, reason))
+
+
+@asynccontextmanager
+async def consuming(url: str) -> AsyncIterator[tuple[AsyncClient, MessageConsumer, ManualExecutor]]:
+    """A consumer of the group "g"."""
+    async with asyncio.timeout(60), connect_async(url) as client:
+        table = SharedClaimTable.create(slots=2, shards=client.engine.shards)
+        executor = ManualExecutor()
+        consumer = MessageConsumer(
+            client.engine,
+            agent.listeners.values(),
+            executor=executor,
+            name="w/0",
+            slots=2,
+            claim_table=table,
+            suspect_lock=asyncio.Lock(),
+        )
+        await consumer.subscribe()
+        await consumer.start()
+        try:
+            yield client, consumer, executor
+        finally:
+            await consumer.close()
+            table.close()
+
+
+@pytest.mark.parametrize(
+    ("kind", "state", "reason"),
+    [(None, "waiting", ""), ("release", "waiting", ""), ("lost", "dead", "lost")],
+)
+async def test_a_run_that_did_not_count_does_not_use_up_the_last_delivery(
+    url: str, kind: str | None, state: str, reason: str
+) -> None:
+    """Its sender gets no answer from it."""
+    async with consuming(url) as (client, consumer, executor):
+        sent = await client.bus.publish("t.x", 1, reply_to=reply_address(0, "me"))
+        await executor.started.get()
+        consumer.drain()
+
+        executor.outcomes.put_nowait(TaskOutcome(kind, sent.id, 1, b"") if kind else None)
+
+        await consumer.wait_until_empty()
+        (delivery,) = (await client.bus.delivery(sent.id)).groups
+    assert (delivery.state, delivery.reason) == (state, reason)
+
+
+async def test_only_the_handlers_of_a_silent_shard_are_stopped(sharded_url: str) -> None:
+    """Their messages may have gone to other workers."""
+    topics = {shard_of_channel(f"t.{number}", 4): f"t.{number}" for number in range(20)}
+    async with consuming(sharded_url) as (client, consumer, executor):
+        await client.bus.publish_many([(topics[0], 1), (topics[1], 2)])
+        claims = [await executor.started.get() for _ in range(2)]
+        silent, answering, *_ = consumer._consumers
+        silent.held._visibility_s, answering.held._visibility_s = -math.inf, math.inf
+
+        consumer.cancel_expired()
+
+    assert executor.cancelled == [(claim.key, "lost") for claim in claims if claim.shard == 0]
+
+
+async def test_a_withheld_acknowledgement_is_sent_only_by_its_call(url: str) -> None:
+    """Until then the message stays held."""
+    async with consuming(url) as (client, consumer, executor):
+        sent = await client.bus.publish("t.x", 1)
+        await executor.started.get()
+        consumer.withhold_settlements()
+
+        executor.outcomes.put_nowait(TaskOutcome("succeeded", sent.id, 1, b"null"))
+        await wait_until_async(lambda: not consumer.busy)
+
+        assert (await client.bus.group("g")).lag == 1
+        (call,) = consumer.withheld_calls()
+        await client.engine.run(call)
+        assert (await client.bus.group("g")).lag == 0
