@@ -197,3 +197,24 @@ def test_a_crash_within_a_partition_is_forgotten_once_that_has_healed() -> None:
     assert fleet.kinds("worker-dead") == ["worker-dead"]
     assert not fleet.detector.state.partitions
     assert zone[0].name not in fleet.members
+
+
+def test_a_broadcast_does_not_make_its_sender_a_member() -> None:
+    """Only events about members say who is alive."""
+    view = gossip_view.GossipView()
+
+    view.update([GossipEvent("broadcast", GossipMember("w", "10.0.0.1:7946", "alive", {}))], 0)
+
+    assert (view.knows("w"), view.reports_cut_off("w")) == (False, False)
+
+
+def test_a_worker_that_reports_from_a_silent_zone_shows_that_the_others_have_crashed() -> None:
+    """Gossip would hear them too."""
+    fleet, (survivor, *others) = start()
+    fleet.kill(survivor, *others)
+    hear(fleet, "dead", *others)
+    hear(fleet, "alive", survivor, redis="unreachable")
+
+    fleet.pass_time(25_000)
+
+    assert healths(fleet, [survivor, *others]) == ["cut-off", "dead", "dead"]

@@ -97,6 +97,7 @@ BAD_PROFILES: list[tuple[str, dict[str, Any], str]] = [
     ("ann", {"role": "no spaces"}, "invalid-agent"),
     ("ann", {"role": 7}, "invalid-agent"),
     ("ann", {"capabilities": "http"}, "invalid-agent"),
+    ("ann", {"capabilities": 7}, "invalid-agent"),
     ("ann", {"capabilities": ["a b"]}, "invalid-agent"),
     ("ann", {"capabilities": [f"c{n}" for n in range(101)]}, "invalid-agent"),
     ("ann", {"tasks": {"a": 1}}, "invalid-agent"),
@@ -141,6 +142,7 @@ BAD_QUERIES: list[tuple[dict[str, Any], str]] = [
     ({"role": "a b"}, "invalid-name"),
     ({"task": 7}, "invalid-name"),
     ({"capabilities": "http"}, "invalid-option"),
+    ({"capabilities": 7}, "invalid-option"),
     ({"capabilities": ["a b"]}, "invalid-name"),
     ({"text": 7}, "invalid-option"),
     ({"max_load": 1.1}, "invalid-option"),
@@ -205,3 +207,39 @@ def test_a_registration_that_drops_a_field_is_logged(
 
     client.agents.register("ada", ttl=60)
     assert "agent ada has lost its capabilities, role, because" in caplog.text
+
+
+def test_repeating_a_change_is_no_conflict(client: Client) -> None:
+    """Its first reply may have been lost."""
+    for _ in range(2):
+        registered = client.agents.register("ann", persona="", expected_version=0)
+    for _ in range(2):
+        updated = client.agents.update("ann", stand_ins=["bob"], expected_version=1)
+
+    assert (registered.version, registered.persona) == (1, {})
+    assert (updated.version, updated.stand_ins) == (2, ("bob",))
+
+
+def test_a_stand_in_is_set_once_and_can_be_ended(client: Client) -> None:
+    """Forgetting a third agent does not end it."""
+    for name in ("ann", "bob", "eve"):
+        client.agents.register(name)
+    for _ in range(2):
+        client.agents.set_stand_in("ann", "bob")
+    client.agents.unregister("eve", forget=True)
+    assert client.agents.stand_ins().keys() == {"ann"}
+
+    client.agents.set_stand_in("ann", None)
+
+    assert client.agents.stand_ins() == {}
+    assert [event.kind for event in client.events()].count("stand-in") == 1
+
+
+def test_the_event_of_a_registration_says_whether_the_agent_is_back(client: Client) -> None:
+    """It was known before."""
+    for _ in range(2):
+        client.agents.register("ann")
+        client.agents.unregister("ann")
+
+    details = [event.detail for event in client.events() if event.kind == "agent-registered"]
+    assert sorted(details) == ["again, outside workers", "outside workers"]

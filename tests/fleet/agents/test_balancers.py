@@ -301,3 +301,36 @@ def test_invalid_options_are_refused(kind: str, options: dict[str, object]) -> N
     """The error lists the valid ones."""
     with pytest.raises(InvalidOption):
         make_balancer(kind, **options)
+
+
+@every_kind
+def test_a_half_open_agent_gets_one_call_at_a_time_and_an_open_one_none(kind: str) -> None:
+    """A pick that is taken back frees its place."""
+    balancer = balancer_of(kind)
+    candidates = [
+        BalancerCandidate("a", breaker="open"),
+        BalancerCandidate("b", breaker="half-open"),
+    ]
+
+    assert [balancer.pick(candidates), balancer.pick(candidates)] == ["b", None]
+    balancer.cancel_pick("b")
+    balancer.cancel_pick("unknown")
+    assert balancer.pick(candidates) == "b"
+
+
+def test_an_agent_with_a_call_in_progress_is_not_forgotten() -> None:
+    """It would get a second trial call when it is a candidate again."""
+    balancer = balancer_of("round-robin")
+    probed = [BalancerCandidate("a", breaker="half-open")]
+    balancer.pick(probed)
+
+    for number in range(120):
+        serve(balancer, [BalancerCandidate(f"b{number}")], 1)
+
+    assert balancer.pick(probed) is None
+
+
+def test_a_warm_up_cannot_last_for_ever() -> None:
+    """No share could be computed."""
+    with pytest.raises(InvalidOption, match="warm_up_s"):
+        balancer_of("round-robin", warm_up_s=float("inf"))

@@ -164,3 +164,13 @@ def test_the_lower_bound_is_that_of_wilson() -> None:
     assert wilson_interval(3, 3)[0] == pytest.approx(0.4385, abs=1e-4)
     assert wilson_interval(98, 100)[0] == pytest.approx(0.9300, abs=1e-4)
     assert wilson_interval(0, 10)[0] == 0
+
+
+def test_experience_names_the_three_most_similar_tasks() -> None:
+    """A task counts if a quarter of all words are shared."""
+    words = ["deploy", "api", "big", "cold", "dry"]
+    records = [TrackRecord("ann", "_".join(words[:size]), "s", 0) for size in range(1, 6)]
+
+    reason = experience_by_agent(records, "deploy")["ann"].describe()
+
+    assert "(deploy, deploy_api, deploy_api_big, ...) it succeeded in 4 of its last 4" in reason

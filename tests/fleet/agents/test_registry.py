@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import json
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from typing import Any
 
 import pytest
 
+from coordq import Client
+from coordq.engine.codes import AGENT_KIND
 from coordq.engine.sync_engine import Engine, open_engine
-from coordq.errors import UnrecognizedData
+from coordq.errors import Refused, UnrecognizedData
 from coordq.fleet.agents import calls
 from coordq.fleet.agents.calls import UpdateResult
 from coordq.fleet.agents.directory import AgentQuery, Directory
 from coordq.fleet.agents.model import make_profile, read_profile
+from coordq.fleet.agents.ping import PingRound
 from tests.work.shard_client import ShardClient
 
 ANN = make_profile("ann", role="reader", capabilities={"http"}, ttl=60)
@@ -358,3 +363,143 @@ def test_agents_of_older_workers_are_found(shard: ShardClient) -> None:
         frozenset({"read"}),
         0,
     )
+
+
+def test_a_hosted_agent_takes_no_heartbeats_until_its_worker_is_gone(
+    client: Client, shard: ShardClient
+) -> None:
+    """Then it can be registered from outside, which is a new version of the same profile."""
+    host(shard, "w1", "ann")
+    with pytest.raises(Refused, match="hosted by workers"):
+        client.agents.heartbeat("ann")
+
+    shard.execute("DEL", shard.key("worker:w1"))
+
+    assert shard.run(calls.register_agent("ann", ANN, expected_version=0)) == ("conflict", 1)
+    assert shard.run(calls.register_agent("ann", ANN)) == ("ok", 2)
+
+
+def test_an_agent_stays_online_when_one_of_its_workers_has_crashed(shard: ShardClient) -> None:
+    """It does not count as one that has gone offline."""
+    host(shard, "w1", "ann")
+    host(shard, "w2", "ann")
+    shard.execute("DEL", shard.key("worker:w1"))
+
+    assert shard.run(calls.expire_agents(1)) == (0, 0)
+
+
+def test_a_full_registry_takes_no_new_agent(shard: ShardClient) -> None:
+    """The last place can be taken, and its agent can still change."""
+    others = [word for number in range(9999) for word in (number, "")]
+    shard.execute("HSET", shard.key("agents"), *others)
+
+    statuses = [shard.run(calls.register_agent(name, ANN)).status for name in ("a", "b", "a")]
+
+    assert statuses == ["ok", "full", "ok"]
+    assert shard.run(calls.set_hosted_agents("w1", {"b": ANN})) == -1
+
+
+@pytest.mark.parametrize(
+    "record",
+    [
+        "nonsense",
+        '1 1 1 1 {kind}\n"stand_ins"\n{{}}',
+        '1 1 1 1 {kind}\n{{"stand_ins":7}}\n{{}}',
+        '1 1 1 1 {kind}\n{{"stand_ins":[{{}}]}}\n{{}}',
+    ],
+    ids=["record", "profile", "list", "name"],
+)
+def test_a_damaged_agent_does_not_keep_others_from_their_stand_ins(
+    shard: ShardClient, record: str
+) -> None:
+    """The leader looks at all of them in one call."""
+    shard.run(calls.register_agent("ann", ANN))
+    shard.run(calls.register_agent("bob", make_profile("bob", stand_ins=["ann"], ttl=60)))
+    shard.run(calls.unregister_agent("bob"))
+    shard.execute("HSET", shard.key("agents"), "eve", record.format(kind=AGENT_KIND.EXTERNAL))
+    shard.execute("HSET", shard.key("offline-agents"), "eve", 1)
+
+    assert shard.run(calls.expire_agents(1, after_s=0)) == (0, 1)
+
+
+def test_a_named_stand_in_that_would_form_a_circle_is_passed_over(shard: ShardClient) -> None:
+    """The next one is chosen."""
+    shard.run(calls.register_agent("ann", make_profile("ann", stand_ins=["bob", "eve"], ttl=60)))
+    for name in ("bob", "eve"):
+        shard.run(calls.register_agent(name, ANN))
+    shard.run(calls.unregister_agent("ann"))
+    shard.run(calls.set_stand_in("bob", "ann", set_by="ada"))
+
+    shard.run(calls.expire_agents(1, after_s=0))
+
+    assert read_directory(shard).stand_ins()["ann"].by == "eve"
+
+
+def test_a_deleted_agent_cannot_be_overridden(shard: ShardClient) -> None:
+    """It may be deleted between the read and the change."""
+    assert shard.run(calls.override_agent("ann", "{}", version=1, by="ada")) == ("unknown", 0)
+
+
+def test_a_name_that_was_freed_can_be_reserved_by_another_client(shard: ShardClient) -> None:
+    """It need not wait for the reservation to expire."""
+    shard.run(calls.reserve_name("ann", "first", 600))
+    shard.run(calls.reserve_name("ann", "first", 0))
+
+    assert shard.run(calls.reserve_name("ann", "second", 600)) == ""
+
+
+def test_a_directory_applies_each_part_of_a_change_and_keeps_the_rest(shard: ShardClient) -> None:
+    """A reply that comes late is ignored, unless it has the whole registry."""
+    shard.run(calls.register_agent("ann", ANN))
+    whole = shard.run(calls.get_agents())
+    nothing = replace(whole, complete=False, records={}, external=None, offline_since=None)
+    nothing = replace(nothing, infos=None)
+    directory = Directory()
+
+    def ann_after(delta: calls.RegistryDelta, **changes: Any) -> tuple[str, int] | None:
+        directory.apply(replace(delta, **changes), 0.0)
+        view = directory.get("ann")
+        return None if view is None else (view.state, view.offline_since_ms)
+
+    assert ann_after(whole) == ("external", 0)
+    assert ann_after(nothing, revision=whole.revision - 1, records={"ann": None}) == ("external", 0)
+    assert ann_after(nothing, offline_since={"ann": 5}) == ("external", 0)
+    assert ann_after(nothing, now_ms=whole.now_ms + 60_000) == ("offline", 5)
+    assert ann_after(nothing, revision=whole.revision + 1, records={"ann": None}) is None
+    assert ann_after(whole) == ("external", 0)
+
+
+def test_an_agent_has_all_its_workers_even_if_their_infos_are_damaged(shard: ShardClient) -> None:
+    """What is not text or a number is left out."""
+    for worker in ("w1", "w2"):
+        info = {"worker": worker, "agents": [{"name": "ann", "role": 7, "tasks": [7, "read"]}]}
+        shard.heartbeat(worker=worker, info=json.dumps(info).encode())
+
+    view = read_directory(shard).get("ann")
+
+    assert view is not None
+    assert (view.workers, view.role, view.tasks, view.load) == (("w1", "w2"), "", {"read"}, 0)
+
+
+def test_a_ping_counts_the_children_that_have_the_agent_and_names_the_silent(
+    shard: ShardClient,
+) -> None:
+    """Replies that are not valid, or from workers that were not asked, are ignored."""
+    for worker in ("w1", "w2"):
+        host(shard, worker, "ann")
+    ping = PingRound()
+    ping.add_worker("w1", 0)
+    replies: list[dict[str, Any]] = [
+        {"children": [0, 1, 2, "three"]},
+        {"child": 0, "agents": ["ann"]},
+        {"child": 1, "agents": ["bob"]},
+        {"child": 2, "agents": None},
+        {"child": "two", "agents": ["ann"]},
+        {"worker": "w2", "children": []},
+    ]
+    for reply in replies:
+        ping.add_reply({"worker": "w1"} | reply, 1)
+
+    (result,) = ping.result(read_directory(shard).find(AgentQuery()))
+
+    assert (result.replies, result.silent, result.ok) == (1, ("w1/2", "w2"), False)

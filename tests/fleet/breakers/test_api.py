@@ -15,6 +15,7 @@ from coordq import Client
 from coordq.errors import BreakerOpen
 from coordq.fleet.breakers import api as async_api_breakers
 from tests.fleet.breakers.breaker_helpers import pass_time
+from tests.proxy import LossyProxy
 from tests.raising import raises_code
 from tests.servers import Server
 from tests.waiting import wait_until
@@ -285,3 +286,39 @@ def test_setting_one_threshold_keeps_the_others(client: Client) -> None:
     assert kept.probes == 3
     client.breakers.unset("db")
     assert client.breakers.set("db", recovery=5).thresholds.failures == 5
+
+
+@pytest.mark.parametrize(
+    ("failed", "state"), [(True, "open"), (None, "half-open"), (False, "closed")]
+)
+def test_the_end_of_a_probe_decides_the_state(
+    client: Client, shard: ShardClient, state: str, *, failed: bool | None
+) -> None:
+    """One that was cancelled says nothing."""
+    client.breakers.set("api", probes=1, recovery=600)
+    fail(client, 5)
+    pass_time(shard, 600_000)
+
+    client.breakers.end_call("api", failed, client.breakers.refresh("api"))
+
+    assert client.breakers.get("api").state == state
+
+
+def test_a_breaker_that_an_operator_has_opened_never_looks_half_open(
+    client: Client, shard: ShardClient
+) -> None:
+    """No call will be tried."""
+    client.breakers.open("api")
+    pass_time(shard, 3_600_000)
+
+    assert client.breakers.get("api").state == "open"
+
+
+def test_a_worker_makes_its_call_without_a_token_while_redis_is_down(
+    proxy: LossyProxy, namespace: str
+) -> None:
+    """Its breakers must not stop it."""
+    with coordq.connect(proxy.url, namespace=namespace) as client:
+        proxy.refuse()
+
+        assert client.breakers.refresh("api") == ""

@@ -381,3 +381,50 @@ def test_other_invalid_input_is_refused(make_call: Callable[[], object]) -> None
     """With an error code."""
     with pytest.raises(InvalidInput):
         make_call()
+
+
+def test_a_reset_clears_the_calls_of_a_closed_breaker(shard: ShardClient) -> None:
+    """Earlier failures no longer count towards opening it."""
+    report_calls(shard, bad=4)
+
+    shard.run(calls.override("api", "reset", by="ada", reason=""))
+
+    assert report_calls(shard, bad=1).state == "closed"
+
+
+def test_a_breaker_is_listed_once_it_has_refused_calls(shard: ShardClient) -> None:
+    """Removing thresholds that it never had does not create it."""
+    shard.run(calls.set_thresholds("unused", None))
+
+    shard.run(calls.record_calls("api", CallReport(rejected=1)))
+
+    assert [view.subject for view in shard.run(calls.get_breakers())] == ["api"]
+
+
+@pytest.mark.parametrize("windows_ago", [1, -1], ids=["past", "future"])
+def test_failures_outside_the_window_do_not_count(shard: ShardClient, windows_ago: int) -> None:
+    """They are in the future if the clock of Redis was set back."""
+    shard.run(calls.set_thresholds("api", make_thresholds(window=3600)))
+    report_calls(shard, bad=4)
+
+    pass_time(shard, windows_ago * 5_400_000)
+
+    assert report_calls(shard, bad=1).state == "closed"
+
+
+def test_a_late_probe_does_not_close_a_breaker_that_an_operator_has_opened(
+    shard: ShardClient,
+) -> None:
+    """It began while the breaker was half open."""
+    shard.run(calls.set_thresholds("api", make_thresholds(probes=1)))
+    report_calls(shard, bad=5)
+    pass_time(shard, 30_000)
+    token = request_call(shard).token
+    shard.run(calls.override("api", "open", by="ada", reason=""))
+
+    assert report_probe(shard, token, "good").state == "open"
+
+
+def test_thresholds_without_a_rate_are_described_without_one() -> None:
+    """Only the number of failures counts then."""
+    assert make_thresholds(failure_rate=0).describe().startswith("5 failures of at least 5 calls")

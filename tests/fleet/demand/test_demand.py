@@ -12,11 +12,14 @@ import coordq
 from coordq import Agent, Client
 from coordq.engine import keys
 from coordq.engine.async_engine import open_async_engine
+from coordq.fleet.demand import calls
 from coordq.fleet.demand.model import Demand, ServedAgent
 from coordq.fleet.demand.reader import read_demand
 from coordq.fleet.demand.startable import ENTRIES_MAX, LISTS_MAX
 from coordq.testing import InProcessWorker, run_burst
+from coordq.work.tasks.builtin_names import BUILTIN
 from coordq.work.tasks.queues.stats import read_queues
+from tests.fleet.bus.bus_shard import BusShard
 from tests.waiting import wait_until
 from tests.work.manual_worker import claim_task, finish_task
 from tests.work.shard_client import ShardClient
@@ -289,3 +292,70 @@ def test_messages_do_not_count_after_their_listener_was_removed(client: Client) 
     client.bus.publish("news.a", 1)
 
     assert demand(client).load == 0
+
+
+def test_a_group_that_gets_one_message_at_a_time_needs_one_worker(client: Client) -> None:
+    """None waits while one is held. The turns of a session count like that."""
+    bus = BusShard(client.engine)
+    bus.new_group("ordered", "t.*", ordered=True)
+    bus.new_group("@ada")
+    bus.publish("t.x", 1, 2)
+    session = client.sessions.open(participants=["ada"], agent="bob")
+    session.say(1)
+    session.say(2)
+    counts = calls.count_messages(0, ["ordered", "@ada", "deleted"])
+    assert [tuple(pair) for pair in bus.run(counts)] == [(1, 0), (1, 0), (0, 0)]
+
+    bus.receive("ordered", "@ada")
+    bus.publish("t.x", 3)
+    session.say(3)
+
+    assert [tuple(pair) for pair in bus.run(counts)] == [(0, 1), (0, 1), (0, 0)]
+
+
+def test_a_task_that_a_full_limit_would_skip_still_needs_a_worker(client: Client) -> None:
+    """Only a claim can skip it."""
+    client.limits.set("api", concurrency=1, on_conflict="skip")
+    enqueue(client, 1, limits=["api:key"])
+    ShardClient(client.engine).claim(1, lease_ms=600_000)
+    enqueue(client, 1, limits=["api:key"])
+
+    assert demand(client).waiting == 1
+
+
+def test_tasks_of_coordq_itself_count_for_any_worker(client: Client) -> None:
+    """No agent declares them."""
+    run_burst(client, new_agent())
+    shard = ShardClient(client.engine)
+    for _ in range(2):
+        shard.enqueue(min(BUILTIN))
+
+    assert (demand(client).waiting, demand(client, agents=[OURS]).waiting) == (2, 2)
+
+
+def test_an_entry_without_a_task_hides_no_other_tasks(client: Client) -> None:
+    """Its record may have been deleted by hand."""
+    shard = ShardClient(client.engine)
+    enqueue(client, 1)
+    (ready_list,) = [key for key in shard.keys_of_shard() if ":ready:" in key]
+    shard.execute("LPUSH", ready_list, "0" * 22)
+
+    assert demand(client).waiting == 1
+
+
+def test_long_requests_are_answered_in_parts(client: Client) -> None:
+    """No single call blocks Redis for long."""
+    names = [f"n{number}" for number in range(100)]
+
+    assert 0 < len(client.engine.run(calls.get_limit_room(names))) < 100
+    assert 0 < len(client.engine.run(calls.count_messages(0, names))) < 100
+
+
+def test_a_worker_that_is_still_loading_does_not_rule_out_unknown_tasks(client: Client) -> None:
+    """Its code may have them."""
+    run_burst(client, new_agent())
+    enqueue(client, 3, "unknown")
+    info = b'{"queues":["default"],"agents":[]}'
+    ShardClient(client.engine).heartbeat(worker="loading", info=info)
+
+    assert demand(client).waiting == 1

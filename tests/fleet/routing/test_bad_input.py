@@ -13,7 +13,9 @@ from benchmarks.routes.labelled_texts import read_labelled, unknown
 from benchmarks.routes.routes_file import read_routes
 from coordq.errors import CoordqError
 from coordq.fleet.routing.cache import RouteCacheOptions
+from coordq.fleet.routing.model import checked_route
 from coordq.fleet.routing.router import SemanticRouter
+from tests.raising import raises_code
 
 ROUTES = {"billing": ["invoices"], "shipping": ["parcels"]}
 
@@ -185,3 +187,12 @@ def test_routes_can_be_yaml_json_or_toml(tmp_path: Path) -> None:
         ("one", "two"),
     )
     assert others == [one, one]
+
+
+@pytest.mark.parametrize(
+    ("texts", "end"), [({"a": "b"}, r"not \{'a': 'b'\}\.$"), ("x" * 100, r"not 'x{56}\.{4}$")]
+)
+def test_texts_that_are_no_list_are_shown_briefly(texts: Any, end: str) -> None:
+    """The keys of a mapping are not taken for texts."""
+    with raises_code("invalid-routes", match=end):
+        checked_route("a", {"texts": texts})

@@ -82,3 +82,9 @@ def test_the_cache_does_not_undo_a_negation(texts: list[str]) -> None:
 def test_nothing_that_follows_hides_a_negation(more: str) -> None:
     """Whatever the next sentence is."""
     assert split_negated(f"Do not refund it. {more}") is not None
+
+
+def test_a_question_with_a_negation_does_not_say_what_is_unwanted() -> None:
+    """It asks for help with that."""
+    assert split_negated("should I say I do not want a refund") is None
+    assert split_negated("I say I do not want a refund") is not None

@@ -12,6 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coordq.fleet.routing.cache import RouteCacheOptions
+from coordq.fleet.routing.model import RouteCandidate, RouteDecision
 from coordq.fleet.routing.router import SemanticRouter
 from coordq.fleet.routing.similarity.embedder import CallableEmbedder
 from coordq.fleet.routing.similarity.lexical import LexicalEmbedder
@@ -263,3 +264,14 @@ def test_a_slow_embedder_blocks_nobody() -> None:
     answer.set()
     change.join()
     assert router.route("sing a song").route == "choir"
+
+
+def test_an_explanation_names_ties_and_the_cache() -> None:
+    """Neither shows in the scores."""
+    tied = tuple(RouteCandidate(name, 0.5, "a phrase", 0.3) for name in "ab")
+    decision = RouteDecision("a", ("a",), "nearest", tied, "lexical", 1, cached="exact")
+
+    assert decision.explain()[2:4] == [
+        'b 0.5000 for "a phrase": the same score, later by name',
+        "from the cache: the same text was routed before",
+    ]

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import click
 import pytest
 
+from coordq import Agent
+from coordq.fleet.spawner.declaration_loader_main import _passive_listeners
 from coordq.fleet.spawner.fleet_file import FleetFile, parse_file
 from coordq.fleet.spawner.launch_spec import FleetSettings, LaunchSpec, launch_specs
+from coordq.fleet.spawner.spawner import _has_other_settings, check_targets
 from coordq.interfaces.cli.root import cli
+from tests.raising import raises_code
 
 ORIGIN = FleetSettings("shop", Path("folder"), log_format="json", log_level="warning")
 WHOLE = """
@@ -152,3 +157,54 @@ def test_the_url_is_not_on_the_command_line() -> None:
     assert "s3cret" not in " ".join([*web.command, *web.command_tail])
     assert web.environment["COORDQ_URL"] == "redis://:s3cret@db"
     assert web.environment["COORDQ_NAMESPACE"] == "prod"
+
+
+@pytest.mark.parametrize("advertise", ["", "10.0.0.1"])
+def test_gossip_and_the_consensus_store_reach_the_workers(advertise: str) -> None:
+    """A supervisor that is switched off is not started."""
+    gossip = "[gossip]\nbind = '0.0.0.0:7946-7999'\n"
+    gossip += f"advertise = '{advertise}'\n" if advertise else ""
+    fleet = file(f"[groups.web]\ntargets = 'x'\n[supervisor]\nenabled = false\n{gossip}")
+
+    (web,) = launch_specs(fleet, replace(ORIGIN, consensus="etcd://a"))
+
+    assert web.command[web.command.index("--gossip") + 1] == "0.0.0.0:7946-7999"
+    assert ("--gossip-advertise" in web.command) is bool(advertise)
+    assert web.environment["COORDQ_CONSENSUS"] == "etcd://a"
+
+
+def test_a_file_that_is_named_as_a_target_must_exist(tmp_path: Path) -> None:
+    """A module is only looked for by the worker."""
+    settings = FleetSettings("shop", tmp_path)
+    check_targets(file("[groups.web]\ntargets = 'shop.jobs'"), settings)
+
+    with raises_code("invalid-fleet-file", match="no such file or folder"):
+        check_targets(file("[groups.web]\ntargets = 'jobs.py'"), settings)
+
+
+def test_listeners_that_cannot_wake_a_group_are_named() -> None:
+    """The demand counts neither fan-out messages nor events."""
+    agent = Agent("ada")
+
+    @agent.on("orders.*")
+    async def shared() -> None: ...
+
+    @agent.on("news.*", fanout=True)
+    async def everywhere() -> None: ...
+
+    @agent.on("task.failed")
+    async def alarm() -> None: ...
+
+    assert _passive_listeners([agent]) == ["ada.everywhere", "ada.alarm"]
+
+
+def test_only_other_settings_count_as_an_edit_of_the_file(tmp_path: Path) -> None:
+    """A comment does not."""
+    path = tmp_path / "fleet.toml"
+    text = "[groups.web]\ntargets = 'x'\n"
+    edits = []
+    for addition in ("# a comment", "workers = 2"):
+        path.write_text(text + addition)
+        edits.append(_has_other_settings(file(text), path))
+
+    assert edits == [False, True]

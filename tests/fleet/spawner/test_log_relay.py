@@ -102,3 +102,17 @@ def test_printed_control_characters_are_escaped(capfd: Capture) -> None:
 
     assert text == "web.1 | a\\r\\x1b[2J"
     assert json.loads(entry)["message"] == "{\x1b"
+
+
+async def test_all_output_is_copied_when_a_process_has_ended(
+    capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its last lines say why, and may be more than one read takes."""
+    monkeypatch.setattr("coordq.fleet.spawner.managed_process.READ_MAX", 4)
+    reader, writer = os.pipe()
+    os.write(writer, b"one\ntwo\nthree\n")
+    os.close(writer)
+
+    LogRelay(reader, mark="web.1", form="text").close()
+
+    assert capfd.readouterr().err.splitlines()[-1] == "web.1 | three"

@@ -9,40 +9,24 @@ import asyncio
 import os
 import signal
 from collections.abc import Awaitable, Callable, Sequence
-from pathlib import Path
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from coordq.engine.async_engine import open_async_engine
 from coordq.errors import Conflict, CoordqError, InvalidOption
-from coordq.fleet.demand.model import Demand
+from coordq.fleet.demand.model import Demand, ServedAgent
 from coordq.fleet.spawner.autoscaler import ScalingRule
 from coordq.fleet.spawner.commands import CommandHandler
 from coordq.fleet.spawner.fleet_file import RestartConfig
-from coordq.fleet.spawner.launch_spec import LaunchSpec
 from coordq.fleet.spawner.redis_gateway import RedisGateway
 from coordq.fleet.spawner.worker_group import ChangeNotifier, WorkerGroup
 from coordq.work.tasks.queues.calls import NamespaceStats, WorkerView
+from tests.fleet.spawner.waiting_shell import SPEC
 from tests.waiting import wait_until_async
+from tests.work.shard_client import ShardClient
 
-WAIT_FOR_SPAWNER = 'exec head -c 1 "/dev/fd/${3%,*}" > /dev/null'
-"""Exits when the spawner says that it is surplus, as an idle worker does."""
-SPEC = LaunchSpec(
-    group="web",
-    name="shop.web",
-    command=("sh", "-c", WAIT_FOR_SPAWNER),
-    command_tail=(),
-    environment={"PATH": os.defpath},
-    folder=Path(),
-    first_folder=Path.cwd(),
-    size=0,
-    restart_policy=RestartConfig(max_restarts=1, initial_delay=0, window=3600),
-    drain_s=60,
-    start_s=60,
-    scaling_rule=ScalingRule(0, 4, scale_up_age_s=0, cooldown_s=0, slots=4),
-    queues=("mail",),
-)
 Scenario = Callable[[WorkerGroup, CommandHandler], Awaitable[None]]
 Play = Callable[[Scenario], None]
 
@@ -241,6 +225,7 @@ def test_a_rolling_restart_keeps_the_old_process_until_the_new_one_serves(
     ("message", "advice"),
     [
         ({"do": "scale", "sizes": {}}, "^Say how many workers"),
+        ({"do": "scale", "sizes": ["web"]}, "^Say how many workers"),
         ({"do": "scale", "sizes": {"web": -1}}, "a whole number from 0"),
         ({"do": "scale", "sizes": {"web": 1, "mail": 1}}, "no group 'mail'; it has: web"),
         ({"do": "dance"}, "Unknown command"),
@@ -288,5 +273,263 @@ def test_an_ending_fleet_starts_no_process(play: Play) -> None:
         with pytest.raises(Conflict, match="is ending"):
             await order(commands, do="scale", sizes={"web": 1})
         assert not group.processes
+
+    play(scenario)
+
+
+def worker_states(group: WorkerGroup) -> list[str]:
+    return [worker["state"] for worker in group.status()["workers"]]
+
+
+def test_a_slot_that_waits_for_its_restart_is_not_filled_early(play: Play) -> None:
+    """A worker that cannot run would keep the machine busy by starting."""
+
+    async def scenario(group: WorkerGroup, _: CommandHandler) -> None:
+        policy = RestartConfig(max_restarts=1, initial_delay=600, max_delay=600, window=3600)
+        group.spec = replace(SPEC, restart_policy=policy)
+        group.resize(1)
+        os.kill(group.processes[0].pid, signal.SIGKILL)
+        await wait_until_async(lambda: group.restarts)
+
+        group.resize(2)
+
+        assert worker_states(group) == ["starting", "waiting"]
+
+    play(scenario)
+
+
+def test_scaling_reports_a_worker_that_was_given_up(play: Play) -> None:
+    """The command does not wait for a size that will never be reached."""
+
+    async def scenario(group: WorkerGroup, commands: CommandHandler) -> None:
+        group.spec = replace(SPEC, command=("sh", "-c", "exit 3"))
+
+        with pytest.raises(CoordqError, match="gave up worker 1"):
+            await order(commands, do="scale", sizes={"web": 1})
+
+        assert worker_states(group) == ["broken"]
+
+    play(scenario)
+
+
+def test_scaling_reports_that_another_command_has_changed_the_size(play: Play) -> None:
+    """A group may be scaled to zero, whatever its minimum is."""
+
+    async def scenario(group: WorkerGroup, commands: CommandHandler) -> None:
+        group.spec = replace(SPEC, scaling_rule=ScalingRule(1, 4))
+        first = order(commands, do="scale", sizes={"web": 2})
+        await wait_until_async(lambda: group.processes)
+
+        assert await order(commands, do="scale", sizes={"web": 0}) == "web has 0"
+
+        with pytest.raises(Conflict, match="told to have 0 meanwhile"):
+            await first
+
+    play(scenario)
+
+
+def test_draining_interrupts_a_restart(play: Play) -> None:
+    """The replacement that was starting ends too."""
+
+    async def scenario(group: WorkerGroup, commands: CommandHandler) -> None:
+        group.resize(1)
+        report(group)
+        restart = order(commands, do="restart", rolling=True)
+        await wait_until_async(lambda: group.has_starting)
+
+        await order(commands, do="drain", group="web")
+
+        assert (restart.cancelled(), group.state()) == (True, "drained")
+
+    play(scenario)
+
+
+def test_a_rolling_restart_replaces_one_process_at_a_time(play: Play) -> None:
+    """One that has crashed meanwhile has a new successor already."""
+
+    async def scenario(group: WorkerGroup, commands: CommandHandler) -> None:
+        group.resize(2)
+        report(group)
+        _, second = group.processes
+        restart = order(commands, do="restart", rolling=True)
+        await wait_until_async(lambda: group.has_starting)
+        os.kill(second.pid, signal.SIGKILL)
+        await wait_until_async(lambda: second not in group.processes and len(group.processes) == 3)
+        _, *new = group.processes
+
+        report(group)
+
+        await asyncio.wait_for(restart, 60)
+        assert group.processes == new
+
+    play(scenario)
+
+
+def test_a_replacement_that_does_not_serve_in_time_is_ended(play: Play) -> None:
+    """The old process goes on."""
+
+    async def scenario(group: WorkerGroup, commands: CommandHandler) -> None:
+        group.spec = replace(SPEC, start_s=0)
+        group.resize(1)
+        report(group)
+
+        with pytest.raises(CoordqError, match="does not serve; the old one goes on"):
+            await order(commands, do="restart", rolling=True)
+
+        await wait_until_async(lambda: worker_states(group) == ["serving"])
+
+    play(scenario)
+
+
+def test_a_supervisor_is_single_and_is_drained_only_by_name(play: Play) -> None:
+    """With a port of its own, even a rolling restart ends the old process first."""
+
+    async def scenario(group: WorkerGroup, commands: CommandHandler) -> None:
+        group.spec = replace(SPEC, is_supervisor=True, exclusive=True)
+        with pytest.raises(InvalidOption, match="One supervisor is enough"):
+            await order(commands, do="scale", sizes={"web": 2})
+        scaling = order(commands, do="scale", sizes={"web": 1})
+        await wait_until_async(lambda: group.processes)
+        group.update_supervisors(["another"])
+        assert not group.serving
+        report(group)
+        await scaling
+
+        restart = order(commands, do="restart", rolling=True)
+        await wait_until_async(lambda: group.has_starting)
+        (new,) = group.processes
+        group.update_supervisors([f"shop.web.1.{new.pid}-x"])
+        await restart
+
+        assert await order(commands, do="drain") == "drained: "
+        assert await order(commands, do="drain", group="web") == "drained: web"
+        assert await order(commands, do="restart") == "restarted: none has a worker"
+
+    play(scenario)
+
+
+def test_a_process_serves_only_when_all_its_children_are_ready(play: Play) -> None:
+    """Once it drains, being found surplus does not take its deadline away."""
+
+    async def scenario(group: WorkerGroup, _: CommandHandler) -> None:
+        group.spec = replace(SPEC, processes=2)
+        group.resize(1)
+        report(group)
+        assert worker_states(group) == ["starting"]
+
+        group.processes[0].drain()
+        group.processes[0].finish()
+
+        assert worker_states(group)[0] == "draining"
+
+    play(scenario)
+
+
+def test_a_group_names_the_agents_for_which_it_would_wake(play: Play) -> None:
+    """Only while it has no worker."""
+
+    async def scenario(group: WorkerGroup, _: CommandHandler) -> None:
+        group.agents = [ServedAgent("ada", "", frozenset(), frozenset())]
+        assert group.status()["agents_on_demand"] == ["ada"]
+
+        group.resize(1)
+
+        assert group.status()["agents_on_demand"] == []
+
+    play(scenario)
+
+
+@pytest.mark.parametrize(("by_spawner", "crashes"), [(False, 1), (True, 0)])
+def test_the_tasks_of_a_killed_process_are_given_back_at_once(
+    play: Play, shard: ShardClient, crashes: int, *, by_spawner: bool
+) -> None:
+    """They are not to blame if the spawner has killed it. Other workers keep theirs."""
+    task_id = shard.enqueue()
+
+    async def scenario(group: WorkerGroup, _: CommandHandler) -> None:
+        group.resize(1)
+        (process,) = group.processes
+        worker = f"shop.web.1.{process.pid}-x"
+        for name in ("another", worker):
+            shard.heartbeat(worker=name)
+        shard.claim_by_id(task_id, claimant=f"{worker}/0:a", lease_ms=600_000)
+
+        if by_spawner:
+            process.kill()
+        else:
+            os.kill(process.pid, signal.SIGKILL)
+
+        await wait_until_async(lambda: process not in group.processes)
+
+    play(scenario)
+
+    assert (shard.state(task_id) != "running", shard.task(task_id).crashes) == (True, crashes)
+    (exited,) = [event for event in shard.events() if event.kind == "process-exited"]
+    assert exited.detail.endswith("; 1 task given back")
+
+
+def test_a_group_with_workers_learns_its_declarations_from_them(play: Play) -> None:
+    """No process is started to load its code, nor for a group that was drained."""
+
+    async def scenario(group: WorkerGroup, commands: CommandHandler) -> None:
+        group.resize(1)
+        assert not await group.declare_without_workers()
+
+        await order(commands, do="drain")
+
+        assert not await group.declare_without_workers()
+
+    play(scenario)
+
+
+def test_a_process_that_exits_without_being_told_has_crashed(
+    play: Play, shard: ShardClient
+) -> None:
+    """Also with the exit code 0."""
+
+    async def scenario(group: WorkerGroup, _: CommandHandler) -> None:
+        group.spec = replace(SPEC, command=("sh", "-c", "exit 0"))
+        group.resize(1)
+        await wait_until_async(lambda: group.gave_up)
+
+    play(scenario)
+
+    assert [event.kind for event in shard.events()].count("process-exited") == 2
+
+
+def test_a_resumed_process_that_fails_has_crashed(play: Play) -> None:
+    """Only an orderly exit is put down to the resumption coming too late."""
+
+    async def scenario(group: WorkerGroup, _: CommandHandler) -> None:
+        group.spec = replace(SPEC, command=("sh", "-c", "exec sleep 600"))
+        group.resize(1)
+        (first,) = group.processes
+        group.resize(0)
+        group.resize(1)
+
+        os.kill(first.pid, signal.SIGKILL)
+
+        await wait_until_async(lambda: first not in group.processes)
+        assert group.restarts == 1
+
+    play(scenario)
+
+
+def test_a_replacement_on_trial_does_not_hide_the_crash_of_the_old_process(play: Play) -> None:
+    """It may never serve. If it does, the restart that is still waiting is called off."""
+
+    async def scenario(group: WorkerGroup, _: CommandHandler) -> None:
+        policy = RestartConfig(max_restarts=1, initial_delay=600, max_delay=600, window=3600)
+        group.spec = replace(SPEC, restart_policy=policy)
+        group.resize(1)
+        (old,) = group.processes
+        new = group.start_process(1, trial=True)
+
+        os.kill(old.pid, signal.SIGKILL)
+        await wait_until_async(lambda: old not in group.processes)
+        assert group.restarts == 1
+
+        group.promote(new)
+        assert group.slots[1].waiting is None
 
     play(scenario)

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 import coordq
 from coordq import Client
-from coordq.errors import CoordqError, InvalidOption, ReadOnly, Refused
+from coordq.errors import CoordqError, InvalidOption, ReadOnly, Refused, StaleEpoch
 from coordq.fleet.supervisor.calls import (
     LeaderCandidate,
     acquire_leadership,
@@ -20,7 +21,9 @@ from coordq.fleet.supervisor.calls import (
 from coordq.fleet.supervisor.membership.member_list import (
     MemberChange,
     WorkerHealth,
+    forget_on_shard,
     new_member,
+    set_fleet_policy,
     update_members,
 )
 from coordq.work.tasks.calls.heartbeat import HeartbeatRequest, heartbeat
@@ -245,3 +248,83 @@ async def test_the_async_client_behaves_the_same(
     assert [worker.name for worker in status.workers] == ["w1"]
     assert "read-only" in why
     assert client.fleet.status().quorum.known == 3
+
+
+def store_member(shard: ShardClient, name: str, health: WorkerHealth) -> None:
+    """Stores a member as a leader does."""
+    member = new_member(name, _worker_info(), now_ms=shard.now_ms(), last_beat_ms=shard.now_ms())
+    shard.run(update_members(1, [MemberChange("add", replace(member, health=health))]))
+
+
+@pytest.mark.parametrize(
+    ("stored", "has_beat", "has_info", "shown"),
+    [
+        ("partitioned", True, True, "healthy"),
+        ("partitioned", True, False, "partitioned"),
+        ("partitioned", False, False, "partitioned"),
+        ("healthy", False, False, None),
+    ],
+    ids=["has returned", "has only an old heartbeat", "is still away", "has shut down"],
+)
+def test_the_status_shows_what_has_happened_since_the_leader_judged_a_worker(
+    client: Client,
+    shard: ShardClient,
+    stored: str,
+    shown: str | None,
+    *,
+    has_beat: bool,
+    has_info: bool,
+) -> None:
+    """The member list is only as new as the last leader."""
+    store_member(shard, "w", WorkerHealth(stored))
+    if has_beat:
+        add_worker(shard, "w", beat_ms=600_000)
+    if not has_info:
+        shard.execute("DEL", shard.key("worker:w"))
+
+    assert health_by_worker(client).get("w") == shown
+
+
+def test_the_json_of_the_status_says_who_has_stopped_the_fleet(client: Client) -> None:
+    """Scripts and the dashboard read it."""
+    client.fleet.set_read_only(on=True, reason="a move")
+
+    facts = client.fleet.status().to_json()
+
+    assert (facts["mode"], facts["read_only"]["reason"]) == ("read-only", "a move")
+
+
+def test_a_worker_is_forgotten_whatever_is_left_of_it(client: Client, shard: ShardClient) -> None:
+    """That may be only its membership, or only its last heartbeat."""
+    store_member(shard, "member", WorkerHealth.DEAD)
+    shard.execute("ZADD", shard.key("workers"), 1, "beat")
+
+    assert [client.fleet.forget(name) for name in ("member", "beat")] == [0, 0]
+
+
+def test_a_leader_drops_a_member(client: Client, shard: ShardClient) -> None:
+    """It no longer counts for the size of the fleet."""
+    store_member(shard, "w", WorkerHealth.DEAD)
+    member = new_member("w", _worker_info(), now_ms=0, last_beat_ms=0)
+
+    shard.run(update_members(1, [MemberChange("drop", member)]))
+
+    assert health_by_worker(client) == {}
+
+
+@pytest.mark.parametrize(("last_seen_ms", "forgotten"), [(999, 0), (1000, 1)])
+def test_another_shard_keeps_a_worker_that_it_has_heard_later(
+    shard: ShardClient, last_seen_ms: int, forgotten: int
+) -> None:
+    """It may still be working there."""
+    shard.execute("ZADD", shard.key("workers"), 1000, "w")
+
+    assert shard.run(forget_on_shard(0, 1, {"w": last_seen_ms})) == forgotten
+
+
+def test_a_former_leader_cannot_change_the_policy(shard: ShardClient) -> None:
+    """It would end what an operator has just chosen."""
+    shard.run(publish_epoch(0, 2))
+
+    with pytest.raises(StaleEpoch):
+        shard.run(set_fleet_policy("writable", 0, epoch=1))

@@ -107,3 +107,17 @@ def test_unreachable_redis_is_an_error(new_server: Any, namespace: str) -> None:
 
     assert answer.startswith(b"HTTP/1.0 503")
     assert json.loads(answer.split(b"\r\n\r\n")[1])["code"] == "redis-unreachable"
+
+
+@pytest.mark.parametrize(("asked", "queues"), [("mail", {"mail"}), ("", {"mail", "news"})])
+async def test_a_request_without_a_name_counts_all_queues(
+    redis_url: str, namespace: str, asked: str, queues: set[str]
+) -> None:
+    """A template of an autoscaler may leave the parameter empty."""
+    async with connect_async(redis_url, namespace=namespace) as client:
+        for queue in ("mail", "news"):
+            await client.tasks.enqueue("job", queue=queue)
+
+        page = await BacklogEndpoint(client.engine).page({"queue": [asked]})
+
+    assert (page["queues"].keys(), page["load"]) == (queues, len(queues))

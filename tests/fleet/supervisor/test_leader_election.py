@@ -8,13 +8,16 @@ from pathlib import Path
 
 import pytest
 
+from coordq.base import clock
 from coordq.base.ids import new_id
 from coordq.engine import scripts
 from coordq.engine.async_engine import AsyncEngine, open_async_engine
 from coordq.engine.sync_engine import open_engine
-from coordq.fleet.supervisor.calls import LeaderCandidate
+from coordq.fleet.supervisor.calls import Leader, LeaderCandidate, acquire_leadership
 from coordq.fleet.supervisor.leader_election import LeaderElection
 from coordq.fleet.supervisor.leader_service import LeadershipTerm
+from coordq.fleet.supervisor.settings import SupervisorSettings
+from coordq.fleet.supervisor.supervisor import Supervisor
 from tests.clusters import Cluster
 from tests.fixtures.processes import NewSupervisor
 from tests.fleet.supervisor.supervisor_process import SupervisorProcess
@@ -352,3 +355,77 @@ def test_terms_never_overlap(redis_url: str, namespace: str) -> None:
     assert len(epochs) >= 5
     assert epochs == sorted(set(epochs))
     assert history == [(what, epoch) for epoch in epochs for what in ("begin", "end")]
+
+
+async def test_a_supervisor_says_once_that_a_store_elects_the_leaders(
+    url: str, shard: ShardClient, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It goes on trying, and is not ready meanwhile. A term of its own is over."""
+    monkeypatch.setattr("coordq.fleet.supervisor.leader_election.REFUSAL_REPEATS_S", 3600)
+    shard.execute("HSET", shard.key("store-binding"), "id", "s", "url", "etcd://s")
+    async with await open_async_engine(url) as engine, await engine.dedicated(0) as connection:
+        candidate = election(engine, TermLog(), lease_ms=600_000)
+        term = candidate.term = LeadershipTerm(engine, name="a", epoch=1)
+        await candidate._campaign(connection)
+        candidate.term, candidate.problem = None, ""  # as after a campaign that got further
+
+        await candidate._campaign(connection)
+
+    assert "etcd://s" in term.reason
+    assert candidate._candidate_now().info["problem"] == "wrong-consensus-store"
+    assert caplog.text.count("cannot lead") == 1
+
+
+async def test_a_term_ends_when_redis_has_elected_the_same_supervisor_again(
+    url: str, shard: ShardClient
+) -> None:
+    """Another may have led in between, so its services must start anew."""
+    async with await open_async_engine(url) as engine, await engine.dedicated(0) as connection:
+        candidate = election(engine, TermLog(), lease_ms=600_000)
+        term = LeadershipTerm(engine, name="a", epoch=1)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("coordq.fleet.supervisor.leader_election.RENEWALS", 600_000)
+            async with asyncio.timeout(60):
+                await candidate._renew(connection, term, clock.monotonic())
+
+    assert term.reason == f"a was elected with epoch {known(shard)}"
+
+
+async def test_the_health_of_a_supervisor_says_who_leads(url: str) -> None:
+    """A stand-by is ready too, but not one that is refused or hears nothing from Redis."""
+    supervisor = Supervisor(SupervisorSettings(lease_s=60), name="a")
+
+    def health() -> tuple[object, ...]:
+        return tuple(supervisor._health_status()[key] for key in ("ready", "state", "leader"))
+
+    async with await open_async_engine(url) as engine:
+        candidate = supervisor._election = supervisor._new_election(engine)
+        assert health() == (True, "stand-by", None)
+
+        candidate.leader = Leader("a", 7, 60_000, 0, {})
+        candidate.term = LeadershipTerm(engine, name="a", epoch=7)
+        assert health() == (True, "leader", "a")
+        assert supervisor._health_status()["epoch"] == 7
+
+        candidate.problem = "wrong-consensus-store"
+        assert health() == (False, "leader", "a")
+        candidate.problem = ""
+        candidate._answered_at -= 3600
+        assert health() == (False, "leader", "a")
+
+
+async def test_a_stand_by_accepts_a_leader_without_settings(
+    url: str, shard: ShardClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    """That may be an older version. A stand-by that ends has nothing to hand over."""
+    caplog.set_level("INFO", logger="coordq")
+    shard.run(acquire_leadership(LeaderCandidate("old", 600_000)))
+    ours = LeaderCandidate("a", 600_000, {"new": 1})
+    async with await open_async_engine(url) as engine, await engine.dedicated(0) as connection:
+        candidate = LeaderElection(engine, candidate=ours, callbacks=TermLog())
+
+        await candidate._campaign(connection)
+        await candidate.resign()
+
+    assert "stand-by: old leads" in caplog.text
+    assert "resigned" not in caplog.text

@@ -5,17 +5,29 @@ from __future__ import annotations
 import signal
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
 from urllib.error import HTTPError
 from urllib.request import urlopen
 
 import pytest
 
-from coordq import Client, connect
+from coordq import AsyncClient, Client, connect, connect_async
 from coordq.engine import keys
 from coordq.errors import ReadOnly
-from coordq.fleet.supervisor.membership.member_list import WorkerHealth
+from coordq.fleet.supervisor.leader_service import LeadershipTerm
+from coordq.fleet.supervisor.membership.member_list import (
+    MemberChange,
+    WorkerHealth,
+    WorkerInfo,
+    new_member,
+    update_members,
+)
+from coordq.fleet.supervisor.membership.partition import DetectorState, Partition
 from coordq.fleet.supervisor.membership.status import WorkerStatus
+from coordq.fleet.supervisor.services.worker_monitor import WorkerMonitor
+from coordq.fleet.supervisor.settings import SupervisorSettings
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.finish import TaskOutcome, finish
 from coordq.work.tasks.calls.heartbeat import reclaim_expired
@@ -23,6 +35,7 @@ from tests.fixtures.processes import NewSupervisor, NewWorker
 from tests.proxy import LossyProxy
 from tests.servers import Server
 from tests.waiting import wait_until
+from tests.work.shard_client import ShardClient
 from tests.work.worker.worker_process import WorkerProcess, started
 
 FAST = {"beat_s": 1.0}
@@ -285,3 +298,75 @@ def test_operator_makes_the_fleet_read_only_and_writable_again(
         "by ada: moving house",
         "by ada",
     ]
+
+
+async def rounds(monitor: WorkerMonitor, client: AsyncClient, amount: int = 2) -> None:
+    """Let a monitor of this process look at the fleet."""
+    for _ in range(amount):
+        await monitor.run_once(LeadershipTerm(client.engine, name="a", epoch=1))
+
+
+@pytest.mark.parametrize(
+    ("consensus", "on_minority", "stops"),
+    [(None, "auto", True), ("etcd://a", "auto", False), ("etcd://a", "stop", True)],
+)
+async def test_with_a_consensus_store_the_voters_decide_about_a_minority(
+    url: str, shard: ShardClient, consensus: str | None, on_minority: Any, *, stops: bool
+) -> None:
+    """Unless the operator has chosen otherwise. Here a replica is missing too."""
+    shard.run(update_members(1, [], detector_state=DetectorState(replicas=(1,)).dump()))
+    monitor = WorkerMonitor(SupervisorSettings(consensus=consensus, on_minority=on_minority))
+    async with connect_async(url) as client:
+        await client.fleet.set_expected_size(3)
+
+        await rounds(monitor, client)
+
+        assert ((await client.fleet.status()).read_only is not None) is stops
+
+
+async def test_an_operator_keeps_a_fleet_writable_only_until_it_is_complete(url: str) -> None:
+    """After that, the leader protects it again."""
+    monitor = WorkerMonitor(SupervisorSettings())
+    async with connect_async(url) as client:
+        await client.fleet.set_expected_size(3)
+        await client.fleet.set_read_only(on=False)
+        await rounds(monitor, client)
+        assert (await client.fleet.status()).kept_writable
+
+        await client.fleet.set_expected_size(None)
+        await rounds(monitor, client)
+
+        assert not (await client.fleet.status()).kept_writable
+
+
+async def test_the_leader_notices_members_that_another_has_stored(
+    url: str, shard: ShardClient
+) -> None:
+    """A member that has long been dead is then forgotten."""
+    monitor = WorkerMonitor(SupervisorSettings())
+    member = new_member("w", WorkerInfo(), now_ms=1, last_beat_ms=1)
+    async with connect_async(url) as client:
+        await rounds(monitor, client, 1)
+        shard.run(
+            update_members(1, [MemberChange("add", replace(member, health=WorkerHealth.DEAD))])
+        )
+
+        await rounds(monitor, client)
+
+        assert (await client.fleet.status()).workers == ()
+
+
+async def test_the_report_of_a_healed_partition_counts_the_refused_finishes(
+    url: str, client: Client, shard: ShardClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They are found among all pages of events since the cut."""
+    monkeypatch.setattr("coordq.fleet.supervisor.services.worker_monitor.PAGE", 2)
+    shard.finish_one(expired_claim(client))
+    healed = DetectorState({"b": Partition("b", 1, set(), {"w": 0}, {"w": 1}, returned_ms=2)})
+    shard.run(update_members(1, [], detector_state=healed.dump()))
+
+    async with connect_async(url) as leader:
+        await rounds(WorkerMonitor(SupervisorSettings()), leader)
+
+    ((_, zone, report),) = reported(client, "partition-healed")
+    assert (zone, report.rpartition("and ")[2]) == ("b", "1 late finish refused")

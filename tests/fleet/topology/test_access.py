@@ -126,3 +126,16 @@ def test_descriptions_are_short() -> None:
     assert descriptions["groups"] == "mesh of 5 in 2 groups"
     assert descriptions["graph"] == "graph of 5, 4 links"
     assert make_topology("auto", FIVE).describe() == "star of 5, around a, adaptive"
+
+
+def test_only_members_of_a_topology_have_peers() -> None:
+    """A broadcast, which has no receiver yet, may be sent by anybody."""
+    assert AccessView(1, ALL["mesh"]).peers("z") == AccessView().peers("a") == frozenset()
+    assert AccessView(1, ALL["star"]).can_send("z", "")
+
+
+def test_agents_without_a_link_are_not_told_that_it_is_one_way() -> None:
+    """That advice is only for the wrong direction of a link."""
+    view = AccessView(1, make_topology("graph", links=[("a", "b"), ("b", "c")], one_way=True))
+
+    assert "they have no link" in view.can_send("c", "a").reason

@@ -119,3 +119,9 @@ def test_a_new_shape_keeps_the_options_that_are_left_out(client: Client) -> None
 
     assert grown is not None
     assert (grown.non_members, grown.in_flight) == ("allow", "deliver")
+
+
+def test_a_complete_topology_takes_no_options(client: Client) -> None:
+    """They would be ignored."""
+    with raises_code("invalid-topology", match="give nothing else"):
+        client.topology.set(make_topology("star", ["a", "b"]), hub="b")

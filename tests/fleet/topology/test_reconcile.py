@@ -18,7 +18,13 @@ from coordq.fleet.topology.adaptive_rules import (
 )
 from coordq.fleet.topology.factory import make_topology
 from coordq.fleet.topology.model import Topology
-from coordq.fleet.topology.reconcile import ReconcileState, reconcile, regroup, update_members
+from coordq.fleet.topology.reconcile import (
+    ReconcileState,
+    rearrange,
+    reconcile,
+    regroup,
+    update_members,
+)
 from coordq.fleet.topology.validate import find_problems
 
 RULES = AdaptiveRules(settle_s=10)
@@ -210,3 +216,10 @@ def test_groups_change_little() -> None:
     assert regroup(before, "abcdefg", 4) == (("a", "b", "c", "g"), ("d", "e", "f"))
     assert regroup(before, "abcdf", 4) == (("a", "b", "c"), ("d", "f"))
     assert regroup([("a",), ("b",), ("c",)], "abc", 3) == (("a", "b", "c"),)
+
+
+def test_agents_stay_in_their_groups_when_another_group_is_gone() -> None:
+    """No place is kept for that one."""
+    current = make_topology("groups", groups=[["a", "d"], ["b", "c"], ["e"]])
+
+    assert rearrange(current, "groups", ["a", "b", "c", "d"]).groups == (("a", "d"), ("b", "c"))

@@ -241,3 +241,49 @@ def test_members_are_taken_from_the_options() -> None:
     assert graph("ab", "bc").members == ("a", "b", "c")
     assert make_topology("tree", reports={"b": "a", "c": "b"}).members == ("a", "b", "c")
     assert make_topology("groups", groups=[["a", "b"], ["c"]]).members == ("a", "b", "c")
+
+
+@pytest.mark.parametrize(
+    ("facts", "advice"),
+    [
+        ({"members": 7}, "give a list of names"),
+        ({"links": [7]}, "is not a pair"),
+        ({"groups": 7}, "give lists of names"),
+        ({"links": [("a", "b")] * 20_001}, "20,001 pairs are too many"),
+    ],
+)
+def test_a_value_of_the_wrong_form_gets_advice(facts: dict[str, Any], advice: str) -> None:
+    """It may come from a file."""
+    with raises_code("invalid-topology", match=advice):
+        read_topology({"kind": "graph", **facts})
+
+
+@pytest.mark.parametrize("kind", ["star", "auto", "tree"])
+def test_a_topology_without_members_has_only_that_problem(kind: str) -> None:
+    """A missing hub would only follow from it."""
+    assert [problem.rule for problem in find_problems(make_topology(kind))] == ["size"]
+
+
+@pytest.mark.parametrize(("size", "rules"), [(5000, []), (5001, ["size"])])
+def test_a_topology_has_up_to_5000_members(size: int, rules: list[str]) -> None:
+    """Also one that was built by hand."""
+    mesh = Topology("mesh", tuple(map(str, range(size))))
+
+    assert [problem.rule for problem in find_problems(mesh)] == rules
+
+
+@pytest.mark.parametrize(("size", "end"), [(10, "9 - 0."), (11, "9 - ....")])
+def test_a_long_cycle_is_cut_short_in_the_message(size: int, end: str) -> None:
+    """The problem has all of its agents."""
+    links = [(str(number), str((number + 1) % size)) for number in range(size)]
+
+    (problem,) = find_problems(make_topology("graph", links=links, acyclic=True, one_way=True))
+
+    assert problem.message.endswith(end)
+
+
+def test_a_set_of_members_is_sorted_and_an_empty_group_has_no_leader() -> None:
+    """So the same topology is always stored as the same text."""
+    topology = read_topology({"kind": "groups", "members": set(AB), "groups": [AB, []]})
+
+    assert check_topology(topology).members == AB

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from coordq.fleet.supervisor.membership.member_list import WorkerHealth
+from coordq.fleet.supervisor.calls import LeaderEvent
+from coordq.fleet.supervisor.membership.failure_detector import DetectorResult
+from coordq.fleet.supervisor.membership.member_list import FleetSnapshot, WorkerHealth
 from tests.fleet.supervisor.membership.simulated_fleet import BEAT_MS, SimulatedFleet
 
 
@@ -301,3 +303,155 @@ def test_workers_that_died_before_the_leader_started_are_requested_once() -> Non
 
     assert sorted(fleet.members) == ["z.0", "z.1"]
     assert fleet.requested == set()
+
+
+def running_fleet(amount: int = 3) -> SimulatedFleet:
+    """A fleet whose workers are all stored as members."""
+    fleet = SimulatedFleet()
+    fleet.add_workers(amount)
+    fleet.pass_time(10_000)
+    return fleet
+
+
+def judge_without_storing(fleet: SimulatedFleet, *silent: str) -> DetectorResult:
+    """Rounds of ten seconds in which some workers are silent, and Redis takes no changes."""
+    total = DetectorResult()
+    for _ in range(20):
+        before_ms, fleet.now_ms = fleet.now_ms, fleet.now_ms + 500
+        fleet.beats |= dict.fromkeys(fleet.beats.keys() - silent, fleet.now_ms)
+        infos = {name: worker.info() for name, worker in fleet.workers.items()}
+        snapshot = FleetSnapshot(fleet.now_ms, before_ms, 0, len(fleet.members), fleet.beats, infos)
+        result = fleet.detector.update(snapshot)
+        total.events += result.events
+        total.new_partitions += result.new_partitions
+    return total
+
+
+def test_a_finding_is_taken_back_if_the_worker_has_sent_a_heartbeat_just_in_time() -> None:
+    """The finding on another worker stays. Until Redis has answered, neither counts as back."""
+    fleet = running_fleet(8)
+    result = judge_without_storing(fleet, "z.0", "z.1")
+    assert [change.verb for change in fleet.detector.changes()] == ["dead", "dead"]
+
+    fleet.detector.confirm({"z.0": "alive", "z.1": "ok"}, result)
+
+    assert [event[:2] for event in result.events] == [
+        ("worker-suspect", "z.1"),
+        ("worker-dead", "z.1"),
+    ]
+    (change,) = fleet.detector.changes()
+    assert (change.verb, change.member.health) == ("set", WorkerHealth.HEALTHY)
+
+
+@pytest.mark.parametrize(("alive", "zones"), [(["a.8"], ["a", "b"]), (["a.8", "a.9"], ["b"])])
+def test_a_partition_is_taken_back_if_all_its_workers_are_alive(
+    alive: list[str], zones: list[str]
+) -> None:
+    """That of another zone stays."""
+    fleet = running_fleet(8)
+    silent = [worker.name for zone in "ab" for worker in fleet.add_workers(2, zone)]
+    fleet.pass_time(10_000)
+    result = judge_without_storing(fleet, *silent)
+
+    fleet.detector.confirm(dict.fromkeys(alive, "alive"), result)
+
+    assert sorted(fleet.detector.state.partitions) == zones
+    assert sorted(partition.zone for partition in result.new_partitions) == zones
+    assert sorted(zone for kind, zone, _ in result.events if kind == "partition-detected") == zones
+
+
+def test_a_worker_that_returns_before_its_death_is_stored_stays_registered() -> None:
+    """The pending change must not remove it from Redis any more."""
+    fleet = running_fleet()
+    judge_without_storing(fleet, "z.0")
+
+    judge_without_storing(fleet)
+
+    assert [change.verb for change in fleet.detector.changes()] == ["set"]
+
+
+def test_a_worker_that_was_forgotten_while_it_was_judged_is_no_member() -> None:
+    """An operator was quicker than the leader."""
+    fleet = running_fleet()
+    result = judge_without_storing(fleet, "z.0")
+
+    fleet.detector.confirm({"z.0": "unknown"}, result)
+
+    assert (sorted(fleet.detector.workers.members), fleet.detector.workers.stored) == (
+        ["z.1", "z.2"],
+        2,
+    )
+
+
+def test_a_worker_is_not_judged_before_it_is_stored() -> None:
+    """Nor is it lost when the member list is read again."""
+    fleet = running_fleet(8)
+    (new,) = fleet.add_workers(1)
+    fleet.beats[new.name] = fleet.now_ms
+
+    result = judge_without_storing(fleet, "z.0", new.name)
+    fleet.detector.load_members(fleet.members, fleet.members)
+
+    assert [name for kind, name, _ in result.events if kind == "worker-dead"] == ["z.0"]
+    verbs = {change.member.name: change.verb for change in fleet.detector.changes()}
+    assert verbs == {"z.0": "dead", new.name: "add"}
+
+
+def test_a_worker_of_another_zone_does_not_replace_a_crashed_one() -> None:
+    """That one stays a member until it is forgotten."""
+    fleet = running_fleet()
+    fleet.kill(fleet.workers["z.0"])
+    fleet.pass_time(10_000)
+
+    fleet.add_workers(1, "other")
+    fleet.pass_time(4000)
+
+    assert fleet.members["z.0"].health is WorkerHealth.DEAD
+
+
+def test_a_worker_that_is_suspected_again_and_again_is_only_called_flapping() -> None:
+    """From then on its returns are not reported, also by the next leader."""
+    fleet = running_fleet()
+    worker = fleet.workers["z.0"]
+
+    def falter() -> None:
+        fleet.kill(worker)
+        while fleet.members[worker.name].health is not WorkerHealth.SUSPECT:
+            fleet.pass_time(100)
+        fleet.resume(worker)
+        fleet.pass_time(2 * BEAT_MS)
+
+    for _ in range(6):
+        falter()
+    fleet.change_leader()
+    falter()
+
+    assert fleet.kinds_about([worker])[:2] == ["worker-suspect", "worker-healthy"]
+    assert fleet.kinds_about([worker])[-2:] == ["worker-suspect", "worker-flapping"]
+    assert fleet.kinds("worker-flapping") == ["worker-flapping"]
+
+
+def test_the_lost_claims_of_a_suspect_are_stored() -> None:
+    """A report on a partition counts only those that were lost after it began."""
+    fleet = running_fleet()
+    fleet.workers["z.0"].lost = 3
+
+    fleet.kill(fleet.workers["z.0"])
+    fleet.pass_time(10_000)
+
+    assert fleet.members["z.0"].lost_claims == 3
+
+
+@pytest.mark.parametrize(("run_id", "is_noted"), [("old", False), ("new", True)])
+def test_an_outage_says_whether_another_server_answers(run_id: str, *, is_noted: bool) -> None:
+    """Then writes may have been lost."""
+
+    def events_after_an_outage(*run_ids: str) -> list[LeaderEvent]:
+        fleet = running_fleet()
+        fleet.redis_down = True
+        fleet.pass_time(20_000)
+        for one in run_ids:
+            fleet.detector.set_server(one)
+        return fleet.look().events
+
+    assert (events_after_an_outage("old", run_id) != events_after_an_outage()) is is_noted

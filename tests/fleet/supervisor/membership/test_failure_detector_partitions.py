@@ -6,6 +6,7 @@ import pytest
 
 from coordq.fleet.supervisor.membership.failure_detector import FailureDetector
 from coordq.fleet.supervisor.membership.member_list import FleetPolicy
+from coordq.fleet.supervisor.membership.partition import CounterSnapshot, Partition
 from tests.fleet.supervisor.membership.simulated_fleet import SimulatedFleet
 
 
@@ -220,3 +221,36 @@ def test_an_expected_size_makes_a_small_fleet_a_minority() -> None:
 
     assert fleet.detector.state.read_only
     assert "of 7 expected workers" in fleet.detail("read-only")
+
+
+def test_a_worker_that_outlasts_its_zone_joins_the_partition() -> None:
+    """It is reported by itself, and is no second partition."""
+    fleet = SimulatedFleet()
+    fleet.add_workers(6, "a")
+    *early, late = fleet.add_workers(4, "b")
+    fleet.pass_time(10_000)
+    fleet.kill(*early)
+    fleet.pass_time(12_000)
+
+    fleet.kill(late)
+    fleet.pass_time(12_000)
+
+    assert fleet.kinds("partition-detected", "worker-dead") == ["partition-detected", "worker-dead"]
+    assert len(fleet.detector.state.partitions["b"].missing) == 4
+
+
+@pytest.mark.parametrize(
+    ("returned", "crashed", "workers"),
+    [({"x": 0}, [], "1 worker rejoined (x);"), ({}, ["x"], "0 workers rejoined, x did not;")],
+)
+def test_the_report_of_a_partition_names_who_is_back_and_who_is_not(
+    returned: dict[str, int], crashed: list[str], workers: str
+) -> None:
+    """Claims that others have lost do not count."""
+    partition = Partition("b", 0, set(), {}, returned=returned, crashed=crashed)
+    partition.set_lost_claims("other", 5)
+
+    report = partition.report(1000, counters=CounterSnapshot(), refused=0)
+
+    assert workers in report
+    assert "lost 0 claims" in report
