@@ -179,6 +179,7 @@ LUA_KEYS = {
         "The text and the vector of a memory entry: HASH; that of a hot one expires."
     ),
     "memory:hot": "Hot memory entries: ZSET, score = when they expire, in milliseconds.",
+    "memory:indexed": "Memory entries whose text is in Redis: ZSET, all of score 0.",
     "memory:nonces": "Recent calls to the memory, so that a repeat has no effect: ZSET, capped.",
     "memory:plan-snapshots": (
         'The snapshots of plans in the memory: ZSET of "<entry> <plan> <bytes>" in order, capped.'

@@ -8,11 +8,6 @@ def memory_known(root: str) -> str:
     return f"{root}memory:known"
 
 
-def memory_indexed(root: str) -> str:
-    """Memory entries whose text is in Redis: ZSET, all of score 0."""
-    return f"{root}memory:indexed"
-
-
 def memory_forgotten(root: str) -> str:
     """Tombstones of memory entries: ZSET, score = the last forgotten version."""
     return f"{root}memory:forgotten"

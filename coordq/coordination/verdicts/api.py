@@ -30,7 +30,7 @@ from coordq.coordination.verdicts.protocol.judge_record import JudgeRecord, choo
 from coordq.engine import keys
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import Conflict, InvalidInput, UnrecognizedData, is_error, suppress_errors
+from coordq.errors import Conflict, InvalidInput, UnrecognizedData, suppress_errors
 from coordq.work.tasks.api import AsyncTaskHandle, AsyncTasksAPI
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls import queries
@@ -205,8 +205,6 @@ class AsyncVerdictsAPI(AsyncAPIBase):
                 evidence = Evidence.decode(stored)
                 evidence.verify(judge_list)
             except InvalidInput as error:
-                if not is_error(error, "invalid-evidence"):
-                    raise
                 log_unreadable("evidence in group", group, error)
             else:
                 verified.append(evidence)

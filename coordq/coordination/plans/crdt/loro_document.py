@@ -182,10 +182,9 @@ class LoroDocument:
         return vector
 
     @_converted_errors()
-    def clock(self, position: EditPosition | None = None) -> Clock:
-        """The vector clock of an edit, or of the whole document."""
-        vector = self._doc.oplog_vv if position is None else self._version_vector(position)
-        return {peer: end for peer, (_, end) in vector.to_spans().inner().items()}
+    def clock(self) -> Clock:
+        """The vector clock of the document."""
+        return {peer: end for peer, (_, end) in self._doc.oplog_vv.to_spans().inner().items()}
 
     @_converted_errors()
     def first_text(self, name: str, text: str, peer: int) -> bytes:

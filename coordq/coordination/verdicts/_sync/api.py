@@ -29,7 +29,7 @@ from coordq.coordination.verdicts.protocol.judge_record import JudgeRecord, choo
 from coordq.engine import keys
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.sync_engine import Engine
-from coordq.errors import Conflict, InvalidInput, UnrecognizedData, is_error, suppress_errors
+from coordq.errors import Conflict, InvalidInput, UnrecognizedData, suppress_errors
 from coordq.work.tasks._sync.api import TaskHandle, TasksAPI
 from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.calls import queries
@@ -204,8 +204,6 @@ class VerdictsAPI(APIBase):
                 evidence = Evidence.decode(stored)
                 evidence.verify(judge_list)
             except InvalidInput as error:
-                if not is_error(error, "invalid-evidence"):
-                    raise
                 log_unreadable("evidence in group", group, error)
             else:
                 verified.append(evidence)
