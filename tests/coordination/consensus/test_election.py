@@ -11,6 +11,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from itertools import pairwise
+from typing import Any
 
 import pytest
 
@@ -28,9 +29,11 @@ from coordq.coordination.consensus.election import (
 )
 from coordq.coordination.consensus.model import WRITE_ID_BYTES
 from coordq.errors import (
+    NoMajority,
     WaitTimeout,
 )
 from tests.coordination.consensus.unreliable_link import two_links
+from tests.raising import raises_code
 from tests.waiting import wait_until, wait_until_async
 
 one_store = pytest.mark.parametrize("store_kind", ["redis"], indirect=True)
@@ -282,3 +285,92 @@ async def test_a_candidate_that_is_always_confirmed_too_late_gives_way(
         await asyncio.wait([campaign])
 
         assert [b"slow" in value for value in slow.values[:3]] == [True, True, False]
+
+
+@pytest.mark.parametrize("holder", [7, "", "two\nlines"])
+def test_a_holder_must_be_printable_text(holder: Any) -> None:
+    """It is shown to operators as it is."""
+    with (
+        coordq.connect_consensus("etcd://a") as consensus,
+        raises_code("invalid-name", match="printable"),
+        consensus.lead("job", holder=holder, timeout=0),
+    ):
+        pass
+
+
+def test_a_lease_is_not_valid_in_another_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    """After a fork, parent and child would both lead."""
+    lease = LeaderLease(1, math.inf)
+    with monkeypatch.context() as forked:
+        forked.setattr("os.getpid", lambda: 0)
+        assert not lease.is_valid
+
+
+@one_store
+def test_a_stale_read_names_the_leader(consensus: ConsensusGroup) -> None:
+    """That is all that a client without a majority can learn."""
+    with consensus.lead("job", lease=3600, holder="ann"):
+        leader = consensus.leader("job", stale=True)
+
+    assert leader
+    assert leader.holder == "ann"
+
+
+@one_store
+async def test_a_campaign_without_its_store_ends_with_its_timeout(
+    store_url: str | None, namespace: str
+) -> None:
+    """The error blames the store, and not another leader."""
+    async with two_links(store_url, namespace) as (link, _):
+        link.writes_max = 0
+        ann = Election(link.scope, "job", holder="ann", lease_s=60)
+
+        with pytest.raises(NoMajority, match="Not elected as 'job'"):
+            await ann.campaign(timeout_s=0)
+        await ann.wait_until_lost()
+
+
+@one_store
+@pytest.mark.parametrize("winner", ["bob", ""])
+async def test_the_loser_of_a_race_is_told_to_try_again(
+    store_url: str | None, namespace: str, winner: str
+) -> None:
+    """The advice about dead leaders does not fit one that has just written."""
+    async with two_links(store_url, namespace) as (a, b):
+        a.passes_writes.clear()
+        campaign = asyncio.create_task(
+            Election(a.scope, "job", holder="ann", lease_s=60).campaign(timeout_s=0)
+        )
+        await wait_until_async(lambda: "write" in a.calls)
+        await b.scope.write("leader/job", LeaderInfo(winner, 1, 60.0, 0, "b").encode(), 0)
+        a.passes_writes.set()
+
+        with pytest.raises(WaitTimeout, match="Try again, or wait longer"):
+            await campaign
+
+
+@one_store
+async def test_a_leader_that_finds_a_successor_stops_and_says_so(
+    store_url: str | None,
+    namespace: str,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """It does not use up its lease, as after a restore of the store from a backup."""
+    monkeypatch.setattr("coordq.coordination.consensus.election.RENEWALS_PER_LEASE", 100_000)
+    async with two_links(store_url, namespace) as (a, b):
+        ann = Election(a.scope, "job", holder="ann", lease_s=3600)
+        lease = await ann.campaign()
+        a.passes_writes.clear()
+
+        async def take_over() -> bool:
+            version = (await b.scope.read("leader/job")).version
+            bob = LeaderInfo("bob", lease.epoch + 1, 60.0, 0, "b").encode()
+            return (await b.scope.write("leader/job", bob, version)).written
+
+        await wait_until_async(take_over)
+        a.passes_writes.set()
+        await ann.wait_until_lost()
+
+        assert not lease.is_valid
+        await wait_until_async(lambda: "'ann' no longer leads 'job'" in caplog.text)

@@ -15,12 +15,16 @@ import coordq
 from coordq import ConsensusGroup
 from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
-from coordq.coordination.consensus.log.model import search_slots
+from coordq.coordination.consensus.log.model import LogBounds, LogSlot, encode_batch, search_slots
 from coordq.coordination.consensus.log.slots import LogCursor, LogSlots
 from coordq.coordination.consensus.log.writer import LogWriter
-from coordq.errors import Conflict, InvalidOption, OutcomeUnknown
+from coordq.coordination.consensus.model import Register
+from coordq.errors import Conflict, InvalidOption, NoMajority, OutcomeUnknown, UnrecognizedData
+from tests.coordination.consensus.stand_in_etcd import StandInEtcd
+from tests.coordination.consensus.stand_in_etcd import stand_in as stand_in  # noqa: PLC0414 - a fixture
 from tests.coordination.consensus.unreliable_link import two_links
 from tests.raising import raises_code
+from tests.waiting import wait_until_async
 
 one_store = pytest.mark.parametrize("store_kind", ["redis"], indirect=True)
 
@@ -239,3 +243,116 @@ async def test_only_a_writer_with_rivals_pauses(store_url: str | None, namespace
         await a.append(b"[1]", 1)
 
         assert 0 == b.slots.pause_until < pause_until < clock.monotonic()
+
+
+@pytest.mark.parametrize(
+    "stored",
+    [b"log1", b"other" * 9, encode_batch([b"[1]"], after=0, count=2)],
+    ids=["short", "foreign", "miscounted"],
+)
+def test_a_damaged_batch_is_not_read(stored: bytes) -> None:
+    """Its entries would get wrong indexes."""
+    with pytest.raises(UnrecognizedData):
+        LogSlot.decode(Register(stored, 1), 0, key="l").entries(after=0, key="l")
+
+
+def test_damaged_bounds_are_not_read() -> None:
+    """They decide what counts as trimmed."""
+    with pytest.raises(UnrecognizedData):
+        LogBounds.decode(Register(b'{"trimmed_index": "1"}', 1), key="l")
+
+
+@one_store
+async def test_a_cancelled_append_that_still_waits_is_not_written(
+    store_url: str | None, namespace: str
+) -> None:
+    """Its caller may repeat it."""
+    async with two_links(store_url, namespace) as (link, _):
+        log = LogWriter(LogSlots(link.scope, "l"), BackgroundTasks())
+        link.passes_writes.clear()
+        first = asyncio.create_task(log.append(b"[1]", 1))
+        await wait_until_async(lambda: "write" in link.calls)
+        second, third = (asyncio.create_task(log.append(b"[2]", 1)) for _ in range(2))
+        await wait_until_async(lambda: len(log._pending) == 2)
+        second.cancel()
+        link.passes_writes.set()
+
+        assert (await first, await third) == (1, 2)
+
+
+@one_store
+@pytest.mark.parametrize(("timeout_s", "is_tried"), [(0, False), (3600, True)])
+async def test_appends_behind_a_failed_one_fail_if_their_time_is_over(
+    store_url: str | None, namespace: str, timeout_s: float, *, is_tried: bool
+) -> None:
+    """In an outage, each would else wait one timeout for every batch before it."""
+    async with two_links(store_url, namespace) as (link, _):
+        log = LogWriter(LogSlots(link.scope, "l"), BackgroundTasks())
+        log.slots.timeout_s = timeout_s
+        link.unconfirmed_writes = 1
+
+        first, second = await asyncio.gather(
+            log.append(b"[1]", 1, 0), log.append(b"[2]", 1), return_exceptions=True
+        )
+
+        assert isinstance(first, OutcomeUnknown)
+        assert second == 2 if is_tried else isinstance(second, NoMajority)
+
+
+@one_store
+def test_a_follower_of_a_quiet_log_waits_until_its_timeout(
+    consensus: ConsensusGroup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A long wait is made of several, and the end of one is not the end of the log."""
+    monkeypatch.setattr("coordq.coordination.consensus.prefixed_store.WAIT_MAX_S", 0)
+    log = consensus.log("l")
+    follower = log.read(follow=True, timeout=60)
+    with ThreadPoolExecutor(1) as thread:
+        first = thread.submit(next, follower)
+        for _ in range(5):
+            log.last_index()
+        log.append(["late"])
+
+        assert first.result().value == "late"
+
+
+async def test_a_trim_drops_keys_of_etcd_and_nobody_fills_them_again(stand_in: StandInEtcd) -> None:
+    """A writer that is behind finds its next slot missing, which must not pass for empty."""
+    async with two_links(stand_in.url, "n") as (a, b):
+        log, behind = (LogSlots(link.scope, "l") for link in (a, b))
+        await behind.append([b"[1]"], 1, None)
+        for index in (2, 3, 4):
+            await log.append([b"[%d]" % index], 1, None)
+        await log.trim(3)
+
+        assert await behind.append([b"[5]"], 1, None) == 4
+        assert sorted(key.rpartition(b"/")[2] for key in stand_in.pairs) == [b"3", b"4", b"bounds"]
+        assert (await log.read(1)).state == "trimmed"
+        assert (await log.read_bounds()).freed_slots == 3
+
+
+@pytest.mark.parametrize(
+    ("appended_since", "evidence"), [(0, "has become shorter"), (2, "has other entries")]
+)
+async def test_a_follower_notices_a_restored_store(
+    stand_in: StandInEtcd, appended_since: int, evidence: str
+) -> None:
+    """Its state has entries that the log no longer has."""
+    async with two_links(stand_in.url, "n") as (a, b):
+        log, reader = (LogSlots(link.scope, "l") for link in (a, b))
+        await log.append([b"[1]"], 1, None)
+        backup = dict(stand_in.pairs)
+        await log.append([b"[2]"], 1, None)
+        cursor, unread = [await LogCursor.open(reader, None) for _ in range(2)]
+        await cursor.read(reader)
+
+        stand_in.pairs = backup
+        if not appended_since:
+            with raises_code("store-replaced", match=evidence):
+                await unread.read(reader)
+        restarted = LogSlots(a.scope, "l")
+        for _ in range(appended_since):
+            await restarted.append([b"[0]"], 1, None)
+
+        with raises_code("store-replaced", match=evidence):
+            await cursor.follow(reader, math.inf)

@@ -17,6 +17,7 @@ from chaos.history.register_history import RegisterHistory
 from coordq.coordination.consensus.model import KEPT_WRITE_IDS
 from coordq.coordination.consensus.redis_store import PAGE_KEYS
 from coordq.engine import keys
+from coordq.engine.call import Call
 from coordq.engine.schema import read_info
 from coordq.errors import NoMajority, OutcomeUnknown, RedisFull, UnsafeServer
 from tests.coordination.consensus.fleet.binding import URL, confirmation
@@ -225,3 +226,27 @@ async def test_racing_clients_are_linearizable_through_kills(new_server: NewServ
 
     assert history.violations() == {}
     assert history.conflicts
+
+
+@pytest.mark.parametrize("command", ["INFO", "PUBSUB"])
+async def test_a_server_that_cannot_be_verified_is_refused(
+    new_server: NewServer, command: str
+) -> None:
+    """Its user is denied a command that would show replicas or Sentinels."""
+    server = new_server(appendonly="yes")
+    server.ask("ACL", "SETUSER", "default", f"-{command}")
+    async with opened(server.url) as store:
+        with pytest.raises(UnsafeServer, match=f"does not allow {command}"):
+            await store.read("k", timeout_s=LONG_S)
+
+
+def test_a_write_checks_the_server_and_the_fleet_itself(
+    client: coordq.Client,
+) -> None:
+    """Either may have changed since the read that came before the write."""
+    write = Call("consensus/compare_and_set", 0, (1, "k", 0, b"data"), list)
+    assert client.engine.run(write) == [b"it runs without `appendonly yes`", b""]
+
+    client.engine.run(confirmation(client, 1))
+    with raises_code("wrong-consensus-store"):
+        client.engine.run(write)

@@ -8,7 +8,12 @@ import pytest
 
 from coordq.coordination.consensus.etcd.version import grade_etcd_version
 from coordq.coordination.consensus.open_store import open_store
-from coordq.coordination.consensus.store_url import parse_store_url, split_address
+from coordq.coordination.consensus.store_url import (
+    StoreURL,
+    parse_address,
+    parse_store_url,
+    split_address,
+)
 from tests.raising import raises_code
 
 
@@ -53,6 +58,7 @@ def test_a_password_is_never_shown() -> None:
         ("etcd://a?ssl_ca_certs=ca.pem", "needs the scheme etcd+tls://"),
         ("etcd+tls://a?ssl_ca_certs=", "ssl_ca_certs is empty"),
         ("etcd+tls://a?ssl_ca_certs=/missing", "ssl_ca_certs cannot be used"),
+        ("etcd+tls://a?ssl_certfile=/missing", "ssl_certfile and ssl_keyfile cannot be used"),
         ("etcd+tls://a?ssl_keyfile=/missing", "ssl_certfile and ssl_keyfile cannot be used"),
     ],
 )
@@ -93,3 +99,18 @@ def test_a_printed_address_can_be_used(monkeypatch: pytest.MonkeyPatch) -> None:
     url = parse_store_url("etcd://ann:s3cret@a")
 
     assert parse_store_url(url.shown) == url
+
+
+def test_the_address_of_one_voter_is_checked_like_those_of_a_url() -> None:
+    """The error leaves out a login that was pasted with it."""
+    assert [parse_address(text) for text in ("A", "a:1", "a:65535")] == ["a:2379", "a:1", "a:65535"]
+    for text in ("a:0", "a:65536", "ann:secret@a"):
+        with raises_code("invalid-url", match=r"^'a(:\d+)?' is not the address of a voter"):
+            parse_address(text)
+
+
+def test_a_printed_address_keeps_its_tls_files() -> None:
+    """Without them it could not be used."""
+    url = StoreURL(("a:1",), tls=True, tls_files={"ssl_ca_certs": "/etc/ca.pem"})
+
+    assert url.shown == "etcd+tls://a:1?ssl_ca_certs=/etc/ca.pem"

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from random import Random
 from typing import Any
 
 import pytest
@@ -13,18 +15,18 @@ from coordq import Client, connect, connect_async
 from coordq.coordination.consensus._sync.fleet_store import FleetStore
 from coordq.engine import keys
 from coordq.errors import Conflict, OutcomeUnknown, Refused, StaleEpoch, WrongConsensusStore
+from coordq.fleet.supervisor.stored_settings import StoredSettings
 from coordq.fleet.topology._sync.current import set_topology
 from tests.coordination.consensus.fleet.binding import confirmation, empty_redis, expire_leader
+from tests.coordination.consensus.stand_in_etcd import stand_in as stand_in  # noqa: PLC0414 - a fixture
 from tests.lua_keys import lua_key
-
-pytestmark = pytest.mark.integration
 
 NAMES = ["a", "b", "c"]
 
 
 def fleet_store(client: Client) -> FleetStore:
     """Returns the registers of a client's fleet."""
-    return FleetStore(client.engine, client.consensus._on_store)
+    return FleetStore(client.engine, client.consensus._on_store, timeout_s=60)
 
 
 def elect(client: Client, epoch: int) -> None:
@@ -42,10 +44,18 @@ def settings(client: Client) -> tuple[Any, ...]:
     return found.topology and found.topology.kind, found.version, size, weight
 
 
+@pytest.fixture(params=["stand-in", pytest.param("etcd", marks=pytest.mark.integration)])
+def consensus_url(request: pytest.FixtureRequest) -> str:
+    """The address of each store."""
+    if request.param == "etcd":
+        return str(request.getfixturevalue("etcd_url"))
+    return str(request.getfixturevalue("stand_in").url)
+
+
 @pytest.fixture
-def client(redis_url: str, namespace: str, etcd_url: str) -> Iterator[Client]:
+def client(redis_url: str, namespace: str, consensus_url: str) -> Iterator[Client]:
     """A client of a fleet that had settings in lease mode, and then got a leader from the store."""
-    with connect(redis_url, namespace=namespace, consensus=etcd_url) as client:
+    with connect(redis_url, namespace=namespace, consensus=consensus_url) as client:
         client.topology.set("ring", NAMES)
         client.fleet.set_expected_size(5)
         client.agents.register("ann")
@@ -80,6 +90,7 @@ def test_changes_show_at_once_and_outlive_redis(client: Client, redis_url: str) 
     assert settings(client) == ("ring", 3, 7, 3)
 
 
+@pytest.mark.integration
 def test_of_racing_changes_of_one_version_one_wins(client: Client) -> None:
     """The versions of topology and agents mean what they mean in lease mode."""
     version = client.agents.get("ann").version
@@ -198,3 +209,41 @@ def test_a_damaged_number_of_the_binding_blocks_no_change(client: Client) -> Non
         client.fleet.set_expected_size(size)
 
         assert settings(client) == ("ring", 1, size, 2)
+
+
+def test_a_store_that_no_leader_has_used_is_left_alone(
+    redis_url: str, namespace: str, consensus_url: str
+) -> None:
+    """An application may use etcd for its own keys while the fleet stays in lease mode."""
+    with connect(redis_url, namespace=namespace, consensus=consensus_url) as client:
+        client.fleet.set_expected_size(3)
+
+        assert client.fleet.status().quorum.known == 3
+        assert (fleet_store(client).read_id(), fleet_store(client).refresh()) == ("", None)
+
+
+def test_only_a_change_that_is_new_and_fits_is_committed(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The settings share one register, and etcd keeps each version of it."""
+    store = fleet_store(client)
+    before = store.refresh()
+    too_long = Random(0).randbytes(200).hex()
+    monkeypatch.setattr("coordq.coordination.consensus._sync.fleet_store.VALUE_BYTES_MAX", 300)
+
+    client.fleet.set_expected_size(5)
+    with pytest.raises(Refused, match="Move long texts"):
+        store.change(lambda old: replace(old, overrides={"ann": too_long}))
+
+    assert store.refresh() == before
+
+
+def test_a_change_that_loses_a_race_is_made_again(client: Client) -> None:
+    """Neither of the two changes is lost."""
+
+    def edit(old: StoredSettings) -> StoredSettings:
+        client.agents.update("ann", weight=3)
+        return replace(old, expected_size=9)
+
+    assert fleet_store(client).change(edit)
+    assert settings(client) == ("ring", 1, 9, 3)
