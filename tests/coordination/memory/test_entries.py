@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import subprocess
@@ -243,6 +244,17 @@ BAD: list[tuple[Callable[[Any], object], str, str]] = [
     (lambda m: m.add("x", tags=["a,b"]), OPTION, "without a comma"),
     (lambda m: m.add("x", tags=[*TAGS, "y"]), OPTION, "33 tags"),
     (lambda m: m.add("known", tags=TAGS), OPTION, "more than 32 tags"),
+    (lambda m: m.add("x", tags=7), OPTION, "The tag 7"),
+    (lambda m: m.add("x", tags=["a\nb"]), OPTION, "printable"),
+    (lambda m: m.add("x", tags=["t" * 121]), OPTION, "1 to 120"),
+    (lambda m: m.add("x", scope=7), OPTION, "use 'global'"),
+    (lambda m: m.add("x", scope="agent"), OPTION, "using(me=...)"),
+    (lambda m: m.add("x", data=[("a", 1)]), ENTRY, "give a dict"),
+    (lambda m: m.add("x", data={"a": json.loads("[" * 51 + "]" * 51)}), ENTRY, "50 levels"),
+    (lambda m: m.forget(17), NAME, "32 hexadecimal digits"),
+    (lambda m: m.consensus("x", {"for": -1}), ENTRY, "give counts"),
+    (lambda m: m.consensus("x", [7]), ENTRY, "give ExpertVote"),
+    (lambda m: m.set_rule("r", [["failed"]]), OPTION, "give a list of some of"),
     (lambda m: m.add("x", scope="*"), OPTION, "use 'global'"),
     (lambda m: m.add("x", scope="team"), OPTION, "needs a name"),
     (lambda m: m.add("x", scope="agent:a b"), NAME, "agent name 'a b'"),
@@ -279,3 +291,10 @@ def test_bad_input_is_refused(
 
     assert raised.value.code == code
     assert [(one.count, one.tags) for one in memory.search()] == [(1, ("old",))]
+
+
+def test_the_limits_of_tags_and_data_are_inclusive(memory: MemoryAPI) -> None:
+    """One more character or level is refused, see above."""
+    added = memory.add("x", tags=["t" * 120], data={"a": json.loads("[" * 50 + "]" * 50)})
+
+    assert memory.get(added.id).tags == ("t" * 120,)

@@ -269,3 +269,45 @@ def test_bad_input_is_refused(
 
     assert raised.value.code == code
     assert not client.engine.run(recorder_settings.get_settings()).active
+
+
+def test_a_rule_for_the_agent_skips_events_without_one(client: Client) -> None:
+    """They must not become global."""
+    client.memory.set_rule("own", ["cancelled"], scope="agent")
+    client.tasks.cancel(client.tasks.enqueue("deploy").id)
+    record_all(client)
+
+    assert kept(client) == []
+
+
+def test_an_event_is_not_given_the_error_of_another_run(client: Client) -> None:
+    """The leader reads the record later. It has only the last error, also after a success."""
+    client.memory.set_rule("all", ["retrying", "succeeded"])
+    client.tasks.enqueue("deploy")
+    for error in ("first", "second"):
+        claim(client, "ada").fail(error, delay=0)
+    claim(client, "ada").finish()
+    record_all(client)
+
+    contents = [entry.content for entry in client.memory.search(limit=9)]
+    assert "Task deploy succeeded" in contents
+    assert contents.count("Task deploy failed and is tried again") == 2
+
+
+def test_a_trace_lists_the_latest_attempts_also_when_the_record_is_gone(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """That of a task which has failed is no solution."""
+    recorder_module = "coordq.coordination.memory.work_history._sync.event_recorder"
+    monkeypatch.setattr(f"{recorder_module}.ATTEMPTS_MAX", 2)
+    client.memory.set_rule("lessons", ["refined"])
+    task_id = client.tasks.enqueue("deploy").id
+    for agent in ("ada", "bob"):
+        claim(client, agent).fail("not yet", delay=0)
+    claim(client, "cy").fail("never", retry=False)
+    client.engine.execute(0, "DEL", f"{root(client)}t:{task_id}")
+    record_all(client)
+
+    (trace,) = client.memory.search()
+    assert [one["agent"] for one in trace.data["iterations"]] == ["bob", "cy"]
+    assert trace.data["success"] is False

@@ -12,12 +12,13 @@ import pytest
 
 from coordq import ExpertVote, errors
 from coordq.coordination.memory._sync.listing import read_page
-from coordq.coordination.memory.stores.model import RowFilter
+from coordq.coordination.memory.stores.model import MemoryRow, RowFilter
 from coordq.engine import scripts
 from tests.coordination.memory.test_tiers import Tiers, each_store
 from tests.coordination.memory.test_tiers import store as store  # noqa: PLC0414 - a fixture
 from tests.coordination.memory.test_tiers import tiers as tiers  # noqa: PLC0414 - a fixture
 from tests.proxy import LossyProxy
+from tests.raising import raises_code
 
 
 @each_store
@@ -186,3 +187,21 @@ def test_an_import_needs_lines(tiers: Tiers, lines: Any) -> None:
     """The message says what to pass instead of a path."""
     with pytest.raises(errors.InvalidInput, match="give an open file"):
         tiers.memory.import_(lines)
+
+
+def test_an_import_stops_where_the_memory_is_full(tiers: Tiers) -> None:
+    """The entry must not be counted as imported."""
+    tiers.redis("HSET", "totals", "bytes", 2**30)
+
+    with raises_code("memory-full"):
+        tiers.memory.import_(['{"content": "fact"}'])
+
+
+def test_a_damaged_row_is_left_out_of_a_list(tiers: Tiers) -> None:
+    """The entries around it are listed."""
+    fact = tiers.memory.add("fact")
+    store, _ = tiers.cold.bind()
+    assert store
+    store.put([MemoryRow("0" * 32, 1, "bad", "episodic", "global", "default", record="{")])
+
+    assert [entry.id for entry in tiers.memory.list().entries] == [fact.id]

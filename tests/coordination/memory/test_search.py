@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from typing import Any
 
 import numpy as np
 import pytest
@@ -11,6 +12,8 @@ import coordq
 from benchmarks.state import memory_quality
 from coordq import MemoryEntry
 from coordq.coordination.memory._sync.api import MemoryAPI
+from coordq.coordination.memory.search.embedder import BATCH, THRESHOLD, MemoryEmbedder
+from coordq.coordination.memory.stores.model import MemoryRow
 from coordq.coordination.memory.work_history.model import TASK_EVENT_TAG
 from tests.coordination.memory.test_tiers import POSTGRES, Tiers
 from tests.coordination.memory.test_tiers import store as store  # noqa: PLC0414 - a fixture
@@ -223,3 +226,62 @@ def test_searches_renew_vectors_and_report_the_rest(
     wait_until(lambda: len(memory.search("puppy", limit=200)) == 101, what="all vectors")
     assert "embed()" not in memory.stats().ranking
     assert caplog.text.count("until embed() is called") == 1
+
+
+def test_an_importance_that_was_lowered_counts_before_the_store_knows(tiers: Tiers) -> None:
+    """The state in Redis decides."""
+    entry_id = tiers.memory.add("fact", importance=0.9).id
+    tiers.maintain(warm=0)
+    state = tiers.redis("HGET", "known", entry_id)
+    tiers.redis("HSET", "known", entry_id, state.replace(b" 0.9 ", b" 0.1 "))
+
+    assert tiers.found(min_importance=0.5) == {}
+    assert tiers.found(min_importance=0.1) == {"fact": "cold"}
+
+
+def test_an_embedder_that_is_an_object_keeps_its_threshold() -> None:
+    """Only a plain function gets that of the memory."""
+
+    class Animals:
+        name, threshold = "animals", 0.9
+
+        def embed(self, given: Sequence[str]) -> list[list[bool]]:
+            return animals(given)
+
+    choices: list[Any] = [Animals(), animals]
+    embedders = [MemoryEmbedder(choice) for choice in choices]
+
+    assert all(embedder.try_load() for embedder in embedders)
+    assert [embedder.threshold for embedder in embedders] == [0.9, THRESHOLD]
+
+
+def test_an_embedder_that_fails_to_load_is_tried_again_with_the_next_question() -> None:
+    """Meanwhile, and for a text of which it knows nothing, a question has no vector."""
+    outages = [ConnectionError("down")]
+
+    def model(given: Sequence[str]) -> list[list[bool]]:
+        if outages:
+            raise outages.pop()
+        return [["dog" in text, False] for text in given]
+
+    embedder = MemoryEmbedder(model)
+
+    vectors = [embedder.embed_question(text) for text in ("dog", "dog", "cat")]
+
+    assert list(map(bool, vectors)) == [False, True, False]
+
+
+@pytest.mark.parametrize(("limit", "value"), [("EMBED_S", 0), ("BYTES_MAX", 1)])
+def test_one_call_embeds_no_further_batch_beyond_its_time_or_size(
+    monkeypatch: pytest.MonkeyPatch, limit: str, value: int
+) -> None:
+    """A search waits for it, and its vectors go to Redis in one call."""
+    module = "coordq.coordination.memory.search.embedder"
+    monkeypatch.setattr(f"{module}.EMBED_S", 3600)
+    embedder = MemoryEmbedder(animals)
+    embedder.load()
+    rows = [MemoryRow(str(n), 1, "dog", "episodic", "global") for n in range(BATCH + 1)]
+    assert len(embedder.embed_rows(rows)) == BATCH + 1
+
+    monkeypatch.setattr(f"{module}.{limit}", value)
+    assert len(embedder.embed_rows(rows)) == BATCH

@@ -15,7 +15,14 @@ import numpy as np
 import pytest
 
 from benchmarks.state.postgres_server import PostgresServer
-from coordq.coordination.memory.stores.model import TOMBSTONE_US, MemoryRow, RowFilter, pack_vector
+from coordq.coordination.memory.stores.model import (
+    TOMBSTONE_US,
+    MemoryRow,
+    RowFilter,
+    pack_vector,
+    rank_by_cosine,
+    split_vector,
+)
 from coordq.coordination.memory.stores.model import MemoryStoreProtocol as Store
 from coordq.coordination.memory.stores.sqlite_store import SQLiteStore
 from coordq.errors import ColdStoreUnreachable
@@ -300,3 +307,31 @@ def test_a_stop_word_counts_where_it_is_a_name(store: Store) -> None:
     wanted |= {"US taxes": "US", "Will it help us? It did, I think": ""}
 
     assert {text: "".join(ids(store.match(text, ALL, 5))) for text in wanted} == wanted
+
+
+def test_a_vector_is_kept_only_while_the_text_is_the_same(store: Store) -> None:
+    """A row with a new text waits for the embedder again."""
+    store.put([row("a", embedder="e", vector=EAST)])
+    store.put([row("a", version=2)])
+    assert store.unembedded("e", 9) == []
+
+    store.put([row("a", "rollback", version=3, embedder="e")])
+    assert [(one.id, one.vector) for one in store.unembedded("e", 9)] == [("a", b"")]
+
+
+def test_damaged_and_empty_vectors_are_near_nothing(store: Store) -> None:
+    """They harm no other row of the search."""
+    rows = [row("good", embedder="e", vector=EAST), row("cut", vector=EAST[:4])]
+    rows.append(row("nan", vector=np.array([np.nan, 0], "<f4").tobytes()))
+    store.put(rows[:1])
+
+    assert ids(rank_by_cosine(rows, EAST)) == ["good"]
+    assert store.nearest(bytes(8), "e", ALL, 9) == []
+
+
+@pytest.mark.parametrize("numbers", [[0, 0], [1, 1, 0]])
+def test_numbers_that_are_not_several_whole_vectors_are_taken_for_one(numbers: list[int]) -> None:
+    """Splitting them would cut a number in half."""
+    packed = np.array(numbers, "<f4").tobytes()
+
+    assert split_vector(packed) == [packed]

@@ -115,3 +115,25 @@ def test_the_view_of_all_tenants_finds_their_entries(tiers: Tiers) -> None:
     assert len(memory.search(scope="tenant")) == 2
     with raises_code("invalid-option", match="needs a name"):
         memory.forget_scope("tenant")
+
+
+def test_what_a_tenant_adds_is_its_own_by_default(client: Client) -> None:
+    """A global entry would be shown to all others."""
+    scopes = [
+        client.memory.using(tenant=one).add("note").entry.scope for one in ("acme", "*", None)
+    ]
+
+    assert scopes == ["tenant:acme", "global", "global"]
+
+
+def test_running_tasks_are_filtered_before_the_limit_on_all_shards(sharded_url: str) -> None:
+    """Each is listed once, and an agent's task is found behind those of others."""
+    with coordq.connect(sharded_url) as client:
+        agents = ["ada", "bob", "cy", "dee"]
+        for agent in agents:
+            client.tasks.enqueue("bill", tenant="acme")
+            claim(client, agent)
+        memory = client.memory.using(tenant="*")
+
+        assert sorted(one.worker for one in memory.assignments()) == agents
+        assert [memory.assignments(agent, limit=1)[0].worker for agent in agents] == agents

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from dataclasses import replace
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -18,12 +19,14 @@ import coordq
 from benchmarks.state import memory as benchmark
 from coordq import errors
 from coordq.base import settings
+from coordq.coordination.memory.calls import set_vectors, use
 from coordq.coordination.memory.model import StoredEntry
 from coordq.coordination.memory.services import CHECK_S, UNUSED_S, MemoryJanitor
+from coordq.coordination.memory.stores.model import pack_vector
 from coordq.coordination.memory.tiers import calls
 from coordq.coordination.memory.tiers._sync.cold_tier import ColdTier
 from coordq.coordination.memory.tiers._sync.mover import TierMover
-from coordq.coordination.memory.tiers.retention import HALF_LIFE_MS, TierLimits
+from coordq.coordination.memory.tiers.retention import HALF_LIFE_MS, TierLimits, warm_room
 from coordq.engine import keys, scripts
 from coordq.engine.call import Call
 from coordq.engine.sync_engine import Engine
@@ -516,3 +519,156 @@ def test_an_emptied_redis_brings_nothing_back(tiers: Tiers, redis_url: str, name
     assert tiers.found() == {"stays": "cold"}
     assert not memory.add("port 80").created
     assert tiers.found() == {"stays": "cold", "port 80": "warm"}  # its successor was lost
+
+
+def test_a_move_that_was_decided_on_an_old_state_does_nothing(tiers: Tiers) -> None:
+    """The entry was used or changed since, or the fleet has another store."""
+    entry = tiers.memory.add("fact").entry
+    _, identity = tiers.cold.bind()
+    run = tiers.engine.run
+
+    assert not run(calls.move("", "another store", "archive", [entry]))
+    assert not run(calls.move("", identity, "archive", [replace(entry, uses=1)]))
+    assert run(calls.move("", identity, "archive", [entry]))
+    assert not run(calls.promote("", StoredEntry(entry, b"", "")))
+
+
+def test_a_tombstone_that_was_renewed_is_not_purged(tiers: Tiers) -> None:
+    """The store has only the older one."""
+    entry = tiers.memory.add("fact").entry
+    tiers.redis("ZADD", "forgotten", 2, entry.id)
+
+    assert not tiers.engine.run(calls.move("", "", "purge", [replace(entry, version=1)]))
+
+
+@pytest.mark.parametrize("store", ["redis"], indirect=True)
+def test_old_tombstones_go_without_a_store_too(tiers: Tiers) -> None:
+    """They would fill Redis."""
+    tiers.redis("ZADD", "forgotten", 1, "0" * 32)
+
+    assert (tiers.cold.purge(), tiers.redis("ZCARD", "forgotten")) == (1, 0)
+
+
+def test_of_two_processes_that_bind_a_store_the_first_wins(tiers: Tiers) -> None:
+    """The second is told, and does not move entries to a store that nobody reads."""
+
+    def bind_another(step: object) -> None:
+        if getattr(step, "script", "") == "memory/bind_store":
+            tiers.engine.run(calls.bind_store("", "", "another", "postgres://other"))
+
+    with pytest.raises(errors.WrongColdStore, match="are in postgres://other"):
+        tiers.run(tiers.cold.bind, bind_another)
+
+
+def test_a_store_that_was_made_anew_under_its_name_is_refused(tiers: Tiers, store: str) -> None:
+    """It would answer that the cold entries do not exist."""
+    _, identity = tiers.cold.bind()
+    tiers.engine.run(calls.bind_store("", identity, "the lost one", store))
+
+    with pytest.raises(errors.WrongColdStore, match="another store of that name"):
+        tiers.cold.open()
+
+
+def test_a_setting_that_names_no_store_is_refused(
+    tiers: Tiers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It must not be taken for Postgres."""
+    monkeypatch.setenv(SETTING, "mysql://db")
+
+    with pytest.raises(errors.InvalidSetting, match="names no store"):
+        tiers.cold.open()
+
+
+@pytest.mark.parametrize(
+    ("tier", "redis_bytes", "is_overdue"),
+    [("warm", 150, False), ("warm", 151, True), ("hot", 151, False)],
+)
+def test_a_client_moves_entries_when_the_warm_tier_is_far_too_large(
+    tiers: Tiers, tier: Any, redis_bytes: int, *, is_overdue: bool
+) -> None:
+    """Adding a hot entry never waits for that."""
+    tiers.cold.limits = TierLimits(warm_bytes=100)
+    added = coordq.AddedEntry(
+        coordq.MemoryEntry("id", "", tier=tier), created=True, redis_bytes=redis_bytes
+    )
+
+    assert tiers.mover().is_overdue(added) == is_overdue
+
+
+def test_the_leader_moves_entries_at_once_when_too_many_are_warm(tiers: Tiers) -> None:
+    """Otherwise it looks once a minute."""
+    tiers.cold.limits = TierLimits(warm=1)
+    tiers.memory.add("one")
+    assert not tiers.mover().is_due()
+
+    tiers.memory.add("two")
+    assert tiers.mover().is_due()
+
+
+@pytest.mark.parametrize(
+    ("embedder", "vector"),
+    [("e", b"cut"), ("e\0", bytes(4)), ("e", bytes(64_004))],
+    ids=["cut off", "NUL in the name", "too long"],
+)
+def test_an_entry_becomes_cold_without_a_vector_that_a_store_would_refuse(
+    tiers: Tiers, embedder: str, vector: bytes
+) -> None:
+    """It would fail the whole batch, for ever."""
+    entry_id = tiers.memory.add("fact").id
+    tiers.redis("HSET", f"entry:{entry_id}", "embedder", embedder, "vector", vector)
+
+    tiers.maintain(warm=0)
+
+    store, _ = tiers.cold.open()
+    assert store
+    assert [(row.embedder, row.vector) for row in store.page("", 9)] == [("", b"")]
+
+
+def test_a_vector_survives_the_way_to_the_store_and_back(tiers: Tiers) -> None:
+    """One that comes after the text has left is not kept in Redis."""
+    entry_id, vector = tiers.memory.add("fact").id, pack_vector([1, 0])
+    tiers.engine.run(set_vectors("e", {entry_id: vector}))
+    tiers.maintain(warm=0)
+    tiers.engine.run(set_vectors("late", {entry_id: vector}))
+    assert not tiers.redis("EXISTS", f"entry:{entry_id}")
+
+    tiers.memory.search("fact")
+    tiers.maintain()
+
+    assert tiers.redis("HMGET", f"entry:{entry_id}", "embedder", "vector") == [b"e", vector]
+
+
+def test_only_warm_entries_can_make_room() -> None:
+    """Hot ones stay until they expire, so the warm tier gets less."""
+    sized = [
+        (coordq.MemoryEntry("a", "", tier="warm"), 400),
+        (coordq.MemoryEntry("b", "", tier="hot"), 400),
+    ]
+
+    assert warm_room(sized, used_bytes=2000, limit_bytes=10_000) == 7000 - 1000
+
+
+@pytest.mark.parametrize("damaged", [-1, 2**40])
+def test_an_impossible_total_counts_as_nothing(tiers: Tiers, damaged: int) -> None:
+    """It must neither stop all adds, nor lift the limit."""
+    tiers.redis("HSET", "totals", "dropped", damaged, "bytes", damaged)
+
+    assert tiers.engine.run(calls.tier_status()).dropped == 0
+    assert tiers.memory.add("fact").created
+
+
+def test_the_nonces_of_old_calls_are_removed(tiers: Tiers) -> None:
+    """Each add leaves one."""
+    tiers.redis("ZADD", "nonces", 2, "old")
+    for text in ("one", "two"):
+        tiers.memory.add(text)
+
+    assert (tiers.redis("ZSCORE", "nonces", "old"), tiers.redis("ZCARD", "nonces")) == (None, 2)
+
+
+def test_only_a_cold_entry_is_found_without_its_state(tiers: Tiers) -> None:
+    """The store has outlived Redis then. A warm one without a state has expired, or is lost."""
+    warm = coordq.MemoryEntry("0" * 32, "fact", version=1, tier="warm")
+    cold = replace(warm, id="1" * 32, tier="cold")
+
+    assert tiers.engine.run(use([warm, cold], 2, count=False)) == [cold]

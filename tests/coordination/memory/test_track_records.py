@@ -9,8 +9,11 @@ import pytest
 import coordq
 from coordq import Client
 from coordq.coordination.memory.services import WorkRecorder
+from coordq.coordination.memory.work_history.claim_preference import preferences, set_preference
 from coordq.coordination.plans.services import PlanSnapshotter
 from coordq.engine import agent_keys, keys
+from coordq.fleet.agents._sync.selection import update_directory
+from coordq.fleet.agents.directory import Directory
 from coordq.fleet.agents.track_record import (
     RETRY_AFTER_MS,
     TrackRecord,
@@ -168,3 +171,18 @@ def test_a_fleet_without_memory_stores_nothing_for_it(client: Client) -> None:
 
     for prefix in ("claim-", "recorder", "track-", "memory"):
         assert not client.engine.execute(0, "KEYS", f"{root(client)}{prefix}*")
+
+
+def test_a_registered_agent_outside_workers_leaves_tasks_under_its_own_name(client: Client) -> None:
+    """Without a worse agent, no preference is left in Redis."""
+    for agent in ("ada", "bob"):
+        client.agents.register(agent, ttl=600)
+    records = [TrackRecord("ada", "deploy", "s" * 8, 1), TrackRecord("bob", "deploy", "f" * 8, 1)]
+    update_directory(client.engine, directory := Directory())
+
+    fields = preferences(records, directory, now_ms=1)
+
+    assert fields == {"ada": "", "bob": " deploy=ada"}
+    for stored in (fields, {}):
+        client.engine.run(set_preference(1, 0, 500, stored))
+    assert not client.engine.execute(0, "KEYS", f"{root(client)}claim-preference")

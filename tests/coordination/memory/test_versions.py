@@ -12,11 +12,13 @@ import pytest
 
 from coordq import errors
 from coordq.coordination.memory import calls
+from coordq.coordination.memory.model import new_entry
 from coordq.engine import scripts
 from tests.coordination.memory.test_tiers import POSTGRES, SETTING, Tiers, each_store
 from tests.coordination.memory.test_tiers import store as store  # noqa: PLC0414 - a fixture
 from tests.coordination.memory.test_tiers import tiers as tiers  # noqa: PLC0414 - a fixture
 from tests.proxy import LossyProxy
+from tests.raising import raises_code
 
 
 def versions(tiers: Tiers, amount: int, scope: str = "global") -> list[str]:
@@ -258,3 +260,70 @@ def test_forgetting_a_scope_does_not_publish_an_earlier_version(tiers: Tiers) ->
 
     assert memory.forget_scope("agent:eve") == 3
     assert [one.content for one in memory.list("*", superseded=True).entries] == ["a tip"]
+
+
+def test_superseding_twice_with_one_text_is_no_conflict(tiers: Tiers) -> None:
+    """An agent may repeat the call."""
+    old, new = versions(tiers, 2)
+
+    assert tiers.memory.supersede(old, "version 1").id == new
+    assert tiers.found() == {"version 1": "warm"}
+
+
+def test_an_entry_that_was_forgotten_meanwhile_is_not_superseded(tiers: Tiers) -> None:
+    """The new version would bring back what was to be forgotten."""
+    old = tiers.memory.add("old").entry
+    tiers.memory.forget(old.id)
+
+    with raises_code("memory-entry-not-found"):
+        tiers.engine.run(calls.supersede(old, new_entry("new"), None, ()))
+    assert is_empty(tiers)
+
+
+def test_a_link_that_is_out_of_date_neither_erases_nor_revives_an_entry(tiers: Tiers) -> None:
+    """The state of an entry decides what has superseded it."""
+    old, new = versions(tiers, 2)
+    lasting, passing = tiers.memory.add("lasting").id, tiers.memory.add("passing", ttl=600).id
+    for successor in (lasting, passing):
+        tiers.redis("ZADD", "earlier", 0, f"{successor} {old}", 0, f"{successor} {'0' * 32}")
+
+    tiers.memory.forget(lasting)
+    expire(tiers, passing)
+    tiers.engine.run(calls.expire())
+
+    assert tiers.memory.get(old).superseded_by == new
+    assert tiers.redis("ZCARD", "earlier") == 1
+
+
+def test_an_expired_entry_that_is_added_again_supersedes_nothing(tiers: Tiers) -> None:
+    """Also when more have expired than one add removes."""
+    fact = tiers.memory.add("fact").id
+    passing = tiers.memory.supersede(fact, "passing", ttl=600).id
+    expire(tiers, passing)
+    tiers.redis("ZREM", "hot", passing)
+
+    assert tiers.memory.add("passing").created
+    assert tiers.found() == {"fact": "warm", "passing": "warm"}
+
+
+def test_an_import_keeps_a_successor_and_makes_none_that_is_missing(tiers: Tiers) -> None:
+    """An entry must not be hidden behind nothing, or behind itself."""
+    old, new = versions(tiers, 2)
+    other, own = tiers.memory.add("other").id, new_entry("own")
+
+    for entry, successor in (
+        (tiers.memory.get(old), other),
+        (tiers.memory.get(new), "0" * 32),
+        (own, own.id),
+    ):
+        tiers.engine.run(calls.import_entry(replace(entry, superseded_by=successor), "supersede"))
+
+    assert [tiers.memory.get(one).superseded_by for one in (old, new, own.id)] == [new, None, None]
+
+
+def test_an_import_replaces_only_an_entry_whose_text_is_lost(tiers: Tiers) -> None:
+    """One that has become warm meanwhile keeps its counters."""
+    entry = tiers.memory.add("fact").entry
+
+    assert tiers.engine.run(calls.import_entry(replace(entry, count=9), "replace")) == "warm"
+    assert tiers.memory.get(entry.id).count == 1

@@ -13,6 +13,8 @@ import coordq
 from benchmarks.state import end_to_end
 from coordq import Client
 from coordq.base.ids import new_id
+from coordq.coordination.memory.work_history._sync.task_summaries import read_summaries
+from coordq.coordination.memory.work_history.recorder_settings import forget_summary, record
 from coordq.coordination.plans.services import PlanSnapshotter
 from coordq.engine import agent_keys, keys
 from coordq.interfaces.cli.root import cli
@@ -265,3 +267,62 @@ def test_the_end_to_end_benchmark_runs(redis_url: str, namespace: str) -> None:
     figures = end_to_end.measure(f"{redis_url}?ns={namespace}", tasks=3, entries=2)
 
     assert figures[f"{end_to_end.TITLE}, p95, ms"] > 0
+
+
+def test_a_summary_has_no_error_of_a_later_run_and_outlives_a_late_forget(client: Client) -> None:
+    """A task that was retried by hand is no outcome that could be forgotten in advance."""
+    (task_id,) = run(client, "ada", "deploy", "f")
+    client.tasks.retry(task_id)
+    assert not client.memory.forget(task_id)
+    claim(client, "bob").fail("another error", retry=False)
+    record_all(client)
+
+    first, second = sorted(read_summaries(client.engine), key=lambda one: one.data["version"])
+    assert (first.content, "another error" in second.content) == ("Task deploy failed", True)
+
+    client.engine.run(forget_summary(task_id, first.data["version"]))
+    assert read_summaries(client.engine) == [second]
+
+
+def test_a_summary_of_an_unknown_agent_has_no_author(client: Client) -> None:
+    """The stored form has a dash in its place."""
+    line = f'- deploy failed 1 ["{new_id()}", "default", "Task deploy failed", 3]'
+    client.engine.run(record(1, 0, (b"", b"1-0"), (), (), summaries=[line]))
+
+    assert [one.author for one in read_summaries(client.engine)] == [None]
+
+
+def test_a_snapshot_of_a_large_plan_counts_what_it_leaves_out(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An entry has a limited size."""
+    monkeypatch.setattr("coordq.coordination.plans._sync.memory_entry.ITEMS_BYTES_MAX", 1)
+    with client.plans.open("release", me="ada") as plan:
+        plan.update({"a": {}, "b": {}, "c": {}})
+
+    data = client.memory.snapshot_plan("release").entry.data
+
+    assert (list(data["items"]), data["left_out"]) == (["a"], 2)
+
+
+@pytest.mark.parametrize(
+    ("last_round_ms", "snapshots"),
+    [(0, 1), (2, 0), (2**45, 1)],
+    ids=["changed", "unchanged", "ahead"],
+)
+def test_the_leader_takes_snapshots_of_the_plans_that_changed_since_its_last_round(
+    client: Client, caplog: pytest.LogCaptureFixture, last_round_ms: int, snapshots: int
+) -> None:
+    """After the clock went back it takes all. A damaged plan is logged, and harms no other."""
+    damaged = f"damaged-{client.namespace}"  # each name is logged once in a process
+    for name in (damaged, "release"):
+        client.plans.open(name, me="ada").close()
+        client.engine.execute(0, "HSET", f"{root(client)}plan:{name}", "updated", 1)
+    client.engine.execute(0, "HSET", f"{root(client)}plan:{damaged}", "snapshot", "gone", "size", 9)
+    client.memory.add("any entry")
+    client.engine.execute(0, "HSET", f"{root(client)}recorder:cursors", "plans", last_round_ms)
+
+    run_round(client, PlanSnapshotter())
+
+    assert len(client.memory.plan_snapshots("release")) == snapshots
+    assert (damaged in caplog.text) == bool(snapshots)

@@ -368,3 +368,114 @@ def test_the_token_of_another_agent_is_refused_and_renews_nothing(fleet: PlanFle
     assert (tasks.get(claim.id).lease_left_ms or 0) > 1_000_000
     for _ in range(2):
         tasks.claimed(claim.token, me="ada").release()
+
+
+def test_an_item_with_an_assignee_is_left_to_that_agent_who_takes_it_first(
+    fleet: PlanFleet,
+) -> None:
+    """Even before a more urgent one."""
+    ada = fleet.open("ada")
+    ada.update(
+        {"urgent": {"priority": "high"}, "bobs": {"assignee": "bob"}, "own": {"assignee": "ada"}}
+    )
+
+    assert [claim.args["item"] for claim in iter(ada.claim, None)] == ["own", "urgent"]
+    with raises_code("invalid-option", match="needs an item"):
+        ada.claim(again=True)
+
+
+def test_an_item_that_workers_run_cannot_be_claimed(fleet: PlanFleet) -> None:
+    """Nor while it still has such a run. Once that has ended, `again` replaces it."""
+    ada = fleet.open("ada")
+    ada.add("flow", flow={"name": "f", "tasks": {"t": {}}})
+    ada.start(ada.add("a", task="t"))
+    ada["a"].update(task=None)
+    for item in ("flow", "a"):
+        with raises_code("invalid-plan-edit", match="cannot be claimed"):
+            ada.claim(item)
+
+    finish_next(fleet)
+
+    assert claimed(ada, again=True).args["item"] == "a"
+
+
+def test_a_cycle_is_named_only_where_it_is_the_obstacle(fleet: PlanFleet) -> None:
+    """An item behind it just waits, and one in it that has ended needs `again` first."""
+    ada = fleet.open("ada")
+    ada.update(
+        {"a": {"after": ["b"], "status": "failed"}, "b": {"after": ["a"]}, "c": {"after": ["b"]}}
+    )
+
+    for item, reason in (("a", "has the status failed"), ("c", "comes after b")):
+        with pytest.raises(Conflict, match=reason):
+            ada.claim(item)
+
+
+@pytest.mark.parametrize("work", [{"task": "t"}, {"flow": {"name": "f", "tasks": {"t": {}}}}])
+def test_a_run_that_was_retried_meanwhile_is_not_replaced(fleet: PlanFleet, work: Any) -> None:
+    """The agent saw it failed. The item follows it again, and no second run is made."""
+    ada, runs = fleet.open("ada"), ItemRuns(fleet.engine, "p", 0)
+    handle = ada.start(ada.add("a", options={"max_attempts": 1}, **work))
+    claim = fleet.client.tasks.claim(me="eve")
+    assert claim
+    claim.fail("broken")
+    ada.refresh()
+    assert ada["a"].status == "failed"
+    slow = ItemStart("a", ada.history("a")[0].edit, replaces=handle.id)
+
+    (fleet.client.tasks if "task" in work else fleet.client.flows).retry(handle.id)
+    result = runs.start_task(slow, runs.task_request("t", None, {}))
+
+    assert (result.id, result.created) == (handle.id, False)
+    ada.refresh()
+    assert ada["a"].status == "queued"
+
+
+def test_a_slow_start_in_a_deleted_plan_is_refused(fleet: PlanFleet) -> None:
+    """Nothing would ever remove its entry."""
+    runs = ItemRuns(fleet.engine, "p", 0)
+
+    with raises_code("plan-not-found", match="was deleted"):
+        runs.start_task(ItemStart("a", "w#1"), runs.task_request("t", None, {}))
+    assert not fleet.client.tasks.list()
+
+
+def test_the_priority_of_an_item_is_no_obstacle_to_a_flow_with_its_own_options(
+    fleet: PlanFleet,
+) -> None:
+    """It orders the plan too. One that is given to the start would be ignored, and is refused."""
+    ada, flow = fleet.open("ada"), coordq.Flow("f")
+    flow.task("t")
+    ada.add("a", priority="high")
+
+    with raises_code("invalid-option", match="give priority to the Flow"):
+        ada.start("a", flow=flow, priority="low")
+    assert ada.start("a", flow=flow).created
+
+
+def test_an_item_is_blocked_when_only_an_approval_is_left_of_its_flow(fleet: PlanFleet) -> None:
+    """Until then its assignee is who works on it now, and not who finished last."""
+    ada, flow = fleet.open("ada"), coordq.Flow("f")
+    flow.approval("ship")
+    for key in "xy":
+        flow.task("t", key=key)
+    ada.start(ada.add("a"), flow=flow)
+    slow = fleet.client.tasks.claim(me="bob")
+    assert slow
+    finish_next(fleet)
+    ada.refresh()
+    assert (ada["a"].status, ada["a"].assignee) == ("running", "bob")
+
+    slow.finish()
+    ada.refresh()
+    assert ada["a"].status == "blocked"
+
+
+def test_all_runs_are_found_across_pages(fleet: PlanFleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A replica that opens later follows each of them."""
+    monkeypatch.setattr("coordq.coordination.plans.runs._sync.runner.PAGE", 2)
+    ada = fleet.open("ada")
+    for item in "abc":
+        ada.start(ada.add(item, task="t"))
+
+    assert ItemRuns(fleet.engine, "p", 0).started_after(0)[0] == ["a", "b", "c"]

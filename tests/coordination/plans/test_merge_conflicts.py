@@ -207,3 +207,146 @@ def test_long_first_characters_are_accepted() -> None:
 
     assert not (late := new_replica("cy")).merge([bob.full_delta()])
     assert late.plan["docs"].description == f"{text}!"
+
+
+def test_true_against_one_is_a_conflict() -> None:
+    """Python takes them for equal."""
+    ada, bob = pair()
+    ada.plan.register("r").set(1)
+    bob.plan.register("r").set(True)
+    exchange(ada, bob)
+
+    assert len(ada.conflicts()) == 1
+
+
+def test_copies_of_the_states_of_tasks_do_not_conflict() -> None:
+    """The next round of following corrects them."""
+    ada, bob = pair()
+    for one, status in ((ada, "running"), (bob, "done")):
+        with one.acting_as("task:1"):
+            one.plan["docs"].update(status=status)
+    exchange(ada, bob)
+
+    assert ada.conflicts() == []
+
+
+def test_a_write_that_loses_twice_is_one_conflict_with_the_value_that_stays() -> None:
+    """That is the same in whichever order the edits arrive."""
+    team = [new_replica(name) for name in ("ada", "bob", "cy")]
+    for lead, one in enumerate(team):
+        for _ in range(lead):
+            one.plan.counter("ticks").add()
+        one.plan.register("r").set(one.me)
+    exchange(*team)
+
+    for one in team:
+        assert lost(one) == [("fields.value", "cy", "ada"), ("fields.value", "cy", "bob")]
+
+
+@either_last
+def test_a_conflict_is_reported_once_both_its_edits_are_stored(last: int) -> None:
+    """Until then a trim may reverse which write is lost. Later unsent edits do not delay it."""
+    ada, bob = team = pair()
+    ahead(team[last])
+    for one in team:
+        one.plan["docs"].update(assignee=one.me)
+    ada.merge(send(bob))
+    assert ada.take_conflicts() == []
+
+    send(ada)
+    ada.plan.add("unsent")
+    assert [one.kept for one in ada.take_conflicts()] == [team[last].me]
+
+
+def test_conflicts_of_others_can_be_left_for_later() -> None:
+    """Their writers report them, unless they have died."""
+    (ada, bob), cy = pair(), new_replica("cy")
+    cy.merge([ada.full_delta()])
+    cy.plan["docs"].update(progress=1)
+    for one in (ada, bob):
+        one.plan["docs"].update(assignee=one.me)
+    exchange(ada, bob, cy)
+
+    assert len(ada.take_conflicts(own_items=True)) == len(bob.take_conflicts(own_items=True)) == 1
+    assert cy.take_conflicts(own_items=True) == []
+    assert len(cy.take_conflicts()) == 1
+
+
+def test_a_trim_keeps_the_newest_conflicts_and_the_start_of_long_values(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A snapshot stays small however many writes were lost."""
+    monkeypatch.setattr("coordq.coordination.plans.crdt.conflicts.KEPT_BYTES", 10_000)
+    ada, bob = pair()
+    for name in ("old", "new"):
+        for one in (ada, bob):
+            one.plan.register(name).set(one.me * 5000)
+    exchange(ada, bob)
+    trim(ada, bob)
+
+    (kept,) = ada.conflicts()
+    assert (kept.item, len(kept.lost), kept.lost[-3:]) == ("register/new", 4099, "...")
+
+
+def test_a_description_that_the_snapshot_has_already_is_not_set_again() -> None:
+    """That is no conflict, and would discard the splices that others are making."""
+    ada, bob = pair()
+    for one in (ada, bob):
+        one.plan["docs"].update(description="same")
+    trim(ada, bob)
+    ada.plan["docs"].text.append("!")
+    exchange(ada, bob)
+
+    assert (bob.plan["docs"].description, lost(bob)) == ("same!", [])
+
+
+def test_unsent_edits_of_a_text_are_repeated_on_the_text_of_the_snapshot() -> None:
+    """Nobody else has changed it."""
+    ada, bob = pair()
+    bob.plan["docs"].text.insert(0, "zero ")
+    trim(ada, bob)
+    exchange(ada, bob)
+
+    assert (ada.plan["docs"].description, lost(ada)) == ("zero one two three", [])
+
+
+@pytest.mark.parametrize("field", ["title", "description"])
+def test_a_conflict_that_is_still_unsent_at_the_next_trim_stays_as_it_is(field: str) -> None:
+    """It must not turn into a write, or into a conflict about itself."""
+    ada, bob = pair()
+    for one in (ada, bob):
+        one.plan["docs"].update(**{field: one.me})
+    trim(ada, bob)
+    ada.plan["docs"].update(title="again")
+    trim(ada, bob)
+    exchange(ada, bob)
+
+    assert lost(ada) == [(field, "ada", "bob")]
+
+
+def test_edits_of_an_item_that_a_trim_has_dropped_are_conflicts_except_for_reads() -> None:
+    """A declared read is no work that could be lost."""
+    ada, bob = pair()
+    bob.plan.add("source")
+    bob.plan["docs"].update(reads=["source"], labels=["old", "new"])
+    ada.plan.remove("docs")
+    trim(ada, bob)
+    exchange(ada, bob)
+
+    assert sorted(lost(ada)) == [("labels", None, "new"), ("labels", None, "old")]
+
+
+def test_a_forgotten_writer_does_not_add_a_removed_item_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Its addition had arrived, but the snapshot no longer says so."""
+    monkeypatch.setattr("coordq.coordination.plans.crdt.generation.WRITERS_KEPT", 1)
+    ada, bob = pair()
+    bob.plan.add("gone")
+    ada.merge([bob.full_delta()])
+    trim(ada)
+    ada.plan.remove("gone")
+    trim(ada, bob)
+    exchange(ada, bob)
+
+    assert ada.plan.ids() == ["docs"]

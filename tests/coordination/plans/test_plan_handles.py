@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
@@ -70,3 +71,21 @@ def test_a_refused_start_says_how_the_earlier_items_stand(plan: Plan) -> None:
 
     with pytest.raises(Conflict, match=r"a \(todo\), typo \(not in the plan\)"):
         plan.start("b")
+
+
+@pytest.mark.parametrize(("name", "needs"), [(1, ["a"]), (" ", ["a"]), ("beta", 1), ("beta", "a")])
+def test_a_milestone_needs_a_name_and_a_list_of_items(plan: Plan, name: Any, needs: Any) -> None:
+    """A single id would be taken apart into letters."""
+    plan.add("a")
+
+    with pytest.raises(InvalidInput, match="Milestone"):
+        plan.set_milestone(name, needs=needs)
+
+
+def test_a_milestone_is_removed_once(plan: Plan) -> None:
+    """A mistyped name must not look like a success."""
+    plan.set_milestone("beta", needs=[plan.add("a")])
+    plan.remove_milestone("beta")
+
+    with pytest.raises(NotFound, match="no milestone 'beta'"):
+        plan.remove_milestone("beta")

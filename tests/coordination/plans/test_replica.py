@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import json
 import subprocess
 import sys
 from collections.abc import Callable
@@ -13,12 +14,14 @@ from typing import Any
 
 import pytest
 
+from coordq import PlanChange
 from coordq.coordination.plans.crdt import generation, replica
 from coordq.coordination.plans.crdt.snapshot import read_snapshot
 from coordq.coordination.plans.plan_view import PlanView
-from coordq.errors import CoordqError, InvalidSetting, UnrecognizedData
+from coordq.errors import CoordqError, InvalidSetting, Refused, UnrecognizedData
 from tests.coordination.plans.replicas import exchange, new_replica, pair, send, trim
 from tests.forms import FULL
+from tests.raising import raises_code
 
 
 def sides(one: replica.Replica) -> list[tuple[Any, ...]]:
@@ -515,3 +518,236 @@ def test_two_cycles_of_one_edit_are_both_reported() -> None:
     ada.plan.update({item: {"after": [other]} for item, other in waits.items()})
 
     assert [one.kept for one in ada.take_conflicts()] == [["a", "b"], ["c", "d"]]
+
+
+MORE_BAD_INPUTS = {
+    "a field for after": (update(depends_on=["x"]), "did you mean 'after'"),
+    "a synonym of done": (update(status="Completed"), "give 'done'"),
+    "a status that is no name": (update(status="a b"), "a name such as"),
+    "a status that is no text": (update(status=1), "a name such as"),
+    "a role that is no name": (lambda plan: plan["docs"].update(role="a b"), "give a name"),
+    "after itself": (update(after=["docs"]), "other items"),
+    "a number as description": (update(description=1), "give text"),
+    "a number for labels": (update(labels=1), "list of texts"),
+    "a number among labels": (update(labels=["a", 1]), "list of texts"),
+    "a list for fields": (update(fields=["a"]), "give a dict"),
+    "a number as key": (update(fields={1: 1}), "a key of"),
+    "a key that is not valid text": (update(fields={"\ud800": 1}), "valid text"),
+    "a nested key that is not valid text": (update(fields={"a": {"\ud800": 1}}), "valid text"),
+    "nested bytes": (update(fields={"a": {"b": [b""]}}), "JSON"),
+    "65 bits": (update(fields={"a": -(2**64)}), "64 bits"),
+    "33 levels": (update(fields={"a": json.loads("[" * 33 + "]" * 33)}), "32 levels"),
+    "a read of no field": (lambda plan: plan.add("new", reads=["docs/staus"]), "'item/field'"),
+    "a number to insert": (lambda plan: plan["docs"].text.insert(0, 0), "give text"),
+    "a position before the text": (lambda plan: plan["docs"].text.insert(-1, "a"), "within its"),
+}
+
+
+@pytest.mark.parametrize(("call", "message"), MORE_BAD_INPUTS.values(), ids=MORE_BAD_INPUTS)
+def test_a_value_that_does_not_fit_its_field_is_explained(call: Any, message: str) -> None:
+    """The error says what to give instead."""
+    ada, _ = pair()
+
+    with raises_code(EDIT, match=message):
+        call(ada.plan)
+    assert ada.unsent == 0
+
+
+@pytest.mark.parametrize(
+    "edit",
+    [
+        [1.0, 0, ["docs", "title", "set", "a"]],
+        [0, 0, ["docs", "title", "set", "a"]],
+        [1, 0.5, ["docs", "title", "set", "a"]],
+        [1, -1, ["docs", "title", "set", "a"]],
+        [1, 0, ["a b", "title", "set", "a"]],
+        [1, 0, ["tree/a", "fields.a", "set", 1]],
+        [1, 0, ["docs", "title", "add", "a"]],
+        [1, 0, ["docs", "title", "increment", 1]],
+        [1, 0, ["docs", "title", "rotate", "a"]],
+        [1, 0, ["docs", "description", "set", 1, [""]]],
+        [1, 0, ["docs", "description", "set", "a", [1]]],
+        [1, 0, ["docs", "description", "set", "a", ["\ud800"]]],
+        [1, 0, ["docs", "description", "set", "a", ["", ""]]],
+    ],
+    ids=ascii,
+)
+def test_a_received_edit_is_checked_like_a_local_one(edit: list[Any]) -> None:
+    """Any process with access to Redis can write one."""
+    ada, bob = pair()
+    number, at_ms, write = edit
+    ada.generation.document.commit(json.dumps(["w", number, "eve", at_ms, write]), 0)
+
+    assert bob.merge([ada.full_delta()]) == 1
+    assert bob.digest() == ada.digest()
+
+
+def test_a_write_that_changes_nothing_is_no_edit() -> None:
+    """It could win against a concurrent change. But True is not 1."""
+    ada, bob = pair()
+    docs = ada.plan["docs"]
+    docs.fields["n"] = 1
+    exchange(ada, bob)
+
+    docs.update(title="Write the guide", description="one two three", fields={"n": 1})
+    docs.labels.discard("missing")
+    docs.text.append("")
+    assert ada.unsent == 0
+
+    docs.fields["n"] = True
+    assert docs.fields["n"] is True
+
+
+def test_an_update_replaces_labels_and_restores_defaults() -> None:
+    """A label that is given again stays."""
+    docs = pair()[0].plan["docs"]
+
+    docs.update(labels=["old", "new"], description=None, role="")
+
+    assert (list(docs.labels), docs.description, docs.role) == (["new", "old"], "", "")
+
+
+def test_handles_answer_odd_questions_like_python_collections() -> None:
+    """A shared value is no item, and an item is equal only to itself in the same replica."""
+    ada, bob = pair()
+    docs, other = ada.plan["docs"], ada.plan.add("other", fields={"1": 1})
+    odd: Any = [1]
+
+    assert [one in ada.plan for one in ("docs", "map/m", odd)] == [True, False, False]
+    assert [one in docs.labels for one in ("old", "new", odd)] == [True, False, False]
+    assert odd[0] not in other.fields
+    assert [docs == one for one in (ada.plan["docs"], other, bob.plan["docs"], "docs")] == [
+        True,
+        False,
+        False,
+        False,
+    ]
+    with pytest.raises(KeyError):
+        del other.fields["missing"]
+
+
+def test_the_handle_of_a_removed_item_refuses_edits() -> None:
+    """They would be lost without a word."""
+    ada, _ = pair()
+    docs = ada.plan["docs"]
+    ada.plan.remove(docs)
+
+    with raises_code("plan-item-not-found"):
+        docs.update(status="done")
+
+
+def test_unsent_edits_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A replica that is offline for long must not fill the memory."""
+    monkeypatch.setattr(replica, "UNSENT_MAX", 2)
+    counter = (ada := new_replica("ada")).plan.counter("n")
+    counter.add()
+    counter.add()
+
+    with pytest.raises(Refused, match="Call sync"):
+        counter.add()
+    send(ada)
+    counter.add()
+    assert counter.value == 3
+
+
+@pytest.mark.parametrize("trims", [0, 1, 2])
+def test_changes_are_ordered_by_what_their_writers_had_seen(trims: int) -> None:
+    """The answers are the same before a trim and after it."""
+    ada, bob, cy = (new_replica(name) for name in ("ada", "bob", "cy"))
+
+    def change(writer: replica.Replica, name: str) -> PlanChange:
+        return writer.plan.history(writer.plan.add(name))[0]
+
+    first, second = change(ada, "first"), change(ada, "second")
+    early, alone = change(bob, "early"), change(cy, "alone")
+    exchange(ada, bob, cy)
+    answer, unseen = change(bob, "answer"), change(ada, "unseen")
+    exchange(ada, bob, cy)
+    for _ in range(trims):
+        trim(ada, bob, cy)
+    last = change(cy, "last")
+    exchange(ada, bob, cy)
+    compare = ada.plan.compare
+
+    assert compare(first, first) == "same"
+    for earlier, later in ((first, second), (second, answer), (alone, unseen), (answer, last)):
+        assert (compare(earlier, later), compare(later, earlier)) == ("before", "after")
+    for one, other in ((first, early), (alone, early), (answer, unseen)):
+        assert compare(one, other) == compare(other, one) == "concurrent"
+
+
+def test_changes_of_different_generations_are_ordered_by_them() -> None:
+    """The writer of the older one has made no edit in the newer."""
+    ada, bob = pair()
+    trim(ada, bob)
+    bob.plan.add("later")
+    trim(bob, ada)
+    (older, *_), (newer,) = ada.plan.history("docs"), ada.plan.history("later")
+
+    assert (ada.plan.compare(older, newer), ada.plan.compare(newer, older)) == ("before", "after")
+
+
+def test_a_change_that_has_not_arrived_has_no_known_order() -> None:
+    """Nor has one that stands for edits which a trim has dropped."""
+    ada, bob = pair()
+    known = ada.plan.history("docs")[0]
+    not_a_change: Any = "docs"
+
+    for other in (bob.plan.history(bob.plan.add("unsent"))[0], replace(known, edit="")):
+        assert ada.plan.compare(known, other) == ada.plan.compare(other, known) == "unknown"
+    with raises_code("invalid-input", match="two changes"):
+        ada.plan.compare(known, not_a_change)
+
+
+def test_a_read_is_stale_when_its_source_is_removed_and_ends_with_its_reader() -> None:
+    """A field without a value is not the same as no item."""
+    ada, _ = pair()
+    reader = ada.plan.add("reader", reads=["docs/assignee"])
+    assert not reader.stale
+
+    ada.plan.remove("docs")
+    assert reader.stale
+
+    ada.plan.remove(reader)
+    assert ada.conflicts() == []
+
+
+def test_titles_are_similar_from_three_shared_words_of_four() -> None:
+    """One shared word fewer is no hint."""
+    ada = new_replica("ada")
+    titles = [
+        "export billing report",
+        "export billing report daily",
+        "export billing archive nightly",
+    ]
+    ada.plan.update({f"i{n}": {"title": title} for n, title in enumerate([*titles, "export"])})
+    ada.plan.add("longer", title="export billing report weekly europe asia")
+
+    assert [{one.item, one.other} for one in ada.conflicts()] == [{"i0", "i1"}]
+
+
+@pytest.mark.parametrize("text", [1, "\ud800"], ids=["a number", "a surrogate"])
+def test_an_item_of_a_snapshot_with_a_bad_text_is_left_out(text: object) -> None:
+    """Printing or storing it would fail in every reader."""
+    base = read_snapshot(pair()[0].snapshot())
+    line = json.loads(base.lines["docs"])
+    line[3] = text
+
+    damaged = replace(base, lines={"docs": json.dumps(line).encode()}).pack()
+
+    assert "docs" not in new_replica("cy", snapshot=damaged).plan
+
+
+def test_good_deltas_in_any_order_survive_a_forged_one_in_their_batch() -> None:
+    """It claims to come from the receiver, which fails the whole batch at first."""
+    (ada, bob), (twin, _) = pair(), pair()
+    good = []
+    for _ in range(3):
+        bob.plan.counter("n").add()
+        good += send(bob)
+    twin.plan.counter("n").add(100)
+
+    assert ada.merge([good[2], *send(twin), good[0]]) == 1
+    assert (ada.plan.counter("n").value, ada.generation.document.waiting) == (1, True)
+    assert ada.merge([good[1]]) == 0
+    assert (ada.plan.counter("n").value, ada.generation.document.waiting) == (3, False)

@@ -14,8 +14,10 @@ import pytest
 import coordq
 from coordq import CoordqError
 from coordq.base import clock
+from coordq.coordination.plans import calls
 from coordq.coordination.plans.replication._sync.storage import CHUNK_BYTES
-from coordq.errors import ClientClosed, InvalidOption, RedisUnreachable
+from coordq.errors import ClientClosed, InvalidOption, ReadOnly, RedisUnreachable
+from coordq.work.tasks.calls.read_only import set_read_only
 from tests.coordination.plans.plan_fleet import PlanFleet, settle
 from tests.raising import raises_code
 from tests.waiting import wait_until
@@ -230,3 +232,48 @@ def test_bad_input_is_refused(
         call(fleet.client.plans)
 
     assert (caught.value.code, fleet.keys("plan:p")) == (code, [])
+
+
+def test_opening_with_options_does_not_create_a_plan_that_must_exist(fleet: PlanFleet) -> None:
+    """It changes `trim_after` of one that does."""
+    with raises_code("plan-not-found"):
+        fleet.open("ada", create=False, trim_after=20)
+    assert fleet.keys() == []
+
+    fleet.open("ada")
+    fleet.open("bob", create=False, trim_after=20)
+    assert fleet.redis.hget(fleet.root + "plan:p", "trim_after") == b"20"
+
+
+def test_a_read_only_fleet_neither_creates_nor_trims_nor_detaches(fleet: PlanFleet) -> None:
+    """Conflicts can be read, unless edits that only this replica has would be missing."""
+    ada = fleet.open("ada")
+    ada.start(ada.add("a", task="t"))
+    claim = fleet.client.tasks.claim(me="eve")
+    assert claim
+    fleet.engine.run(set_read_only(0, by="ann", reason="a test"))
+
+    for call in (lambda: fleet.client.plans.open("new", me="ada"), lambda: ada.detach("a")):
+        with pytest.raises(ReadOnly):
+            call()
+    with pytest.raises(ReadOnly):
+        fleet.engine.run(calls.begin_trim(fleet.cursor(), "s"))
+    assert (ada.conflicts(), ada["a"].status) == ([], "running")
+    ada.add("b")
+    with pytest.raises(ReadOnly):
+        ada.conflicts()
+    with pytest.raises(ReadOnly):
+        ada.close()
+
+
+def test_a_stored_conflict_has_the_start_of_a_long_value(fleet: PlanFleet) -> None:
+    """Redis keeps a thousand of them."""
+    ada, bob = fleet.open("ada"), fleet.open("bob")
+    bob.go_offline()
+    ada.register("r").set("a" * 1000)
+    bob.register("r").set("b" * 1001)
+    bob.go_online()
+
+    (conflict,) = settle(ada, bob).conflicts()
+
+    assert {conflict.kept, conflict.lost} == {"a" * 1000, "b" * 1000 + "..."}

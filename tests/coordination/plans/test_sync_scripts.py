@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from coordq.coordination.plans import calls
-from coordq.engine.call import Call
+from coordq.engine.call import Call, NamedArguments, named_call
 from tests.coordination.plans.plan_fleet import PlanFleet
+from tests.coordination.plans.replicas import new_replica, send
 from tests.lost_reply import drop_next_reply, run_sync
 from tests.proxy import LossyProxy
 
@@ -80,3 +82,81 @@ def test_stored_conflicts_are_bounded(fleet: PlanFleet, size: int, kept: int) ->
 
     assert fleet.redis.llen(fleet.root + "plan-conflicts:p") == kept
     assert (fleet.info().conflicts, len(fleet.events("plan-conflicts-frequent"))) == (1200, 1)
+
+
+def test_a_replica_of_a_deleted_plan_changes_nothing_in_its_successor(fleet: PlanFleet) -> None:
+    """The new plan has the same name, and another id."""
+    run = fleet.engine.run
+    run(CREATE)
+    old = replace(NEW, id="old")
+    run(calls.stage_chunk(NEW, "s", 0, b"abc"))
+
+    run(calls.add_conflicts(old, [("a", "{}")]))
+    run(calls.add_conflicts(replace(NEW, snapshot_id="trimmed since"), [("a", "{}")]))
+
+    assert not run(calls.begin_trim(old, "s"))
+    assert not run(calls.stage_chunk(old, "s", 0, b"abc"))
+    assert not run(calls.finish_trim(old, "s", 1, 3))
+    assert (fleet.info().conflicts, fleet.info().generation) == (0, 0)
+
+
+def test_digests_are_compared_only_at_the_end_of_a_plan_that_exists(fleet: PlanFleet) -> None:
+    """A replica that is behind rightly differs."""
+    run = fleet.engine.run
+    assert not run(calls.compare_digest(NEW, "a", "ada"))
+    assert fleet.keys() == []
+
+    run(CREATE)
+    run(calls.exchange(NEW, b"delta", 1))
+    assert not any(run(calls.compare_digest(NEW, digest, "ada")) for digest in "ab")
+
+
+def test_plans_are_listed_across_pages_whatever_is_damaged(
+    fleet: PlanFleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An operator has to find a damaged plan to delete it."""
+    monkeypatch.setattr(calls, "LIST_PAGE", 2)
+    for name in "abc":
+        fleet.engine.run(calls.create(calls.PlanCursor(name, 0), name, calls.PlanOptions()))
+    for key in ("plan:a", "plan-deltas:b"):
+        fleet.redis.set(fleet.root + key, "another type")
+
+    listed = [(one.name, one.deltas, one.created_ms > 0) for one in fleet.client.plans.list()]
+
+    assert listed == [("a", 0, False), ("b", 0, True), ("c", 0, True)]
+
+
+def test_a_long_stream_is_read_in_pages_up_to_its_end(fleet: PlanFleet) -> None:
+    """No call holds Redis for long, and neither a load nor a sync stops after the first."""
+    ada, writer = fleet.open("ada"), new_replica("bob")
+    ada.go_offline()
+    start = fleet.cursor()
+    writer.plan.add("last")
+    with fleet.redis.pipeline() as pipeline:
+        for delta in [b""] * 256:
+            pipeline.xadd(fleet.root + "plan-deltas:p", {"d": delta})
+        pipeline.execute()
+    fleet.engine.run(calls.exchange(start, *send(writer), 1))
+
+    assert not fleet.engine.run(calls.exchange(start)).cursor.is_at_end
+    assert fleet.client.plans.get("p").ids() == ["last"]
+    ada.go_online()
+    assert ada.ids() == ["last"]
+
+
+def test_the_oldest_snapshots_in_the_memory_are_surplus_a_hundred_at_a_time(
+    fleet: PlanFleet,
+) -> None:
+    """Each is of another plan, so only their number counts."""
+    fleet.redis.zadd(fleet.root + "memory:plan-snapshots", {f"e{n} p{n} 1": n for n in range(300)})
+    args: NamedArguments = {
+        "row": "",
+        "per_plan": 1,
+        "kept_max": 150,
+        "room": 1000,
+        "forgotten": [],
+    }
+
+    surplus = fleet.engine.run(named_call("plans/record_snapshot", 0, args, list))
+
+    assert surplus == [b"e%d p%d 1" % (n, n) for n in range(149, 49, -1)]
