@@ -15,15 +15,21 @@ from pathlib import Path
 import pytest
 
 import coordq
-from coordq.coordination.gossip.keyring import Keyring, new_key, read_keyring
+from coordq.coordination.gossip.key_rotation import rotate_key
+from coordq.coordination.gossip.keyring import Keyring, new_key, read_keyring, write_keyring
 from coordq.coordination.gossip.local_member import LocalMember
 from coordq.coordination.gossip.node import GossipNode
+from coordq.coordination.gossip.services import ProcessMember
+from coordq.engine.async_engine import open_async_engine
 from coordq.errors import ClientClosed, GossipUnreachable, PayloadTooLarge
+from coordq.fleet.supervisor.settings import SupervisorSettings
 from coordq.interfaces.cli.doctor.coordination_checks import check_versions
+from coordq.work.process.gossip import GossipStatus
 from tests.coordination.gossip.conftest import ANY_PORT, NewMember, wait_for_event
 from tests.fixtures.commands import Shell
 from tests.pages import DOCS
 from tests.proxy import LossyProxy
+from tests.raising import raises_code
 from tests.waiting import wait_until, wait_until_async
 
 NO_REDIS = "redis://127.0.0.1:1"
@@ -233,6 +239,9 @@ def test_bad_input_of_commands(
         (lambda gossip: gossip.broadcast("\ud800"), "invalid-message", "valid Unicode"),
         (lambda gossip: gossip.set_metadata(load=7), "invalid-option", "printable text"),
         (lambda gossip: gossip.set_metadata(kind="worker"), "invalid-option", "cannot be set"),
+        (lambda gossip: gossip.set_metadata(**{"": "a"}), "invalid-option", "cannot be set"),
+        (lambda gossip: gossip.set_metadata(**{"a\n": "a"}), "invalid-option", "cannot be set"),
+        (lambda gossip: gossip.set_metadata(zone="a\n"), "invalid-option", "printable text"),
         (lambda gossip: gossip.broadcast("ü" * 129), "payload-too-large", "256 bytes, not 258"),
         (lambda gossip: gossip.events(timeout=-1), "invalid-time", "timeout"),
     ],
@@ -279,3 +288,92 @@ def test_the_example_of_the_guide(
     runpy.run_path(str(DOCS / "examples/coordination/members.py"))
 
     assert "a alive 0.50" in capsys.readouterr().out
+
+
+def test_a_client_joins_when_it_begins_to_read_events(
+    new_member: NewMember, namespace: str
+) -> None:
+    """Without a timeout it reads on. Metadata that is set to None is removed."""
+    other = new_member("a", capabilities="gpu")
+    with coordq.connect_gossip(other.node.address, namespace=namespace) as gossip:
+        list(gossip.events(timeout=0))
+        events = gossip.events()
+        gossip.set_metadata(zone="us", plan="p")
+        gossip.set_metadata(plan=None)
+        other.update_metadata({"load": "1"})
+
+        assert next(one for one in events if one.kind == "member-updated").member.name == "a"
+        assert [one.name for one in gossip.members(capability="gpu")] == ["a"]
+        assert gossip.members(zone="us")[0].metadata == {"kind": "client", "zone": "us"}
+
+
+def test_a_member_that_has_left_is_not_waited_for_and_is_forgotten_in_time(
+    new_member: NewMember, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It would hold up each rotation of the key."""
+    member = new_member("a")
+    new_member("b", member).close()
+    wait_until(lambda: [one for one in member.members(gone=True) if not one.live])
+
+    assert not any(one.state == "left" for one in member.query(0)[1])
+    monkeypatch.setattr("coordq.coordination.gossip.local_member.GONE_S", 0)
+    assert [one.name for one in member.members(gone=True)] == ["a"]
+
+
+def test_a_member_whose_seeds_do_not_answer_says_that_it_is_alone(
+    new_member: NewMember, caplog: pytest.LogCaptureFixture
+) -> None:
+    """It would otherwise look like a healthy fleet of one."""
+    new_member("a").set_seeds(["127.0.0.1:1"])
+
+    wait_until(lambda: "this member is alone" in caplog.text)
+
+
+def test_a_key_from_the_environment_cannot_be_rotated(
+    new_member: NewMember, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Running members could not learn of the new one."""
+    monkeypatch.delenv("COORDQ_GOSSIP_KEY_FILE")
+    monkeypatch.setenv("COORDQ_GOSSIP_KEY", new_key())
+    member = new_member("a")
+    member.reload_keys()
+
+    with raises_code("invalid-setting", match="Put it into a file"):
+        rotate_key(member, timeout_s=60, on_progress=print)
+
+
+def test_a_rotation_stops_when_somebody_else_changes_the_file(
+    new_member: NewMember, key_file: Path
+) -> None:
+    """Two at once could drop a key that members still send with."""
+    other = Keyring(new_key())
+
+    with raises_code("conflict", match="one rotation at a time"):
+        rotate_key(
+            new_member("a"), timeout_s=60, on_progress=lambda _: write_keyring(key_file, other)
+        )
+
+    assert read_keyring(key_file) == other
+
+
+async def test_a_worker_says_once_which_capabilities_do_not_fit(
+    url: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Before it is a member it has no address and no events; later it can ask for all members."""
+    monkeypatch.setattr("coordq.coordination.gossip.services.STATUS_S", 0.001)
+    options = SupervisorSettings(gossip=ANY_PORT)
+    process, rounds = ProcessMember(options, name="a", kind="worker"), list[None]()
+
+    def status() -> GossipStatus:
+        rounds.append(None)
+        return GossipStatus(cut_off=False, capabilities=["a" * 200, "b" * 200])
+
+    assert (process.info, process.events(from_start=True)) == ({}, [])
+    async with await open_async_engine(url) as engine, process.running(engine):
+        process.publish(status)
+        await wait_until_async(lambda: len(rounds) > 2)
+        process.events(from_start=False)
+        (joined,) = process.events(from_start=True)
+
+    assert joined.member.metadata["capabilities"] == "a" * 200 + ",..."
+    assert caplog.text.count("too many capabilities") == 1

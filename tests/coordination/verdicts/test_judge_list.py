@@ -7,10 +7,12 @@ import os
 import stat
 import subprocess
 import sys
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 from click.testing import CliRunner, Result
@@ -18,8 +20,12 @@ from click.testing import CliRunner, Result
 import coordq
 from coordq.coordination.verdicts.judges._sync.api import JudgesAPI
 from coordq.coordination.verdicts.judges.files import read_judge_list, read_key, write_judge_list
+from coordq.coordination.verdicts.judges.judge import set_up_dev_judges
 from coordq.coordination.verdicts.protocol.messages import Phase
+from coordq.coordination.verdicts.protocol.signing_key import SigningKey
 from coordq.interfaces.cli.root import cli
+from tests.coordination.consensus.stand_in_etcd import StandInEtcd
+from tests.coordination.consensus.stand_in_etcd import stand_in as stand_in  # noqa: PLC0414 - a fixture
 from tests.coordination.consensus.stores import start_cluster
 from tests.coordination.verdicts.simulator import (
     KEYS,
@@ -246,3 +252,97 @@ def test_bad_input_is_refused(words: str, code: str, message: str) -> None:
     assert message in error["message"]
     assert SECRET not in result.output
     assert read_judge_list("list") == list_of(4)
+
+
+def test_a_change_that_was_made_already_makes_no_new_version() -> None:
+    """Operators repeat a command whose reply was lost, and each version restarts open decisions."""
+    listed = list_of(4)
+
+    assert listed.admit(judge_info(0), OPERATOR) == listed
+    assert listed.readmit("j0", OPERATOR) == listed
+    assert listed.replace_key("j0", KEYS[0].public_key, OPERATOR) == listed
+
+
+def test_a_judge_may_leave_a_list_that_is_still_being_filled() -> None:
+    """It decides nothing yet."""
+    assert len(list_of(3).remove("j0", OPERATOR).judges) == 2
+    with raises_code("too-few-judges"):
+        list_of(4).remove("j0", OPERATOR)
+
+
+MISTAKES: dict[str, tuple[Callable[[Any], object], str]] = {
+    "a number as owner": (lambda odd: replace(judge_info(0), owner=odd), "invalid-option"),
+    "a space around an owner": (lambda _: replace(judge_info(0), owner="ann "), "invalid-option"),
+    "a number as public key": (
+        lambda odd: replace(judge_info(0), public_key=odd),
+        "invalid-signing-key",
+    ),
+    "a number as seed": (SigningKey, "invalid-signing-key"),
+    "a short seed": (lambda _: SigningKey(b"short"), "invalid-signing-key"),
+    "a mistyped operator": (
+        lambda _: coordq.JudgeList.decode(list_of(4).encode(), "ab"),
+        "invalid-signing-key",
+    ),
+}
+
+
+@pytest.mark.parametrize(("mistake", "code"), MISTAKES.values(), ids=MISTAKES)
+def test_keys_and_owners_are_checked(mistake: Callable[[Any], object], code: str) -> None:
+    """With a space, one owner could pass for two."""
+    with raises_code(code):
+        mistake(7)
+
+
+def test_a_list_has_a_limited_length() -> None:
+    """Each certificate contains it."""
+    with raises_code("invalid-judge-list", match="at most 256"):
+        replace(list_of(4), judges=(judge_info(0),) * 257)
+
+
+def test_a_list_in_etcd_is_trusted_only_with_its_operator_and_never_goes_back(
+    redis_url: str, stand_in: StandInEtcd, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Any worker can write there. A stale read gives the newest list that the client has seen."""
+    monkeypatch.delenv("COORDQ_JUDGES_FILE")
+    with (
+        coordq.connect(redis_url, consensus=stand_in.url) as operator,
+        coordq.connect(redis_url, consensus=stand_in.url) as client,
+    ):
+        with raises_code("judge-not-found"):
+            client.judges.list(stale=True)
+        operator.judges.create(key="op")
+        with raises_code("invalid-setting", match="COORDQ_OPERATOR_PUBLIC_KEY"):
+            client.judges.list(stale=True)
+        client.judges.list(operator_public_key=OPERATOR.public_key)
+        backup = dict(stand_in.pairs)
+        operator.judges.admit("eve", NEW, owner="eve", key="op")
+        assert client.judges.list(stale=True).version == 2
+
+        for restored in ({}, backup):
+            stand_in.pairs = restored
+            assert client.judges.list(stale=True).version == 2
+        with raises_code("invalid-judge-list", match="older than version 2"):
+            client.judges.list()
+
+
+def test_only_evidence_excludes_a_judge(client: coordq.Client) -> None:
+    """The error names the way to remove one without."""
+    name: Any = "j0"
+
+    with raises_code("invalid-evidence", match="use `remove`"):
+        client.judges.exclude(name, key="op")
+
+
+def test_the_judges_for_development_keep_their_keys_and_replace_no_real_list(
+    tmp_path: Path,
+) -> None:
+    """Their journals belong to those keys."""
+    files = set_up_dev_judges(file := tmp_path / "dev", "main")
+    first = read_judge_list(file)
+    assert set_up_dev_judges(file, "main") == files
+
+    file.unlink()
+    set_up_dev_judges(file, "main")
+    assert read_judge_list(file) == first
+    with raises_code("conflict", match="was not made by"):
+        set_up_dev_judges(Path("list"), "main")

@@ -218,3 +218,55 @@ def test_a_damaged_journal_is_not_replaced(tmp_path: Path) -> None:
 
     with pytest.raises(errors.InvalidSetting, match="cannot be used"):
         JudgeJournal(tmp_path / "journal")
+
+
+@pytest.mark.parametrize(("count", "size", "entries"), [(64, 1, 1), (65, 1, 2), (2, 256 * 1024, 2)])
+async def test_an_honest_judge_splits_what_readers_would_refuse(
+    redis_url: str, namespace: str, count: int, size: int, entries: int
+) -> None:
+    """All its messages arrive."""
+    async with await open_async_engine(redis_url, namespace=namespace) as engine:
+        await JudgeStreams(engine, "default").append("ann", [(SIGNED, bytes(size))] * count)
+
+        stored = await engine.execute(0, "XRANGE", stream(namespace, "ann"), "-", "+")
+
+    assert (len(stored), sum(len(fields) for _, fields in stored)) == (entries, 2 * count)
+
+
+@pytest.mark.parametrize("fields", [["m", "1"] * 65, ["m", "x" * 100]], ids=["many", "large"])
+async def test_a_judge_that_writes_too_large_an_entry_is_not_read(
+    redis_url: str, namespace: str, monkeypatch: pytest.MonkeyPatch, fields: list[str]
+) -> None:
+    """The others still are."""
+    monkeypatch.setattr(judge_streams, "ENTRY_BYTES_MAX", 100 if len(fields) == 2 else 1000)
+    monkeypatch.setattr(judge_streams, "LOOK_BACK_MS", 600_000)
+    async with await open_async_engine(redis_url, namespace=namespace) as engine:
+        streams = JudgeStreams(engine, "default")
+        streams.follow(["ann", "bob"])
+        await engine.execute(0, "XADD", stream(namespace, "ann"), "*", *fields)
+        await streams.append("bob", [(SIGNED, b"vote")])
+
+        assert await streams.read() == [("bob", SIGNED, b"vote")]
+
+
+async def test_a_key_of_another_type_or_size_is_skipped_and_then_deleted(
+    redis_url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """One such key fails every read. In place of the requests it is an error."""
+    monkeypatch.setattr(judge_streams, "STREAM_BYTES_MAX", 50_000)
+    requests = verdict_keys.verdict_requests(keys.root(namespace, 0), "default")
+    async with await open_async_engine(redis_url, namespace=namespace) as engine:
+        streams = JudgeStreams(engine, "default")
+        streams.follow(["ann", "bob", "cy"])
+        await engine.execute(0, "SET", stream(namespace, "ann"), "no stream")
+        assert await streams.read() == []
+        await engine.execute(0, "SET", requests, "no stream")
+        with pytest.raises(errors.UnrecognizedData):
+            await streams.read()
+        for judge, size in (("bob", 100_000), ("cy", 1)):
+            await streams.append(judge, [(SIGNED, bytes(size))])
+
+        await streams.trim()
+
+        left = await engine.execute(0, "KEYS", stream(namespace, "*"))
+        assert left == [stream(namespace, "cy").encode()]

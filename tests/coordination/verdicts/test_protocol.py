@@ -12,6 +12,7 @@ import pytest
 
 from coordq import Certificate, Evidence, JudgeList
 from coordq.coordination.verdicts.protocol.decision import Decision, quorum_size
+from coordq.coordination.verdicts.protocol.encoding import VALUE_BYTES_MAX
 from coordq.coordination.verdicts.protocol.judge_machine import JudgeMachine
 from coordq.coordination.verdicts.protocol.judge_record import JudgeRecord, choose_judges
 from coordq.coordination.verdicts.protocol.messages import JUDGES_MAX, Phase, VoteMessage
@@ -284,3 +285,90 @@ def test_judges_on_one_model_are_warned_of() -> None:
 
     assert "All 4 agents have the model 'm1'" in decision.warnings[0]
     assert not decision_of().warnings
+
+
+def test_what_is_too_large_is_refused_before_it_is_read() -> None:
+    """A liar must not be able to keep honest judges busy."""
+    decision, too_long = decision_of(4, "equal"), b"1" * (VALUE_BYTES_MAX + 1)
+    vote = vote_of(decision, Phase.ANSWER, 0, b"1")
+    long_proof = VoteMessage(decision.id, vote, (vote,) * (2 * JUDGES_MAX + 1), b"1").encode()
+
+    for data in (long_proof, message(decision, Phase.ANSWER, 0, too_long)):
+        with pytest.raises(ValueError, match="too long"):
+            VoteMessage.decode(data)
+    with raises_code("payload-too-large"):
+        replace(decision, arguments=too_long)
+    with raises_code("invalid-certificate", match="more than 4,194,304 bytes"):
+        Certificate.decode(4 * too_long)
+
+
+def test_a_judge_whose_answer_is_too_large_votes_that_it_has_none() -> None:
+    """The others would refuse its message, and take it for a forger."""
+    machine = JudgeMachine(decision_of(4, "equal"), KEYS[0])
+
+    (sent,) = machine.answered(b"1" * (VALUE_BYTES_MAX + 1), 0).send
+
+    assert VoteMessage.decode(sent).value is None
+
+
+def test_a_judge_signs_nothing_with_a_key_or_a_journal_that_is_not_its_own() -> None:
+    """From such a journal it would not know what it has signed."""
+    decision = decision_of()
+    forged = vote_of(decision, Phase.PREPARE, 0, b"1")._replace(signature=bytes(64))
+
+    with raises_code("invalid-signing-key"):
+        JudgeMachine(decision, KEYS[9])
+    for record in (
+        message(decision, Phase.PREPARE, 1, b"1"),
+        VoteMessage(decision.id, forged).encode(),
+    ):
+        with pytest.raises(UnrecognizedData):
+            JudgeMachine(decision, KEYS[0], [record])
+
+
+def test_a_plain_vote_cannot_smuggle_others_in() -> None:
+    """Nothing would check their signatures."""
+    decision = decision_of()
+    forged = vote_of(decision, Phase.PREPARE, 1, b"1")._replace(signature=bytes(64))
+    data = VoteMessage(decision.id, vote_of(decision, Phase.PREPARE, 0, b"1"), (forged,), b"1")
+
+    assert VoteTally(decision).receive(data.encode()) is None
+
+
+def test_a_judge_that_was_not_asked_does_not_stand_in_for_a_silent_one() -> None:
+    """It can pass on the votes of others."""
+    tally = VoteTally(decision := decision_of(4, "equal"))
+    for judge in range(3):
+        tally.receive(message(decision, Phase.ANSWER, judge, b"1"), "j9")
+
+    assert (tally.outcome, tally.all_voted) == ("decided", False)
+
+
+def test_votes_of_different_views_are_no_contradiction() -> None:
+    """Honest judges sign such."""
+    first, second = (vote_of(decision_of(), Phase.PREPARE, 0, b"1", view) for view in (0, 1))
+
+    assert not first.contradicts(second)
+
+
+def test_a_certificate_of_an_earlier_list_is_read_with_that_list() -> None:
+    """It stays valid after another judge was admitted."""
+    later = list_of(4).admit(judge_info(4), OPERATOR)
+
+    certificate = Certificate.decode(certificate_of(decision_of()).encode(), later)
+
+    certificate.verify(later)
+    assert certificate.decision.judge_list.version == 1
+
+
+def test_a_request_must_name_the_version_of_the_list_too() -> None:
+    """The right digest does not make up for it."""
+    request = json.dumps(decision_of().to_json() | {"list_version": 2}).encode()
+
+    with raises_code("invalid-decision", match="another list"):
+        Decision.decode(request, list_of(4))
+
+
+def test_a_judge_without_opinions_has_no_agreement() -> None:
+    """Zero would say that it always dissents."""
+    assert [JudgeRecord(agreed=n, disagreed=n).agreement for n in (0, 1)] == [None, 0.5]

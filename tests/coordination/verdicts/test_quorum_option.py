@@ -2,16 +2,26 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 import pytest
 
 from coordq import Agent, CoordqError, Quorum, TaskOptions
-from coordq.coordination.verdicts.model import is_answer, to_dissent_views
+from coordq.coordination.verdicts.model import (
+    JSON_BYTES_MAX,
+    VerdictRequest,
+    is_answer,
+    read_dissent,
+    to_dissent_views,
+    write_header,
+)
 from coordq.coordination.verdicts.protocol.vote_tally import Dissent
 from coordq.work.handlers.context_protocols import SpawnRequest
 from coordq.work.handlers.spawn import spawn_digest
+from coordq.work.tasks.ambiguous_values import HEADER
 from coordq.work.tasks.options import make_template
+from tests.raising import raises_code
 
 
 @pytest.mark.parametrize(
@@ -103,3 +113,48 @@ def test_verdicts_on_different_tasks_are_different_children() -> None:
 
     assert digest("review", Quorum()) == digest("review", Quorum(timeout=5))
     assert digest("review", Quorum()) != digest("audit", Quorum())
+
+
+def test_capabilities_cannot_choose_judges() -> None:
+    """They would only choose the worker that collects the votes."""
+    with raises_code("invalid-option", match="quorum's group"):
+        Quorum().as_task("review", capabilities=["gpu"])
+
+
+def test_judges_are_asked_with_all_that_changes_what_a_handler_gets() -> None:
+    """That includes how ambiguous values are read, up to 200 KiB in all."""
+    headers = write_header("review", Quorum())
+    request = VerdictRequest.of(headers | {HEADER: "x"}, {})
+    longest = "x" * (JSON_BYTES_MAX - len('{"a":""}'))
+
+    assert json.loads(request.arguments or b"") == {HEADER: "x"}
+    assert VerdictRequest.of(headers, None).arguments is None
+    assert VerdictRequest.of(headers, {"a": longest}).arguments
+    with raises_code("payload-too-large"):
+        VerdictRequest.of(headers, {"a": longest + "x"})
+
+
+@pytest.mark.parametrize(
+    ("value", "fits"), [(b'{"a":1}', True), (b'{"a": 1}', False), (None, False)]
+)
+def test_an_answer_has_one_spelling(value: bytes | None, *, fits: bool) -> None:
+    """Votes are compared by its hash."""
+    assert is_answer(value) == fits
+
+
+def test_dissent_beyond_its_room_is_listed_without_values() -> None:
+    """No liar can make a verdict too large to store."""
+    large = json.dumps("x" * 40_000).encode()
+
+    views = to_dissent_views(tuple(Dissent(f"j{n}", "answered", 0, large) for n in range(2)))
+
+    assert [view.value is None for view in views] == [False, True]
+
+
+def test_damaged_dissent_is_left_out() -> None:
+    """Any worker can write it, and it must not spoil a valid verdict."""
+    good = {"judge": "j0", "kind": "failed", "view": 0}
+    damaged = [7, *(good | {field: None} for field in good)]
+
+    assert [view.judge for view in read_dissent([*damaged, good])] == ["j0"]
+    assert read_dissent(7) == ()
