@@ -22,9 +22,12 @@ from coordq.errors import (
     CoordqError,
 )
 from coordq.testing import run_burst
+from tests.coordination.consensus.stand_in_etcd import StandInEtcd
+from tests.coordination.consensus.stand_in_etcd import stand_in as stand_in  # noqa: PLC0414 - a fixture
 from tests.pages import read_page
+from tests.raising import raises_code
 from tests.servers import Server
-from tests.waiting import wait_until
+from tests.waiting import wait_until, wait_until_async
 
 one_store = pytest.mark.parametrize("store_kind", ["redis"], indirect=True)
 
@@ -239,3 +242,20 @@ def test_the_examples_of_the_guide_run(
         exec(code, {"client": client})  # noqa: S102 - our own page
 
         assert client.consensus.log("releases").last_index() == 3
+
+
+async def test_closing_interrupts_a_call_which_differs_from_cancelling_it(
+    stand_in: StandInEtcd,
+) -> None:
+    """The caller that was not cancelled gets an error, and so does each later call."""
+    stand_in.fail("etcdserver: no leader", "range")
+    async with coordq.connect_consensus_async(stand_in.url, timeout=60) as consensus:
+        cancelled, interrupted = (asyncio.create_task(consensus.get("k")) for _ in range(2))
+        await wait_until_async(lambda: stand_in.sent("range"))
+        cancelled.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await cancelled
+
+    for call in (interrupted, consensus.get("k")):
+        with raises_code("client-closed"):
+            await call

@@ -271,27 +271,29 @@ def test_bad_input_is_refused(
     assert not client.engine.run(recorder_settings.get_settings()).active
 
 
-def test_a_rule_for_the_agent_skips_events_without_one(client: Client) -> None:
-    """They must not become global."""
+def test_a_rule_for_the_agent_skips_events_without_one(
+    client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    """They must not become global, and are no damage to be logged."""
     client.memory.set_rule("own", ["cancelled"], scope="agent")
     client.tasks.cancel(client.tasks.enqueue("deploy").id)
     record_all(client)
 
     assert kept(client) == []
+    assert "cannot be read" not in caplog.text
 
 
 def test_an_event_is_not_given_the_error_of_another_run(client: Client) -> None:
-    """The leader reads the record later. It has only the last error, also after a success."""
-    client.memory.set_rule("all", ["retrying", "succeeded"])
-    client.tasks.enqueue("deploy")
-    for error in ("first", "second"):
+    """The leader reads the record later, and that has only the last error."""
+    client.memory.set_rule("all", ["retrying"])
+    client.tasks.enqueue("deploy", max_attempts=9)
+    for error in ("first", "second", "third", "last"):
         claim(client, "ada").fail(error, delay=0)
-    claim(client, "ada").finish()
     record_all(client)
 
-    contents = [entry.content for entry in client.memory.search(limit=9)]
-    assert "Task deploy succeeded" in contents
-    assert contents.count("Task deploy failed and is tried again") == 2
+    entries = sorted(client.memory.search(), key=lambda entry: entry.data["version"])
+    assert entries[0].content == "Task deploy failed and is tried again"
+    assert entries[-1].content.endswith("last")
 
 
 def test_a_trace_lists_the_latest_attempts_also_when_the_record_is_gone(

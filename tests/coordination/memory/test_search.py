@@ -285,3 +285,12 @@ def test_one_call_embeds_no_further_batch_beyond_its_time_or_size(
 
     monkeypatch.setattr(f"{module}.{limit}", value)
     assert len(embedder.embed_rows(rows)) == BATCH
+
+
+@pytest.mark.parametrize("name", ["none", "some/model"])
+def test_no_model_is_loaded_by_choosing_one(name: str) -> None:
+    """The name of a model is not checked against a list, and "none" never loads."""
+    embedder = MemoryEmbedder(name)
+
+    assert (embedder.enabled, embedder.name) == (name != "none", "")
+    assert embedder.enabled or not embedder.try_load()

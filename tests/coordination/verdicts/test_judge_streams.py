@@ -270,3 +270,22 @@ async def test_a_key_of_another_type_or_size_is_skipped_and_then_deleted(
 
         left = await engine.execute(0, "KEYS", stream(namespace, "*"))
         assert left == [stream(namespace, "cy").encode()]
+
+
+async def test_a_worker_that_was_idle_skips_what_judges_wrote_meanwhile(
+    redis_url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Those votes are for the decisions of other workers, and would use up the allowance."""
+    async with await open_async_engine(redis_url, namespace=namespace) as engine:
+        streams = JudgeStreams(engine, "default")
+        streams.follow(["ann"])
+        monkeypatch.setattr(judge_streams, "LOOK_BACK_MS", clock.redis_now_ms() - 600_000)
+        await engine.execute(0, "XADD", stream(namespace, "ann"), "9000000-0", "m", "read")
+        assert await streams.read() == [("ann", SIGNED, b"read")]
+        await engine.execute(0, "XADD", stream(namespace, "ann"), "9000001-0", "m", "old")
+        await streams.append("ann", [(SIGNED, b"new")])
+        monkeypatch.setattr(judge_streams, "LOOK_BACK_MS", 600_000)
+
+        streams.skip_to_now()
+
+        assert await streams.read() == [("ann", SIGNED, b"new")]

@@ -11,6 +11,7 @@ import pytest
 
 from coordq import Client, connect_async
 from coordq.base.background_tasks import cancel_and_wait
+from coordq.coordination.consensus.election import LeaderInfo
 from coordq.coordination.consensus.majority_guard import MajorityGuard
 from coordq.coordination.consensus.model import Register
 from coordq.coordination.consensus.store_election import StoreElection
@@ -21,6 +22,8 @@ from coordq.fleet.supervisor.leader_service import LeadershipTerm
 from tests.coordination.consensus.fleet.binding import confirmation, expire_leader
 from tests.coordination.consensus.stand_in_etcd import StandInEtcd
 from tests.coordination.consensus.stand_in_etcd import stand_in as stand_in  # noqa: PLC0414 - a fixture
+from tests.coordination.consensus.stores import opened
+from tests.proxy import LossyProxy
 from tests.waiting import wait_until_async
 
 
@@ -43,12 +46,12 @@ class Terms(list[LeadershipTerm]):
 
 @asynccontextmanager
 async def candidate(
-    url: str, store_url: str, name: str
+    url: str, store_url: str, name: str, lease_ms: int = 600_000
 ) -> AsyncIterator[tuple[StoreElection, Terms]]:
     async with await connect_async(url) as client:
         terms = Terms()
         election = StoreElection(
-            client.engine, store_url, candidate=LeaderCandidate(name, 600_000), callbacks=terms
+            client.engine, store_url, candidate=LeaderCandidate(name, lease_ms), callbacks=terms
         )
         running = asyncio.create_task(election.run())
         try:
@@ -124,6 +127,26 @@ async def test_a_leader_binds_every_shard_and_announces_the_present_voters(
     assert caplog.text.count("etcd uses 60%") == 1
 
 
+async def test_a_leader_that_redis_no_longer_answers_gives_up_its_place_in_the_store(
+    proxy: LossyProxy, namespace: str, stand_in: StandInEtcd
+) -> None:
+    """It could renew its lease there for ever, and keep out those that reach Redis."""
+    async with (
+        opened(stand_in.url) as store,
+        candidate(f"{proxy.url}?ns={namespace}", stand_in.url, "ann", 1000) as (ann, terms),
+    ):
+
+        async def has_resigned() -> bool:
+            register = await store.read(f"{namespace}/fleet/leader/supervisors", timeout_s=60)
+            return not LeaderInfo.decode(register, key="").holder
+
+        await wait_until_async(lambda: terms)
+        proxy.refuse()
+        await wait_until_async(lambda: ann.term is None)
+        await wait_until_async(has_resigned)
+        proxy.accept()
+
+
 async def test_a_supervisor_of_another_store_does_not_campaign(
     client: Client, url: str, stand_in: StandInEtcd
 ) -> None:
@@ -150,7 +173,7 @@ async def test_a_fleet_is_read_only_while_nobody_reaches_a_majority(
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The process that finds this says so, and ends the mode when the voters are back."""
+    """The process that finds this says so. Any that reaches the voters ends the mode."""
     monkeypatch.setattr("coordq.coordination.consensus.majority_guard.GRACE_MS", 50)
     bind_without_leader(client, stand_in)
     stand_in.fail("etcdserver: no leader", "range")
@@ -164,8 +187,9 @@ async def test_a_fleet_is_read_only_while_nobody_reaches_a_majority(
         await wait_until_async(lambda: "the fleet is read-only" in caplog.text)
         await wait_until_async(is_read_only)
 
-        stand_in.faults.clear()
-
+    stand_in.faults.clear()
+    monkeypatch.setattr("coordq.coordination.consensus.majority_guard.GRACE_MS", 60_000)
+    async with guarded(url, stand_in.url):
         await wait_until_async(lambda: not is_read_only())
 
 
