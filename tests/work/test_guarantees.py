@@ -158,7 +158,8 @@ async def test_a_fleet_that_lacks_most_of_its_workers_still_runs_tasks(
                 await wait_until_async(is_read_only)
             else:
                 assert job.enqueue(client).result(timeout=60) == "done"
-def test_a_schedule_in_code_follows_the_live_workers(client: Client) -> None:
+
+
 def test_a_schedule_in_code_follows_the_live_workers(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -356,6 +356,8 @@ def test_a_call_without_arguments_has_no_key() -> None:
     """The error names the parameter."""
     with pytest.raises(InvalidArguments, match="'n': it is missing"):
         fill_keys("job", None, {"unique": template("{n}", n="int")})
+
+
 @pytest.mark.parametrize(
     ("hint", "value", "key"),
     [

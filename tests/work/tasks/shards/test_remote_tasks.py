@@ -7,11 +7,9 @@ from itertools import pairwise
 
 import pytest
 
-from coordq.base.ids import child_id
-from coordq.errors import CoordqError, StaleClaim, TaskCancelled
 from coordq import Flow
 from coordq.base.ids import child_id, new_id
-from coordq.errors import TaskCancelled
+from coordq.errors import CoordqError, StaleClaim, TaskCancelled
 from coordq.work.flows.calls import add_dependent_task
 from coordq.work.flows.model import Edge
 from coordq.work.handlers.context_protocols import SpawnRequest
@@ -187,6 +185,8 @@ def test_a_task_that_is_named_twice_is_awaited_once(shards: ShardedNamespace) ->
     shards.deliver()
 
     shards.finish(other)
+
+
 def test_a_task_waits_for_the_fallback_of_a_node_on_another_shard(shards: ShardedNamespace) -> None:
     """The node has failed before the wait began, and its fallback has taken over."""
     flow = Flow("f")
@@ -229,6 +229,8 @@ def test_a_long_outbox_is_passed_on_completely(shards: ShardedNamespace) -> None
     shards[0].run(keep_tasks(holder.key, [shards[2].enqueue() for _ in range(51)]))
 
     assert flush_outbox(shards.client.engine, 1, 2) == 51
+
+
 def test_a_wait_ends_if_the_task_on_the_other_shard_is_gone(shards: ShardedNamespace) -> None:
     """Nobody would ever tell of its end."""
     (waiter,) = start(shards, 1)
