@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
+from typing import Any
 
 import pytest
 import redis
-from rq import Queue
+from rq import Queue, SimpleWorker
+from rq.worker import BaseWorker
 
 import coordq
-from tests.integrations.rq.support import NewWorker, RQWorkerProcess
+from coordq.engine.sync_engine import open_engine
+from coordq.integrations.rq.worker.claiming_worker import with_mixin
+from coordq.integrations.rq.worker.job_claims import JobClaims
+from coordq.work.worker.shared_claim_table import SharedClaimTable
+from tests.integrations.rq.stepped_worker import SteppedWorker
+from tests.integrations.rq.support import APPLICATION, NewWorker, RQWorkerProcess
 from tests.servers import Server
 
 
@@ -49,3 +56,29 @@ def new_worker(rq_server: Server, connection: redis.Redis, tmp_path: Path) -> It
             return stack.enter_context(worker)
 
         yield start
+
+
+@pytest.fixture
+def stepped(
+    rq_server: Server, queue: Queue, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Callable[..., SteppedWorker]]:
+    """Makes a worker in this process. It forks for its jobs with `stepped(rq.Worker)`."""
+    monkeypatch.syspath_prepend(APPLICATION)
+    with ExitStack() as stack:
+        engine = stack.enter_context(open_engine(rq_server.url))
+
+        def make(
+            base: type[BaseWorker] = SimpleWorker, *, attempts: int = 3, **options: Any
+        ) -> SteppedWorker:
+            worker = with_mixin(SteppedWorker, base)(
+                [queue], connection=queue.connection, **options
+            )
+            table = SharedClaimTable.create(slots=1, shards=1)
+            stack.callback(table.close)
+            table.confirm(0, 2**63)  # its heartbeats are never late
+            name = f"{worker.name}/0.0"
+            worker.claims = JobClaims(engine, table, name=name, lease_ms=600_000, attempts=attempts)
+            stack.callback(worker.claims.close)
+            return worker
+
+        yield make

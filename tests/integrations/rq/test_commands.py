@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import json
 import os
 import pickle
 import subprocess
 import sys
 import zlib
-from datetime import timedelta
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
 import pytest
 import redis
 from rich.console import Console
-from rq import Queue, Retry
+from rq import Queue, Retry, SimpleWorker
+from rq.job import JobStatus
 from rq.serializers import JSONSerializer
 from rq.suspension import suspend
 
@@ -25,6 +28,7 @@ from coordq.integrations.rq.calls import RQQueueKeys, claim_job, task_spec
 from coordq.interfaces.cli.views.live import TerminalDashboard
 from coordq.work.tasks.calls.heartbeat import release
 from tests.fixtures.commands import Shell
+from tests.integrations.rq.stepped_worker import SteppedWorker
 from tests.integrations.rq.support import (
     NewWorker,
     PlainRQProcess,
@@ -34,8 +38,10 @@ from tests.integrations.rq.support import (
     wait_for_run,
     wait_for_status,
 )
+from tests.interfaces.test_cli_fleet_state import add_worker
 from tests.servers import Server
 from tests.waiting import wait_until
+from tests.work.shard_client import ShardClient
 
 HOUR = timedelta(hours=1)
 
@@ -297,3 +303,198 @@ def test_top_shows_a_worker_as_busy_from_its_next_heartbeat(
 
     header, row = (line.split("\t") for line in shell("top").stdout.splitlines()[-2:])
     assert row[header.index("busy")] == "1"
+
+
+Stepped = Callable[..., SteppedWorker]
+
+
+@pytest.mark.parametrize(
+    ("status", "why", "cancel", "retry"),
+    [
+        ("queued", "No worker serves", "cancel it with `Job.fetch(", "only failed or stopped"),
+        ("scheduled", "but with no time", "cancel it with `Job.fetch(", "only RQ can enqueue it"),
+        ("started", "which is gone", "send_stop_job_command", "only failed or stopped"),
+        ("finished", "It has finished", "nothing to cancel", "only failed or stopped"),
+        (
+            "stopped",
+            "was stopped. Run it again with `rq requeue",
+            "nothing to cancel",
+            "use `rq requeue",
+        ),
+    ],
+)
+def test_a_job_without_a_task_is_left_to_rq(
+    shell: Shell, queue: Queue, *, status: str, why: str, cancel: str, retry: str
+) -> None:
+    job = queue.enqueue("jobs.pid")
+    job.set_status(JobStatus(status))
+
+    assert why in shell.line("why", job.id)
+    assert cancel in shell("cancel", job.id).stderr
+    assert retry in shell("retry", job.id).stderr
+
+
+def test_a_running_job_is_explained_and_cancelled_by_its_task(
+    shell: Shell, client: coordq.Client, queue: Queue, stepped: Stepped
+) -> None:
+    job = queue.enqueue("jobs.pid")
+    task = stepped().take()
+
+    assert shell.line("why", task).startswith(f"RQ's job {job.id}: It is running on")
+    shell.line("cancel", job.id)
+    assert client.tasks.get(task).cancel_requested
+
+
+def test_a_failed_job_is_shown_and_retried_by_its_task(
+    shell: Shell, client: coordq.Client, queue: Queue, stepped: Stepped
+) -> None:
+    job = queue.enqueue("jobs.fail")
+    stepped().run_all()
+    assert shell.line("why", job.id).endswith(f"no. Run it again with `coordq retry {job.id}`.")
+    assert 'raise ValueError("no")' in shell("show", job.id).stdout
+    assert "\nended\t" in shell("show", job.id).stdout
+    assert shell.json("show", job.id)["function"] == "jobs.fail"
+    assert "nothing to cancel" in shell("cancel", job.id).stderr
+
+    shell.line("retry", job.id)
+
+    assert shell.line("why", job.id).startswith("It was retried, and it waits to run again. Only")
+    assert "keeps it from running again" in shell("cancel", job.id).stderr
+    client.queues.pause("rq:default")
+    assert "coordq queue resume" in shell.line("why", job.id)
+    suspend(queue.connection)
+    assert "rq resume" in shell.line("why", job.id)
+
+
+def test_the_task_of_an_earlier_run_is_not_that_of_the_job(
+    shell: Shell, queue: Queue, stepped: Stepped
+) -> None:
+    job = queue.enqueue("jobs.fail")
+    stepped().run_all()
+    queue.connection.hset(job.key, "enqueued_at", "2099-01-01T00:00:00.000000Z")
+
+    assert "coordq has no task for that run" in shell("retry", job.id).stderr
+
+
+@pytest.mark.parametrize(
+    ("function", "retry", "words"),
+    [
+        ("jobs.pid", None, "Its task: It succeeded"),
+        ("jobs.fail", None, "It had failed: no"),
+        ("jobs.fail", Retry(1, interval=3600), "an earlier run of it (rq-retried)"),
+    ],
+)
+def test_a_task_still_tells_of_a_job_that_is_gone(
+    shell: Shell, queue: Queue, stepped: Stepped, *, function: str, retry: Retry | None, words: str
+) -> None:
+    job = queue.enqueue(function, retry=retry)
+    stepped().run_all()
+    task = task_id(job)
+    queue.connection.delete(job.key)
+
+    assert words in shell.line("why", task)
+
+
+def test_runs_are_listed_as_their_jobs_and_only_the_last_of_each(
+    shell: Shell, client: coordq.Client, queue: Queue, stepped: Stepped
+) -> None:
+    retried = queue.enqueue("jobs.fail", retry=Retry(1, interval=3600))
+    failed = queue.enqueue("jobs.fail", description="the report")
+    queue.enqueue("jobs.add", 1, 2, result_ttl=0)
+    stepped().run_all()
+    (ended,) = client.tasks.list(state="succeeded")
+
+    assert [(one["id"], one["name"]) for one in shell.json("list")] == [
+        (retried.id, "jobs.fail"),
+        (failed.id, "jobs.fail"),
+        (ended.id, "jobs.add"),
+    ]
+    assert "is scheduled to run again, due in" in shell.json("show", task_id(retried))["why"]
+    assert shell.json("list", "--tenant", "acme") == []
+
+
+def test_the_backlog_is_listed_in_pages_and_by_time(shell: Shell, queue: Queue) -> None:
+    queue.connection.rpush(queue.key, "expired", "deleted")
+    job = queue.enqueue("jobs.pid")
+
+    assert [one["id"] for one in shell.json("list", "--limit", "1")] == [job.id]
+    assert shell.json("list", "--until", "1h") == []
+
+
+def test_an_overdue_job_says_whether_a_scheduler_runs(shell: Shell, queue: Queue) -> None:
+    job = queue.enqueue_at(datetime(2020, 1, 1, tzinfo=UTC), "jobs.pid")
+    queue.connection.set("rq:scheduler-lock:default", "one")
+    assert " ago. A scheduler runs" in shell.line("why", job.id)
+
+
+def test_workers_of_rq_are_named_while_they_live(shell: Shell, queue: Queue) -> None:
+    worker = SimpleWorker([queue], name="old", connection=queue.connection)
+    worker.register_birth()
+    queue.connection.sadd("rq:workers:default", "rq:worker:expired")
+    started, queued = (queue.enqueue("jobs.pid") for _ in range(2))
+    worker.prepare_job_execution(started)
+
+    assert "on RQ's worker old. It has no lease" in shell.line("why", started.id)
+    assert "RQ lists 1 worker for it" in shell.line("why", queued.id)
+
+
+@pytest.mark.parametrize(
+    ("finished", "waiting", "words"),
+    [
+        (1, 0, "waits for no unfinished job"),
+        (100, 0, "waits for no unfinished job"),
+        (101, 0, "until 101 other jobs have finished"),
+        (1, 5, "5 (expired or deleted). Ask"),
+        (0, 6, "4 (expired or deleted) and more."),
+        (99, 2, "99 (expired or deleted) and more."),
+    ],
+)
+def test_a_deferred_job_names_a_few_of_the_jobs_that_it_waits_for(
+    shell: Shell, queue: Queue, finished: int, waiting: int, words: str
+) -> None:
+    job = queue.enqueue("jobs.pid")
+    ids = json.dumps([str(number) for number in range(finished + waiting)])
+    with queue.connection.pipeline() as transaction:
+        for number in range(finished):
+            transaction.hset(f"rq:job:{number}", "status", "finished")
+        transaction.hset(job.key, mapping={"status": "deferred", "dependency_ids": ids})
+        transaction.execute()
+
+    assert words in shell.line("why", job.id)
+
+
+@pytest.mark.parametrize(
+    ("description", "name"), [("jobs.add(1, 2)", "jobs.add"), ("a sum (daily)", "rq.job")]
+)
+def test_a_job_with_much_data_is_named_by_its_description(
+    shell: Shell, queue: Queue, description: str, name: str
+) -> None:
+    queue.enqueue("jobs.note", os.urandom(270_000), description=description)
+    assert [one["name"] for one in shell.json("list")] == [name]
+
+
+def test_only_workers_that_take_jobs_from_its_queue_count(
+    shell: Shell, client: coordq.Client, queue: Queue, stepped: Stepped
+) -> None:
+    interrupted, queued = (queue.enqueue("jobs.pid") for _ in range(2))
+    worker = stepped()
+    worker.take()
+    worker.crash()
+    add_worker(client, "w1", queues=["rq:default"])
+    add_worker(client, "w2", queues=["rq:default"], state="draining")
+    add_worker(client, "w3", queues=["default"])
+
+    assert shell.line("why", queued.id).endswith("the queue has 1 coordq worker.")
+    assert shell.line("why", interrupted.id).endswith("It is ahead of the queued jobs.")
+    assert "\nstarted\t" not in shell("show", queued.id).stdout
+    client.fleet.set_read_only(on=True)
+    assert "while the fleet is read-only" in shell.line("why", queued.id)
+
+
+@pytest.mark.parametrize("args", [{}, {"job": 7}])
+def test_a_task_that_only_has_the_name_of_a_job_is_an_ordinary_one(
+    shell: Shell, client: coordq.Client, queue: Queue, args: dict[str, int]
+) -> None:
+    queue.enqueue("jobs.pid")
+    task = ShardClient(client.engine).enqueue("rq.job", args)
+    assert shell.line("why", task).startswith("No worker is alive")

@@ -128,3 +128,19 @@ def test_only_entries_of_unfinished_tasks_are_renewed(engine: Engine, queue: Que
 
     assert renewed == [1, 0]
     assert sorted(started.get_expired_job_ids()) == sorted([ended.id, "other"])
+
+
+def test_the_task_of_a_job_that_was_purged_cannot_be_ended(engine: Engine, queue: Queue) -> None:
+    queue.enqueue("jobs.pid")
+    held = claim(engine, queue)
+    queue.connection.delete(keys.task(keys.root("main", 0), held.id))
+
+    assert engine.run(calls.finish_job(held, b"snull")) == b"stale"
+
+
+def test_a_queue_that_is_no_list_is_reported_and_not_waited_for(
+    engine: Engine, queue: Queue
+) -> None:
+    queue.connection.set(queue.key, "text")
+    result = engine.run(claim_call(queue))
+    assert (result.not_lists, result.empty) == ((queue.key,), ())

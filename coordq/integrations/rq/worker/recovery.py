@@ -11,6 +11,7 @@ from typing import Any, Final, NoReturn
 from rq import Queue
 from rq.defaults import DEFAULT_FAILURE_TTL
 from rq.exceptions import AbandonedJobError
+from rq.executions import ExecutionRegistry
 from rq.job import Job, JobStatus
 from rq.results import Result
 from rq.utils import current_timestamp, str_to_date
@@ -89,6 +90,8 @@ def _replace_unreadable(queue: Queue, claim: Claim, args: RQJobArgs, error: Exce
     """Renames the job's damaged hash, and stores a job in its place that RQ's tools can list."""
     key = queue.job_class.redis_job_namespace_prefix + args.job
     if not queue.connection.exists(key):
+        # RQ keeps a deleted job's slot in a rate limit for as long as it has an execution.
+        queue.connection.delete(ExecutionRegistry(args.job, queue.connection).key)
         raise JobNotWanted("it was deleted")
     has_data = isinstance(error, RedisError) or queue.connection.hexists(key, "data")
     problem = _describe(error) if has_data else "it has no data"
