@@ -420,7 +420,7 @@ def _agents_of(worker: WorkerView) -> list[dict[str, object]]:
 
 
 def _stuck_tasks(worker: WorkerView) -> list[object]:
-    children = [child for child in _list_field(worker.info, "children") if isinstance(child, dict)]
+    children = worker.info.get("children", ())
     return [task_id for child in children for task_id in _list_field(child, "stuck")]
 
 

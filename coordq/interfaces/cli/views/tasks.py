@@ -343,14 +343,10 @@ def worker_columns(notes: Mapping[str, tuple[str, str]]) -> Columns[WorkerView]:
         Column("Worker", lambda worker: worker.name),
         Column("State", _worker_state),
         Column("Health", health, drop=3),
-        Column(
-            "Busy", lambda worker: format_number(_number(worker.info.get("running"))), right=True
-        ),
-        Column("Slots", lambda worker: format_number(_slots(worker.info)), right=True, drop=2),
+        Column("Busy", lambda worker: worker.info.get("running", 0), right=True),
+        Column("Slots", lambda worker: _slots(worker.info), right=True, drop=2),
         Column("Overhead", overhead, right=True, drop=4),
-        Column(
-            "Children", lambda worker: len(_list(worker.info.get("children"))), right=True, drop=8
-        ),
+        Column("Children", lambda worker: len(worker.info.get("children", ())), right=True, drop=8),
         Column(
             "Heartbeat",
             lambda worker: f"{_duration(worker.heartbeat_age_ms)} ago",
@@ -358,8 +354,8 @@ def worker_columns(notes: Mapping[str, tuple[str, str]]) -> Columns[WorkerView]:
             drop=7,
         ),
         Column("Zone", lambda worker: one_line(str(worker.info.get("zone") or "-")), drop=6),
-        Column("Queues", lambda worker: _names(worker.info.get("queues")), drop=1, truncate=True),
-        Column("Agents", lambda worker: _names(worker.info.get("agents")), drop=5, truncate=True),
+        Column("Queues", lambda worker: _names(worker, "queues"), drop=1, truncate=True),
+        Column("Agents", lambda worker: _names(worker, "agents"), drop=5, truncate=True),
     )
 
 
@@ -368,25 +364,14 @@ def _worker_state(worker: WorkerView) -> Cell:
     return Cell(state, "green" if state == "running" else "yellow")
 
 
-def _slots(info: dict[str, Any]) -> float:
+def _slots(info: dict[str, Any]) -> int:
     """Returns how many tasks a worker can run at once."""
-    known = _number(info.get("slots"))
-    return known or _number(info.get("concurrency")) * max(1, _number(info.get("processes")))
+    return int(info.get("slots") or info.get("concurrency", 0) * max(1, info.get("processes", 0)))
 
 
-def _number(value: Any) -> float:
-    return value if isinstance(value, int | float) else 0
-
-
-def _list(value: Any) -> list[Any]:
-    return value if isinstance(value, list) else []
-
-
-def _names(listed: Any) -> str:
-    """Returns the names in a list of names, or of objects that have one."""
-    names = (
-        entry.get("name", "?") if isinstance(entry, dict) else entry for entry in _list(listed)
-    )
+def _names(worker: WorkerView, field: str) -> str:
+    entries = worker.info.get(field, ())
+    names = (entry.get("name", "?") if isinstance(entry, dict) else entry for entry in entries)
     return one_line(",".join(map(str, names))) or "-"
 
 

@@ -10,6 +10,7 @@ from coordq.base.durations import format_duration
 from coordq.interfaces.cli.click_base import CLIGroup, option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION, SIZE, ParsedType
+from coordq.interfaces.cli.views.rates import duration_text
 from coordq.interfaces.cli.views.table import (
     Cell,
     Column,
@@ -35,10 +36,6 @@ Examples:
 """
 
 
-def _duration(ms: int | None) -> str:
-    return "-" if ms is None else format_duration(ms)
-
-
 def _stats_columns(title: str) -> Columns[tuple[str, AttemptStats, str]]:
     """Returns the columns for rows of a label, its statistics, and a note."""
     return (
@@ -46,8 +43,8 @@ def _stats_columns(title: str) -> Columns[tuple[str, AttemptStats, str]]:
         Column("Runs", lambda row: row[1].runs, right=True),
         Column("Failed", lambda row: failure_count(row[1].failed), right=True),
         Column("Retries", lambda row: row[1].retries, right=True),
-        Column("Median", lambda row: _duration(row[1].median_ms), right=True),
-        Column("p95", lambda row: _duration(row[1].p95_ms), right=True, drop=1),
+        Column("Median", lambda row: duration_text(row[1].median_ms), right=True),
+        Column("p95", lambda row: duration_text(row[1].p95_ms), right=True, drop=1),
         Column("Cost", lambda row: f"{row[1].cost:,.10g}", right=True),
         Column("Note", lambda row: Cell(row[2], "yellow")),
     )
