@@ -9,9 +9,15 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
+import click
 import pytest
 
 from coordq import Client
+from coordq.errors import InvalidSetting
+from coordq.interfaces.cli.errors import report, wants_json
+from coordq.interfaces.cli.http_options import access_rules
+from coordq.interfaces.cli.shared_options import worker_targets
+from coordq.interfaces.policy.tokens import MIN_TOKEN_LENGTH
 from tests.fixtures.commands import Shell
 from tests.servers import Server
 
@@ -287,3 +293,85 @@ def test_ctrl_c_is_quiet(shell: Shell, client: Client) -> None:
         os.kill(process.pid, 2)
         assert process.wait(60) == 130
         assert process.stderr.read().strip() == ""
+
+
+@pytest.mark.parametrize(
+    ("command", "words"),
+    [
+        ("worker x.py --label =a", "not of the form name=value"),
+        ("worker x.py --queues a:²", "must be a whole number"),
+        ("worker x.py --queues a:٣", "must be a whole number"),
+        ("worker x.py --queues a:123456", "must be a whole number"),
+        ("worker x.py --spawner-fds ٣", "not a list of file descriptors"),
+        ("fleet scale mail=٣", "not of the form group=number"),
+        ("fleet expected-size ٣", "neither a number"),
+        ("fleet topology set --file a.yaml --one-way", "cannot be combined"),
+        ("metrics --once --path-prefix queue", "begins with a slash"),
+        ("bus capacity --max-entries 5", "Give a CHANNEL"),
+        ("consensus set key {", "For text add --text"),
+        ("judges dev x.py", "export COORDQ_JUDGES_FILE"),
+    ],
+)
+def test_a_malformed_option_is_named(shell: Shell, command: str, words: str) -> None:
+    result = shell(*command.split())
+    assert result.exit_code == 2
+    assert words in result.stderr
+
+
+def test_errors_are_json_only_when_that_is_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert not wants_json(["enqueue", "--", "--json"])
+    monkeypatch.setenv("COORDQ_JSON", "Yes")
+    assert wants_json(["enqueue"])
+
+
+def test_a_missing_command_is_an_error_in_json_too(shell: Shell) -> None:
+    assert json.loads(shell("fleet", COORDQ_JSON="1").stderr)["error"]["code"] == "usage"
+
+
+def test_wrong_usage_has_no_traceback_even_for_debugging(shell: Shell) -> None:
+    assert "Traceback" not in shell("enqueue", COORDQ_DEBUG="1").stderr
+
+
+@pytest.mark.parametrize(
+    ("error", "code"),
+    [(OSError(), "os-error"), (KeyError(), "bug"), (click.UsageError("no"), "usage")],
+)
+def test_other_errors_have_a_code(
+    capsys: pytest.CaptureFixture[str], error: Exception, code: str
+) -> None:
+    report(error, as_json=True)
+    assert json.loads(capsys.readouterr().err)["error"]["code"] == code
+
+
+@pytest.mark.parametrize(("cause", "exit_code"), [(EOFError(), 1), (KeyboardInterrupt(), 130)])
+def test_only_ctrl_c_exits_as_interrupted(cause: BaseException, exit_code: int) -> None:
+    abort = click.Abort()
+    abort.__cause__ = cause
+    assert report(abort, as_json=False) == exit_code
+
+
+@pytest.mark.parametrize("token", ["", "short"])
+def test_a_weak_token_does_not_open_a_server(monkeypatch: pytest.MonkeyPatch, token: str) -> None:
+    """A variable that is empty by mistake must not turn the check off."""
+    assert not access_rules(None, ()).tokens
+    monkeypatch.setenv("COORDQ_TOKEN", token)
+    with pytest.raises(InvalidSetting, match="needs at least"):
+        access_rules(None, ())
+
+    monkeypatch.setenv("COORDQ_TOKEN", "x" * MIN_TOKEN_LENGTH)
+    assert list(access_rules(None, ()).tokens) == ["x" * MIN_TOKEN_LENGTH]
+
+
+def test_a_worker_without_targets_looks_for_a_project(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("DJANGO_SETTINGS_MODULE", raising=False)
+    (tmp_path / "manage.py").touch()
+    with pytest.raises(click.UsageError, match="For Django, use"):
+        worker_targets(())
+
+    (tmp_path / "workers").mkdir()
+    assert worker_targets(()) == ("./workers",)
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "shop.settings")
+    assert worker_targets(()) == ("django",)

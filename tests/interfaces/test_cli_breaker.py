@@ -72,3 +72,21 @@ def test_bad_input_is_refused(
     assert says in result.stderr
     assert "Traceback" not in result.stderr
     assert client.breakers.list() == ()
+
+
+def test_a_forced_breaker_has_no_trial(shell: Shell, failing: str) -> None:
+    assert "next trial in" in shell("fleet", "breaker", "show", failing).stdout
+    shell("fleet", "breaker", "open", failing)
+    assert "trial" not in shell("fleet", "breaker", "show", failing).stdout
+
+
+def test_a_breaker_that_was_never_open_shows_its_own_thresholds(
+    shell: Shell, client: Client
+) -> None:
+    client.breakers.set("openai", failures=9)
+
+    shown = shell("fleet", "breaker", "show", "openai").stdout
+
+    assert "opens at\t9 failures" in shown
+    assert "trial" not in shown
+    assert "since" not in shown

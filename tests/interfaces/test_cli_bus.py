@@ -261,3 +261,32 @@ def test_errors_as_json(shell: Shell) -> None:
     done = shell("bus", "publish", "a b", "--json")
 
     assert json.loads(done.stderr)["error"]["code"] == "invalid-topic"
+
+
+def test_delivery_fails_only_if_it_has_waited_in_vain(shell: Shell, client: Client) -> None:
+    client.bus.add_group(ConsumerGroup("keeper", ("news",)))
+    sent = client.bus.publish("news", 1)
+
+    assert shell("bus", "delivery", sent.id).stdout.splitlines()[1].startswith("keeper\t")
+    assert shell.json("bus", "delivery", sent.id)["groups"][0]["group"] == "keeper"
+    assert shell("bus", "delivery", sent.id, "--wait", "1ms").exit_code == 1
+    shell.line("bus", "tail", "--group", "keeper", "--count", "1")
+    assert shell("bus", "delivery", sent.id, "--wait", "1m").exit_code == 0
+    assert "behind" not in shell("bus", "show", "news").stdout
+    assert "keeper\tnews\t0\t-\t" in shell("bus", "groups").stdout
+
+
+def test_tail_names_a_kind_and_no_missing_sender(shell: Shell, client: Client) -> None:
+    client.bus.add_group(ConsumerGroup("keeper", ("news",)))
+    client.bus.publish("news", 1, kind="flash")
+    assert shell.line("bus", "tail", "--group", "keeper", "--for", "50ms").endswith(
+        "  news  (flash)  1"
+    )
+
+
+def test_only_the_selected_dead_letters_are_changed(shell: Shell, client: Client) -> None:
+    letter = make_dead_letter(client)
+    assert (
+        "Delete 1 dead letter permanently?" in shell("bus", "dead-letter", "purge", letter).stderr
+    )
+    assert shell.json("bus", "dead-letter", "requeue", "--group", "other") == {"requeued": 0}

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 import pytest
 
-from coordq import Client
+from coordq import Client, Flow
 from tests.fixtures.commands import Shell
 
 DeadLetter = Callable[..., str]
@@ -270,3 +270,44 @@ def test_what_arrives_during_the_question_stays(
     assert process.returncode == 0
     assert [client.tasks.get(one).state for one in (failed, ready)] == ["failed", "ready"]
     assert client.dead_letters.count() + client.tasks.count(state="ready").count == 3
+
+
+def test_a_queue_shows_its_settings(shell: Shell, client: Client) -> None:
+    client.queues.set("mail", strict_priority=True, max_backlog=5, max_bytes=2048)
+    client.queues.pause("mail")
+
+    shown = shell("queue", "show", "mail").stdout
+
+    assert "\tpaused, strict, max 5 tasks, max 2.0 KiB\n" in shell("queue", "list").stdout
+    assert "paused\tyes\npriorities\tstrict\n" in shown
+    assert "max bytes\t2.0 KiB\n" in shown
+
+
+def test_the_retention_of_large_values_can_be_read(shell: Shell) -> None:
+    assert "deleted soon after" in shell.line("queue", "blob-retention", "0")
+    shell.line("queue", "blob-retention", "2h")
+    assert "deleted 2h after" in shell.line("queue", "blob-retention")
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ("--dry-run", "--dry-run needs --from"),
+        ("--current-options", "--current-options is for tasks"),
+        ("--budget 5", "not a task"),
+    ],
+)
+def test_a_retry_of_a_flow_ignores_no_option(
+    shell: Shell, client: Client, options: str, words: str
+) -> None:
+    flow = Flow("f")
+    flow.task("job")
+    handle = client.flows.run(flow)
+    client.flows.cancel(handle.id)
+
+    assert words in shell("retry", handle.id, *options.split()).stderr
+    assert handle.get().state == "cancelled"
+
+
+def test_an_unknown_id_is_not_taken_for_a_flow(shell: Shell) -> None:
+    assert shell("retry", "0" * 22, "--current-options").exit_code == 3

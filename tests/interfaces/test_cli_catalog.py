@@ -10,7 +10,6 @@ from coordq import Agent, Client
 from coordq.testing import run_burst
 from tests.fixtures.commands import Shell
 
-pytestmark = pytest.mark.integration
 agent = Agent("shop")
 
 

@@ -9,9 +9,13 @@ from typing import Any
 import pytest
 
 from coordq import Client
+from coordq.coordination.consensus.model import ConsensusStatus, VoterStatus
+from coordq.engine.durability import DurabilityStatus
 from coordq.engine.redis_url import parse
-from coordq.interfaces.cli.doctor import server_checks
+from coordq.errors import QueueFull
+from coordq.interfaces.cli.doctor import consensus_checks, durability_checks, server_checks
 from tests.fixtures.commands import Shell
+from tests.interfaces.test_cli_explanations import add_worker
 from tests.replicas import SentinelGroup
 from tests.servers import Server
 
@@ -150,3 +154,114 @@ def test_unrecognized_data_is_a_finding(shell: Shell, client: Client, redis_serv
 def test_a_server_on_the_network_needs_a_password(url: str, grades: list[str]) -> None:
     """Whoever can write to Redis can run any task."""
     assert [found.grade for found in server_checks.check_login(parse(url))] == grades
+
+
+HEALTHY_INFO = {
+    "redis_version": "7.2.0",
+    "maxmemory_policy": "noeviction",
+    "used_memory": "80",
+    "maxmemory": "100",
+    "aof_enabled": "1",
+    "role": "master",
+    "connected_slaves": "2",
+}
+
+
+@pytest.mark.parametrize(
+    ("fields", "check", "grade", "words"),
+    [
+        ({"maxmemory_policy": "allkeys-lru"}, "eviction", "warn", "would delete tasks"),
+        ({}, "memory", "ok", "(80 %)"),
+        ({"used_memory": "81"}, "memory", "warn", "(81 %)"),
+        ({"used_memory": "100"}, "memory", "bad", "(100 %)"),
+        ({}, "persistence", "ok", "append-only file is on"),
+        ({"aof_last_write_status": "err"}, "persistence", "bad", "cannot write its append-only"),
+        ({"rdb_last_bgsave_status": "err"}, "persistence", "bad", "its last snapshot"),
+        ({"aof_enabled": "0"}, "persistence", "warn", "off."),
+        (
+            {"aof_enabled": "0", "rdb_last_save_time": "9" * 10},
+            "persistence",
+            "warn",
+            "only snapshots",
+        ),
+        ({}, "replicas", "ok", "2 connected"),
+        ({"aof_enabled": "0"}, "replicas", "warn", "discard their data too"),
+        ({"role": "slave"}, "replicas", "bad", "is a replica"),
+    ],
+)
+def test_the_settings_of_redis_are_graded(
+    fields: dict[str, str], check: str, grade: str, words: str
+) -> None:
+    found = {one.check: one for one in server_checks.check_info(HEALTHY_INFO | fields)}[check]
+    assert found.grade == grade
+    assert words in found.message
+
+
+@pytest.mark.parametrize(
+    ("status", "grade", "words"),
+    [
+        (DurabilityStatus(is_on=False, replicas=None), "info", "give each primary two replicas"),
+        (DurabilityStatus(is_on=False, replicas=1), "info", "give each primary two replicas"),
+        (DurabilityStatus(is_on=False, replicas=2), "info", "To prevent that, run"),
+        (DurabilityStatus(is_on=True, replicas=None), "bad", "does not list its replicas"),
+        (DurabilityStatus(is_on=True, replicas=0), "bad", "no replica keeps up"),
+        (DurabilityStatus(is_on=True, replicas=1), "warn", "only one replica"),
+        (DurabilityStatus(is_on=True, replicas=2), "ok", "2 replicas have confirmed"),
+    ],
+)
+def test_durability_needs_two_replicas(status: DurabilityStatus, grade: str, words: str) -> None:
+    found, message = durability_checks.describe_durability(status)
+    assert found == grade
+    assert words in message
+
+
+@pytest.mark.parametrize(
+    ("state", "words"), [("voting", "no majority, so only stale"), ("unreachable", "no majority: ")]
+)
+def test_a_store_without_a_majority_says_whether_it_can_be_read(state: Any, words: str) -> None:
+    voters = (VoterStatus("a:1", "", state), VoterStatus("b:1", "", "unreachable"))
+    status = ConsensusStatus("etcd", "etcd://a:1,b:1", voters, 2, has_majority=False)
+    assert consensus_checks.check_majority(status).message.startswith(words)
+
+
+def test_voters_on_loopback_addresses_share_a_machine() -> None:
+    voters = tuple(VoterStatus(f"127.0.0.{number}:1", "", "voting") for number in (1, 2, 3))
+    status = ConsensusStatus("etcd", "etcd://a,b,c", voters, 2, has_majority=True)
+    assert any("are on one host" in one.message for one in consensus_checks.check_status(status))
+
+
+def test_a_full_queue_is_a_warning_and_an_empty_paused_one_is_not(client: Client) -> None:
+    client.queues.pause("idle")
+    client.queues.set("small", max_backlog=1)
+    client.tasks.enqueue("job", queue="small", delay=3600)
+    with pytest.raises(QueueFull):
+        client.tasks.enqueue("job", queue="small", on_full="reject")
+
+    (found,) = server_checks.CHECKS["queues"](client)
+
+    assert found.message == "small is full: 1 of 1 tasks"
+
+
+@pytest.mark.parametrize(("names", "last"), [(20, "cannot run"), (21, "there are more")])
+def test_each_kind_of_task_that_cannot_run_is_named_once(
+    client: Client, names: int, last: str
+) -> None:
+    add_worker(client)
+    client.tasks.enqueue_many([(f"job{number}", {}) for number in range(names)] * 2, delay=3600)
+
+    found = list(server_checks.CHECKS["tasks"](client))
+
+    assert len({one.facts.get("task") for one in found}) == len(found) == names
+    assert last in found[-1].message
+
+
+def test_a_slow_server_and_a_wrong_clock_are_warnings(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for limit in ("SLOW_MS", "SKEW_MS"):
+        monkeypatch.setattr(server_checks, limit, -1)
+
+    (latency,), (clock,) = (server_checks.CHECKS[name](client) for name in ("latency", "clock"))
+
+    assert (latency.grade, clock.grade) == ("warn", "warn")
+    assert "Use NTP" in clock.message

@@ -9,9 +9,14 @@ import pytest
 
 from coordq import Client
 from coordq.base.clock import now_ms
+from coordq.engine import keys
+from coordq.errors import ChannelFull
+from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
 from coordq.fleet.supervisor.calls import LeaderCandidate, acquire_leadership
 from coordq.interfaces.cli.doctor import fleet_checks
+from tests.coordination.consensus.fleet.binding import URL, confirmation, expire_leader
 from tests.fixtures.commands import Shell
+from tests.interfaces.test_cli_fleet_state import add_worker
 from tests.work.schedules.schedule_client import ScheduleClient
 from tests.work.shard_client import ShardClient
 
@@ -132,3 +137,60 @@ def test_an_overdue_schedule_says_what_it_waits_for(client: Client) -> None:
     assert "is overdue" in client.schedules.get("late").warning
     client.tasks.cancel(run)
     assert "is overdue" in client.schedules.get("catching-up").warning
+
+
+def about_supervisors(client: Client) -> dict[str, str]:
+    return {
+        one.check: f"{one.grade}: {one.message}" for one in fleet_checks.check_supervisors(client)
+    }
+
+
+def test_a_supervisor_that_cannot_lead_is_named(client: Client) -> None:
+    """What else it says of itself may be missing, as in another version."""
+    add_supervisor(client, "s1", skew_ms=7_200_000)
+    for name, info in {"s2": {"problem": "no-majority"}, "s3": {"settings": {}}}.items():
+        client.engine.run(
+            acquire_leadership(LeaderCandidate(name, 60_000, SETTINGS, dict[str, Any](info)))
+        )
+
+    found = about_supervisors(client)
+
+    assert found["election"].startswith("warn: in lease mode; these cannot lead: s2 (no-majority).")
+    assert "ahead" in found["supervisor clocks"]
+    assert "settings" not in found
+
+
+def test_a_store_that_elects_nobody_is_a_warning(shell: Shell, client: Client) -> None:
+    client.engine.run(confirmation(client, 1))
+    assert about_supervisors(client)["election"] == f"ok: through the consensus store {URL}"
+
+    expire_leader(client)
+    found = checks(shell)
+
+    assert "none of them is elected" in found["supervisors"]["message"]
+    assert found["consensus"]["message"].startswith("not checked")
+    assert found["mode"]["message"].startswith("with a consensus store")
+
+
+def test_a_worker_that_has_vanished_is_named(client: Client) -> None:
+    add_worker(client, "w1")
+    client.engine.execute(0, "ZADD", keys.workers(keys.root(client.namespace, 0)), 1, "w2")
+
+    (found,) = fleet_checks.check_workers(client)
+
+    assert found.message == "1 worker running; 1 ended without notice: w2"
+
+
+@pytest.mark.parametrize("topics", [["a"], ["a", "b"]])
+def test_full_channels_are_a_warning(client: Client, topics: list[str]) -> None:
+    client.bus.add_group(ConsumerGroup("slow", tuple(topics)))
+    for topic in topics:
+        client.bus.set_channel_capacity(topic, max_entries=1)
+        client.bus.publish(topic, 1)
+        with pytest.raises(ChannelFull):
+            client.bus.publish(topic, 2, on_full="reject")
+
+    (found,) = fleet_checks.check_full_channels(client)
+
+    assert sorted(found.facts["full"]) == topics
+    assert ("Also full" in found.message) == ("b" in topics)

@@ -270,3 +270,51 @@ def test_errors_have_line_numbers(shell: Shell, stored: Stored, line: str) -> No
     assert result.exit_code == 2
     assert [bad["line"] for bad in error["invalid"]] == [1]
     assert stored() == before
+
+
+@pytest.mark.parametrize("option", ["--args {}", "--wait", "--wait-timeout 1s", f"--id {'0' * 22}"])
+def test_a_file_takes_no_option_of_a_single_task(shell: Shell, option: str) -> None:
+    result = shell("enqueue", "job", "--file", "-", *option.split(), input="{}\n")
+    assert "--file cannot be combined" in result.stderr
+
+
+@pytest.mark.parametrize(("invalid", "has_more"), [(20, False), (21, True)])
+def test_only_the_first_invalid_lines_are_shown(
+    shell: Shell, invalid: int, *, has_more: bool
+) -> None:
+    errors = shell("enqueue", "job", "--file", "-", input="[]\n" * invalid).stderr
+    assert (errors.count("not a JSON object"), "... and" in errors) == (20, has_more)
+
+
+def test_lines_have_their_own_options_and_duplicates_are_counted(
+    shell: Shell, client: Client
+) -> None:
+    line = '{"name": "job", "options": {"unique": "one", "capabilities": ["gpu"]}}\n'
+    assert "1 existed already" in shell("enqueue", "--file", "-", input=line * 2).stdout
+    assert [task.spec.capabilities for task in client.tasks.list()] == [("gpu",)]
+
+
+def test_an_argument_may_come_from_stdin_or_look_like_a_huge_number(
+    shell: Shell, client: Client
+) -> None:
+    task_id = shell("enqueue", "job", "text=@-", "commit=1e999", input="hello").stdout.strip()
+    assert client.tasks.get(task_id).args == {"text": "hello", "commit": "1e999"}
+
+
+def test_an_agent_reports_a_total_and_reads_its_result_from_stdin(
+    shell: Shell, client: Client
+) -> None:
+    handle = client.tasks.enqueue("job")
+    token = shell.json("task", "claim", "job", "--me", "hand")["token"]
+
+    shell.line("task", "beat", token, "--total", "4")
+    assert (client.tasks.progress(handle.id) or {})["total"] == 4
+    assert shell("task", "finish", token, "--result", "@-", input="[1]").exit_code == 0
+    assert handle.result(60) == [1]
+
+
+def test_an_agent_releases_a_task_for_later(shell: Shell, client: Client) -> None:
+    task_id = client.tasks.enqueue("job").id
+    token = shell.json("task", "claim", "job", "--me", "hand")["token"]
+    shell.line("task", "finish", token, "--release", "--delay", "1h")
+    assert client.tasks.get(task_id).state == "scheduled"

@@ -6,16 +6,21 @@ import json
 import re
 import shlex
 from pathlib import Path
+from threading import Event
 from typing import Any
 
 import pytest
 
 from coordq import Agent, Client, Context, Flow, Reject
+from coordq.engine import keys
 from coordq.errors import FlowFailed
+from coordq.interfaces.cli import notices
+from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.testing import run_burst
 from coordq.work.tasks.calls.heartbeat import HeartbeatRequest, heartbeat
 from tests.fixtures.commands import Shell, end
 from tests.interfaces.test_cli_init_worker_dev_top import running
+from tests.work.manual_worker import claim_task, succeed
 
 PRINTING = """
 from coordq import Agent
@@ -277,3 +282,56 @@ def test_a_retry_waits_for_the_next_end_of_the_flow(shell: Shell, client: Client
     assert "cheer  [on_success]" in shell("flow", "show", handle.id).stdout
 
     assert "wait-timeout" in shell("flow", "retry", handle.id, "--wait-timeout", "10ms").stderr
+
+
+def test_a_wait_is_explained_only_while_nothing_works_on_the_task(client: Client) -> None:
+    task_id = client.tasks.enqueue("job").id
+    assert "No worker is alive" in notices.why_task_waits(client, task_id)
+
+    held = claim_task(client)
+    assert notices.why_task_waits(client, task_id) == ""
+    leases = f"{keys.root(client.namespace, 0)}lease"
+    client.engine.execute(0, "ZADD", leases, 1, held.key)
+    assert "expired" in notices.why_task_waits(client, task_id)
+
+    succeed(client, held)
+    assert notices.why_task_waits(client, task_id) == ""
+
+
+def test_a_flow_is_explained_by_the_node_that_is_next(client: Client) -> None:
+    flow = Flow("f")
+    flow.task("second", after=flow.task("first"))
+    flow.on_success("cheer")
+    handle = client.flows.run(flow)
+    assert "It is a callback" in client.tasks.why(handle.get().node("cheer").id)
+
+    for name in ("first", "second", "cheer"):
+        assert notices.why_flow_waits(client, handle.id).startswith(f"node {name}: ")
+        assert f"waits for its node {name}: " in client.tasks.why(handle.id)
+        held = claim_task(client, name)
+        assert notices.why_flow_waits(client, handle.id) == ""
+        succeed(client, held)
+
+    assert notices.why_flow_waits(client, handle.id) == ""
+    assert client.tasks.why(handle.id) == "Flow 'f' has succeeded."
+
+
+def test_a_wait_prints_each_new_reason_once(
+    client: Client, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(notices, "FIRST_CHECK_S", 0.001)
+    reasons, all_given = ["3 before it", "", "2 before it", "it is paused"], Event()
+
+    def explain(_client: Client, _subject: str) -> str:
+        if reasons:
+            return reasons.pop(0)
+        all_given.set()
+        return ""
+
+    with notices.explaining_wait(GlobalOptions(_client=client), explain, "it"):
+        assert all_given.wait(60)
+
+    assert capsys.readouterr().err.splitlines() == [
+        "coordq: waiting for it: 3 before it",
+        "coordq: waiting for it: it is paused",
+    ]

@@ -11,7 +11,12 @@ import pytest
 
 from coordq import Client
 from coordq.engine import keys
-from coordq.fleet.supervisor.spawner_registry import inbox_name, list_spawners, register_spawner
+from coordq.fleet.supervisor.spawner_registry import (
+    inbox_name,
+    list_spawners,
+    register_spawner,
+)
+from coordq.work.worker.remote_commands import reply_inbox_name
 from tests.fixtures.commands import Shell
 from tests.lua_keys import lua_key
 from tests.waiting import wait_until
@@ -222,3 +227,28 @@ def test_names_of_fleets_are_unique(client: Client) -> None:
         is None
     )
     assert client.engine.run(list_spawners()) == [other]
+
+
+@pytest.mark.parametrize(
+    ("answer", "exit_code"),
+    [({"say": "done", "text": "drained"}, 0), ({"code": "refused", "message": "drained"}, 5)],
+)
+def test_a_command_ends_with_the_answer_of_the_named_fleet(
+    shell: Shell, client: Client, answer: dict[str, str], exit_code: int
+) -> None:
+    register_fleets(client, "shop", "blog")
+    root = keys.root(client.namespace, 0)
+
+    def reply() -> None:
+        inbox = keys.inbox(root, inbox_name("shop"))
+        command = json.loads(wait_until(lambda: client.engine.execute(0, "LPOP", inbox)))
+        client.engine.execute(
+            0, "RPUSH", keys.inbox(root, reply_inbox_name(command["id"])), json.dumps(answer)
+        )
+
+    fleet = Thread(target=reply)
+    fleet.start()
+    result = shell("fleet", "drain", "--name", "shop")
+    fleet.join()
+
+    assert (result.exit_code, "drained" in result.output) == (exit_code, True)

@@ -9,9 +9,11 @@ from pathlib import Path
 import pytest
 
 from coordq import Agent, Client, Flow
+from coordq.fleet.supervisor.spawner_registry import register_spawner
 from coordq.testing import InProcessWorker
 from tests.fixtures.commands import Shell
 from tests.fixtures.processes import NewSupervisor, NewWorker
+from tests.interfaces.test_cli_fleet_state import add_worker
 from tests.waiting import wait_until
 
 PATIENT = ("--max-latency", "1m", "--timeout", "1m")
@@ -118,3 +120,30 @@ def test_repeated_checks_make_no_new_channels(client: Client, shell: Shell) -> N
         assert "latency" not in failures(shell)
 
     assert len(client.bus.channels()) <= 1
+
+
+def test_external_agents_and_those_scaled_to_zero_count(client: Client, shell: Shell) -> None:
+    """Neither kind answers a ping."""
+    with InProcessWorker(client, new_agent("ann")):
+        wait_until(client.agents.list)
+    client.agents.register("eve")
+    for name, groups in {"shop": [{"agents_on_demand": ["ann"]}], "old": [{}]}.items():
+        client.engine.run(
+            register_spawner(
+                name, {"name": name, "instance": name, "groups": groups}, instance=name
+            )
+        )
+
+    assert failures(shell, "--agents", "3") == {
+        "size": "1 agent online, 1 scaled to zero, 3 expected"
+    }
+
+
+def test_a_stalled_worker_fails_the_check(client: Client, shell: Shell) -> None:
+    add_worker(client, "w1", state="stalled")
+    client.fleet.set_read_only(on=True, by="ada")
+
+    result = shell("fleet", "check", "--timeout", "10ms").stdout
+
+    assert "FAIL deadlocks\tthe event loop of w1 is blocked\n" in result
+    assert "has made the fleet read-only; run" in result

@@ -117,3 +117,21 @@ def test_a_bound_without_its_unit_deletes_nothing(shell: Shell, bound: str) -> N
     assert refused.exit_code == 2
     assert "needs a unit" in refused.stderr
     assert shell.json("history", "info") == before
+
+
+def test_info_says_how_far_the_history_reaches(shell: Shell, shard: ShardClient) -> None:
+    assert "reaches back to\t-\n" in shell("history", "set", "--max-tasks", "5000").stdout
+    shard.enqueue()
+    end(shard, shard.claim_only(), "succeeded")
+    assert " ago)\n" in shell("history", "info").stdout
+
+
+def test_an_expired_task_shows_only_what_it_had(shell: Shell, shard: ShardClient) -> None:
+    task_id = shard.enqueue()
+    end(shard, shard.claim_only(), "succeeded")
+    expire(shard, task_id)
+
+    shown = shell("show", task_id).stdout
+
+    assert "attempts:" not in shown
+    assert "tenant" not in shown

@@ -8,6 +8,7 @@ import pytest
 
 from coordq import Client
 from tests.fixtures.commands import Shell
+from tests.work.manual_worker import claim_task
 
 
 def test_set_passes_all_options(shell: Shell, client: Client) -> None:
@@ -84,3 +85,27 @@ def test_bad_input_is_refused(shell: Shell, words: str, code: int, says: str) ->
     assert result.exit_code == code
     assert says in result.stderr
     assert "Traceback" not in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("options", "line"),
+    [
+        ("--concurrency 1", "next start\twhen a task ends"),
+        ("--rate 1/day", "next start\tin "),
+        ("--quota 50/day", " of 50 units"),
+        ("--rate 1/day", ", like every openai"),
+    ],
+)
+def test_a_limit_in_use_says_what_it_allows_next(
+    shell: Shell, client: Client, options: str, line: str
+) -> None:
+    shell.line("queue", "limit", "set", "openai", *options.split())
+    client.tasks.enqueue("job", limits=["openai:big"])
+    claim_task(client)
+
+    assert line in shell("queue", "limit", "show", "openai:big").stdout
+
+
+def test_a_pause_needs_no_limit(shell: Shell, client: Client) -> None:
+    client.limits.pause("openai")
+    assert "next start\tpaused\n" in shell("queue", "limit", "show", "openai").stdout

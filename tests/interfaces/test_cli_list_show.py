@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 import pytest
 
-from coordq import Client
+from coordq import Client, Flow
 from coordq.base.durations import format_duration
 from coordq.base.terminal import printable
 from coordq.engine import keys
@@ -28,6 +28,7 @@ from coordq.work.tasks.calls.task_data import append_output
 from coordq.work.tasks.queues.calls import WorkerView
 from tests.fixtures.commands import Shell, end
 from tests.waiting import wait_until
+from tests.work.manual_worker import claim_task, report_output, succeed
 
 
 def test_list_is_separated_by_tabs_in_a_pipe(shell: Shell, client: Client) -> None:
@@ -331,3 +332,62 @@ def test_timeout_of_wait_does_not_stop_the_task(shell: Shell, client: Client) ->
     assert result.exit_code == 1
     assert "it goes on" in result.stderr
     assert wait_until(lambda: client.tasks.list(state="ready"))
+
+
+def test_show_has_the_options_that_are_set(shell: Shell, client: Client) -> None:
+    words = "enqueue job zip=10115 --role writer --capability gpu --timeout 1m --estimate 2m"
+    task_id = shell.line(*words.split(), "--header", "team=shop")
+    client.tasks.claim(task_id, me="hand")
+    client.tasks.cancel(task_id)
+
+    shown = shell("show", task_id).stdout
+
+    assert "\nrequires\twriter gpu\n" in shown
+    assert "\ntime limits\trun 1m\n" in shown
+    assert "\nestimate\t2m\n" in shown
+    assert "\ncancel\trequested\n" in shown
+    assert "\ton hand" in shell("list").stdout
+
+
+def test_show_hides_the_headers_of_coordq(shell: Shell) -> None:
+    task_id = shell.line("enqueue", "job", "price=0.50", "--header", "team=shop")
+    assert '\nheaders\t{"team":"shop"}\n' in shell("show", task_id).stdout
+
+
+def test_a_list_takes_dates_and_an_empty_cursor(shell: Shell, client: Client) -> None:
+    """A script starts its loop over the pages with an empty variable."""
+    task_id = client.tasks.enqueue("job").id
+    listed = shell.json("list", "--since", "2020-01-01T00:00:00Z", "--cursor", "")
+    assert [task["id"] for task in listed] == [task_id]
+    assert shell.json("list", "--until", "2020-01-01T00:00:00Z") == []
+
+
+def test_an_approval_without_a_proposal_shows_none(shell: Shell, client: Client) -> None:
+    flow = Flow("f")
+    flow.approval("publish")
+    handle = client.flows.run(flow)
+    task_id = handle.get().node("publish").id
+
+    approvals = shell("task", "approvals")
+
+    assert (task_id in approvals.stdout, approvals.stderr) == (True, "")
+    assert "proposal:" not in approvals.stdout + shell("show", task_id).stdout
+    assert "1 suspended, 0 dead letters" in shell("top").stdout
+
+
+def test_following_a_log_ends_with_its_task(shell: Shell, client: Client) -> None:
+    client.tasks.enqueue("job")
+    held = claim_task(client)
+    report_output(client, held, "one")
+    succeed(client, held)
+    assert shell.line("task", "logs", held.id, "--follow") == "one"
+
+
+def test_a_log_that_has_dropped_lines_is_followed_without_repeats() -> None:
+    assert new_lines(["a", "b", "c"], ["c", "d"]) == ["d"]
+
+
+def test_events_are_selected_by_age(shell: Shell, client: Client) -> None:
+    client.tasks.enqueue("job")
+    assert shell("task", "events", "--since", "1h").stdout
+    wait_until(lambda: not shell("task", "events", "--since", "1ms").stdout, what="an old event")

@@ -153,3 +153,20 @@ def test_bad_input_stores_nothing(
     assert error["code"] == code
     assert message in error["message"]
     assert client.memory.namespaces() == {}
+
+
+def test_an_entry_that_is_known_or_superseded_is_pointed_out(shell: Shell, client: Client) -> None:
+    old = shell.line("memory", "add", "port 80", "--ttl", "1h")
+    assert "\nexpires\t" in shell("memory", "show", old).stdout
+    assert shell("memory", "add", "port 80", "--json").stderr == ""
+    new = client.memory.supersede(old, "port 443").id
+
+    assert f"{new} supersedes it" in shell("memory", "add", "port 80").stderr
+    assert shell("memory", "list").stderr == ""
+    assert shell.line("memory", "forget", new) == f"forgot {new}"
+
+
+def test_an_export_may_have_one_namespace(shell: Shell) -> None:
+    shell.line("memory", "add", "here", "--memory-namespace", "one")
+    shell.line("memory", "add", "there")
+    assert '"here"' in shell.line("memory", "export", "--memory-namespace", "one")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -9,6 +10,7 @@ import pytest
 from coordq import Client, Flow
 from coordq.base.ids import shard_of
 from coordq.engine import keys
+from coordq.interfaces.cli.views.progress import flow_bars
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.task_data import append_output
 from coordq.work.tasks.progress import make_progress
@@ -124,3 +126,30 @@ def test_unrecognized_progress_is_ignored(client: Client, text: bytes) -> None:
     client.engine.execute(shard_of(held.id), "SET", keys.progress(root, held.id), text)
 
     assert [one.progress for one in client.flows.progress(flow.id).active_tasks] == [None]
+
+
+def test_a_flow_shows_a_dozen_nodes_and_counts_the_rest(shell: Shell, client: Client) -> None:
+    flow = Flow("wide")
+    for number in range(13):
+        flow.task("job", key=f"part{number}", estimate=3600)
+    handle = client.flows.run(flow)
+    for _ in range(12):
+        claim_task(client)
+    dozen = shell("task", "progress", handle.id).stdout
+    claim_task(client)
+
+    assert dozen.count("running, about ") == 12
+    assert " more" not in dozen
+    assert "  and 1 more\n" in shell("task", "progress", handle.id).stdout
+
+
+def test_a_slow_flow_has_a_rate_per_minute_and_names_its_approval(client: Client) -> None:
+    flow = Flow("slow")
+    flow.milestone("decided", needs=[flow.approval("publish")])
+    progress = client.flows.progress(client.flows.run(flow).id)
+
+    whole, approval, milestone, *_ = flow_bars(replace(progress, tasks_per_s=0.5))
+
+    assert "30.0/min" in whole.note
+    assert approval.note.startswith("coordq approve ")
+    assert milestone.note.startswith("0 of 1, ")

@@ -190,3 +190,8 @@ def test_unreadable_schedule_is_listed_and_deleted(shell: Shell, client: Client)
 def test_intervals(every: float, words: str) -> None:
     """Without unnecessary zeros."""
     assert make_schedule("s", "job", every=every).describe() == words
+
+
+def test_show_has_the_options_of_the_task(shell: Shell) -> None:
+    shell("schedule", "add", "s", "job", "--every", "1h", "--queue", "mail")
+    assert '\noptions\t{"queue":"mail"}\n' in shell("schedule", "show", "s").stdout

@@ -202,3 +202,39 @@ def test_bad_input_is_refused(
     assert done.exit_code == exit_code, done.stderr
     assert f"(code: {code})" in done.stderr
     assert session.get().last_turn == 0
+
+
+def test_an_open_session_says_who_speaks_next(
+    shell: Shell, client: Client, session: Session
+) -> None:
+    assert "next speaker" not in shell("bus", "session", "show", session.id).stdout
+    taking_turns = client.sessions.open(
+        None, agent="ada", participants=["ada", "bob"], order="round-robin"
+    )
+
+    shown = shell("bus", "session", "show", taking_turns.id)
+
+    assert shown.exit_code == 0
+    assert shown.stdout.startswith("about\t\nstate\topen\n")
+    assert " by ada\n" in shown.stdout
+    assert "next speaker\tada\n" in shown.stdout
+    assert "deadline" not in shown.stdout
+    taking_turns.close()
+    assert "next speaker" not in shell("bus", "session", "show", taking_turns.id).stdout
+
+
+def test_follow_of_a_closed_session_prints_all_and_ends(
+    shell: Shell, client: Client, session: Session
+) -> None:
+    eve = client.sessions.get(session.id, agent="eve")
+    eve.join()
+    eve.say(None)
+    eve.leave()
+    assert "eve\tleft at turn " in shell("bus", "session", "show", session.id).stdout
+    session.close()
+
+    shown = shell("bus", "session", "show", session.id, "--follow").stdout
+
+    assert shown.startswith("about\twhere to sail\n")
+    assert "- eve joined\n" in shown
+    assert "  eve: \n" in shown

@@ -141,3 +141,19 @@ def test_invalid_files_are_refused(shell: Shell, tmp_path: Path) -> None:
 
         assert result.exit_code == 2, text
         assert "Traceback" not in result.stderr
+
+
+def test_show_without_a_topology_says_so(shell: Shell) -> None:
+    shown = shell("fleet", "topology", "show")
+    assert (shown.exit_code, shown.stdout) == (
+        0,
+        "version\t0\ntopology\tnone: all agents may talk to each other\n",
+    )
+
+
+def test_show_has_the_options_that_are_set(shell: Shell, client: Client) -> None:
+    client.topology.set("mesh", ["ann", "bob"], non_members="allow", in_flight="return")
+    assert (
+        "non-members\tmay talk\nin flight\treturned\n\n"
+        in shell("fleet", "topology", "show").stdout
+    )

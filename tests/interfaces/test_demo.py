@@ -18,7 +18,13 @@ from coordq.errors import CoordqError, InvalidOption
 from coordq.interfaces.cli.demo import fleet, run
 from coordq.interfaces.cli.demo.flow import find_sources
 from coordq.interfaces.cli.demo.history import DemoHistory
-from coordq.interfaces.cli.demo.report import DemoCount, DemoReport, count_lines, make_report
+from coordq.interfaces.cli.demo.report import (
+    DemoCount,
+    DemoReport,
+    count_lines,
+    make_report,
+    print_report,
+)
 from coordq.interfaces.cli.demo.run import run_demo
 from coordq.work.tasks.events.model import Event
 from coordq.work.worker.executor.loader import builtin_workers
@@ -314,3 +320,29 @@ def test_worker_that_does_not_start(
 
     with pytest.raises(CoordqError, match="nothing_of_this_name"):
         run_demo(tree, json=True)
+
+
+@pytest.mark.quick
+def test_only_a_success_finishes_what_was_taken_back() -> None:
+    history = DemoHistory()
+    events = events_of(
+        *("leader-elected s1", "ready a", "released a"),
+        *(f"running {task} west-1.9-cd" for task in "ab"),
+        *("running c east-1.17-ab", "crashed a", "crashed b"),
+        *("succeeded c", "succeeded a", "failed b"),
+    )
+
+    assert [line for event in events for line in history.add(event)] == [
+        "s1 is elected leader.",
+        "The fleet takes back the 2 tasks that west-1 held.",
+    ]
+    assert (history.leader, history.starts["a"]) == ("s1", 1)
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("end", "is_ok"), [("skipped a", True), ("failed a", False)])
+def test_only_a_good_report_says_that_nothing_was_lost(
+    capsys: pytest.CaptureFixture[str], end: str, *, is_ok: bool
+) -> None:
+    print_report(report_of(end))
+    assert ("Nothing was lost" in capsys.readouterr().out) == is_ok

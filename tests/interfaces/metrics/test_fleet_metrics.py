@@ -16,13 +16,16 @@ from coordq import Client
 from coordq.base import metrics
 from coordq.base.metrics import LABEL_VALUES_MAX, OTHER, Metric
 from coordq.engine import keys
+from coordq.engine.agent_keys import external_agents
 from coordq.engine.async_engine import open_async_engine
+from coordq.fleet.supervisor.calls import LeaderCandidate, acquire_leadership
 from coordq.interfaces.metrics import definitions, exporter
 from coordq.interfaces.metrics.exporter import LabelLimit
 from tests.fixtures.commands import Shell
+from tests.interfaces.test_cli_fleet_state import add_worker
 from tests.proxy import LossyProxy
 from tests.scraping import Scrape, scrape_fleet
-from tests.work.manual_worker import claim_task, fail, finish_task, succeed
+from tests.work.manual_worker import claim_task, fail, finish_task, id_from_an_hour_ago, succeed
 
 
 def own_metrics() -> Scrape:
@@ -277,3 +280,49 @@ async def test_scrapes_at_the_same_time_share_one_reading(new_server: Any) -> No
         stats = (await engine.execute(0, "INFO", "commandstats")).decode()
 
     assert int(re.findall(r"cmdstat_sscan:calls=(\d+)", stats)[0]) < 20
+
+
+def test_a_paused_queue_has_no_age(client: Client) -> None:
+    """Or a pause would raise the alert for old tasks."""
+    client.tasks.enqueue("job", id=id_from_an_hour_ago())
+    age = definitions.OLDEST_READY.name
+    assert scrape_fleet(client)(age) > 3000
+    client.queues.pause("default")
+    assert scrape_fleet(client)(age) == 0
+
+
+def test_hosted_and_external_agents_are_online(client: Client) -> None:
+    add_worker(client, "w1", agents=[{"name": "ann"}, "damaged"])
+    client.agents.register("eve")
+    client.engine.execute(0, "HSET", external_agents(keys.root(client.namespace, 0)), "gone", "1 x")
+    client.engine.run(acquire_leadership(LeaderCandidate("s1", 60_000)))
+
+    found = scrape_fleet(client)
+
+    assert (found("coordq_agents", state="online"), found("coordq_has_leader")) == (2, 1)
+
+
+@pytest.mark.parametrize(("state", "leads"), [("leader", True), ("standby", False)])
+async def test_only_the_leading_supervisor_exports_the_fleet(
+    url: str, client: Client, monkeypatch: pytest.MonkeyPatch, state: str, *, leads: bool
+) -> None:
+    """Prometheus would add up the same numbers from each of them."""
+    monkeypatch.setattr(exporter, "PING_S", 60)
+    add_worker(client, "w1", health="10.0.0.1:8071")
+    add_worker(client, "w2", health="http://elsewhere/")
+    scraped = exporter.MetricsExporter(
+        await open_async_engine(url), "supervisor", lambda: {"state": state}
+    )
+
+    found, targets = Scrape((await scraped.page({})).decode()), await scraped.targets({})
+    await scraped.close()
+
+    assert ("coordq_has_leader" in found, found(definitions.LEADING.name)) == (leads, leads)
+    assert targets == [{"targets": ["10.0.0.1:8071"], "labels": {"instance": "w1"}}]
+
+
+def test_the_shared_counter_goes_on_after_a_reset() -> None:
+    limit, metric = LabelLimit(), definitions.PUBLISHED
+    busy = [(metric, (f"busy{n}",), 100) for n in range(LABEL_VALUES_MAX)]
+    limit.apply([*busy, (metric, ("a",), 5)])
+    assert (metric, (OTHER,), 7) in limit.apply([*busy, (metric, ("a",), 2)])

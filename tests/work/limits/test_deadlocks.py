@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import threading
 from collections.abc import Iterator
 from typing import Any
@@ -14,8 +15,10 @@ from coordq import Agent, Client, Context, Flow, allow_blocking_waits
 from coordq.engine import keys
 from coordq.testing import InProcessWorker
 from coordq.work.explain.deadlock import DeadlockFinder, Need, Waiter
+from coordq.work.explain.wait_graph import FOLLOWING
 from tests.fixtures.commands import Shell
 from tests.waiting import wait_until
+from tests.work.manual_worker import claim_task, claim_tasks, succeed
 
 agent = Agent("a")
 LIMITED: dict[str, Any] = {"limits": ["model:x y"]}
@@ -242,3 +245,74 @@ def test_a_long_cycle_is_shortened_in_words() -> None:
 
     assert len(deadlock.ids) == 50
     assert "for 3, which waits through others for 47, which waits for 48," in deadlock.description
+
+
+def block(client: Client, waiter: str, needs: object, kind: str = "result") -> None:
+    """Records that a handler blocks, as its worker does. The record stays fresh."""
+    key = keys.question_waits(keys.root(client.namespace, 0), waiter)
+    client.engine.execute(0, "ZADD", key, 2**52, json.dumps({"kind": kind, "needs": needs}))
+
+
+def hold_slot(client: Client, **options: Any) -> str:
+    client.tasks.enqueue("parent", **options or LIMITED)
+    return claim_task(client, "parent").id
+
+
+def test_slots_are_a_deadlock_only_while_all_their_holders_wait(
+    client: Client, shell: Shell
+) -> None:
+    """Damaged records of waits are ignored. A holder that is asked to stop will free its slot."""
+    client.limits.set("model", concurrency=2)
+    first, second = hold_slot(client), hold_slot(client)
+    child = client.tasks.enqueue("leaf", **LIMITED).id
+    assert claim_tasks(client, "leaf") == []
+    block(client, first, [child, "no id", "v" * 22])
+    block(client, second, 7)
+    assert client.tasks.deadlocks() == []
+
+    block(client, second, [child])
+    assert "whose 2 slots are all held" in client.tasks.why(child)
+    assert "1 deadlock, such as" in shell("fleet", "check", "--timeout", "10ms").stdout
+
+    client.tasks.cancel(second)
+    assert "deadlock" not in client.tasks.why(child)
+
+
+def test_a_follower_is_stuck_only_behind_a_task_that_has_not_started(client: Client) -> None:
+    """It may be content with what a running task has reported."""
+    client.limits.set("model", concurrency=1)
+    follower = hold_slot(client)
+    running = hold_slot(client, priority="high")
+    child = client.tasks.enqueue("leaf", **LIMITED).id
+    block(client, running, [child])
+    block(client, follower, [running, coordq.new_id()], FOLLOWING)
+    assert "deadlock" not in client.tasks.why(follower)
+
+    block(client, follower, [child], FOLLOWING)
+    assert "is part of a deadlock" in client.tasks.why(follower)
+
+
+def test_a_flow_waits_for_its_nodes_that_have_begun(client: Client) -> None:
+    client.limits.set("model", concurrency=1)
+    parent = hold_slot(client)
+    flow = Flow("three")
+    flow.task("last", after=flow.task("leaf", after=flow.task("first"), **LIMITED))
+    handle = client.flows.run(flow)
+    block(client, parent, [handle.id])
+    assert "deadlock" not in client.tasks.why(parent)
+
+    succeed(client, claim_task(client, "first"))
+    assert f"waits for flow {handle.id} (three), which waits for task" in client.tasks.why(parent)
+
+
+def test_a_need_that_others_can_meet_is_no_part_of_a_cycle() -> None:
+    deadlocks = DeadlockFinder(
+        {
+            "a": Waiter("a", (Need(("a", "free"), blocked_by=2), Need(("b",)))),
+            "b": Waiter("b", (Need(("a",)),)),
+            "twice": Waiter("twice", (Need(("x", "y"), blocked_by=2),)),
+            "x": Waiter("x", ()),
+            "y": Waiter("y", ()),
+        }
+    )
+    assert [deadlock.ids for deadlock in deadlocks.find_all()] == [("a", "b")]

@@ -3,12 +3,24 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from coordq.base.durations import format_duration
-from coordq.work.explain.sentences import explain_task
+from coordq.work.explain.sentences import (
+    explain_kept_key,
+    explain_place,
+    explain_step_retries,
+    explain_task,
+)
+from coordq.work.limits.calls import LimitView, LimitWait, OrderedPlace
+from coordq.work.limits.model import UNIQUE_KEY_LIMIT, Limit
+from coordq.work.tasks.calls.queries import RetentionStatus
+from coordq.work.tasks.calls.read_only import ReadOnlyMode
+from coordq.work.tasks.journal.model import StepRecord
+from coordq.work.tasks.model import TaskState
 from tests.work.shard_client import ShardClient, error_body
 
 AGENT = {"name": "a", "role": "reader", "capabilities": ["http"], "tasks": ["job"]}
@@ -307,3 +319,141 @@ def test_its_tenant_is_alone(shard: ShardClient) -> None:
     assert explain(shard, shard.enqueue(tenant="bakery")).endswith(
         "'bakery' is the only tenant that waits there."
     )
+
+
+def test_workers_in_the_same_state_are_named_together(shard: ShardClient) -> None:
+    for name in ("w1", "w2"):
+        register_worker(shard, name, state="draining", agents=[7, {"tasks": 7}, AGENT])
+    assert "w1, w2 are draining" in explain(shard, shard.enqueue())
+
+
+def test_a_task_far_back_has_no_position(shard: ShardClient) -> None:
+    register_worker(shard)
+    shard.enqueue(tenant="megacorp")
+    seen = shard.details(shard.enqueue(tenant="bakery"))
+
+    sentence = explain_task(
+        replace(seen, task=replace(seen.task, position=None)), shard.stats().workers
+    )
+
+    assert "many tasks are before it" in sentence
+    assert sentence.endswith("tenants before it.")
+
+
+@pytest.mark.parametrize(
+    ("state", "error", "words"),
+    [
+        ("scheduled", None, "It is scheduled: it becomes ready now"),
+        ("scheduled", {"rerouted_to": "v2", "fence": 0}, "A worker could not read its arguments"),
+        ("scheduled", {"rerouted_to": "v2", "fence": 9}, "Attempt 1"),
+        ("scheduled", {"fence": 0}, "Attempt 1"),
+        ("failed", {"versions_tried": 2}, "(versions of the code tried: 2)"),
+    ],
+)
+def test_only_the_error_of_the_last_run_says_that_its_arguments_were_unreadable(
+    shard: ShardClient, state: str, error: dict[str, Any] | None, words: str
+) -> None:
+    seen = shard.details(shard.enqueue())
+    task = replace(seen.task, state=TaskState(state), attempt=1, error=error)
+    assert words in explain_task(replace(seen, task=task), [])
+
+
+@pytest.mark.parametrize(
+    ("changes", "words"),
+    [
+        ({"slots_kept_ms": 0}, "for a moment;"),
+        ({"slots_kept_ms": 5000}, "for another 5s;"),
+    ],
+)
+def test_it_keeps_the_slots_of_a_lost_run(
+    shard: ShardClient, changes: dict[str, Any], words: str
+) -> None:
+    assert words in explain_task(replace(shard.details(shard.enqueue()), **changes), [])
+
+
+def test_a_dead_letter_of_which_only_the_outcome_is_kept_cannot_be_retried(
+    shard: ShardClient,
+) -> None:
+    task_id = shard.enqueue()
+    shard.finish_one(shard.claim_only(), "failed", error_body())
+    kept = RetentionStatus(holders=3, first_holder="abc", outcome_only=True)
+
+    sentence = explain_task(replace(shard.details(task_id), retention=kept), [])
+
+    assert "kept for task abc and 2 more" in sentence
+    assert "coordq retry" not in sentence
+
+
+@pytest.mark.parametrize(
+    ("reason", "no_majority", "words"),
+    [
+        ("", False, "its leader, s1, has stopped all new work."),
+        ("etcd is away", True, "while etcd is away."),
+    ],
+)
+def test_the_fleet_has_made_itself_read_only(
+    shard: ShardClient, reason: str, words: str, *, no_majority: bool
+) -> None:
+    mode = ReadOnlyMode(
+        by_operator=False, who="s1", since_ms=0, reason=reason, no_majority=no_majority
+    )
+    assert words in explain_task(shard.details(shard.enqueue()), [], stopped=mode)
+
+
+@pytest.mark.parametrize(
+    ("changes", "words"),
+    [
+        ({"limit": None}, "which was removed"),
+        ({"slot": f"{UNIQUE_KEY_LIMIT}:key"}, "has the same unique key"),
+        ({"spent": 50.0}, "the quota is spent, and its next period begins in 5s"),
+        ({"spent": 49.0}, "it may start in about 5s"),
+        (
+            {"limit": Limit("api", concurrency=1), "next_start_ms": 0},
+            "it may start at the next claim",
+        ),
+    ],
+)
+def test_a_limit_says_when_it_lets_the_task_start(
+    shard: ShardClient, changes: dict[str, Any], words: str
+) -> None:
+    register_worker(shard)
+    limit = Limit("api", quota=(50, 86_400))
+    view = LimitView(
+        "api",
+        limit,
+        is_exact=True,
+        paused_ms=0,
+        running=0,
+        spent=0,
+        waiting=1,
+        tokens=None,
+        next_start_ms=5000,
+    )
+    wait = LimitWait(0, replace(view, **changes))
+
+    assert words in explain_task(
+        replace(shard.details(shard.enqueue()), limit_wait=wait), shard.stats().workers
+    )
+
+
+def test_an_ordered_key_counts_the_tasks_around() -> None:
+    assert explain_kept_key(OrderedPlace("chat", 0, 0, "abc")) == ""
+    assert explain_kept_key(OrderedPlace("chat", 0, 1, "abc")).endswith("1 task is behind it.")
+    assert "behind task abc (job). About" in explain_place(
+        OrderedPlace("chat", 1, 0, "abc"), "job", ""
+    )
+
+
+def test_only_the_step_that_failed_last_has_a_known_limit(shard: ShardClient) -> None:
+    task = replace(shard.details(shard.enqueue()).task, error={"step": "ask#1", "max_attempts": 5})
+    errors = ({"type": "E", "message": "no"},)
+    steps = [
+        StepRecord(key, 1, 2, 0, 0, None, status="retrying", errors=errors)
+        for key in ("ask", "pay")
+    ]
+
+    sentence = explain_step_retries(task, steps)
+
+    assert "'ask' is retrying: attempt 2 of 5 failed" in sentence
+    assert "'pay' is retrying: attempt 2 failed" in sentence
+    assert explain_step_retries(task, []) == ""

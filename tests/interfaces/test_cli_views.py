@@ -1,0 +1,162 @@
+"""What the views say about states that are rare, or that take a whole fleet to reach."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from coordq import Client
+from coordq.coordination.plans.model import PlanConflict
+from coordq.coordination.plans.progress import PlanMilestone
+from coordq.fleet.agents.calls import StandIn
+from coordq.fleet.supervisor.calls import Leader, SupervisorInfo
+from coordq.fleet.supervisor.membership.quorum import QuorumStatus
+from coordq.fleet.supervisor.membership.status import FleetStatus, WorkerHealth, WorkerStatus
+from coordq.interfaces.cli.views import agents, fleet, plans, rates, tasks
+from coordq.interfaces.cli.views.progress import task_bars
+from coordq.interfaces.cli.views.table import Cell, Fields
+from coordq.work.tasks.calls.read_only import ReadOnlyMode
+from coordq.work.tasks.journal.model import StepRecord
+from coordq.work.tasks.model import TaskState
+
+STATUS = FleetStatus(
+    now_ms=1000,
+    leader=None,
+    supervisors=(),
+    workers=(),
+    quorum=QuorumStatus(3, 3),
+    read_only=None,
+    kept_writable=False,
+    partitions=(),
+)
+BY_LEADER = ReadOnlyMode(by_operator=False, who="s1", since_ms=0, reason="")
+SUPERVISORS = (SupervisorInfo("s1", 0, {}), SupervisorInfo("s2", 0, {}))
+
+
+def texts(fields: Fields) -> dict[str, str]:
+    return {name: value.text if isinstance(value, Cell) else value for name, value in fields}
+
+
+def with_groups(groups: object) -> dict[str, Any]:
+    return {"groups": ({"name": "shop", "groups": groups},)}
+
+
+@pytest.mark.parametrize(
+    ("changes", "field", "ending"),
+    [
+        ({"quorum": QuorumStatus(3, 3, expected=True)}, "known", "3 (expected)"),
+        (
+            {"quorum": QuorumStatus(3, 1, zones=2)},
+            "reachable",
+            "1: most of the known workers are missing",
+        ),
+        (
+            {"quorum": QuorumStatus(3, 1, zones=2), "read_only": BY_LEADER},
+            "reachable",
+            "1: a minority",
+        ),
+        ({"read_only": BY_LEADER}, "mode", "by the leader, s1"),
+        ({"kept_writable": True}, "mode", "(forced by an operator)"),
+        ({"consensus": "etcd://a"}, "leader", "start `coordq supervisor`"),
+        ({"supervisors": SUPERVISORS}, "leader", "start `coordq supervisor`"),
+        ({"consensus": "etcd://a", "supervisors": SUPERVISORS}, "leader", "see `coordq doctor`"),
+        (with_groups(7), "fleet shop", "-"),
+        (with_groups([7, {"name": "a", "wanted": 2, "workers": 7}]), "fleet shop", "a 0 of 2"),
+        (with_groups([{"wanted": 1, "workers": [{"pid": 9}]}]), "fleet shop", "? 1 of 1"),
+    ],
+)
+def test_the_status_of_a_fleet(changes: dict[str, Any], field: str, ending: str) -> None:
+    assert texts(fleet.fleet_fields(replace(STATUS, **changes)))[field].endswith(ending)
+
+
+@pytest.mark.parametrize(
+    ("health", "style"), [("healthy", ""), ("suspect", "yellow"), ("dead", "bold red")]
+)
+def test_the_headlines_of_top_stand_out_with_the_worst_worker(health: str, style: str) -> None:
+    worker = WorkerStatus("w1", "east", WorkerHealth(health), 0, 0, 1, 2000, 0)
+    leader = Leader("s1", 4, 1000, 0, {})
+    status = replace(
+        STATUS, leader=leader, supervisors=SUPERVISORS, workers=(worker,), read_only=BY_LEADER
+    )
+
+    leading, mode, workers, *_ = rates.fleet_lines(status)
+
+    assert leading.text.endswith("epoch 4; 1 on standby")
+    assert mode.text.startswith("READ-ONLY by s1; no task")
+    assert workers.style == style
+
+
+@pytest.mark.parametrize(
+    ("changes", "field", "text"),
+    [
+        ({}, "state", "external"),
+        ({"offline_since_ms": 1}, "state", "offline for "),
+        ({"offline_since_ms": 1, "workers": ("w1",)}, "state", "hosted by w1"),
+        ({"max_concurrency": 0}, "max concurrency", None),
+        ({"stand_in": None}, "current stand-in", None),
+        ({"stand_in": StandIn("bob", "me", 1)}, "current stand-in", "bob for "),
+        ({"persona": {"likes": ["tea"]}}, "persona likes", '["tea"]'),
+        ({"succeeded": 3, "failed": 1}, "succeeded", "3, 75.0 %"),
+        ({"version": 0}, "version", None),
+    ],
+)
+def test_the_fields_of_an_agent(
+    client: Client, changes: dict[str, Any], field: str, text: str | None
+) -> None:
+    client.agents.register("ann")
+    shown = texts(agents.agent_fields(replace(client.agents.get("ann"), **changes)))
+    assert field not in shown if text is None else shown[field].startswith(text)
+
+
+@pytest.mark.parametrize(
+    ("state", "progress", "estimate", "has_time_left"),
+    [
+        ("running", {"done": 1, "total": 2}, 0, 1),
+        ("running", {"done": 1, "total": 2, "remaining_s": 60}, 0, 1),
+        ("running", {"done": 1}, 3600, 0),
+        ("running", {"done": 1, "total": 2, "remaining_s": 60}, 3600, 1),
+        ("cancelled", {"done": 1, "total": 2}, 0, 0),
+        ("running", None, 3600, 1),
+        ("running", None, 1, 0),
+        ("ready", None, 3600, 0),
+    ],
+)
+def test_the_time_left_is_shown_once_if_it_is_known(
+    client: Client, state: str, progress: dict[str, Any] | None, estimate: int, has_time_left: int
+) -> None:
+    task = client.tasks.get(client.tasks.enqueue("job", estimate=estimate).id)
+    since_ms = task.since_ms - 60_000
+
+    (bar,) = task_bars(
+        [replace(task, state=TaskState(state), progress=progress, since_ms=since_ms)]
+    )
+
+    assert bar.note.count(" left") == has_time_left
+
+
+@pytest.mark.parametrize(("status", "tracebacks"), [("succeeded", 0), ("failed", 1)])
+def test_a_step_shows_each_traceback_once_unless_it_has_succeeded(
+    status: str, tracebacks: int
+) -> None:
+    errors = tuple(
+        {"attempt": n, "type": "E", "message": "no", "traceback": "frames"} for n in (1, 0)
+    )
+    step = StepRecord("ask", 2, 0, 5, 0, None, status=status, errors=errors)
+
+    first, *rest = (line.strip() for line in tasks.step_lines(step))
+
+    assert first.removesuffix("  failed") == "ask #2  5ms"
+    assert rest == ["attempt 1: E: no", *["frames"] * tracebacks, "E: no"]
+
+
+def test_a_milestone_of_a_plan_has_its_times() -> None:
+    (line,) = plans.milestone_lines([PlanMilestone("beta", ("a",), 0, "on-time", 1, 1)])
+    assert [part.split()[0] for part in line.split(", ")[1:]] == ["by", "expected", "on-time"]
+
+
+@pytest.mark.parametrize(("kind", "lost"), [("concurrent-write", "removed"), ("similar", "")])
+def test_only_a_write_can_have_lost_a_removal(kind: str, lost: str) -> None:
+    (column,) = (one for one in plans.CONFLICT_COLUMNS if one.title == "Lost")
+    assert column.value(PlanConflict("1", kind, "docs", "title")) == lost
