@@ -28,6 +28,8 @@ def test_tasks_are_listed_shown_and_deleted(shell: Shell) -> None:
     """The group alone lists them too."""
     listed = shell("catalog", "list").stdout
     assert "ship(zip_code: str, amount: int = 1) -> str\n    Ships an" in listed
+    assert "queue: parcels" in listed
+    assert "description:\n  Ships an order." in shell("catalog", "show", "ship").stdout
     assert '"type": "integer"' in shell("catalog", "show", "ship").stdout
     assert shell.json("catalog", "list")[0]["options"]["queue"] == "parcels"
     assert shell.json("catalog", "delete", "ship") == {"deleted": "ship"}
@@ -75,7 +77,9 @@ def test_an_unknown_name_is_enqueued_with_a_suggestion(shell: Shell, client: Cli
     [
         ("coordq enqueue sh", "plain,ship"),
         ("coordq schedule add nightly sh", "plain,ship"),
-        ("coordq enqueue --url redis://127.0.0.1:1 sh", ""),
+        pytest.param(
+            "coordq enqueue --url redis://127.0.0.1:1 sh", "", marks=pytest.mark.integration
+        ),
     ],
 )
 def test_names_are_completed(shell: Shell, line: str, offered: str) -> None:

@@ -20,7 +20,7 @@ from coordq.testing import run_burst
 from coordq.work.tasks.calls.heartbeat import HeartbeatRequest, heartbeat
 from tests.fixtures.commands import Shell, end
 from tests.interfaces.test_cli_init_worker_dev_top import running
-from tests.work.manual_worker import claim_task, succeed
+from tests.work.manual_worker import claim_task, report_output, succeed
 
 PRINTING = """
 from coordq import Agent
@@ -289,6 +289,7 @@ def test_a_wait_is_explained_only_while_nothing_works_on_the_task(client: Client
     assert "No worker is alive" in notices.why_task_waits(client, task_id)
 
     held = claim_task(client)
+    report_output(client, held, progress={"done": 1})
     assert notices.why_task_waits(client, task_id) == ""
     leases = f"{keys.root(client.namespace, 0)}lease"
     client.engine.execute(0, "ZADD", leases, 1, held.key)

@@ -146,4 +146,5 @@ def test_a_stalled_worker_fails_the_check(client: Client, shell: Shell) -> None:
     result = shell("fleet", "check", "--timeout", "10ms").stdout
 
     assert "FAIL deadlocks\tthe event loop of w1 is blocked\n" in result
+    assert "ok   topology" in result
     assert "has made the fleet read-only; run" in result

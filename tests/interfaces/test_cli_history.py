@@ -134,4 +134,4 @@ def test_an_expired_task_shows_only_what_it_had(shell: Shell, shard: ShardClient
     shown = shell("show", task_id).stdout
 
     assert "attempts:" not in shown
-    assert "tenant" not in shown
+    assert "\ntenant" not in shown

@@ -181,7 +181,7 @@ def test_top_has_the_tables_that_are_not_empty(
     client: Client, dead_letter: DeadLetter, capsys: pytest.CaptureFixture[str]
 ) -> None:
     dashboard = TerminalDashboard(client)
-    titles = ("ended: -", "Queue", "Worker", "Last dead letters")
+    titles = ("ended: -", "Ready", "Worker", "Last dead letters")
 
     def shown() -> list[str]:
         print_rich(dashboard.draw())
@@ -191,7 +191,7 @@ def test_top_has_the_tables_that_are_not_empty(
     assert shown() == ["ended: -"]
     dead_letter()
     add_worker(client, "w1")
-    assert shown() == ["Queue", "Worker", "Last dead letters"]
+    assert shown() == ["Ready", "Worker", "Last dead letters"]
 
 
 def test_the_throughput_can_be_drawn_in_ascii() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import pickle
 import zlib
 from collections.abc import Callable
@@ -493,6 +494,7 @@ def test_an_interrupted_run_is_lost_if_its_id_is_in_use_again(
     worker.run_all()
 
     assert (runs(job), results(job), job.get_executions()) == ([], recorded, [])
+    assert all(score < math.inf for _, score in queue.connection.zscan_iter("rq:failed:default"))
     assert "It is not repeated" in (client.tasks.get(task).error or {})["message"]
 
 
