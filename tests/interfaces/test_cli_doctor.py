@@ -8,9 +8,10 @@ from typing import Any
 
 import pytest
 
+import coordq
 from coordq import Client
 from coordq.coordination.consensus.model import ConsensusStatus, VoterStatus
-from coordq.engine.durability import DurabilityStatus
+from coordq.engine.durability import DurabilityStatus, skip_replica_wait
 from coordq.engine.redis_url import parse
 from coordq.errors import QueueFull
 from coordq.interfaces.cli.doctor import consensus_checks, durability_checks, server_checks
@@ -265,3 +266,13 @@ def test_a_slow_server_and_a_wrong_clock_are_warnings(
 
     assert (latency.grade, clock.grade) == ("warn", "warn")
     assert "Use NTP" in clock.message
+
+
+def test_a_url_that_asks_for_durability_in_vain_is_a_warning(url: str, client: Client) -> None:
+    assert list(durability_checks.check_durability(client)) == []
+
+    with skip_replica_wait(), coordq.connect(f"{url}&durability=replicas") as asking:
+        (found,) = durability_checks.check_durability(asking)
+
+    assert found.grade == "warn"
+    assert found.message.startswith("the URL asks for it, but it is off")

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import json
+import sys
 from pathlib import Path
+from types import ModuleType
 
 import pytest
 
 from coordq import Client
 from coordq.fleet.supervisor.calls import LeaderCandidate, acquire_leadership
+from coordq.interfaces.cli import global_options
 from coordq.work.tasks.calls.heartbeat import HeartbeatRequest, heartbeat
 from tests.coordination.consensus.fleet.binding import URL, confirmation, expire_leader
 from tests.fixtures.commands import Shell
@@ -157,3 +160,21 @@ def test_a_bad_store_address_starts_nothing(
     assert "invalid-url" in result.output
     assert "address of the consensus store is invalid" in result.output
     assert "secret" not in result.output
+
+
+def test_lease_mode_says_when_nothing_has_changed(shell: Shell) -> None:
+    assert shell.line("fleet", "lease-mode", "--yes").endswith(", as before")
+
+
+def test_a_django_project_is_told_that_its_settings_are_not_read(
+    shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its tasks would go to another Redis than the one that its workers use."""
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "manage.py").touch()
+    monkeypatch.delitem(sys.modules, "django.conf", raising=False)
+    assert global_options._ignores_django_settings()
+    assert shell("queue", "list").stderr == ""
+
+    monkeypatch.setitem(sys.modules, "django.conf", ModuleType("django.conf"))
+    assert not global_options._ignores_django_settings()

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from threading import Thread
 
 import pytest
 
 from coordq import Client, Flow
 from tests.fixtures.commands import Shell, end
+from tests.waiting import wait_until
+from tests.work.manual_worker import claim_task, claim_tasks, fail, succeed
 
 YAML = """
 name: audit
@@ -222,3 +225,33 @@ def test_a_description_cannot_control_the_terminal(shell: Shell, client: Client)
     for words in (("flow", "show", flow_id), ("flow", "list")):
         assert "\x1b" not in shell(*words).stdout
     assert json.loads(shell("flow", "list", "--json").stdout)[0]["about"]["description"]
+
+
+def test_show_has_what_a_flow_returns_once_it_has_succeeded(shell: Shell, client: Client) -> None:
+    flow = Flow("f")
+    flow.returns(flow.task("job"))
+    flow_id = client.flows.run(flow).id
+    running = shell("flow", "show", flow_id)
+    succeed(client, claim_task(client), "done")
+
+    assert (running.exit_code, "result:" in running.stdout) == (0, False)
+    assert "result:\n  done\n" in shell("flow", "show", flow_id).stdout
+    assert "already succeeded" in shell.line("cancel", client.flows.get(flow_id).node("job").id)
+
+
+def test_run_and_retry_wait_for_the_results(shell: Shell, client: Client, tmp_path: Path) -> None:
+    file = tmp_path / "flow.json"
+    file.write_text('{"name": "f", "tasks": {"a": {"task": "job"}}}')
+
+    def work() -> None:
+        fail(client, wait_until(lambda: claim_tasks(client))[0])
+        succeed(client, wait_until(lambda: claim_tasks(client))[0], 7)
+
+    worker = Thread(target=work)
+    worker.start()
+    first = shell("flow", "run", str(file), "--wait")
+    (flow,) = client.flows.list(state="failed")
+    second = shell.json("flow", "retry", flow.id, "--wait")
+    worker.join()
+
+    assert (first.exit_code, second["results"]) == (1, {"a": 7})

@@ -6,13 +6,16 @@ import json
 import subprocess
 import sys
 from collections.abc import Callable
+from itertools import islice
 
 import pytest
 
+import coordq
 from coordq import Client, Flow
 from coordq.base.durations import format_duration
 from coordq.base.terminal import printable
 from coordq.engine import keys
+from coordq.engine.schema import read_time
 from coordq.interfaces.cli.views.live import sparkline
 from coordq.interfaces.cli.views.table import fitting_columns, table
 from coordq.interfaces.cli.views.tasks import (
@@ -20,6 +23,7 @@ from coordq.interfaces.cli.views.tasks import (
     TASK_COLUMNS,
     worker_columns,
 )
+from coordq.interfaces.cli.work.tasks import events
 from coordq.interfaces.cli.work.tasks.list_show import new_lines
 from coordq.interfaces.text_format import format_size, json_text
 from coordq.work.tasks.calls.finish import TaskOutcome, finish
@@ -391,3 +395,20 @@ def test_events_are_selected_by_age(shell: Shell, client: Client) -> None:
     client.tasks.enqueue("job")
     assert shell("task", "events", "--since", "1h").stdout
     wait_until(lambda: not shell("task", "events", "--since", "1ms").stdout, what="an old event")
+
+
+@pytest.mark.parametrize("before", [1, 40])
+def test_following_events_repeats_and_skips_none_on_any_shard(
+    sharded_url: str, before: int
+) -> None:
+    """Some shards may have had no event yet."""
+    with coordq.connect(sharded_url) as client:
+        client.tasks.enqueue_many([("old", {})] * before)
+        positions = {event.shard: events.position(event) for event in client.events()}
+        newest_ms, _ = max(positions.values())
+        wait_until(lambda: read_time(client.engine.execute(0, "TIME")) > newest_ms)
+        new = {client.tasks.enqueue("new").id for _ in range(4)}
+
+        followed = islice(events._new_events(client, positions), len(new))
+
+        assert {event.subject for event in followed} == new

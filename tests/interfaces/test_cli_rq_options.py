@@ -7,7 +7,8 @@ from typing import Any
 import click
 import pytest
 
-from coordq.interfaces.cli.rq.worker import rq_worker, take_rq_settings
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.rq.worker import _redis_url, rq_worker, take_rq_settings
 from tests.fixtures.commands import Shell
 
 
@@ -91,3 +92,24 @@ def test_the_plain_worker_names_the_command_for_rq(
 
     assert result.exit_code == 2
     assert "`coordq rq worker QUEUES`" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("option", "variable", "url"),
+    [
+        ("redis://option", "redis://variable", "redis://option"),
+        (None, "redis://variable", "redis://variable"),
+        (None, "", ""),
+        (None, None, "redis://rq"),
+    ],
+)
+def test_the_url_of_rq_counts_only_without_one_of_coordq(
+    monkeypatch: pytest.MonkeyPatch, option: str | None, variable: str | None, url: str
+) -> None:
+    """An empty variable is a mistake, which the worker reports."""
+    monkeypatch.setenv("RQ_REDIS_URL", "redis://rq")
+    if variable is not None:
+        monkeypatch.setenv("COORDQ_URL", variable)
+    settings, _ = parse("high")
+
+    assert _redis_url(GlobalOptions(url=option), settings) == url

@@ -8,15 +8,17 @@ from typing import Any
 import pytest
 
 from coordq import Client
+from coordq.coordination.consensus.model import VoterStatus
 from coordq.coordination.plans.model import PlanConflict
 from coordq.coordination.plans.progress import PlanMilestone
 from coordq.fleet.agents.calls import StandIn
 from coordq.fleet.supervisor.calls import Leader, SupervisorInfo
 from coordq.fleet.supervisor.membership.quorum import QuorumStatus
 from coordq.fleet.supervisor.membership.status import FleetStatus, WorkerHealth, WorkerStatus
+from coordq.interfaces.cli.coordination.consensus import members
 from coordq.interfaces.cli.views import agents, fleet, plans, rates, tasks
 from coordq.interfaces.cli.views.progress import task_bars
-from coordq.interfaces.cli.views.table import Cell, Fields
+from coordq.interfaces.cli.views.table import Cell, Column, Fields, fitting_columns
 from coordq.work.tasks.calls.read_only import ReadOnlyMode
 from coordq.work.tasks.journal.model import StepRecord
 from coordq.work.tasks.model import TaskState
@@ -160,3 +162,25 @@ def test_a_milestone_of_a_plan_has_its_times() -> None:
 def test_only_a_write_can_have_lost_a_removal(kind: str, lost: str) -> None:
     (column,) = (one for one in plans.CONFLICT_COLUMNS if one.title == "Lost")
     assert column.value(PlanConflict("1", kind, "docs", "title")) == lost
+
+
+@pytest.mark.parametrize(
+    ("voter", "state", "round_trip"),
+    [
+        (
+            VoterStatus("a:1", "1", "voting", is_leader=True, round_trip_ms=2),
+            Cell("voting, leader", "green"),
+            "2.0 ms",
+        ),
+        (VoterStatus("a:1", "1", "unreachable"), Cell("unreachable", "yellow"), "-"),
+    ],
+    ids=["leader", "unreachable"],
+)
+def test_the_row_of_a_voter(voter: VoterStatus, state: Cell, round_trip: str) -> None:
+    row = {column.title: column.value(voter) for column in members._COLUMNS}
+    assert (row["state"], row["round trip"]) == (state, round_trip)
+
+
+def test_a_narrow_table_keeps_its_essential_columns() -> None:
+    columns: list[Column[str]] = [Column("a", str), Column("b", str, drop=1), Column("c", str)]
+    assert fitting_columns(columns, [10, 10, 10], 5) == [0, 2]

@@ -26,6 +26,7 @@ from coordq.integrations.rq.worker.application import warn_of_unknown_queues
 from coordq.integrations.rq.worker.claiming_worker import KillReason
 from coordq.integrations.rq.worker.job_claims import CommitRefused, JobClaims
 from coordq.work.tasks.calls.heartbeat import release
+from coordq.work.worker.shared_claim_table import CounterField
 from tests.integrations.rq.stepped_worker import SteppedWorker
 from tests.integrations.rq.support import callbacks, failure_of, runs, task_id
 
@@ -362,6 +363,7 @@ def test_a_job_that_its_worker_class_puts_off_runs_once(
     stepped(import_module("jobs").PutsOffOnce).run_all()
 
     assert (job.return_value(), queue.started_job_registry.get_job_ids()) == (1, [])
+    assert [task.crashes for task in client.tasks.list()] == [0, 0]
     assert ends(client) == ["cancelled rq-skipped", "succeeded"]
 
 
@@ -602,3 +604,28 @@ def test_a_misspelt_queue_is_pointed_out(
     Queue("defaults", queue.connection).enqueue("jobs.pid")
     warn_of_unknown_queues(stepped(), "here")
     assert "waits for it; did you mean 'defaults'?" in caplog.text
+
+
+def test_a_worker_counts_its_jobs_for_its_heartbeats(stepped: Stepped, queue: Queue) -> None:
+    for name in ("pid", "fail", "fail"):
+        queue.enqueue(f"jobs.{name}")
+    worker = stepped()
+
+    worker.run_all()
+    worker.claims.write_counters()
+
+    table = worker.claims.claim_table
+    assert (table.get(CounterField.SUCCEEDED), table.get(CounterField.FAILED)) == (1, 2)
+
+
+def test_a_worker_knows_that_a_job_runs_in_its_own_process(stepped: Stepped, queue: Queue) -> None:
+    """It can stop such a job only by ending."""
+    queue.enqueue("jobs.pid")
+    worker = stepped()
+    worker.take()
+    run = worker.job_run
+
+    worker.run()
+
+    assert run is not None
+    assert run.in_worker

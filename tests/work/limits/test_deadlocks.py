@@ -316,3 +316,13 @@ def test_a_need_that_others_can_meet_is_no_part_of_a_cycle() -> None:
         }
     )
     assert [deadlock.ids for deadlock in deadlocks.find_all()] == [("a", "b")]
+
+
+def test_a_limit_with_a_free_slot_holds_nobody_up(client: Client) -> None:
+    client.limits.set("model", concurrency=2)
+    parent = hold_slot(client)
+    block(client, parent, [client.tasks.enqueue("leaf", **LIMITED).id])
+    assert "deadlock" not in client.tasks.why(parent)
+
+    client.limits.set("model", rate="1/day")
+    assert "deadlock" not in client.tasks.why(parent)

@@ -17,6 +17,7 @@ from coordq.work.explain.sentences import (
 )
 from coordq.work.limits.calls import LimitView, LimitWait, OrderedPlace
 from coordq.work.limits.model import UNIQUE_KEY_LIMIT, Limit
+from coordq.work.tasks.builtin_names import VERDICT
 from coordq.work.tasks.calls.queries import RetentionStatus
 from coordq.work.tasks.calls.read_only import ReadOnlyMode
 from coordq.work.tasks.journal.model import StepRecord
@@ -457,3 +458,28 @@ def test_only_the_step_that_failed_last_has_a_known_limit(shard: ShardClient) ->
     assert "'ask' is retrying: attempt 2 of 5 failed" in sentence
     assert "'pay' is retrying: attempt 2 failed" in sentence
     assert explain_step_retries(task, []) == ""
+
+
+@pytest.mark.parametrize(
+    ("name", "progress", "words"),
+    [
+        (VERDICT, {"message": "2 have signed."}, "It waits for judges. 2 have signed."),
+        (VERDICT, None, "It is running on"),
+        ("job", {"message": "halfway"}, "It is running on"),
+    ],
+)
+def test_only_a_verdict_waits_for_judges(
+    shard: ShardClient, name: str, progress: dict[str, Any] | None, words: str
+) -> None:
+    seen = shard.details(shard.enqueue())
+    task = replace(
+        seen.task, state=TaskState.RUNNING, lease_left_ms=1000, name=name, progress=progress
+    )
+    assert explain_task(replace(seen, task=task), []).startswith(words)
+
+
+def test_tenants_do_not_take_turns_in_every_queue(shard: ShardClient) -> None:
+    register_worker(shard)
+    seen = shard.details(shard.enqueue(tenant="bakery"))
+    in_order = replace(seen, queue=replace(seen.queue, fair=False))
+    assert "Tenants do not take turns" in explain_task(in_order, shard.stats().workers)
