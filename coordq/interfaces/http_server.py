@@ -193,7 +193,7 @@ def _as_the_client_sent_it(scope: Scope, headers: Mapping[str, str], prefix: str
 
 
 def read_headers(scope: Scope) -> dict[str, str]:
-    """Returns the headers by their names in lower case. Of repeated ones, the first counts."""
+    """Returns the headers, whose names ASGI gives in lower case. The first of a name counts."""
     pairs = reversed(list(scope["headers"]))
     return {name.decode("latin-1"): value.decode("latin-1") for name, value in pairs}
 

@@ -58,7 +58,9 @@ def check_received(to: str, receivers: int) -> None:
     """Raises NotFound (group-not-found) when nobody received the question."""
     if receivers == 0:
         channel = channel_of(to)
-        hint = "" if "." in channel else f" An agent is '@{channel}'."
+        hint = (
+            "" if "." in channel or channel[0] == CHANNEL.MAILBOX else f" An agent is '@{channel}'."
+        )
         raise NotFound(
             f"No group subscribes to {channel!r}, so there is nobody to answer.{hint}",
             code="group-not-found",

@@ -205,8 +205,8 @@ class _SDKHandler(RequestHandler):
 def _json(params: Any) -> A2AObject:
     try:
         return dict(MessageToDict(params))
-    except (SerializeToJsonError, ValueError):  # for NaN and infinity
-        raise A2AFailure(model.NOT_DATA) from None
+    except (SerializeToJsonError, ValueError):
+        raise A2AFailure("A request's numbers must be finite. Send others as text.") from None
 
 
 def _task(shown: A2AObject, settings: task_utils.HistoryLengthConfig | None) -> a2a.Task:

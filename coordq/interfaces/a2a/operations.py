@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from coordq import errors
 from coordq.base.content_hash import digest
-from coordq.base.ids import as_id, shard_of
+from coordq.base.ids import as_id, is_id, shard_of
 from coordq.base.names import check_name
 from coordq.base.wording import warn_once
 from coordq.client import AsyncClient
@@ -39,6 +39,13 @@ ID_MAX: Final = 200
 CANCEL_WAIT_S: Final = 4.0
 """How long CancelTask waits for a running task to stop. The SDK's client waits 5 seconds."""
 NO_PUSH: Final = "coordq sends no push notifications. Use SubscribeToTask or GetTask."
+_READING_METHODS: Final = {
+    "GetTask",
+    "ListTasks",
+    "SubscribeToTask",
+    "GetExtendedAgentCard",
+}
+"""All others need the scope `write`, so that an unknown name is on the safe side."""
 _UNSUPPORTED: Final = "UnsupportedOperationError"
 _log: Final = logging.getLogger("coordq.a2a")
 
@@ -85,7 +92,7 @@ class AgentOperations:
     """Answers one request for a method such as GetTask. Raises Refused without its scope."""
 
     def __init__(self, owner: Owner, method: str, queue: str) -> None:
-        owner.policy.require("write" if method in {"SendMessage", "CancelTask"} else "read")
+        owner.policy.require("read" if method in _READING_METHODS else "write")
         self._owner = owner
         self._policy = owner.policy
         self._client = owner.policy.client
@@ -268,8 +275,9 @@ class AgentOperations:
     async def _get(self, task_id: str) -> Task:
         """Returns a task of this owner. Another's task raises TaskNotFound, like a missing one."""
         task_id = as_id(task_id)
+        is_on_own_shard = is_id(task_id) and shard_of(task_id) == self._owner.shard
         # The history does not know a task's A2A caller, so it must not explain a missing one.
-        task = await self._policy.find_task(task_id)
+        task = await self._policy.find_task(task_id) if is_on_own_shard else None
         if task is not None and self._owner.has(task):
             return task
         raise task_not_found(task_id[:ID_MAX])

@@ -12,7 +12,7 @@ from coordq.base.content_hash import digest
 from coordq.base.ids import as_id, new_id
 from coordq.interfaces.http import idempotency, model
 from coordq.interfaces.http.event_stream import error_stream_response, format_event, send_events
-from coordq.interfaces.http.model import APIRequest
+from coordq.interfaces.http.model import APIRequest, CallerHungUp
 from coordq.interfaces.http.openapi import make_document
 from coordq.interfaces.http.problems import problem_response, response_for
 from coordq.interfaces.http_server import HTTPAnswer, to_json
@@ -42,7 +42,7 @@ async def answer(client: AsyncClient, operation: Operation, request: APIRequest)
     try:
         _refuse_forms(request)
         response = await operation(CallerPolicy(client, caller), request)
-    except EOFError:  # the caller has hung up
+    except CallerHungUp:
         return HTTPAnswer(400)
     except Exception as error:  # noqa: BLE001 - it is logged under an id
         outcome = code_of(error)

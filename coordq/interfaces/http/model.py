@@ -68,6 +68,10 @@ class SignalBody(TaskSignalBody):
 BodyT = TypeVar("BodyT", bound=RequestBody)
 
 
+class CallerHungUp(Exception):
+    """The connection was closed before the body had arrived."""
+
+
 class APIRequest:
     """A request that the router has matched. Its readers raise InvalidInput, quoting no body."""
 
@@ -79,10 +83,10 @@ class APIRequest:
         self._receive = receive
 
     async def read_body(self, kind: type[BodyT]) -> BodyT:
-        """Returns the body, which may be empty. Raises EOFError if the caller hangs up first."""
+        """Returns the body, which may be empty. Raises CallerHungUp."""
         whole = await read_whole_body(self._receive)
         if whole["type"] == "http.disconnect":
-            raise EOFError
+            raise CallerHungUp
         if len(whole["body"]) > MAX_BODY_BYTES:  # with `access=None`, nothing has checked it yet
             raise PayloadTooLarge(TOO_LARGE)
         try:

@@ -104,7 +104,7 @@ class CallerPolicy:
 
         Args:
             options: What the caller asks for.
-            server_options: The server's own defaults, which are not checked.
+            server_options: The server's own options. They are not checked, and come first.
 
         Raises:
             Refused: The scope, the task or an option is not allowed.
@@ -119,7 +119,7 @@ class CallerPolicy:
         if "depends_on" in options:
             await self._check_dependencies(options["depends_on"])
         declared = fill_keys(name, args, declared)
-        return for_enqueue(self.caller, merge_options(server_options, options), declared)
+        return for_enqueue(self.caller, merge_options(options, server_options), declared)
 
     async def check_task(
         self, name: str, options: Mapping[str, Any], /, **server_options: Any
@@ -127,7 +127,7 @@ class CallerPolicy:
         """Checks the name and options of a task. Returns None if it is for an outside agent."""
         self.require("write")
         check_not_reserved(check_name("task", name))
-        all_options = merge_options(server_options, options)
+        all_options = merge_options(options, server_options)
         routing = read_routing(all_options)
         definition = await self.find_allowed(name, all_options)
         if definition is None and not await self._is_for_outside_agent(name, routing):

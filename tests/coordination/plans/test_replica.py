@@ -703,10 +703,10 @@ def test_a_read_is_stale_when_its_source_is_removed_and_ends_with_its_reader() -
     """A field without a value is not the same as no item."""
     ada, _ = pair()
     reader = ada.plan.add("reader", reads=["docs/assignee"])
-    assert not reader.stale
+    was_stale = reader.stale
 
     ada.plan.remove("docs")
-    assert reader.stale
+    assert (was_stale, reader.stale) == (False, True)
 
     ada.plan.remove(reader)
     assert ada.conflicts() == []

@@ -136,7 +136,8 @@ def test_a_long_stream_is_read_in_pages_up_to_its_end(fleet: PlanFleet) -> None:
         for delta in [b""] * 256:
             pipeline.xadd(fleet.root + "plan-deltas:p", {"d": delta})
         pipeline.execute()
-    fleet.engine.run(calls.exchange(start, *send(writer), 1))
+    [delta] = send(writer)
+    fleet.engine.run(calls.exchange(start, delta, 1))
 
     assert not fleet.engine.run(calls.exchange(start)).cursor.is_at_end
     assert fleet.client.plans.get("p").ids() == ["last"]

@@ -478,7 +478,8 @@ def test_an_agent_has_all_its_workers_even_if_their_infos_are_damaged(shard: Sha
     view = read_directory(shard).get("ann")
 
     assert view is not None
-    assert (view.workers, view.role, view.tasks, view.load) == (("w1", "w2"), "", {"read"}, 0)
+    assert (view.workers, view.role, view.load) == (("w1", "w2"), "", 0)
+    assert view.tasks == {"read"}
 
 
 def test_a_ping_counts_the_children_that_have_the_agent_and_names_the_silent(

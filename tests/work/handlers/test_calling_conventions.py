@@ -30,7 +30,8 @@ def polite(fn: Function) -> Function:
 def with_options(fn: Function) -> Function:
     """Its closure has a class, the wrapper itself, a helper, and a module with `__wrapped__`."""
     kind = dict
-    holder: Any = functools.wraps(fn)(type(json)("holder"))
+    holder: Any = type(json)("holder")
+    functools.update_wrapper(holder, fn)
 
     def helper() -> None: ...
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict, namedtuple
+from collections import OrderedDict
 from dataclasses import make_dataclass
 from datetime import timedelta
 from enum import StrEnum
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 from hypothesis import given
@@ -160,11 +160,16 @@ def test_reports_go_nowhere_without_a_reporter_or_after_the_run() -> None:
     assert reporter.reports == []
 
 
+class TaggedNumber(NamedTuple):
+    tags: set[int]
+    number: int
+
+
 @pytest.mark.parametrize(
     ("value", "plain"),
     [
         (make_dataclass("Order", ["b", "a"])({8, 0}, 1), {"a": 1, "b": [0, 8]}),
-        (namedtuple("Pair", "tags n")({8, 0}, 1), [[0, 8], 1]),  # noqa: PYI024
+        (TaggedNumber({8, 0}, 1), [[0, 8], 1]),
         (OrderedDict(b=1, a=2), {"a": 2, "b": 1}),
         (StrEnum("Size", ["large"])["large"], "large"),  # type: ignore[index,unused-ignore]
     ],

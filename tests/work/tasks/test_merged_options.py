@@ -112,7 +112,7 @@ def test_the_start_time_of_an_item_replaces_a_common_delay(client: Client) -> No
 
 
 def test_a_common_period_applies_to_the_unique_key_of_each_item(client: Client) -> None:
-    items = [("job", {}, {"unique": "key"}), ("job", {}, {"unique": None})]
+    items: list[Any] = [("job", {}, {"unique": "key"}), ("job", {}, {"unique": None})]
 
     first, second = client.tasks.enqueue_many(items, unique_for="1h", on_duplicate="return")
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from contextlib import nullcontext
 from typing import Any
 
@@ -63,7 +64,7 @@ def test_a_rewind_is_refused_after_a_change(shard: ShardClient, change: str, sta
     task, other = shard.task(ended_task(shard)), shard.enqueue()
     versions = {other: 1, child_id(other, "remote", 1): 1}
     call = rewind_task(task, STEP, versions=versions, dropped_nodes=[UNKNOWN_ID])
-    changes = {
+    changes: dict[str, Callable[[], object]] = {
         "nothing": lambda: None,
         "the other task runs": lambda: shard.claim_by_id(other),
         "the other task is deleted": lambda: shard.execute("DEL", shard.key(f"t:{other}")),

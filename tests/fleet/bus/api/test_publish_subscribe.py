@@ -19,6 +19,7 @@ from coordq.errors import AskFailed, CoordqError, RedisUnreachable, WaitTimeout
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
 from coordq.fleet.bus.channel import shard_of_channel
 from coordq.fleet.bus.keys import dead_letters, replies
+from coordq.fleet.bus.request_reply import check_received
 from tests.fleet.bus.api.causal_helpers import now_ms
 from tests.fleet.bus.bus_shard import BusShard
 from tests.raising import raises_code
@@ -441,6 +442,8 @@ def test_a_question_to_a_topic_without_groups_hints_at_mailboxes(client: Client)
         client.bus.ask("topic:ada", 1)
     with raises_code("group-not-found", match=r"nobody to answer\.$"):
         client.bus.ask("a.b", 1)
+    with raises_code("group-not-found", match=r"nobody to answer\.$"):
+        check_received("@ada", 0)  # a full mailbox has shed the question
 
 
 def test_the_channel_of_a_session_is_on_the_shard_that_its_id_names() -> None:

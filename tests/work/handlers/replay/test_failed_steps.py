@@ -381,7 +381,7 @@ async def test_a_timeout_of_the_function_is_not_called_that_of_the_step() -> Non
 async def test_a_misspelled_argument_is_reported_as_python_does() -> None:
     """The advice about options is only for their names."""
     with pytest.raises(TypeError, match=r"unexpected keyword argument 'waht'$"):
-        await FakeContext().step("pay", pay, waht=1)
+        await FakeContext().step("pay", pay, waht=1)  # type: ignore[call-overload]
 
 
 async def test_a_request_for_a_later_attempt_counts_also_from_a_task_group() -> None:

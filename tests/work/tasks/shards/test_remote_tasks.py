@@ -185,6 +185,9 @@ def test_a_task_that_is_named_twice_is_awaited_once(shards: ShardedNamespace) ->
     shards.deliver()
 
     shards.finish(other)
+    shards.deliver()
+
+    assert shards.state(waiter.id) == "ready"
 
 
 def test_a_task_waits_for_the_fallback_of_a_node_on_another_shard(shards: ShardedNamespace) -> None:
