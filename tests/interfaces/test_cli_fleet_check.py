@@ -126,7 +126,7 @@ def test_external_agents_and_those_scaled_to_zero_count(client: Client, shell: S
     """Neither kind answers a ping."""
     with InProcessWorker(client, new_agent("ann")):
         wait_until(client.agents.list)
-    client.agents.register("eve")
+    client.agents.register("eve", ttl=600)
     for name, groups in {"shop": [{"agents_on_demand": ["ann"]}], "old": [{}]}.items():
         client.engine.run(
             register_spawner(

@@ -29,7 +29,7 @@ from coordq.interfaces.text_format import format_size, json_text
 from coordq.work.tasks.calls.finish import TaskOutcome, finish
 from coordq.work.tasks.calls.heartbeat import HeartbeatRequest, heartbeat
 from coordq.work.tasks.calls.task_data import append_output
-from coordq.work.tasks.queues.calls import WorkerView
+from coordq.work.tasks.queues.calls import read_worker
 from tests.fixtures.commands import Shell, end
 from tests.waiting import wait_until
 from tests.work.manual_worker import claim_task, report_output, succeed
@@ -242,7 +242,12 @@ def test_workers_are_listed_and_controlled(shell: Shell, client: Client) -> None
 def test_worker_info_of_other_versions() -> None:
     """The table works without any known field."""
     for info in ({}, {"queues": "x", "agents": 3, "running": None}, {"agents": ["a", {"x": 1}]}):
-        assert table(worker_columns({}), [WorkerView("w", 1, info)]).row_count == 1
+        assert (
+            table(
+                worker_columns({}), [read_worker("w", b"0", json.dumps(info).encode(), 1)]
+            ).row_count
+            == 1
+        )
 
 
 @pytest.mark.integration

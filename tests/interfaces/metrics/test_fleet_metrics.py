@@ -293,7 +293,7 @@ def test_a_paused_queue_has_no_age(client: Client) -> None:
 
 def test_hosted_and_external_agents_are_online(client: Client) -> None:
     add_worker(client, "w1", agents=[{"name": "ann"}, "damaged"])
-    client.agents.register("eve")
+    client.agents.register("eve", ttl=600)
     client.engine.execute(0, "HSET", external_agents(keys.root(client.namespace, 0)), "gone", "1 x")
     client.engine.run(acquire_leadership(LeaderCandidate("s1", 60_000)))
 
