@@ -29,8 +29,11 @@ from coordq.work.tasks.calls.heartbeat import release
 from coordq.work.worker.shared_claim_table import CounterField
 from tests.integrations.rq.stepped_worker import SteppedWorker
 from tests.integrations.rq.support import callbacks, failure_of, runs, task_id
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
+
+needs_rq_3 = pytest.mark.skipif(rq.VERSION.startswith("2."), reason="rq 2 has no rate limits")
 
 Stepped = Callable[..., SteppedWorker]
 CALLBACKS: dict[str, Any] = {
@@ -471,7 +474,7 @@ def test_a_job_that_was_deleted_after_a_crash_is_skipped(
         ("scheduled", "scheduled", ["FAILED"]),
         ("enqueued", "started", []),
         ("enqueued", "finished", []),
-        ("as it was", "rate_limited", ["FAILED"]),
+        pytest.param("as it was", "rate_limited", ["FAILED"], marks=needs_rq_3),
     ],
 )
 def test_an_interrupted_run_is_lost_if_its_id_is_in_use_again(
@@ -542,6 +545,7 @@ class StopsItsJob(rq.Worker):
     """Gets RQ's command `stop-job` once the horse runs, and may fail to record the end."""
 
     def monitor_work_horse(self, job: Job, *args: Any) -> None:
+        wait_until(lambda: self.get_current_job_id() == job.id, what="the start of the job")
         handle_command(self, {"command": "stop-job", "job_id": job.id})
         super().monitor_work_horse(job, *args)
 
