@@ -11,11 +11,13 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from functools import cache
 from traceback import format_exception
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
+import django
 from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
@@ -24,19 +26,6 @@ from coordq.base.ids import as_id, created_ms, is_id
 from coordq.errors import CoordqError, TaskNotFound
 from coordq.integrations.django.conf import read_settings
 from coordq.integrations.django.database import close_old_connections
-from coordq.integrations.django.tasks_api import (
-    BaseTaskBackend,
-    InvalidTask,
-    Task,
-    TaskContext,
-    TaskError,
-    TaskResult,
-    TaskResultDoesNotExist,
-    TaskResultStatus,
-    normalize_json,
-    signals,
-    task_backends,
-)
 from coordq.work.handlers import run_control, sending
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.context import Context
@@ -48,6 +37,28 @@ from coordq.work.tasks.journal.model import StepRecord
 from coordq.work.tasks.options import DEFAULTS, FunctionName
 from coordq.work.tasks.stored_error import TRACEBACK_MAX
 from coordq.work.tasks.type_codec import check_json
+
+if TYPE_CHECKING or django.VERSION >= (6,):
+    from django.tasks import Task, TaskContext, TaskResult, TaskResultStatus, signals, task_backends
+    from django.tasks.backends.base import BaseTaskBackend
+    from django.tasks.base import TaskError
+    from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
+    from django.utils.json import normalize_json
+else:
+    try:
+        from django_tasks import TaskContext, TaskResult, TaskResultStatus, signals, task_backends
+        from django_tasks.backends.base import BaseTaskBackend
+        from django_tasks.base import Task, TaskError
+        from django_tasks.exceptions import InvalidTaskError as InvalidTask
+        from django_tasks.exceptions import TaskResultDoesNotExist
+        from django_tasks.utils import normalize_json
+
+        _ = TaskResultStatus.SUCCESSFUL  # older versions have another name for it
+    except (ImportError, AttributeError) as error:
+        raise ImproperlyConfigured(
+            "On Django 5.2, coordq's backend needs the backport of django.tasks: "
+            "pip install 'django-tasks>=0.12'."
+        ) from error
 
 CRITICAL_FROM: Final = 50
 """Django's priorities from this one up are `critical`; the other positive ones are `high`."""
