@@ -18,7 +18,7 @@ from coordq.engine import keys, scripts
 from coordq.engine.data_loss import RECENT_MS, LossDetector
 from coordq.errors import FlowNotFound, TaskFailed, TaskNotFound
 from coordq.fleet.topology._sync.current import TopologyCache
-from coordq.interfaces.cli.doctor.data_loss_checks import check_data_losses
+from coordq.interfaces.cli.doctor.durability_checks import check_data_losses
 from coordq.testing import InProcessWorker
 from coordq.work.flows.calls import stage_pages
 from coordq.work.tasks.journal.model import WriteLabel

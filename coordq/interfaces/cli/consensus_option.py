@@ -16,20 +16,19 @@ if TYPE_CHECKING:
     from coordq.coordination.consensus._sync.api import ConsensusGroup
 
 
-def consensus_option(command: Function) -> Function:
-    """Adds --consensus to a command. The value is `cli.consensus`, and `cli.client` uses it."""
-    return option(
-        "--consensus URL",
-        "Address of the consensus store, as in etcd://a,b,c; also COORDQ_CONSENSUS.",
-        callback=_store,
-        expose_value=False,
-        allow_from_autoenv=False,
-    )(command)
-
-
 def _store(ctx: click.Context, _param: click.Parameter, value: str | None) -> None:
     if value is not None:
         ctx.ensure_object(GlobalOptions).consensus = value
+
+
+consensus_option = option(
+    "--consensus URL",
+    "Address of the consensus store, as in etcd://a,b,c; also COORDQ_CONSENSUS.",
+    callback=_store,
+    expose_value=False,
+    allow_from_autoenv=False,
+)
+"""Its value is `cli.consensus`, and `cli.client` uses it."""
 
 
 def consensus_url(cli: GlobalOptions) -> str | None:

@@ -11,11 +11,13 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import click
 
 from coordq.base import settings
+from coordq.base.terminal import Line
 from coordq.interfaces.cli.views.table import (
     Columns,
     Fields,
     print_fields,
     print_json,
+    print_json_line,
     print_table,
     print_text,
 )
@@ -106,6 +108,13 @@ class GlobalOptions:
         """Print a result: `value` as JSON with --json, or else `lines`."""
         if self.json:
             print_json(value)
+        else:
+            print_text(*lines)
+
+    def print_item(self, value: Any, *lines: Line) -> None:
+        """Print one item of a stream: `value` as one line of JSON with --json, or else `lines`."""
+        if self.json:
+            print_json_line(value)
         else:
             print_text(*lines)
 

@@ -11,13 +11,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.clock import monotonic
-from coordq.errors import (
-    AgentNotFound,
-    CoordqError,
-    InvalidArguments,
-    StaleClaim,
-    TaskCancelled,
-)
+from coordq.errors import AgentNotFound, CoordqError, InvalidArguments, StaleClaim, TaskCancelled
 from coordq.fleet.agents.calls import reserve_name
 from coordq.fleet.agents.directory import EXTERNAL
 from coordq.interfaces.mcp import names

@@ -11,13 +11,7 @@ from coordq.base import clock, settings
 from coordq.interfaces.cli.click_base import CLIGroup, option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION
-from coordq.interfaces.cli.views.table import (
-    Cell,
-    Column,
-    Columns,
-    print_json_line,
-    print_text,
-)
+from coordq.interfaces.cli.views.table import Cell, Column, Columns
 
 if TYPE_CHECKING:
     from coordq.coordination.gossip.local_member import LocalMember
@@ -71,13 +65,9 @@ def gossip_events(cli: GlobalOptions, *, timeout: float | None, seeds: str) -> N
     deadline = clock.monotonic() + (math.inf if timeout is None else timeout)
     while clock.monotonic() < deadline:
         event = subscription.receive()
-        if not isinstance(event, GossipEvent):
-            continue
-        if cli.json:
-            print_json_line(event)
-        else:
+        if isinstance(event, GossipEvent):
             detail = event.to_json()["data"] if event.kind == "broadcast" else _pairs(event.member)
-            print_text((event.kind, event.member.name, detail))
+            cli.print_item(event, (event.kind, event.member.name, detail))
 
 
 @gossip_command.command("rotate-key")

@@ -1,25 +1,25 @@
-"""`coordq judges`: running a judge; and without Redis keys, the list, and offline checks."""
+"""`coordq judges`: running judges, their keys and their list, and what they have decided."""
 
 from __future__ import annotations
 
+from operator import itemgetter
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final
 
 import click
 
+import coordq
 from coordq.base import settings
 from coordq.base.json_fields import parse_object
 from coordq.coordination.consensus.store_url import configured_consensus_url
+from coordq.errors import InvalidOption
 from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
 from coordq.interfaces.cli.consensus_option import consensus_option, consensus_url
-from coordq.interfaces.cli.coordination.verdicts import (
-    evidence_command,
-    records_command,
-    verdict_command,
-)
 from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.param_types import ID
 from coordq.interfaces.cli.shared_options import log_options
 from coordq.interfaces.cli.views.table import Column, Columns, print_table, print_text
+from coordq.interfaces.cli.views.verdict import verdict_fields
 
 if TYPE_CHECKING:
     from coordq.coordination.verdicts.judges._sync.api import JudgesAPI
@@ -41,8 +41,10 @@ _COLUMNS: Final[Columns[JudgeInfo]] = (
     Column("Model", lambda judge: judge.model),
     Column("Public key", lambda judge: judge.public_key, truncate=True),
 )
+_COUNTERS: Final = ("signed", "missed", "late", "bad_signatures", "equivocations")
+_group_option = option("--group NAME", "The group of judges.", default="default")
 _place_options = option_group(
-    option("--group NAME", "The group of judges.", default="default"),
+    _group_option,
     option("--file PATH", "The list, also COORDQ_JUDGES_FILE. Default: in the consensus store."),
     consensus_option,
 )
@@ -61,10 +63,6 @@ _change_options = option_group(
 @click.group("judges", cls=CLIGroup, epilog=_EXAMPLES)
 def judges_command(_cli: GlobalOptions) -> None:
     """Admit and run the agents that sign verdicts, and check their signatures."""
-
-
-for _command in (verdict_command, records_command, evidence_command):
-    judges_command.add_command(_command)
 
 
 def _judges(cli: GlobalOptions) -> JudgesAPI:
@@ -281,3 +279,69 @@ def _read(file: IO[bytes]) -> bytes:
     from coordq.coordination.verdicts.protocol.encoding import DOCUMENT_BYTES_MAX
 
     return file.read(DOCUMENT_BYTES_MAX + 1)
+
+
+@judges_command.command("verdict")
+@click.argument("task_id", type=ID, metavar="ID")
+@option("--certificate FILE", "Save the certificate, for `coordq judges verify`.")
+@consensus_option
+def judges_verdict(cli: GlobalOptions, *, task_id: str, certificate: str | None) -> None:
+    """Verify the verdict of a task, and show it with its judges and their dissent."""
+    verdict = cli.client.verdicts.get(task_id)
+    if certificate:
+        _save(Path(certificate), verdict.certificate.encode())
+    cli.print_fields(verdict, verdict_fields)
+
+
+@judges_command.command("records")
+@_group_option
+@consensus_option
+def judges_records(cli: GlobalOptions, *, group: str) -> None:
+    """Show how each judge has behaved.
+
+    Late votes are normal, since a verdict waits only for a quorum. Dissent excludes nobody.
+    """
+    records = cli.client.verdicts.records(group)
+    listed = [{"judge": name, **record.to_json()} for name, record in records.items()]
+    cli.print_table(listed, _RECORD_COLUMNS, empty="The list has no judges.")
+
+
+def _agreement(record: dict[str, Any]) -> str:
+    share = record["agreement"]
+    low, high = record["agreement_interval"]
+    return "" if share is None else f"{share:.0%} ({low:.0%} to {high:.0%})"
+
+
+_RECORD_COLUMNS: Final[Columns[Any]] = (
+    Column("Judge", itemgetter("judge")),
+    *(
+        Column(name.replace("_", " ").capitalize(), itemgetter(name), right=True)
+        for name in _COUNTERS
+    ),
+    Column("Agreement (95 % interval)", _agreement),
+)
+
+
+@judges_command.command("evidence")
+@option("--save FOLDER", "Write NAME.evidence for each judge, for `coordq judges exclude`.")
+@_group_option
+@consensus_option
+def judges_evidence(cli: GlobalOptions, *, save: str | None, group: str) -> None:
+    """List the judges that signed contradicting votes."""
+    all_evidence = cli.client.verdicts.evidence(group)
+    if save:
+        for evidence in all_evidence:
+            _save(Path(save, f"{evidence.judge}.evidence"), evidence.encode())
+    columns: Columns[coordq.Evidence] = (
+        Column("Judge", lambda evidence: evidence.judge),
+        Column("List version", lambda evidence: str(evidence.list_version), right=True),
+        Column("Decision", lambda evidence: evidence.decision_id, truncate=True),
+    )
+    cli.print_table(all_evidence, columns, empty="There is no evidence against any judge.")
+
+
+def _save(path: Path, data: bytes) -> None:
+    try:
+        path.write_bytes(data)
+    except OSError as error:
+        raise InvalidOption(f"{path} was not written: {error.strerror}. Name another.") from error

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import IO, TYPE_CHECKING, Any, Final
 
 import click
@@ -20,17 +21,35 @@ from coordq.interfaces.cli.shared_options import (
     read_input,
     yes_option,
 )
-from coordq.interfaces.cli.views import memory as views
-from coordq.interfaces.cli.views.table import print_json, print_json_line, print_text
+from coordq.interfaces.cli.views.table import (
+    Column,
+    Columns,
+    Fields,
+    print_block,
+    print_fields,
+    print_json,
+    print_json_line,
+    print_text,
+)
+from coordq.interfaces.text_format import format_age, format_time, one_line, value_text
 
 if TYPE_CHECKING:
     from coordq.coordination.memory._sync.api import MemoryAPI
+    from coordq.coordination.memory.model import MemoryEntry
 
 _EXAMPLES: Final = """\b
 Examples:
   coordq memory add "Run the migration before the deploy" --type procedural --tag deploy
   coordq memory search how to deploy
 """
+_COLUMNS: Final[Columns[MemoryEntry]] = (
+    Column("ID", lambda entry: entry.id),
+    Column("Type", lambda entry: entry.type, drop=1),
+    Column("Tier", lambda entry: entry.tier, drop=2),
+    Column("Age", lambda entry: format_age(entry.created_us // 1000), right=True, drop=3),
+    Column("Content", lambda entry: one_line(entry.content)),
+)
+
 memory_command = CLIGroup(
     "memory", help="Add, search and forget what agents remember.", epilog=_EXAMPLES
 )
@@ -99,7 +118,7 @@ def memory_search(cli: GlobalOptions, *, words: tuple[str, ...], **options: Any)
     memory, arguments = _prepare(cli, options)
     entries = memory.search(" ".join(words), **arguments)
     empty = "No entry was found. --scope '*' also searches those of all teams and agents."
-    cli.print_table(entries, views.COLUMNS, empty=empty)
+    cli.print_table(entries, _COLUMNS, empty=empty)
 
 
 @memory_command.command("show")
@@ -110,7 +129,30 @@ def memory_show(cli: GlobalOptions, *, entry_id: str) -> None:
     if cli.json:
         print_json(entry)
     else:
-        views.print_entry(entry)
+        _print_entry(entry)
+
+
+def _print_entry(entry: MemoryEntry) -> None:
+    """Print all fields of an entry that have a value."""
+    fields = {
+        "id": entry.id,
+        "type": entry.type,
+        "importance": f"{entry.importance:g}",
+        "tags": ", ".join(entry.tags),
+        "scope": entry.scope,
+        "namespace": entry.namespace,
+        "author": entry.author,
+        "created": format_time(entry.created_us // 1000),
+        "times added": f"{entry.count:,}",
+        "times found": f"{entry.uses:,}",
+        "expires": format_time(entry.expires_ms) if entry.expires_ms else "",
+        "superseded by": entry.superseded_by,
+        "tier": entry.tier,
+    }
+    print_fields((name, value) for name, value in fields.items() if value)
+    print_block("content", value_text(entry.content))
+    if entry.data:
+        print_block("data", value_text(entry.data))
 
 
 @memory_command.command("list")
@@ -128,7 +170,7 @@ def memory_list(cli: GlobalOptions, **options: Any) -> None:
     if cli.json:
         print_json(page)
         return
-    cli.print_table(page.entries, views.COLUMNS, empty="There are no such entries.")
+    cli.print_table(page.entries, _COLUMNS, empty="There are no such entries.")
     if page.next_cursor:
         print_text(f"There are more: repeat with --cursor {page.next_cursor}", err=True)
 
@@ -191,7 +233,18 @@ def memory_stats(cli: GlobalOptions, *, memory_namespace: str) -> None:
     """Count the entries by tier, type, scope and namespace, and say where cold ones are kept."""
     memory = cli.client.memory.using(memory_namespace)
     counts = {"scopes": memory.scopes(), "namespaces": memory.namespaces()}
-    cli.print_fields(memory.stats().to_json() | counts, views.stats_fields)
+    cli.print_fields(memory.stats().to_json() | counts, _stats_fields)
+
+
+def _stats_fields(stats: Mapping[str, Any]) -> Fields:
+    """Returns the JSON form of the statistics as named values."""
+    return [(name.replace("_", " "), _stats_value(value) or "-") for name, value in stats.items()]
+
+
+def _stats_value(value: object) -> str:
+    if isinstance(value, Mapping):
+        return ", ".join(f"{name} {count:,}" for name, count in sorted(value.items()))
+    return f"{value:,}" if isinstance(value, int) else str(value)
 
 
 def _prepare(cli: GlobalOptions, options: dict[str, Any]) -> tuple[MemoryAPI, dict[str, Any]]:

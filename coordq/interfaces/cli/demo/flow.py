@@ -55,7 +55,9 @@ def find_sources(path: Path | None, limit: int | None = None) -> list[Path]:
     root = path if path is not None else Path(sysconfig.get_path("stdlib"))
     if not root.is_dir():
         raise InvalidOption(f"There is no folder {str(root)!r} to audit.", option="path")
-    readable = (file for file in _walk(root.resolve()) if _is_readable(file))
+    readable = (
+        file for file in _walk(root.resolve()) if os.access(file, os.R_OK) and file.is_file()
+    )
     files = sorted(readable)[:limit]
     if len(files) < FILES_MIN:
         raise InvalidOption(
@@ -64,10 +66,6 @@ def find_sources(path: Path | None, limit: int | None = None) -> list[Path]:
             option="path",
         )
     return files
-
-
-def _is_readable(file: Path) -> bool:
-    return os.access(file, os.R_OK) and file.is_file()
 
 
 def _walk(root: Path) -> Iterator[Path]:

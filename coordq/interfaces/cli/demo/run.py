@@ -21,15 +21,39 @@ from coordq.interfaces.cli.demo.fleet import SUPERVISORS, ZONES, DemoFleet
 from coordq.interfaces.cli.demo.flow import PUBLISHER, audit_flow, find_sources
 from coordq.interfaces.cli.demo.history import DemoHistory
 from coordq.interfaces.cli.demo.report import DemoReport, count_lines, make_report, print_report
-from coordq.interfaces.cli.demo.terminal import POLL_S, DemoTerminal
 from coordq.interfaces.cli.views.table import print_json, print_text
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
 
+POLL_S: Final = 0.05
 PATIENCE_S: Final = 120.0
 """The demo fails when it has waited for so long, and no task has ended meanwhile."""
 SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
+
+
+class DemoTerminal:
+    """Prints lines with the seconds since the start, unless `quiet`, and notices Ctrl-C."""
+
+    def __init__(self, *, quiet: bool) -> None:
+        self._quiet = quiet
+        self._began = clock.monotonic()
+        self._is_interrupted = False
+
+    def say(self, line: str) -> None:
+        """Prints one line."""
+        if not self._quiet:
+            print_text(f"{clock.monotonic() - self._began:5.1f}s  {line}")
+
+    def interrupt(self, *_: object) -> None:
+        """Handles a signal. Raising here could abandon a process that is just being started."""
+        self._is_interrupted = True
+
+    def pause(self) -> None:
+        """Waits a moment. Raises KeyboardInterrupt if a signal has come."""
+        time.sleep(POLL_S)
+        if self._is_interrupted:
+            raise KeyboardInterrupt
 
 
 class Demo:

@@ -1,4 +1,4 @@
-"""Checks what a failover of Redis could lose."""
+"""Checks what a failover of Redis could lose, and which writes Redis has lost."""
 
 from __future__ import annotations
 
@@ -49,3 +49,16 @@ def describe_durability(status: DurabilityStatus) -> tuple[Grade, str]:
             "it is back. Add a second replica"
         )
     return "ok", f"on: calls return when {replicas} replicas have confirmed them"
+
+
+def check_data_losses(client: Client) -> Iterator[DoctorFinding]:
+    """Warns of a certain loss for a day, and only lists the others.
+
+    An operator cannot clear a report, so none is graded as bad. Each routine restart is a possible
+    loss, which must not stop the deploys that run `doctor --strict`.
+    """
+    from coordq.engine.data_loss import ADVICE
+
+    for loss in client.fleet.data_losses():
+        grade: Grade = "warn" if loss.certain and loss.is_recent else "info"
+        yield finding("data-loss", grade, f"{loss}. {ADVICE}", **loss.to_json())

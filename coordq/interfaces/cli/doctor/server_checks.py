@@ -15,7 +15,6 @@ from coordq.base.wording import pluralize
 from coordq.errors import CoordqError
 from coordq.interfaces.cli.doctor import (
     coordination_checks,
-    data_loss_checks,
     durability_checks,
     fleet_checks,
     task_checks,
@@ -125,10 +124,6 @@ def _check_servers(client: Client) -> Iterator[DoctorFinding]:
         yield from check_info(read_info(client.engine.execute_if_allowed(shard, "INFO")))
 
 
-def _check_login(client: Client) -> Iterator[DoctorFinding]:
-    yield from check_login(client.engine.address)
-
-
 def check_login(address: RedisURL) -> Iterator[DoctorFinding]:
     """Warns if a server on another machine has let us in without a password or certificate."""
     hosts = [host for host, _ in address.hosts] or [address.options.get("host", "localhost")]
@@ -213,14 +208,11 @@ def _persistence(info: dict[str, str]) -> DoctorFinding:
         message = "append-only file is on; a crash of the machine can lose the last second"
         return finding("persistence", "ok", message, aof=True)
     # Until its first snapshot, Redis reports its start as the time of the last save.
-    has_snapshot = int(info.get("rdb_last_save_time", 0)) > _started_s(info)
+    started_s = now_ms() / 1000 - int(info.get("uptime_in_seconds", 0)) + 1
+    has_snapshot = int(info.get("rdb_last_save_time", 0)) > started_s
     problem = "only snapshots: a crash loses all later changes" if has_snapshot else "off"
     message = f"{problem}. Run: redis-cli config set appendonly yes"
     return finding("persistence", "warn", message, aof=False)
-
-
-def _started_s(info: dict[str, str]) -> float:
-    return now_ms() / 1000 - int(info.get("uptime_in_seconds", 0)) + 1
 
 
 def _replicas(info: dict[str, str]) -> DoctorFinding:
@@ -348,15 +340,15 @@ def _queue_problems(stats: NamespaceStats) -> Iterator[str]:
             yield f"{queue.name} is full: {waiting} of {high} tasks"
 
 
-CHECKS: Final = {
+CHECKS: Final[dict[str, Callable[[Client], Iterator[DoctorFinding]]]] = {
     "latency": _check_latency,
     "servers": _check_servers,
-    "login": _check_login,
+    "login": lambda client: check_login(client.engine.address),
     "durability": durability_checks.check_durability,
     "clock": _check_clock,
     "schema": _check_schema,
     "scripts": _check_scripts,
-    "data-loss": data_loss_checks.check_data_losses,
+    "data-loss": durability_checks.check_data_losses,
     "claims": _check_claims,
     "workers": fleet_checks.check_workers,
     "supervisors": fleet_checks.check_supervisors,

@@ -2,27 +2,20 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
 from coordq.base.json_fields import read_json
 from coordq.base.names import check_name
-from coordq.errors import InvalidInput
+from coordq.errors import InvalidInput, NotFound
 from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
 from coordq.interfaces.cli.consensus_option import consensus_option
-from coordq.interfaces.cli.fleet.routing import route_command
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION
 from coordq.interfaces.cli.shared_options import confirm, given_options, user_name, yes_option
-from coordq.interfaces.cli.views.agents import (
-    AGENT_COLUMNS,
-    STATS_COLUMNS,
-    agent_fields,
-)
-
-if TYPE_CHECKING:
-    from coordq.fleet.agents.directory import AgentView
+from coordq.interfaces.cli.views.agents import AGENT_COLUMNS, STATS_COLUMNS, agent_fields
+from coordq.interfaces.cli.views.table import print_json, print_text
 
 _EXAMPLES: Final = """\b
 Examples:
@@ -33,15 +26,20 @@ Examples:
 """
 
 
+_ROUTE_EXAMPLES: Final = """\b
+Examples:
+  coordq agent route "I was charged twice"              # the agent with matching interests
+  coordq agent route "I was charged twice" --explain --top 3
+  coordq agent route "bake bread" --embedder semantic
+"""
+
+
 @click.group("agent", cls=CLIGroup, epilog=_EXAMPLES)
 def agent_command(_cli: GlobalOptions) -> None:
     """Find, register and describe agents.
 
     The agents of running workers are registered automatically.
     """
-
-
-agent_command.add_command(route_command)
 
 
 @agent_command.command("show")
@@ -79,6 +77,35 @@ def agent_list(cli: GlobalOptions, *, words: tuple[str, ...], **filters: Any) ->
     cli.print_table(agents, AGENT_COLUMNS, empty="There are no such agents.")
 
 
+@agent_command.command("route", epilog=_ROUTE_EXAMPLES)
+@click.argument("text")
+@option("--top N", "Print N matches at most.", type=int, default=1)
+@option("--explain", "Print the reasons and the next best matches, too.", is_flag=True)
+@option("--embedder NAME", "lexical (the default) or semantic.")
+@option("--threshold SCORE", "Minimum similarity.", type=float)
+@option("--fallback NAME", "The route if no other matches.")
+def agent_route(cli: GlobalOptions, *, text: str, top: int, explain: bool, **router: Any) -> None:
+    """Print the agent whose interests match a text.
+
+    The exit code is 3 if nothing matches.
+    """
+    from coordq.fleet.routing.model import check_text
+    from coordq.fleet.routing.router import SemanticRouter
+
+    check_text(text)
+    decision = SemanticRouter(cli.client.routing.routes(), **router).route(text, top=top)
+    if cli.json:
+        print_json(decision)
+    elif explain:
+        print_text(*decision.explain())
+    elif decision.route is None:
+        print_text("Nothing matches; --explain shows the nearest routes.", err=True)
+    else:
+        print_text(*decision.routes)
+    if decision.route is None:
+        raise click.exceptions.Exit(NotFound.exit_code)
+
+
 _description_options = option_group(
     option("--interests TEXT", "Topics it is interested in, for routing."),
     option("--zone", "Host, rack or site where it runs."),
@@ -103,7 +130,7 @@ def agent_register(cli: GlobalOptions, *, name: str, **options: Any) -> None:
     if str(profile.get("persona", "")).startswith("{"):
         profile["persona"] = _parse_persona(profile["persona"])
     agent = cli.client.agents.register(name, **profile)
-    _print_version(cli, agent, "registered")
+    cli.print(agent, f"agent {agent.name} is registered: version {agent.version}")
 
 
 @agent_command.command("update")
@@ -131,7 +158,7 @@ def agent_update(
     agent = cli.client.agents.update(
         name, expected_version=expected_version, by=_operator(), **changes
     )
-    _print_version(cli, agent, "updated")
+    cli.print(agent, f"agent {agent.name} is updated: version {agent.version}")
 
 
 @agent_command.command("unregister")
@@ -166,10 +193,6 @@ def _operator() -> str:
         return check_name("operator", user_name())
     except InvalidInput:
         return "operator"
-
-
-def _print_version(cli: GlobalOptions, agent: AgentView, change: str) -> None:
-    cli.print(agent, f"agent {agent.name} is {change}: version {agent.version}")
 
 
 def _parse_persona(text: str) -> Any:

@@ -50,7 +50,8 @@ def send_fleet_command(
     while True:
         answer = _next_answer(engine, key, deadline)
         if answer is None:
-            _check_running(engine, name)
+            if all(facts.get("name") != name for facts in engine.run(list_spawners())):
+                raise _fleet_ended(name)
             if deadline is not None and monotonic() >= deadline:
                 raise WaitTimeout(
                     f"The fleet {name!r} has not finished the command after {timeout_s:g} s; it "
@@ -62,7 +63,8 @@ def send_fleet_command(
         elif answer.get("say") == "done":
             return name, str(answer["text"])
         else:
-            raise _error(answer)
+            code = str(answer.get("code", CoordqError.code))
+            raise errors.from_code(code, str(answer.get("message")))
 
 
 def _next_answer(engine: Engine, key: str, deadline: float | None) -> dict[str, Any] | None:
@@ -100,19 +102,9 @@ def _fleet_name(engine: Engine, fleet: str) -> str:
     return fleet or names[0]
 
 
-def _check_running(engine: Engine, name: str) -> None:
-    if all(facts.get("name") != name for facts in engine.run(list_spawners())):
-        raise _fleet_ended(name)
-
-
 def _fleet_ended(name: str) -> NotFound:
     return NotFound(
         f"The fleet {name!r} ended before it answered; its workers finish their running tasks.",
         code="fleet-not-found",
         fleet=name,
     )
-
-
-def _error(answer: dict[str, Any]) -> CoordqError:
-    """Returns the error that the fleet answered."""
-    return errors.from_code(str(answer.get("code", CoordqError.code)), str(answer.get("message")))

@@ -97,12 +97,6 @@ def _with_detail(event: Event, text: str) -> str:
     return f"{text}: {event.detail}" if event.detail else text
 
 
-def _released(event: Event) -> str:
-    if not event.detail:
-        return "released by its worker, the attempt does not count: ready"
-    return _by_worker(event, "released by {worker}, the attempt does not count: ready")
-
-
 def _skipped(event: Event) -> str:
     """Describes a skipped task. For a skipped run of a schedule, the detail is the sentence."""
     return "skipped: it will not run" if event.detail in {"", "skipped"} else event.detail
@@ -138,7 +132,9 @@ _SENTENCES: Final[dict[str, Callable[[Event], str]]] = {
     "snoozed": lambda event: _after_delay(event, "postponed by its handler, continues"),
     "rerouted": lambda _: "its arguments do not fit: left to another version of the code",
     "continued": lambda _: "continues as new: ready",
-    "released": _released,
+    "released": lambda event: _by_worker(
+        event, "released by {worker}, the attempt does not count: ready"
+    ),
     "crashed": lambda event: _by_worker(
         event, "{worker} crashed while running it: ready, one more crash counted"
     ),

@@ -5,13 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from coordq.base.durations import format_duration
-from coordq.interfaces.cli.views.table import (
-    Cell,
-    Column,
-    Columns,
-    Fields,
-    print_drawing,
-)
+from coordq.interfaces.cli.views.table import Cell, Column, Columns, Fields, print_drawing
 from coordq.interfaces.cli.views.tasks import note, state_cell
 from coordq.interfaces.text_format import format_age, format_number, format_time, one_line
 

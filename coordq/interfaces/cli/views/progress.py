@@ -84,17 +84,13 @@ def _flow_note(progress: FlowProgress) -> str:
     if flow.ended:
         duration = format_duration(flow.ended_ms - flow.started_ms)
         return f"{parts[0]}, {flow.state} after {duration}"
-    if progress.tasks_per_s is not None:
-        parts.append(_rate(progress.tasks_per_s))
+    if (per_s := progress.tasks_per_s) is not None:
+        parts.append(f"{per_s:.1f}/s" if per_s >= 1 else f"{per_s * 60:.1f}/min")
     if progress.forecast.waits_for:
         parts.append(f"waits for {', '.join(progress.forecast.waits_for[:3])}")
     elif progress.left_s is not None:
         parts.append(f"about {format_duration(progress.left_s * 1000)} left")
     return ", ".join(parts)
-
-
-def _rate(per_s: float) -> str:
-    return f"{per_s:.1f}/s" if per_s >= 1 else f"{per_s * 60:.1f}/min"
 
 
 def _node_bar(active: ActiveTask) -> Bar:

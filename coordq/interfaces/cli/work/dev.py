@@ -14,7 +14,6 @@ import click
 
 from coordq.base import settings
 from coordq.base.background_tasks import BackgroundTasks
-from coordq.base.settings import django_settings_module
 from coordq.errors import CoordqError, InvalidInput
 from coordq.interfaces.cli.background_commands import (
     DRAIN_S,
@@ -49,11 +48,7 @@ UPDATE_EVERY_S: Final = 1.0
 @option("--queues -q", "As for `coordq worker`. Default: all queues.", type=QUEUES, default=())
 @consensus_option
 def dev_command(
-    cli: GlobalOptions,
-    *,
-    targets: tuple[str, ...],
-    processes: int,
-    queues: WeightedQueues,
+    cli: GlobalOptions, *, targets: tuple[str, ...], processes: int, queues: WeightedQueues
 ) -> None:
     """Run Redis, a supervisor and a worker for development, with a live view.
 
@@ -66,7 +61,10 @@ def dev_command(
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, _interrupt)
     environment = _environment(cli, cli.client)
-    command = _worker_command(resolved, processes=processes, queues=queues)
+    command = ["worker", *resolved, "--reload"]
+    command += ["--processes", str(processes), "--drain-timeout", f"{DRAIN_S:g}s"]
+    if queues:
+        command += ["--queues", format_queues(queues)]
     with (
         running(["supervisor"], environment) as supervisor,
         running(command, environment) as worker,
@@ -89,7 +87,7 @@ def _find_targets(targets: tuple[str, ...]) -> tuple[str, ...]:
     """
     from coordq.work.worker.executor.loader import builtin_workers, source_files
 
-    if not (targets or Path("workers").is_dir() or django_settings_module()):
+    if not (targets or Path("workers").is_dir() or settings.django_settings_module()):
         return (str(builtin_workers()),)
     resolved = worker_targets(targets)
     for target in resolved:
@@ -102,16 +100,6 @@ def _interrupt(number: int, _frame: object) -> None:
     """Treat SIGTERM and SIGHUP like Ctrl-C, so that no process is left behind."""
     signal.signal(number, signal.SIG_IGN)
     raise KeyboardInterrupt
-
-
-def _worker_command(
-    targets: tuple[str, ...], *, processes: int, queues: WeightedQueues
-) -> list[str]:
-    command = ["worker", *targets, "--reload"]
-    command += ["--processes", str(processes), "--drain-timeout", f"{DRAIN_S:g}s"]
-    if queues:
-        command += ["--queues", format_queues(queues)]
-    return command
 
 
 def _environment(cli: GlobalOptions, client: Client) -> dict[str, str]:

@@ -15,8 +15,8 @@ from coordq.interfaces.cli.views.table import (
     Cell,
     Column,
     Columns,
+    Fields,
     failure_count,
-    print_fields,
     print_json,
     print_table,
     print_text,
@@ -108,7 +108,7 @@ def history_deploys(cli: GlobalOptions) -> None:
 @history_command.command("info")
 def history_info(cli: GlobalOptions) -> None:
     """Show how far back the history reaches, and its bounds."""
-    _print_info(cli, cli.client.history.info())
+    cli.print_fields(cli.client.history.info(), _info_fields)
 
 
 def _with_unit(plain: ParsedType, example: str) -> ParsedType:
@@ -135,23 +135,18 @@ def history_set(
     if max_tasks is None and max_age is None and max_bytes is None:
         raise click.UsageError("Give at least one of --max-tasks, --max-age and --max-bytes.")
     info = cli.client.history.set(max_tasks=max_tasks, max_age=max_age, max_bytes=max_bytes)
-    _print_info(cli, info)
+    cli.print_fields(info, _info_fields)
 
 
-def _print_info(cli: GlobalOptions, info: HistoryInfo) -> None:
-    if cli.json:
-        print_json(info)
-        return
+def _info_fields(info: HistoryInfo) -> Fields:
     since = "-"
     if info.since_ms:
         since = f"{format_time(info.since_ms)} ({format_age(info.since_ms)} ago)"
-    print_fields(
-        [
-            ("tasks", format_number(info.tasks)),
-            ("size", format_size(info.bytes)),
-            ("reaches back to", since),
-            ("max tasks", format_number(info.max_tasks)),
-            ("max age", format_duration(info.max_age_ms)),
-            ("max bytes", format_size(info.max_bytes)),
-        ]
-    )
+    return [
+        ("tasks", format_number(info.tasks)),
+        ("size", format_size(info.bytes)),
+        ("reaches back to", since),
+        ("max tasks", format_number(info.max_tasks)),
+        ("max age", format_duration(info.max_age_ms)),
+        ("max bytes", format_size(info.max_bytes)),
+    ]

@@ -1,8 +1,8 @@
-"""`coordq queue`: show, pause, configure and purge queues."""
+"""`coordq queue`: show, pause, configure, purge and audit queues, and share them among tenants."""
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -12,18 +12,21 @@ from coordq.interfaces.cli.click_base import CLIGroup, option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION, SIZE
 from coordq.interfaces.cli.shared_options import confirm, yes_option
-from coordq.interfaces.cli.views.tasks import QUEUE_COLUMNS, queue_fields
-from coordq.interfaces.cli.work.audit import audit_command
+from coordq.interfaces.cli.views.table import Column, Columns, print_json, print_table, print_text
+from coordq.interfaces.cli.views.tasks import AUDIT_COLUMNS, QUEUE_COLUMNS, queue_fields
 from coordq.interfaces.cli.work.limits import limit_command
-from coordq.interfaces.cli.work.tenants import tenant_command
 from coordq.interfaces.text_format import format_number
+
+if TYPE_CHECKING:
+    from coordq.work.tasks.tenants.calls import TenantView
 
 AMOUNT: Final = click.IntRange(min=0)
 
+tenant_command = CLIGroup("tenant", help="Show tenants, and set their shares of the queues.")
 queue_command = CLIGroup(
     "queue",
     help="Manage queues, with their limits and tenants.",
-    commands=[limit_command, tenant_command, audit_command],
+    commands=[limit_command, tenant_command],
 )
 
 
@@ -112,3 +115,78 @@ def queue_blob_retention(cli: GlobalOptions, *, duration: float | None) -> None:
     retention_s = cli.client.queues.blob_retention()
     when = format_duration(retention_s * 1000) if retention_s else "soon"
     cli.print({"retention_s": retention_s}, f"large values are deleted {when} after their tasks")
+
+
+@queue_command.command("audit")
+@option("--repair", "Repair the problems, and report them as events.", is_flag=True)
+def queue_audit(cli: GlobalOptions, *, repair: bool) -> None:
+    """Check the data in Redis for inconsistencies, and repair them.
+
+    It compares every task with the queues, leases and counters, and is safe while tasks run. The
+    leading supervisor does the same slowly in the background. The exit code is 1 if there are
+    problems that were not repaired.
+    """
+    from coordq.work.tasks.audit._sync.api import Audit
+
+    if not repair:
+        cli.stop_waiting_for_replicas()
+    engine = cli.client.engine
+    reports = [Audit(engine, shard, dry_run=not repair).run() for shard in range(engine.shards)]
+    findings = [finding for report in reports for finding in report.findings]
+    unsettled = sorted({name for report in reports for name in report.unsettled})
+    tasks = sum(report.tasks for report in reports)
+    if cli.json:
+        print_json(
+            {"tasks": tasks, "findings": findings, "repaired": repair, "unsettled": unsettled}
+        )
+    else:
+        if findings:
+            print_table(AUDIT_COLUMNS, findings)
+        problems = pluralize(len(findings), "problem")
+        result = "no problems" if not findings else f"{problems}, now repaired"
+        if findings and not repair:
+            result = f"{problems}. Repair them: coordq queue audit --repair"
+        print_text(f"Checked {pluralize(tasks, 'task')}: {result}", err=True)
+        for name in unsettled:
+            print_text(
+                f"The counters of queue {name!r} could not be checked, because the queue is large "
+                "and changed during the check. They were not changed.",
+                err=True,
+            )
+    if findings and not repair:
+        raise click.exceptions.Exit(1)
+
+
+_TENANT_COLUMNS: Final[Columns[TenantView]] = (
+    Column("Tenant", lambda tenant: tenant.name, truncate=True),
+    Column("Weight", lambda tenant: f"{tenant.weight:g}", right=True),
+    Column("Started", lambda tenant: tenant.started, right=True),
+    Column("Waiting", lambda tenant: tenant.backlog, right=True),
+    Column(
+        "Weight by queue",
+        lambda tenant: ", ".join(f"{queue} {weight:g}" for queue, weight in tenant.queues.items()),
+        truncate=True,
+    ),
+)
+
+
+@tenant_command.command("list")
+def tenant_list(cli: GlobalOptions) -> None:
+    """List all known tenants."""
+    tenants = cli.client.tenants.list()
+    empty = "There are no tenants: tasks name theirs with --tenant."
+    cli.print_table(tenants, _TENANT_COLUMNS, empty=empty)
+
+
+@tenant_command.command("weight")
+@click.argument("name")
+@click.argument("weight", type=float)
+@option("--queue -q NAME", "Only for this queue. Default: for all.", default="")
+def tenant_weight(cli: GlobalOptions, *, name: str, weight: float, queue: str) -> None:
+    """Set the share of a tenant, relative to other tenants.
+
+    WEIGHT is from 0.001 to 1000. Tenants without a weight have 1.
+    """
+    tenant = cli.client.tenants.set_weight(name, weight, queue=queue)
+    where = f" in queue {queue}" if queue else ""
+    cli.print(tenant, f"tenant {name} has the weight {weight:g}{where}")

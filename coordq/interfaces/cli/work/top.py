@@ -11,11 +11,7 @@ from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.shared_options import live_options
 from coordq.interfaces.cli.views.rates import fleet_lines, worker_notes
 from coordq.interfaces.cli.views.table import on_terminal, print_json, print_table, print_text
-from coordq.interfaces.cli.views.tasks import (
-    QUEUE_COLUMNS,
-    summary_line,
-    worker_columns,
-)
+from coordq.interfaces.cli.views.tasks import QUEUE_COLUMNS, summary_line, worker_columns
 
 INTERVAL_MIN_S: Final = 0.1
 

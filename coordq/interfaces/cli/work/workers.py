@@ -8,10 +8,7 @@ from coordq.interfaces.cli.click_base import CLIGroup
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.shared_options import confirm, yes_option
 from coordq.interfaces.cli.views.rates import worker_notes
-from coordq.interfaces.cli.views.table import (
-    print_json,
-    print_table,
-)
+from coordq.interfaces.cli.views.table import print_json, print_table
 from coordq.interfaces.cli.views.tasks import worker_columns
 
 workers_command = CLIGroup("workers", help="List, drain and stop workers.")

@@ -13,7 +13,7 @@ from coordq.interfaces.cli.click_base import CLICommand, option, option_group
 from coordq.interfaces.cli.consensus_option import consensus_option, open_consensus, timeout_option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.shared_options import read_input
-from coordq.interfaces.cli.views.table import Column, Columns, print_json_line, print_text
+from coordq.interfaces.cli.views.table import Column, Columns
 from coordq.interfaces.text_format import json_text, value_text
 
 _store_options = option_group(
@@ -111,10 +111,7 @@ def log_command(
 ) -> None:
     """Print index and value of each entry of a log, in order."""
     for entry in open_consensus(cli, **store).log(name).read(after=after, follow=follow):
-        if cli.json:
-            print_json_line(entry)
-        else:
-            print_text(f"{entry.index} {json_text(entry.value)}")
+        cli.print_item(entry, f"{entry.index} {json_text(entry.value)}")
 
 
 def _read_value(argument: str, *, text: bool) -> Any:

@@ -6,7 +6,8 @@ from typing import Any
 
 import click
 
-from coordq.base import file_reader, json_fields
+from coordq.base.file_reader import read_lines
+from coordq.base.json_fields import read_json
 from coordq.errors import invalid_message
 from coordq.interfaces.cli.click_base import option, option_group
 from coordq.interfaces.cli.shared_options import read_input
@@ -46,22 +47,24 @@ def take_body(options: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
     if body.startswith("@"):
         source = body[1:]
         body = read_input(body[1:], code="invalid-message")
-    return read_json(body, source), {}
+    return _parse(body, source), {}
 
 
-def read_lines(file: str) -> list[str]:
-    """Returns the lines of a file; - is stdin. Raises InvalidInput (invalid-message)."""
+def read_bodies(file: str) -> list[Any]:
+    """Returns the JSON on each line; - is stdin. Raises InvalidInput (invalid-message)."""
     try:
         with click.open_file(file, "rb") as opened:
-            return [line.decode("utf-8-sig") for line in file_reader.read_lines(opened)]
+            lines = [line.decode("utf-8-sig") for line in read_lines(opened)]
     except (OSError, ValueError) as error:
         raise invalid_message(f"{file} cannot be read: {error}.") from error
+    numbered = enumerate(lines, 1)
+    return [_parse(line, f"line {number}") for number, line in numbered if line.strip()]
 
 
-def read_json(text: str, source: str) -> Any:
+def _parse(text: str, source: str) -> Any:
     """Parses JSON. Raises InvalidInput (invalid-message), which names `source`."""
     try:
-        return json_fields.read_json(text)
+        return read_json(text)
     except ValueError as error:
         raise invalid_message(
             f"{source} is not JSON: {error}. For plain text use --text."

@@ -8,20 +8,9 @@ import click
 
 from coordq.base.wording import pluralize
 from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
-from coordq.interfaces.cli.fleet.bus.channels import (
-    bus_capacity,
-    bus_delivery,
-    bus_groups,
-    bus_list,
-    bus_show,
-)
+from coordq.interfaces.cli.fleet.bus import channels
 from coordq.interfaces.cli.fleet.bus.dead_letters import bus_dead_letter
-from coordq.interfaces.cli.fleet.bus.message_body import (
-    body_options,
-    read_json,
-    read_lines,
-    take_body,
-)
+from coordq.interfaces.cli.fleet.bus.message_body import body_options, read_bodies, take_body
 from coordq.interfaces.cli.fleet.bus.sessions import session_command
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION
@@ -42,7 +31,20 @@ Examples:
 BATCH_SIZE: Final = 500
 
 
-bus_command = CLIGroup("bus", help="Send and read messages between agents.", epilog=_EXAMPLES)
+bus_command = CLIGroup(
+    "bus",
+    help="Send and read messages between agents.",
+    epilog=_EXAMPLES,
+    commands=[
+        channels.bus_list,
+        channels.bus_show,
+        channels.bus_groups,
+        channels.bus_capacity,
+        channels.bus_delivery,
+        bus_dead_letter,
+        session_command,
+    ],
+)
 
 
 _message_options = option_group(
@@ -75,7 +77,7 @@ def bus_publish(cli: GlobalOptions, *, channel: str, file: str | None, **options
     if file is not None and has_body:
         raise click.UsageError("--file cannot be combined with KEY=VALUE, --body or --text.")
     content, envelope = _take_message(options)
-    bodies = _read_lines(file) if file is not None else [content]
+    bodies = read_bodies(file) if file is not None else [content]
     ids: list[str] = []
     unread = 0
     for start in range(0, len(bodies), BATCH_SIZE):
@@ -108,11 +110,8 @@ def bus_ask(cli: GlobalOptions, *, recipient: str, timeout: float, **options: An
     question, envelope = _take_message(options)
     to = recipient[1:] if recipient.startswith("@") else f"topic:{recipient.removeprefix('topic:')}"
     for part in cli.client.bus.ask_stream(to, question, timeout=timeout, **envelope):
-        if cli.json:
-            last = part.kind == "last"
-            print_json_line({"from": part.sender, "last": last, "body": part.body})
-        else:
-            print_text(*value_text(part.body).split("\n"))
+        fields = {"from": part.sender, "last": part.kind == "last", "body": part.body}
+        cli.print_item(fields, *value_text(part.body).split("\n"))
 
 
 @bus_command.command("tail")
@@ -163,20 +162,3 @@ def _take_message(options: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
     """Returns the body of a message, and the other options that were given."""
     content, envelope = take_body(options)
     return content, {key: value for key, value in options.items() if value} | envelope
-
-
-def _read_lines(file: str) -> list[Any]:
-    lines = enumerate(read_lines(file), 1)
-    return [read_json(line, f"line {number}") for number, line in lines if line.strip()]
-
-
-for _command in (
-    bus_list,
-    bus_show,
-    bus_groups,
-    bus_capacity,
-    bus_delivery,
-    bus_dead_letter,
-    session_command,
-):
-    bus_command.add_command(_command)

@@ -101,11 +101,8 @@ _DECISIONS: Final = ("counter", "accept", "decline")
 @limit_option()
 def session_list(cli: GlobalOptions, *, of: str, limit: int) -> None:
     """List sessions, the one with the latest turn first."""
-    cli.print_table(
-        cli.client.sessions.list(agent=of, limit=limit),
-        _COLUMNS,
-        empty="There are no sessions.",
-    )
+    sessions = cli.client.sessions.list(agent=of, limit=limit)
+    cli.print_table(sessions, _COLUMNS, empty="There are no sessions.")
 
 
 @session_command.command("show")

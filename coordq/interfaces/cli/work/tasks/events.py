@@ -44,7 +44,11 @@ def events_command(
     id: str,
 ) -> None:
     """Print the last events, and follow new ones."""
-    _check_kinds(kind)
+    from coordq.work.tasks.events.model import EVENTS
+
+    for given in kind:
+        if given not in EVENTS:
+            raise click.UsageError(f"There is no kind {given!r}; there are: {', '.join(EVENTS)}.")
     oldest_ms = 0 if since is None else redis_now_ms() - int(since * 1000)
 
     def matches(event: Event) -> bool:
@@ -64,14 +68,6 @@ def events_command(
         for event in _new_events(cli.client, positions):
             if matches(event):
                 print_event(event)
-
-
-def _check_kinds(kinds: tuple[str, ...]) -> None:
-    from coordq.work.tasks.events.model import EVENTS
-
-    for kind in kinds:
-        if kind not in EVENTS:
-            raise click.UsageError(f"There is no kind {kind!r}; there are: {', '.join(EVENTS)}.")
 
 
 def _last_events(client: Client, amount: int, matches: Filter, positions: Positions) -> list[Event]:
@@ -105,7 +101,7 @@ def _event_printer(cli: GlobalOptions) -> Callable[[Event], None]:
     if cli.json:
         return print_json_line
     if not on_terminal():
-        return lambda event: print_text(tuple(event_columns(event, with_date=True)))
+        return lambda event: print_text(event_columns(event, with_date=True))
     from coordq.interfaces.cli.views.console import EscapingConsole, styled
 
     console = EscapingConsole()

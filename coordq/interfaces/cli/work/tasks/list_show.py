@@ -23,13 +23,7 @@ from coordq.interfaces.cli.notices import (
 )
 from coordq.interfaces.cli.param_types import DURATION, ID, PAST_TIME
 from coordq.interfaces.cli.shared_options import limit_option
-from coordq.interfaces.cli.views.table import (
-    print_block,
-    print_fields,
-    print_json,
-    print_json_line,
-    print_text,
-)
+from coordq.interfaces.cli.views.table import print_block, print_fields, print_json, print_text
 from coordq.interfaces.cli.views.tasks import (
     TASK_COLUMNS,
     attempt_line,
@@ -42,10 +36,11 @@ from coordq.interfaces.cli.views.tasks import (
 )
 from coordq.interfaces.cli.views.verdict import result_lines
 from coordq.interfaces.task_history import find_summary, history_start_ms, read_summary_and_errors
-from coordq.interfaces.text_format import format_time, value_text
+from coordq.interfaces.text_format import format_time, one_line, value_text
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
+    from coordq.integrations.rq.model import RQJob
     from coordq.work.tasks.history.model import TaskSummary
     from coordq.work.tasks.journal.model import StepRecord
     from coordq.work.tasks.listing.model import TaskPage
@@ -136,7 +131,6 @@ def show_command(cli: GlobalOptions, *, task_id: str) -> None:
     After a task's result has expired, it shows what the history has. ID may also be that of one of
     RQ's jobs. Secret arguments are masked, also with --json.
     """
-    from coordq.interfaces.cli.rq.jobs import show_job
     from coordq.interfaces.rq_jobs import find_rq_job
 
     try:
@@ -146,7 +140,7 @@ def show_command(cli: GlobalOptions, *, task_id: str) -> None:
             _print_expired(cli, summary)
         else:
             refuse_id_of_flow(cli.client, task_id, "show")
-            show_job(cli, find_rq_job(cli.client, task_id, error))
+            _print_job(cli, find_rq_job(cli.client, task_id, error))
     else:
         _print_task(cli, task)
 
@@ -197,6 +191,37 @@ def _print_expired(cli: GlobalOptions, summary: TaskSummary) -> None:
     print_fields(expired_task_fields(summary))
     if summary.errors:
         print_block("attempts", "\n".join(map(attempt_line, summary.errors)))
+
+
+def _print_job(cli: GlobalOptions, job: RQJob) -> None:
+    """Print everything about a job but its arguments and its result, which may be pickled."""
+    from coordq.integrations.rq.views._sync.explain import explain_job
+
+    why = explain_job(cli.client.engine, job)
+    if cli.json:
+        print_json(job.to_json() | {"why": why})
+        return
+    times = {
+        "created": job.created_ms,
+        "enqueued": job.enqueued_ms,
+        "started": job.started_ms,
+        "ended": job.ended_ms,
+    }
+    fields = {
+        "id": job.id,
+        "function": job.function,
+        "description": one_line(job.description),
+        "queue": job.queue,
+        "status": job.status,
+        **{name: format_time(ms) for name, ms in times.items() if ms},
+        "worker": job.worker,
+        "retries left": job.retries_left,
+        "task": job.task,
+        "why": why,
+    }
+    print_fields((name, text) for name, text in fields.items() if text)
+    if job.error:
+        print_block("traceback", printable(job.error, keep="\n"))
 
 
 def _print_outcome(task: Task, steps: list[StepRecord]) -> None:
@@ -252,12 +277,14 @@ def logs_command(cli: GlobalOptions, *, task_id: str, follow: bool) -> None:
     if not printed:
         with explaining_missing_task(cli.client, task_id, "show"):
             cli.client.tasks.get(task_id, load_blobs=False)  # raises TaskNotFound for an unknown id
-    _print_lines(cli, printed)
+    for line in printed:
+        cli.print_item({"line": line}, line)
     while follow:
         # Read the state before the log, so that no line before the end is missed.
         ended = _has_ended(cli.client, task_id)
         lines = cli.client.tasks.logs(task_id)
-        _print_lines(cli, new_lines(printed, lines))
+        for line in new_lines(printed, lines):
+            cli.print_item({"line": line}, line)
         printed = lines
         if ended:
             return
@@ -283,11 +310,3 @@ def new_lines(before: list[str], now: list[str]) -> list[str]:
         if now[: len(kept)] == kept:
             return now[len(kept) :]
     return now
-
-
-def _print_lines(cli: GlobalOptions, lines: list[str]) -> None:
-    for line in lines:
-        if cli.json:
-            print_json_line({"line": line})
-        else:
-            print_text(line)
