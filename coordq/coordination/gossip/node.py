@@ -22,12 +22,7 @@ from coordq.coordination.gossip.model import (
     GossipEventKind,
     GossipMember,
 )
-from coordq.errors import (
-    ClientClosed,
-    InvalidOption,
-    PayloadTooLarge,
-    missing_extra,
-)
+from coordq.errors import ClientClosed, InvalidOption, PayloadTooLarge, missing_extra
 from coordq.fleet.supervisor.membership.gossip_view import member_name
 
 TIMING: Final = {

@@ -18,9 +18,7 @@ from coordq.coordination.memory.work_history.recorder_settings import forget_sum
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.scan import scan_pairs
-from coordq.errors import (
-    suppress_errors,
-)
+from coordq.errors import suppress_errors
 
 
 class MemoryEraser:

@@ -33,12 +33,7 @@ from coordq.coordination.plans.replication.replicator import ChangeBuffer, Repli
 from coordq.coordination.plans.replication.stored_plan import read_conflict
 from coordq.coordination.plans.runs.forecast import forecast_item, with_flow, with_task
 from coordq.coordination.plans.runs.item_tasks import flow_of, options_of
-from coordq.coordination.plans.runs.model import (
-    CLAIM_TASK,
-    ENDED_STATUSES,
-    ItemRun,
-    ItemStart,
-)
+from coordq.coordination.plans.runs.model import CLAIM_TASK, ENDED_STATUSES, ItemRun, ItemStart
 from coordq.coordination.plans.runs.readiness import find_obstacle, not_claimable
 from coordq.coordination.plans.runs.runner import ItemRuns
 from coordq.engine import keys

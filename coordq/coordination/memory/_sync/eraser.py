@@ -17,9 +17,7 @@ from coordq.coordination.memory.work_history.recorder_settings import forget_sum
 from coordq.engine import keys
 from coordq.engine._sync.scan import scan_pairs
 from coordq.engine.sync_engine import Engine
-from coordq.errors import (
-    suppress_errors,
-)
+from coordq.errors import suppress_errors
 
 
 class MemoryEraser:

@@ -19,12 +19,7 @@ from coordq.coordination.memory.stores.model import (
 )
 from coordq.engine.call import chunks
 from coordq.errors import CoordqError, InvalidSetting
-from coordq.fleet.routing.similarity.embedder import (
-    NAMES,
-    Embedding,
-    choose,
-    embedded,
-)
+from coordq.fleet.routing.similarity.embedder import NAMES, Embedding, choose, embedded
 from coordq.fleet.routing.similarity.sentence_encoder import MODEL, SentenceEncoder, installed
 
 if TYPE_CHECKING:

@@ -33,12 +33,7 @@ from coordq.coordination.plans.replication.stored_plan import read_conflict
 from coordq.coordination.plans.runs._sync.runner import ItemRuns
 from coordq.coordination.plans.runs.forecast import forecast_item, with_flow, with_task
 from coordq.coordination.plans.runs.item_tasks import flow_of, options_of
-from coordq.coordination.plans.runs.model import (
-    CLAIM_TASK,
-    ENDED_STATUSES,
-    ItemRun,
-    ItemStart,
-)
+from coordq.coordination.plans.runs.model import CLAIM_TASK, ENDED_STATUSES, ItemRun, ItemStart
 from coordq.coordination.plans.runs.readiness import find_obstacle, not_claimable
 from coordq.engine import keys
 from coordq.engine._sync.api_base import APIBase

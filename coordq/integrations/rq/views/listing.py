@@ -111,11 +111,7 @@ class _AsyncJobSearch(AsyncTaskSearch):
         runs = (task for task in tasks if not (job_id_of(task) and is_continued(task)))
         named = await name_jobs(self._engine, runs)
         named += [self._jobs[row.id] for row in rows if row.shard == _IN_RQ]
-        return [task for task in named if _has_name(task, self._name)]
-
-
-def _has_name(task: Task, name: str) -> bool:
-    return name in {"", task.name, task.spec.name}
+        return [task for task in named if self._name in {"", task.name, task.spec.name}]
 
 
 async def name_jobs(engine: AsyncEngine, listed: Iterable[Task]) -> list[Task]:
