@@ -22,11 +22,11 @@ from coordq.errors import AgentNotFound, Conflict, Refused, WrongConsensusStore
 from coordq.fleet.agents import calls, selection
 from coordq.fleet.agents.calls import StandIn, UpdateResult
 from coordq.fleet.agents.directory import (
+    LIMIT_MAX,
     AgentView,
     Directory,
     agent_not_found,
     check_is_list,
-    check_limit,
     check_load,
     make_query,
 )
@@ -280,7 +280,8 @@ class AsyncAgentsAPI(AsyncAPIBase):
             InvalidOption: An argument is not valid.
             InvalidInput: A name is not valid (`invalid-name`).
         """
-        checked_limit = check_limit(limit)
+        if limit is not None:
+            whole("limit", limit, 1, LIMIT_MAX)
         query = make_query(
             role=role,
             capabilities=capabilities,
@@ -291,7 +292,7 @@ class AsyncAgentsAPI(AsyncAPIBase):
             state=state,
         )
         await update_directory(self._engine, self.directory)
-        return self.directory.find(query, checked_limit)
+        return self.directory.find(query, limit)
 
     async def recommend(
         self,

@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple
 
 from coordq.base.json_fields import JSONFields, parse_object
 from coordq.base.names import check_choice, check_is_text, check_name
-from coordq.base.number_validation import is_number, whole
+from coordq.base.number_validation import is_number
 from coordq.base.process_local import ProcessLock
 from coordq.base.wording import join_names
 from coordq.errors import AgentNotFound, InvalidOption, UnrecognizedData
@@ -480,11 +480,6 @@ def make_query(
     states = {"online": ONLINE, "all": ALL_STATES}.get(state, frozenset((state,)))
     names = frozenset(check_name("capability", capability) for capability in capabilities)
     return AgentQuery(role, names, task, zone, text, max_load, states)
-
-
-def check_limit(limit: object) -> int | None:
-    """Returns `limit` if it is a number of agents, or None. Raises InvalidOption."""
-    return None if limit is None else whole("limit", limit, 1, LIMIT_MAX)
 
 
 def check_load(option: str, load: object) -> None:

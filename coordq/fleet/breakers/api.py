@@ -19,12 +19,12 @@ from coordq.base.process_local import ProcessLocal
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_concurrency import time_limit
 from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import Call
 from coordq.errors import NotFound, ReadOnly, RedisUnreachable
 from coordq.fleet.breakers import calls
 from coordq.fleet.breakers.calls import BreakerReply, BreakerView, CallReport
-from coordq.fleet.breakers.guard import BreakerCache, GuardOptions
-from coordq.fleet.breakers.local_state import LocalBreakerState
-from coordq.fleet.breakers.model import make_thresholds
+from coordq.fleet.breakers.local_state import BreakerCache, LocalBreakerState
+from coordq.fleet.breakers.model import check_subject, invalid_breaker, make_thresholds
 from coordq.fleet.supervisor import cache_invalidation
 
 REPORT_TIMEOUT_S: Final = 1.0
@@ -34,14 +34,17 @@ REPORT_TIMEOUT_S: Final = 1.0
 class AsyncGuard:
     """Guards one call, see `guard`. Make a new one for each call."""
 
-    def __init__(self, breakers: AsyncBreakersAPI, options: GuardOptions) -> None:
+    def __init__(
+        self, breakers: AsyncBreakersAPI, subject: str, ignore: tuple[type[BaseException], ...]
+    ) -> None:
         self._breakers = breakers
-        self._options = options
+        self._subject = subject
+        self._ignore = ignore
         self._token = ""
 
     async def __aenter__(self) -> None:
         """Asks whether the call may be made. Raises BreakerOpen."""
-        self._token = await self._breakers.begin_call(self._options.subject)
+        self._token = await self._breakers.begin_call(self._subject)
 
     async def __aexit__(
         self,
@@ -50,8 +53,10 @@ class AsyncGuard:
         trace: TracebackType | None,
     ) -> None:
         """Reports how the call ended."""
-        options = self._options
-        await self._breakers.end_call(options.subject, options.failed(kind), self._token)
+        failed: bool | None = kind is not None
+        if kind is not None and (issubclass(kind, self._ignore) or not issubclass(kind, Exception)):
+            failed = None  # it says nothing about the subject, such as a cancellation
+        await self._breakers.end_call(self._subject, failed, self._token)
 
 
 class AsyncBreakersAPI(AsyncAPIBase):
@@ -85,7 +90,12 @@ class AsyncBreakersAPI(AsyncAPIBase):
                 (`invalid-name`).
             BreakerOpen: On entering the block, the breaker is open. See its `retry_after`.
         """
-        return AsyncGuard(self, GuardOptions(subject, ignore))
+        check_subject(subject)
+        if not isinstance(ignore, tuple) or not all(
+            isinstance(kind, type) and issubclass(kind, BaseException) for kind in ignore
+        ):
+            raise invalid_breaker("ignore", f"ignore={ignore!r}: give a tuple of exceptions.")
+        return AsyncGuard(self, subject, ignore)
 
     # -- look and change -----------------------------------------------------------------------
 
@@ -128,36 +138,27 @@ class AsyncBreakersAPI(AsyncAPIBase):
             InvalidInput: A threshold is not valid (`invalid-breaker`), or a name is not valid
                 (`invalid-name`).
         """
-        return await self._set_thresholds(subject, thresholds)
+        call = calls.set_thresholds(subject, make_thresholds(**thresholds), only=thresholds)
+        return await self._change(subject, call)
 
-    async def _set_thresholds(self, subject: str, options: dict[str, Any] | None) -> BreakerView:
-        """Gives a breaker its own thresholds, or with None the default ones."""
-        thresholds = None if options is None else make_thresholds(**options)
+    async def _change(self, subject: str, call: Call[bool]) -> BreakerView:
+        """Makes a call that changes a breaker, and returns the breaker as it is then."""
         with cache_invalidation.BREAKERS.changing():
-            await self._engine.run(calls.set_thresholds(subject, thresholds, only=options))
+            await self._engine.run(call)
         (view,) = await self._engine.run(calls.get_breakers(subject))
         return view
 
     async def unset(self, subject: str) -> BreakerView:
         """Gives a breaker the default thresholds again."""
-        return await self._set_thresholds(subject, None)
+        return await self._change(subject, calls.set_thresholds(subject, None))
 
     async def open(self, subject: str, *, reason: str = "", by: str = "operator") -> BreakerView:
         """Opens a breaker until `reset`. This process follows at once, others within a second."""
-        return await self._force(subject, "open", by=by, reason=reason)
-
-    async def _force(self, subject: str, action: str, *, by: str, reason: str) -> BreakerView:
-        """Opens or closes a breaker, or lets it follow its calls again."""
-        if action == "reset":
-            await self.get(subject)
-        with cache_invalidation.BREAKERS.changing():
-            await self._engine.run(calls.override(subject, action, by=by, reason=reason))
-        (view,) = await self._engine.run(calls.get_breakers(subject))
-        return view
+        return await self._change(subject, calls.override(subject, "open", by=by, reason=reason))
 
     async def close(self, subject: str, *, reason: str = "", by: str = "operator") -> BreakerView:
         """Closes a breaker until `reset`, however many calls fail."""
-        return await self._force(subject, "closed", by=by, reason=reason)
+        return await self._change(subject, calls.override(subject, "closed", by=by, reason=reason))
 
     async def reset(self, subject: str, *, reason: str = "", by: str = "operator") -> BreakerView:
         """Closes a breaker and clears its counters; then it follows its calls again.
@@ -165,7 +166,8 @@ class AsyncBreakersAPI(AsyncAPIBase):
         Raises:
             NotFound: There is no such breaker (`breaker-not-found`).
         """
-        return await self._force(subject, "reset", by=by, reason=reason)
+        await self.get(subject)  # raises NotFound
+        return await self._change(subject, calls.override(subject, "reset", by=by, reason=reason))
 
     # -- for guards and workers ----------------------------------------------------------------
 

@@ -9,6 +9,7 @@ since an operator may have closed it.
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
+from threading import Lock
 from typing import Final
 
 from coordq.base.durations import format_duration
@@ -141,3 +142,21 @@ class LocalBreakerState:
         self.pending = CallReport()
         self.pending_since_s = float("inf")
         return report
+
+
+class BreakerCache:
+    """The breaker states of one client. Thread-safe."""
+
+    def __init__(self) -> None:
+        self.lock = Lock()
+        self._states: dict[str, LocalBreakerState] = {}
+
+    def state(self, subject: str) -> LocalBreakerState:
+        """Returns the cached state of a subject."""
+        with self.lock:
+            return self._states.setdefault(subject, LocalBreakerState(subject))
+
+    def all_states(self) -> list[LocalBreakerState]:
+        """Returns all cached states."""
+        with self.lock:
+            return list(self._states.values())

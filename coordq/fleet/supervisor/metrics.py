@@ -78,7 +78,7 @@ class DecayingSum:
 class CounterDelta:
     """By how much counters have grown."""
 
-    sums: dict[str, float]
+    sums: Mapping[str, float]
     waits: Sequence[float] = ()
     runs: Sequence[float] = ()
 
@@ -149,13 +149,11 @@ class RateMeter:
         _update_names(self._queues, queues, elapsed_s, unseen_s=elapsed_s)
         _update_names(self._workers, workers, elapsed_s)
         for name, counters in queues.items():
-            # The first reading is only the baseline. A queue that appears later began at 0.
+            # The first reading is only the baseline. A queue that appears (again) began at 0.
             before = counters if is_first else self._last_queues.get(name, {})
-            growth = _queue_growth(counters, before)
-            self._queues[name].add(growth)
-            self._fleet.add(
-                CounterDelta({f"queue {key}": amount for key, amount in growth.sums.items()})
-            )
+            grown = {key: max(0, counters.get(key, 0) - before.get(key, 0)) for key in COUNTERS}
+            self._queues[name].add(CounterDelta(grown))
+            self._fleet.add(CounterDelta({f"queue {key}": grown[key] for key in COUNTERS}))
         for name, info in workers.items():
             growth = _worker_growth(info, self._last_workers.get(name), elapsed_s)
             self._workers[name].add(growth)
@@ -250,15 +248,6 @@ def slots_of(info: Mapping[str, Any]) -> int:
     """Returns how many tasks a worker can run at once."""
     known = _whole(info.get("slots"))
     return known or _whole(info.get("concurrency")) * max(1, _whole(info.get("processes")))
-
-
-def _queue_growth(now: Mapping[str, int], before: Mapping[str, int]) -> CounterDelta:
-    """Returns the growth of a queue's counters.
-
-    A new one began at 0, also if it was removed before.
-    """
-    grown = {name: max(0, now.get(name, 0) - before.get(name, 0)) for name in COUNTERS}
-    return CounterDelta(dict(grown))
 
 
 def _worker_growth(

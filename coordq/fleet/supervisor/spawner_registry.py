@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from coordq.base.json_fields import parse_object
 from coordq.base.untrusted_data import has_shape
-from coordq.engine.call import Call, named_call
+from coordq.engine.call import Call, NamedArguments, named_call
 from coordq.work.worker.remote_commands import COMMAND_TTL_MS
 
 TTL_MS: Final = 10_000
@@ -33,23 +33,18 @@ def register_spawner(
         replaced_instance: Instance of a dead spawner that this one replaces.
     """
     assert info["instance"] == instance, "the script compares it with the entry's owner"
-    text = json.dumps(info, separators=(",", ":"))
 
     def read(reply: Any) -> Facts | None:
         return parse_object(reply) if reply else None
 
-    return named_call(
-        "spawner/register",
-        0,
-        {
-            "name": name,
-            "instance": instance,
-            "former": replaced_instance,
-            "ttl_ms": ttl_ms,
-            "info": text,
-        },
-        read,
-    )
+    args: NamedArguments = {
+        "name": name,
+        "instance": instance,
+        "former": replaced_instance,
+        "ttl_ms": ttl_ms,
+        "info": json.dumps(info, separators=(",", ":")),
+    }
+    return named_call("spawner/register", 0, args, read)
 
 
 def unregister_spawner(name: str, *, instance: str) -> Call[bool]:

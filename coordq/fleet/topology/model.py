@@ -129,10 +129,11 @@ def read_topology(facts: object) -> Topology:
         raise invalid_topology(
             "kind", f"kind={facts.get('kind')!r}: use one of {', '.join(KINDS)}."
         )
+    hub = facts.get("hub")
     return Topology(
         kind=facts["kind"],
         members=_names("members", facts.get("members", ())),
-        hub=_hub(facts.get("hub", "")),
+        hub="" if hub in ("", None) else check_name("agent", hub),
         reports=_pairs("reports", facts.get("reports", ())),
         groups=_groups(facts.get("groups", ())),
         links=_pairs("links", facts.get("links", ())),
@@ -166,10 +167,6 @@ def _names(field: str, value: object) -> tuple[str, ...]:
         )
     names = sorted(value) if isinstance(value, set | frozenset) else value
     return tuple(check_name("agent", agent) for agent in names)
-
-
-def _hub(value: object) -> str:
-    return "" if value in ("", None) else check_name("agent", value)
 
 
 def _pairs(field: str, value: object) -> tuple[Pair, ...]:

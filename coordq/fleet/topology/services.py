@@ -54,7 +54,9 @@ class TopologyReconciler(LeaderService):
         topology = self._current.topology
         if topology is None or topology.adapt is None:
             return EVERY_S
-        agents = await self._present_agents(term)
+        delta = await term.run(calls.get_agents(self._directory.revision))
+        self._directory.apply(delta, clock.monotonic())
+        agents = self._directory.find(AgentQuery())  # those that are online, in workers or not
         names = {agent.name for agent in agents}
         action = reconcile(topology, names, mean_load(agents), self._state, clock.monotonic())
         self._state = action.state
@@ -62,12 +64,6 @@ class TopologyReconciler(LeaderService):
         if action.topology is not None:
             await self.replace(term, self._current.version, action.topology, action.reason)
         return EVERY_S
-
-    async def _present_agents(self, term: LeadershipTerm) -> list[AgentView]:
-        """Returns the agents that are there, in workers or outside of them."""
-        delta = await term.run(calls.get_agents(self._directory.revision))
-        self._directory.apply(delta, clock.monotonic())
-        return self._directory.find(AgentQuery())
 
     async def replace(
         self, term: LeadershipTerm, version: int, topology: Topology, why: str

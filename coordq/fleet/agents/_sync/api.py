@@ -23,11 +23,11 @@ from coordq.fleet.agents._sync import selection
 from coordq.fleet.agents._sync.selection import AGENTS_MAX, update_directory
 from coordq.fleet.agents.calls import StandIn, UpdateResult
 from coordq.fleet.agents.directory import (
+    LIMIT_MAX,
     AgentView,
     Directory,
     agent_not_found,
     check_is_list,
-    check_limit,
     check_load,
     make_query,
 )
@@ -280,7 +280,8 @@ class AgentsAPI(APIBase):
             InvalidOption: An argument is not valid.
             InvalidInput: A name is not valid (`invalid-name`).
         """
-        checked_limit = check_limit(limit)
+        if limit is not None:
+            whole("limit", limit, 1, LIMIT_MAX)
         query = make_query(
             role=role,
             capabilities=capabilities,
@@ -291,7 +292,7 @@ class AgentsAPI(APIBase):
             state=state,
         )
         update_directory(self._engine, self.directory)
-        return self.directory.find(query, checked_limit)
+        return self.directory.find(query, limit)
 
     def recommend(
         self,

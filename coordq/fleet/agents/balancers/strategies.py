@@ -19,6 +19,7 @@ falls slowly: a slow agent is avoided from its first slow answer on, and tried a
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Sequence
 from typing import Any, ClassVar, Final
 
@@ -234,15 +235,15 @@ class LatencyHistogram:
     def __init__(self, now_s: float, *, window_s: float = WINDOW_S) -> None:
         self._window_s = window_s
         self._since_s = now_s
-        self._current: dict[int, int] = {}
-        self._previous: dict[int, int] = {}
+        self._current: Counter[int] = Counter()
+        self._previous: Counter[int] = Counter()
         self._cached: dict[float, float] = {}
 
     def add(self, ms: float, now_s: float) -> None:
         """Adds a duration."""
         self._rotate(now_s)
         bucket = math.ceil(math.log(max(ms, SMALLEST_MS) / SMALLEST_MS) / _LOG)
-        self._current[bucket] = self._current.get(bucket, 0) + 1
+        self._current[bucket] += 1
         self._cached.clear()
 
     def quantile(self, share: float, now_s: float) -> float | None:
@@ -254,12 +255,10 @@ class LatencyHistogram:
         known = self._cached.get(share)
         if known is not None:
             return known
-        counts = dict(self._previous)
-        for bucket, amount in self._current.items():
-            counts[bucket] = counts.get(bucket, 0) + amount
+        counts = self._previous + self._current
         if not counts:
             return None
-        rank = share * (sum(counts.values()) - 1)
+        rank = share * (counts.total() - 1)
         seen = 0
         for bucket in sorted(counts):
             seen += counts[bucket]
@@ -274,7 +273,7 @@ class LatencyHistogram:
         age_s = now_s - self._since_s
         if age_s < self._window_s:
             return
-        self._previous = self._current if age_s < 2 * self._window_s else {}
-        self._current = {}
+        self._previous = self._current if age_s < 2 * self._window_s else Counter()
+        self._current = Counter()
         self._since_s = now_s
         self._cached.clear()

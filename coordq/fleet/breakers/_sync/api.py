@@ -16,14 +16,14 @@ from typing import Any, Final
 from coordq.base.clock import monotonic
 from coordq.base.process_local import ProcessLocal
 from coordq.engine._sync.api_base import APIBase
+from coordq.engine.call import Call
 from coordq.engine.sync_concurrency import time_limit
 from coordq.engine.sync_engine import Engine
 from coordq.errors import NotFound, ReadOnly, RedisUnreachable
 from coordq.fleet.breakers import calls
 from coordq.fleet.breakers.calls import BreakerReply, BreakerView, CallReport
-from coordq.fleet.breakers.guard import BreakerCache, GuardOptions
-from coordq.fleet.breakers.local_state import LocalBreakerState
-from coordq.fleet.breakers.model import make_thresholds
+from coordq.fleet.breakers.local_state import BreakerCache, LocalBreakerState
+from coordq.fleet.breakers.model import check_subject, invalid_breaker, make_thresholds
 from coordq.fleet.supervisor import cache_invalidation
 
 REPORT_TIMEOUT_S: Final = 1.0
@@ -33,14 +33,17 @@ REPORT_TIMEOUT_S: Final = 1.0
 class Guard:
     """Guards one call, see `guard`. Make a new one for each call."""
 
-    def __init__(self, breakers: BreakersAPI, options: GuardOptions) -> None:
+    def __init__(
+        self, breakers: BreakersAPI, subject: str, ignore: tuple[type[BaseException], ...]
+    ) -> None:
         self._breakers = breakers
-        self._options = options
+        self._subject = subject
+        self._ignore = ignore
         self._token = ""
 
     def __enter__(self) -> None:
         """Asks whether the call may be made. Raises BreakerOpen."""
-        self._token = self._breakers.begin_call(self._options.subject)
+        self._token = self._breakers.begin_call(self._subject)
 
     def __exit__(
         self,
@@ -49,8 +52,10 @@ class Guard:
         trace: TracebackType | None,
     ) -> None:
         """Reports how the call ended."""
-        options = self._options
-        self._breakers.end_call(options.subject, options.failed(kind), self._token)
+        failed: bool | None = kind is not None
+        if kind is not None and (issubclass(kind, self._ignore) or not issubclass(kind, Exception)):
+            failed = None  # it says nothing about the subject, such as a cancellation
+        self._breakers.end_call(self._subject, failed, self._token)
 
 
 class BreakersAPI(APIBase):
@@ -84,7 +89,12 @@ class BreakersAPI(APIBase):
                 (`invalid-name`).
             BreakerOpen: On entering the block, the breaker is open. See its `retry_after`.
         """
-        return Guard(self, GuardOptions(subject, ignore))
+        check_subject(subject)
+        if not isinstance(ignore, tuple) or not all(
+            isinstance(kind, type) and issubclass(kind, BaseException) for kind in ignore
+        ):
+            raise invalid_breaker("ignore", f"ignore={ignore!r}: give a tuple of exceptions.")
+        return Guard(self, subject, ignore)
 
     # -- look and change -----------------------------------------------------------------------
 
@@ -127,36 +137,27 @@ class BreakersAPI(APIBase):
             InvalidInput: A threshold is not valid (`invalid-breaker`), or a name is not valid
                 (`invalid-name`).
         """
-        return self._set_thresholds(subject, thresholds)
+        call = calls.set_thresholds(subject, make_thresholds(**thresholds), only=thresholds)
+        return self._change(subject, call)
 
-    def _set_thresholds(self, subject: str, options: dict[str, Any] | None) -> BreakerView:
-        """Gives a breaker its own thresholds, or with None the default ones."""
-        thresholds = None if options is None else make_thresholds(**options)
+    def _change(self, subject: str, call: Call[bool]) -> BreakerView:
+        """Makes a call that changes a breaker, and returns the breaker as it is then."""
         with cache_invalidation.BREAKERS.changing():
-            self._engine.run(calls.set_thresholds(subject, thresholds, only=options))
+            self._engine.run(call)
         (view,) = self._engine.run(calls.get_breakers(subject))
         return view
 
     def unset(self, subject: str) -> BreakerView:
         """Gives a breaker the default thresholds again."""
-        return self._set_thresholds(subject, None)
+        return self._change(subject, calls.set_thresholds(subject, None))
 
     def open(self, subject: str, *, reason: str = "", by: str = "operator") -> BreakerView:
         """Opens a breaker until `reset`. This process follows at once, others within a second."""
-        return self._force(subject, "open", by=by, reason=reason)
-
-    def _force(self, subject: str, action: str, *, by: str, reason: str) -> BreakerView:
-        """Opens or closes a breaker, or lets it follow its calls again."""
-        if action == "reset":
-            self.get(subject)
-        with cache_invalidation.BREAKERS.changing():
-            self._engine.run(calls.override(subject, action, by=by, reason=reason))
-        (view,) = self._engine.run(calls.get_breakers(subject))
-        return view
+        return self._change(subject, calls.override(subject, "open", by=by, reason=reason))
 
     def close(self, subject: str, *, reason: str = "", by: str = "operator") -> BreakerView:
         """Closes a breaker until `reset`, however many calls fail."""
-        return self._force(subject, "closed", by=by, reason=reason)
+        return self._change(subject, calls.override(subject, "closed", by=by, reason=reason))
 
     def reset(self, subject: str, *, reason: str = "", by: str = "operator") -> BreakerView:
         """Closes a breaker and clears its counters; then it follows its calls again.
@@ -164,7 +165,8 @@ class BreakersAPI(APIBase):
         Raises:
             NotFound: There is no such breaker (`breaker-not-found`).
         """
-        return self._force(subject, "reset", by=by, reason=reason)
+        self.get(subject)  # raises NotFound
+        return self._change(subject, calls.override(subject, "reset", by=by, reason=reason))
 
     # -- for guards and workers ----------------------------------------------------------------
 

@@ -109,11 +109,11 @@ class RoutedSend:
         if any(self._directory.get(candidate.route) is None for candidate in decision.candidates):
             update_directory(self._engine, self._directory)
 
+    def _threshold(self, candidate: RouteCandidate) -> float:
+        return candidate.threshold if self.request.threshold is None else self.request.threshold
+
     def _is_similar_enough(self, candidate: RouteCandidate) -> bool:
-        threshold = (
-            candidate.threshold if self.request.threshold is None else self.request.threshold
-        )
-        return candidate.score >= threshold and not candidate.negated
+        return candidate.score >= self._threshold(candidate) and not candidate.negated
 
     def _may_have_more_candidates(self, decision: RouteDecision) -> bool:
         """Returns whether there may be others that are similar enough."""
@@ -188,24 +188,20 @@ class RoutedSend:
         channel = (
             mailbox(to) if self._directory.get(to) is not None else request_reply.channel_of(to)
         )
-        envelope = self.request.envelope
+        request = self.request
+        envelope = request.envelope
         if self._topology is not None:
             envelope = topology_check.allowed(self._topology, channel, envelope)
         with tracing.sending("publish", channel) as add_to_span:
-            shards = self._engine.shards
-            request = self.request
-            message = publishing.new_message(shards, channel, request.body, envelope)
+            message = publishing.new_message(self._engine.shards, channel, request.body, envelope)
             add_to_span([message])
             return (publish_messages(self._engine, [message], request.policy))[0]
 
     def _reasons(self, candidate: RouteCandidate, decision: RouteDecision) -> tuple[str, ...]:
         """Returns sentences that say why a candidate was chosen."""
         agent = self._directory.get(candidate.route)
-        threshold = (
-            candidate.threshold if self.request.threshold is None else self.request.threshold
-        )
         similarity = f'{candidate.score:.2f} similar to "{candidate.phrase}"'
-        reasons = [f"{similarity}; at least {threshold:g} is needed"]
+        reasons = [f"{similarity}; at least {self._threshold(candidate):g} is needed"]
         if decision.cached == "similar":
             reasons.append(
                 f"cached for a text with similarity {decision.similarity:.2f}, whose score it is"

@@ -266,7 +266,7 @@ class MessageConsumer:
                 self._dispatch_message(consumer, entry, message, nth)
             except Exception as error:  # noqa: BLE001 - a bug of ours must not keep it held
                 _log.exception("message %s could not be given to a listener", printable(message.id))
-                self._retry_after_internal_error(consumer, entry, error)
+                self._retry(consumer, entry, f"internal: {error}")
 
     def _dispatch_message(
         self, consumer: ShardConsumer, entry: ReceivedEntryState, message: Message, nth: int
@@ -441,32 +441,23 @@ class MessageConsumer:
             if outcome and claim.needs_reply:
                 problem = await self._answer(claim, outcome)
                 if problem:
-                    self._end_message(
-                        consumer, claim.entry, SETTLEMENT.NACK, delay_ms=RETRY_MS, reason=problem
-                    )
+                    self._retry(consumer, claim.entry, problem)
                     return False
             if outcome is not None and outcome.kind in {"succeeded", "failed", "cancelled"}:
                 self._nonces.add(claim)
             return self._settle(consumer, claim.entry, outcome)
         except (GeneratorExit, asyncio.CancelledError) as error:
             # The listener has closed or cancelled its asyncio task; the message must not stay held.
-            self._end_message(
-                consumer,
-                claim.entry,
-                SETTLEMENT.NACK,
-                delay_ms=RETRY_MS,
-                reason=type(error).__name__,
-            )
+            self._retry(consumer, claim.entry, type(error).__name__)
             raise
         except Exception as error:  # noqa: BLE001 - a bug of ours must not lose the message
             _log.exception("message %s (%s) could not be handled", claim.id, claim.name)
-            self._retry_after_internal_error(consumer, claim.entry, error)
+            self._retry(consumer, claim.entry, f"internal: {error}")
             return False
 
-    def _retry_after_internal_error(
-        self, consumer: ShardConsumer, entry: ReceivedEntryState, error: Exception
-    ) -> None:
-        reason = f"internal: {error}"[:REASON_MAX]
+    def _retry(self, consumer: ShardConsumer, entry: ReceivedEntryState, reason: str) -> None:
+        """Has a message delivered again, after a failure that its listener has not decided on."""
+        reason = reason[:REASON_MAX]
         self._end_message(consumer, entry, SETTLEMENT.NACK, delay_ms=RETRY_MS, reason=reason)
 
     async def _answer(self, claim: MessageClaim, outcome: TaskOutcome) -> str:

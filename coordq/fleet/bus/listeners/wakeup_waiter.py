@@ -143,7 +143,8 @@ class WakeupWaiter:
                     if key not in markers:
                         continue  # the interrupt: block again, with the markers that were resumed
                     if not self._has_room(markers[key]):
-                        await self._pass_on(connection, key, member, score)
+                        put_back = ("ZADD", key, score, member)  # for a consumer that has room
+                        await connection.attempt(put_back, ("PEXPIRE", key, MARKER_MS))
             except CoordqError as error:
                 await self._on_refusal(error)
             self._on_wakeup()
@@ -159,13 +160,6 @@ class WakeupWaiter:
         if not _markers({group: self._room_of(group)}).get(marker):
             self._ignored.add(marker)
         return marker not in self._ignored
-
-    @staticmethod
-    async def _pass_on(
-        connection: DedicatedConnection, key: bytes, member: bytes, score: bytes
-    ) -> None:
-        """Puts a wake-up back, for a consumer that has room."""
-        await connection.attempt(("ZADD", key, score, member), ("PEXPIRE", key, MARKER_MS))
 
     async def _may_have_messages(
         self, connection: DedicatedConnection, root: str, names: Sequence[str]

@@ -15,13 +15,13 @@ from coordq.engine._sync.api_base import APIBase
 from coordq.engine.data_loss import DataLoss
 from coordq.engine.sync_engine import Engine
 from coordq.errors import InvalidOption, NotFound, Refused
-from coordq.fleet.supervisor._sync import fleet_settings
 from coordq.fleet.supervisor.calls import add_leader_events, get_leader, get_leader_reports
 from coordq.fleet.supervisor.election_mode import get_binding, still_leads, unbind
 from coordq.fleet.supervisor.membership import member_list, status
 from coordq.fleet.supervisor.membership.phi_accrual import SUSPECT_BEATS
 from coordq.fleet.supervisor.membership.status import FleetStatus
 from coordq.fleet.supervisor.spawner_registry import list_spawners
+from coordq.fleet.supervisor.stored_settings import StoredSettings
 from coordq.work.tasks.calls import read_only
 from coordq.work.tasks.calls.heartbeat import release_worker_claims
 
@@ -140,7 +140,13 @@ class FleetAPI(APIBase):
                 f"size={size!r}: give a whole number from 1 to {EXPECTED_MAX:,}, or None to count.",
                 option="size",
             )
-        fleet_settings.set_expected_size(self._engine, self._store, size or 0)
+
+        def edit(settings: StoredSettings) -> StoredSettings:
+            return replace(settings, expected_size=size or 0)
+
+        is_in_store = self._store is not None and self._store.change(edit)
+        if not is_in_store:  # in lease mode the settings are only in Redis
+            self._engine.run(member_list.set_fleet_policy("expect", size or 0))
 
     def use_lease_mode(self) -> bool:
         """Lets Redis elect the leaders again, in place of a consensus store.

@@ -52,12 +52,9 @@ def joined(new: Sequence[tuple[Member, str]], *, known: int) -> Iterable[LeaderE
         return
     for member, replaced in new:
         place = f"; it replaces {replaced}" if replaced else ""
-        detail = f"{_description(member)}{place}; the fleet has {pluralize(known, 'worker')}"
+        about = f"zone {member.zone}, sends a heartbeat every {format_duration(member.beat_ms)}"
+        detail = f"{about}{place}; the fleet has {pluralize(known, 'worker')}"
         yield "worker-joined", member.name, detail
-
-
-def _description(member: Member) -> str:
-    return f"zone {member.zone}, sends a heartbeat every {format_duration(member.beat_ms)}"
 
 
 def rejoined(before: Member, info: WorkerInfo, now_ms: int) -> LeaderEvent:

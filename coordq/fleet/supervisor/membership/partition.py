@@ -90,7 +90,8 @@ class Partition(JSONFields):
 
     def settled(self, now_ms: int, *, beat_ms: int) -> bool:
         """Returns whether nobody is missing, and all have had time to report their lost claims."""
-        return not self.missing and now_ms - self.returned_ms >= _settle_ms(beat_ms)
+        wait_ms = max(SETTLE_LEAST_MS, SETTLE_BEATS * beat_ms)
+        return not self.missing and now_ms - self.returned_ms >= wait_ms
 
     def stragglers(self, now_ms: int, *, beat_ms: int) -> set[str]:
         """Returns the workers that count as crashed, as most of their zone is long back."""
@@ -143,10 +144,6 @@ class Partition(JSONFields):
             crashed=[str(name) for name in facts["crashed"]],
             counters=CounterSnapshot(*counters) if counters else None,
         )
-
-
-def _settle_ms(beat_ms: int) -> int:
-    return max(SETTLE_LEAST_MS, SETTLE_BEATS * beat_ms)
 
 
 @dataclass(slots=True)

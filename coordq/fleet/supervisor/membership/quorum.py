@@ -16,17 +16,6 @@ QUORUM_SHARE: Final = 2 / 3
 OnMinority = Literal["auto", "read-only", "continue"]
 
 
-def majority(known: int) -> int:
-    """Returns the smallest number that is more than half of all members."""
-    return known // 2 + 1
-
-
-def quorum(known: int, reachable: int) -> int:
-    """Returns two thirds of the reachable workers, but at least a majority of all."""
-    # rounding avoids that 2 / 3 of 3 is a little more than 2
-    return max(majority(known), math.ceil(round(reachable * QUORUM_SHARE, 9)))
-
-
 @dataclass(frozen=True, slots=True)
 class QuorumStatus:
     """How much of the fleet can be reached."""
@@ -42,12 +31,13 @@ class QuorumStatus:
     @property
     def majority(self) -> int:
         """The smallest number of reachable workers that is no minority."""
-        return majority(self.known)
+        return self.known // 2 + 1
 
     @property
     def quorum(self) -> int:
-        """The size of a quorum."""
-        return quorum(self.known, self.reachable)
+        """Two thirds of the reachable workers, but at least a majority of all."""
+        # rounding avoids that 2 / 3 of 3 is a little more than 2
+        return max(self.majority, math.ceil(round(self.reachable * QUORUM_SHARE, 9)))
 
     @property
     def minority(self) -> bool:

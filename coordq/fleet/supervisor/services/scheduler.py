@@ -17,7 +17,7 @@ from coordq.fleet.supervisor.calls import add_leader_events, get_leader
 from coordq.fleet.supervisor.election_mode import get_binding
 from coordq.fleet.supervisor.leader_service import LeadershipTerm, ShardService
 from coordq.work.schedules import calls, occurrences
-from coordq.work.schedules.calls import SchedulePage, ScheduleView
+from coordq.work.schedules.calls import ScheduleView
 from coordq.work.schedules.occurrences import MissedOccurrences
 from coordq.work.schedules.operations import with_declared_options
 from coordq.work.tasks.shards.api import find_room
@@ -70,7 +70,9 @@ class Scheduler(ShardService):
                     still_due += 1
                 pause_s = min(pause_s, check.in_s)
             if len(page.schedules) < calls.PAGE:
-                return min(pause_s, _until_next(page))
+                if page.next_ms is not None:
+                    pause_s = min(pause_s, (page.next_ms - page.now_ms) / 1000)
+                return pause_s
 
     async def _fire(
         self, term: LeadershipTerm, shard: int, view: ScheduleView, now_ms: int
@@ -183,7 +185,3 @@ def _firings(missed: MissedOccurrences) -> list[tuple[int | None, int | None, in
         firings.append((occurrence_ms, next_ms, skipped))
         skipped = 0  # the first firing reports them all
     return firings
-
-
-def _until_next(page: SchedulePage) -> float:
-    return CHECK_S if page.next_ms is None else (page.next_ms - page.now_ms) / 1000

@@ -111,9 +111,7 @@ class WorkerMonitor(LeaderService):
 
     async def run_once(self, term: LeadershipTerm) -> float:
         """Reads the heartbeats once, and records what follows."""
-        with (
-            skip_replica_wait()
-        ):  # missing replicas are a sign of the partitions that it must detect
+        with skip_replica_wait():  # missing replicas are a sign of the partitions to be detected
             return await self._check_workers(term)
 
     async def _check_workers(self, term: LeadershipTerm) -> float:

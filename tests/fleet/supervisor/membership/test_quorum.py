@@ -8,13 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordq.fleet.supervisor.membership.quorum import (
-    OnMinority,
-    QuorumStatus,
-    majority,
-    must_stop,
-    quorum,
-)
+from coordq.fleet.supervisor.membership.quorum import OnMinority, QuorumStatus, must_stop
 
 sizes = st.integers(0, 2000)
 
@@ -27,13 +21,15 @@ def test_the_quorum_shrinks_with_the_reachable_workers(
     known: int, reachable: int, needed: int
 ) -> None:
     """Five of seven when all are reachable, four when four are; never three."""
-    assert quorum(known, reachable) == needed
+    assert QuorumStatus(known, reachable).quorum == needed
 
 
 @given(sizes, sizes)
 def test_a_quorum_is_at_least_a_majority(known: int, reachable: int) -> None:
     """However many can be reached."""
-    assert quorum(known, reachable) >= majority(known)
+    status = QuorumStatus(known, reachable)
+
+    assert status.quorum >= status.majority
 
 
 @given(st.data(), st.integers(1, 2000))

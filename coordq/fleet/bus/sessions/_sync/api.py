@@ -196,14 +196,8 @@ class Session(APIBase):
                         f"within {limit_s:g} s.",
                         id=sent.id,
                     )
-                words = (
-                    "XREAD",
-                    "BLOCK",
-                    max(1, int(block_s * 1000)),
-                    "STREAMS",
-                    key,
-                    last_entry_id,
-                )
+                block_ms = max(1, int(block_s * 1000))
+                words = ("XREAD", "BLOCK", block_ms, "STREAMS", key, last_entry_id)
                 streams = self._engine.execute(shard, *words, timeout_s=block_s)
                 last = _take_parts(collector, streams, on_part)
                 if last is not None:
