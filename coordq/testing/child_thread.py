@@ -33,7 +33,7 @@ class ChildThread(ChildProcess):
         child = cls(**identity)
         child._exit_code = Future()
         parent_socket, child_socket = socket.socketpair()
-        child._ipc = await IPCConnection.open(parent_socket)
+        child._ipc = IPCConnection(parent_socket)
         table = SharedClaimTable(os.dup(child.claim_table.fd))
 
         def run() -> None:

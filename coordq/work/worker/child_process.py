@@ -95,7 +95,7 @@ class ChildProcess:
         descriptors = (*inherited, claim_table.get(CounterField.SUSPECT_LOCK))
         child._process = _start(command, descriptors, _environment(settings))
         theirs.close()
-        child._ipc = await IPCConnection.open(ours)
+        child._ipc = IPCConnection(ours)
         log_name = f"{worker}/{index}"
         start = {"settings": settings.to_dict(), "log_name": log_name, "parent_pid": os.getpid()}
         child.send({"do": "start", **start})

@@ -146,7 +146,7 @@ class Heartbeat:
 
     async def run(self, shard: int) -> None:
         """Sends the heartbeats of one shard, for ever."""
-        schedule = self._shards[shard].schedule
+        state = self._shards[shard]
         async with await self._engine.dedicated(shard) as connection:
             while True:
                 began = clock.monotonic()
@@ -155,14 +155,10 @@ class Heartbeat:
                 now = clock.monotonic()
                 left_s = (pause_s + began - now) * random.uniform(0.98, 1.02)
                 # a beat that comes early takes back the claims whose lease expires before the next
-                left_s = min(left_s, schedule.expiry_s - now)
-                await self._pause(shard, max(0.01, left_s))
-
-    async def _pause(self, shard: int, timeout_s: float) -> None:
-        state = self._shards[shard]
-        if await wait_for_event(state.beat_requested, timeout_s):
-            state.beat_requested.clear()
-            state.schedule.interrupt()
+                left_s = min(left_s, state.schedule.expiry_s - now)
+                if await wait_for_event(state.beat_requested, max(0.01, left_s)):
+                    state.beat_requested.clear()
+                    state.schedule.interrupt()
 
     def beat_now(self) -> None:
         """Sends a full beat now: there is news that others wait for."""
@@ -238,7 +234,8 @@ class Heartbeat:
         self, connection: DedicatedConnection, shard: int, claims: Claims
     ) -> None:
         """Reports all claims, in as many calls as needed. The first one's start is confirmed."""
-        schedule = self._shards[shard].schedule
+        state = self._shards[shard]
+        schedule = state.schedule
         began = clock.monotonic()
         schedule.expiry_s = math.inf
         lost: set[str] = set()
@@ -249,7 +246,9 @@ class Heartbeat:
             replied_s = clock.monotonic()
             _stop_handlers(chunk, reply)
             lost.update(reply.lost)
-        self._count_lost_claims(shard, lost)
+        # Each lost claim counts once, though Redis reports it until its handler has stopped.
+        self.lost += len(lost - state.lost_claims)
+        state.lost_claims = lost
         self._confirm(shard, int(began * 1e9))
         schedule.record_full(sent_s=sent_s, received_s=replied_s, now_ms=reply.now_ms)
         schedule.expiry_s = _expiry(reply.lease_expires_in_ms)
@@ -293,12 +292,6 @@ class Heartbeat:
         state.sent_status = None
         state.joined_as = None
         state.beat_requested.set()
-
-    def _count_lost_claims(self, shard: int, lost: set[str]) -> None:
-        """Counts each lost claim once, though Redis reports it until its handler has stopped."""
-        state = self._shards[shard]
-        self.lost += len(lost - state.lost_claims)
-        state.lost_claims = lost
 
     def _confirm(self, shard: int, moment_ns: int) -> None:
         self._shards[shard].confirmed_ns = moment_ns
@@ -417,25 +410,21 @@ class HeartbeatSchedule:
 
     def record_full(self, *, sent_s: float, received_s: float, now_ms: int) -> None:
         """Notes that a full beat was answered, when the clock of Redis showed `now_ms`."""
+        self.record_check(sent_s=sent_s, received_s=received_s, now_ms=now_ms)
         self._brief = 0
         self._must_be_full = False
-        self._last_s = sent_s
-        self._set_clock(sent_s, received_s, now_ms)
 
     def record_check(self, *, sent_s: float, received_s: float, now_ms: int) -> None:
         """Notes that a checking beat was accepted."""
         self.record_keep_alive(sent_s=sent_s)
-        self._set_clock(sent_s, received_s, now_ms)
+        self._sent_s = sent_s
+        self._received_s = received_s
+        self._now_ms = now_ms
 
     def record_keep_alive(self, *, sent_s: float) -> None:
         """Notes that a brief beat was accepted."""
         self._last_s = sent_s
         self._brief += 1
-
-    def _set_clock(self, sent_s: float, received_s: float, now_ms: int) -> None:
-        self._sent_s = sent_s
-        self._received_s = received_s
-        self._now_ms = now_ms
 
     def interrupt(self) -> None:
         """Makes the next beat full: the last one failed or was not enough, or there is news."""

@@ -102,6 +102,8 @@ class IPCConnection:
     """
 
     def __init__(self, sock: socket.socket) -> None:
+        """Takes over a connected socket. Needs a running event loop."""
+        sock.setblocking(False)  # noqa: FBT003 - the name says what it is
         self._socket = sock
         self._fd = sock.fileno()
         self._loop = asyncio.get_running_loop()
@@ -111,12 +113,6 @@ class IPCConnection:
         self._all_sent.set()
         self._is_reading = True
         self._loop.add_reader(self._fd, self._read)
-
-    @classmethod
-    async def open(cls, sock: socket.socket) -> IPCConnection:
-        """Takes over a connected socket."""
-        sock.setblocking(False)  # noqa: FBT003 - the name says what it is
-        return cls(sock)
 
     def send(self, message: Message) -> None:
         """Sends a message without waiting. Does nothing if either end is closed."""

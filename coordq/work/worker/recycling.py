@@ -44,6 +44,4 @@ class RecyclingLimits:
         if not self.max_rss_mb:
             return None
         used_mb = rss_mb()
-        if used_mb > self.max_rss_mb:
-            return f"it uses {used_mb:.0f} MiB of memory"
-        return None
+        return f"it uses {used_mb:.0f} MiB of memory" if used_mb > self.max_rss_mb else None

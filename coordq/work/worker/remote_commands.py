@@ -37,9 +37,7 @@ async def listen(
     async with await engine.dedicated(shard) as connection:
         while True:
             try:
-                with (
-                    skip_replica_wait()
-                ):  # a command that was taken from the list must not be dropped
+                with skip_replica_wait():  # a command that has left the list must not be dropped
                     reply = await connection.block("BLPOP", key, timeout_s=BLOCK_S)
             except CoordqError:
                 await asyncio.sleep(RETRY_S * random.uniform(0.5, 1.5))

@@ -58,7 +58,7 @@ class SilentChild(ChildThread):
         child._exit_code = Future()
         ours, child._peer = socket.socketpair()
         child._peer.setblocking(False)  # noqa: FBT003 - the name says what it is
-        child._ipc = await ipc.IPCConnection.open(ours)
+        child._ipc = ipc.IPCConnection(ours)
         return child
 
     def say(self, **message: Any) -> None:

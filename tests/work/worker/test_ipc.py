@@ -17,7 +17,7 @@ def test_messages_arrive_whole_and_in_order() -> None:
 
     async def talk() -> list[Message]:
         ours, theirs = socket.socketpair()
-        here, there = await IPCConnection.open(ours), await IPCConnection.open(theirs)
+        here, there = IPCConnection(ours), IPCConnection(theirs)
         here.send(large)
         here.send({"do": "drain"})
         received = []
@@ -37,7 +37,7 @@ def test_messages_end_when_the_other_process_ends() -> None:
 
     async def talk() -> list[Message]:
         ours, theirs = socket.socketpair()
-        there = await IPCConnection.open(theirs)
+        there = IPCConnection(theirs)
         ours.sendall(b'{"do": "drain"}\n{"do": "st')
         ours.close()
         received = [message async for message in there.messages()]
@@ -52,7 +52,7 @@ def test_invalid_line_is_skipped() -> None:
 
     async def talk() -> list[Message]:
         ours, theirs = socket.socketpair()
-        there = await IPCConnection.open(theirs)
+        there = IPCConnection(theirs)
         ours.sendall(b'hello\n[1]\n\xff\n{"do": "stop"}\n')
         ours.close()
         received = [message async for message in there.messages()]
@@ -67,7 +67,7 @@ def test_sending_to_a_dead_process_does_nothing() -> None:
 
     async def talk() -> None:
         ours, theirs = socket.socketpair()
-        here = await IPCConnection.open(ours)
+        here = IPCConnection(ours)
         theirs.close()
         for _ in range(3):
             here.send({"event": "idle"})
@@ -105,7 +105,7 @@ async def test_sending_to_an_exiting_process_keeps_its_last_messages(
 ) -> None:
     """The parent answers "retiring" with "drain", and must still read outcomes and "bye"."""
     parent_end, child_end = socket.socketpair()
-    parent = await IPCConnection.open(parent_end)
+    parent = IPCConnection(parent_end)
     if sent_before_exit:
         parent.send({"do": "drain"})
     ipc.send(child_end, {"event": "bye"})
@@ -124,7 +124,7 @@ async def test_sending_to_an_exiting_process_keeps_its_last_messages(
 async def test_messages_can_be_ended_while_the_other_end_is_open() -> None:
     """A fork that outlives a child must not delay the release of the child's claims."""
     parent_end, child_end = socket.socketpair()
-    parent = await IPCConnection.open(parent_end)
+    parent = IPCConnection(parent_end)
     ipc.send(child_end, {"event": "bye"})
 
     parent.end_messages()

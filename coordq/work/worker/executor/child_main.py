@@ -131,6 +131,7 @@ class ChildMain:
         self._agents = agents
         self._release = settings.release or hash_of_code(agents)
         self._queues = served_queues(settings.queues, task_queues(agents))
+        self._queue_names = [name for name, _ in self._queues]
         self._recycling = RecyclingLimits(settings.max_tasks, settings.max_rss_mb)
         self._closing = asyncio.Event()
         """Set when the child should stop claiming, and let its handlers finish."""
@@ -161,7 +162,7 @@ class ChildMain:
 
     async def run(self, sock: socket.socket) -> int:
         """Runs tasks until told to stop; returns the exit code."""
-        self._parent = await IPCConnection.open(sock)
+        self._parent = IPCConnection(sock)
         if self._settings.health_port is not None:
             self._metrics = ChildMetrics(self._parent.send)
         self._background.start(self._listen())
@@ -286,8 +287,7 @@ class ChildMain:
 
     async def _publish_tasks(self) -> None:
         worker_name, _, _child = self._name.rpartition("/")
-        queues = [name for name, _ in self._queues]
-        publisher = CatalogPublisher(self._engine, worker_name, self._agents, queues)
+        publisher = CatalogPublisher(self._engine, worker_name, self._agents, self._queue_names)
         await publisher.publish()
         self._background.keep_running(publisher.renew)
 
@@ -304,10 +304,9 @@ class ChildMain:
         self._executor.rerouter = rerouter
         # Tasks wait for a registered version to return. With reload, old code never does.
         if self._settings.may_restart and not self._settings.reload:
-            queues = [name for name, _ in self._queues]
             agents = describe_agents(self._agents)
-            await rerouter.register(queues, agents)
-            self._background.keep_running(partial(rerouter.renew, queues, agents))
+            await rerouter.register(self._queue_names, agents)
+            self._background.keep_running(partial(rerouter.renew, self._queue_names, agents))
 
     async def _add_listeners(self, executor: MessageExecutorProtocol) -> None:
         listeners = [listener for agent in self._agents for listener in agent.listeners.values()]
@@ -330,8 +329,11 @@ class ChildMain:
 
     def _add_consumers(self, agents: list[Agent], shared: TaskConsumerContext) -> None:
         engine = shared.engine
-        self._code_version = code_version(self._agents, (name for name, _ in self._queues))
-        capabilities = [_capabilities(agent) for agent in agents]
+        self._code_version = code_version(self._agents, self._queue_names)
+        capabilities = [
+            AgentCapabilities(frozenset(agent.handlers), agent.role, agent.capabilities)
+            for agent in agents
+        ]
         for shard in range(engine.shards):
             claim_filter = ClaimFilter(
                 capabilities, self._queues, rng=random.Random(), code_version=self._code_version
@@ -344,7 +346,7 @@ class ChildMain:
 
     def _ready_message(self) -> Message:
         profiles = [agent.metadata.to_json() for agent in self._agents]
-        queues = [name for name, _ in self._queues]
+        queues = self._queue_names
         groups = self._messages.groups if self._messages else None
         return {
             "event": "ready",
@@ -674,12 +676,6 @@ def _declared_schedules(agents: list[Agent]) -> dict[str, str]:
     from coordq.work.schedules.declared import declared_schedules
 
     return declared_schedules(agents)
-
-
-def _capabilities(agent: Agent) -> AgentCapabilities:
-    return AgentCapabilities(
-        frozenset(agent.handlers), agent.role or "", frozenset(agent.capabilities)
-    )
 
 
 def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:

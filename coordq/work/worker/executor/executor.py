@@ -19,7 +19,6 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from types import CodeType
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet
 
@@ -410,7 +409,7 @@ class Executor:
             if rerouted is not None:
                 return rerouted
         if self.rerouter is None or run.handler.handles_messages:
-            return outcomes.invalid_arguments(run.claim, error)
+            return outcomes.failed(run.claim, error, error.code)
         return await self.rerouter.outcome(run.claim, error)
 
     async def _run_with_middleware(
@@ -517,7 +516,7 @@ class Executor:
         if run.handler.source:
             targets = [run.handler.source]
         elif not targets:
-            targets = [_file_of(run.handler)]
+            targets = [run.handler.original.__code__.co_filename]
         outcome = await run_isolated(
             run,
             replace(self._isolation, targets=targets),
@@ -689,11 +688,6 @@ def _handlers_of(agents: Iterable[Agent] | Mapping[str, Handler]) -> dict[str, H
     if isinstance(agents, Mapping):
         return dict(agents)
     return {handler.name: handler for agent in agents for handler in agent.handlers_and_listeners}
-
-
-def _file_of(handler: Handler) -> str:
-    code: CodeType = handler.original.__code__
-    return code.co_filename
 
 
 def _bind(handler: Handler, claim: Claim) -> dict[str, Any]:

@@ -18,18 +18,13 @@ from coordq.work.handlers.context_protocols import SpawnRequest
 
 async def add_node(engine: AsyncEngine, claim: Any, child: SpawnRequest, task_id: str) -> Call[Any]:
     """Returns the call that adds a child to the claim's flow. Raises InvalidInput."""
-    nodes = await prepare_nodes(engine, [_flow_node(claim, child, task_id)])
-    (call,) = add_tasks(claim.spec.flow, nodes)
-    return call
-
-
-def _flow_node(claim: Any, child: SpawnRequest, task_id: str) -> CompiledNode:
-    """Returns the task as a node of the claim's flow. Raises the InvalidInput errors."""
     builder = CheckedTaskBuilder(claim.spec.flow, {}, parent=claim.spec)
     checked = builder.check(child.key, child.task, child.args, child.options)
     key = child.key if child.has_key else f"{checked.name}.{task_id[-6:]}"
     parents = tuple(Edge(parent_id) for parent_id in child.after)
     template = checked.template.for_child_of(claim.id, claim.spec)
-    return CompiledNode(
+    node = CompiledNode(
         task_id, key, template, checked.args, delay_ms=checked.delay_ms, parents=parents
     )
+    (call,) = add_tasks(claim.spec.flow, await prepare_nodes(engine, [node]))
+    return call

@@ -185,12 +185,6 @@ def _load(targets: Sequence[str], name: str) -> Handler:
     )
 
 
-def _outcome_message(outcome: TaskOutcome | None) -> tuple[Any, ...]:
-    if outcome is None:
-        return ("lost",)
-    return "outcome", asdict(outcome) | {"body": outcome.body.decode()}
-
-
 def _run_and_report(
     job: dict[str, Any], pipe: _ParentPipe, handler: Handler, threads: ThreadPool
 ) -> None:
@@ -208,7 +202,10 @@ def _run_and_report(
             exit_now(1)
         else:
             flush_output()
-            pipe.send(*_outcome_message(outcome))
+            if outcome is None:
+                pipe.send("lost")
+            else:
+                pipe.send("outcome", asdict(outcome) | {"body": outcome.body.decode()})
             if tracing.tracer is not None:  # after the outcome: the collector may be down
                 tracing.tracer.flush()
 

@@ -26,7 +26,6 @@ from typing import TYPE_CHECKING, Final
 from coordq.base.json_fields import read_json
 from coordq.errors import (
     CoordqError,
-    InvalidArguments,
     InvalidInput,
     PayloadTooLarge,
     Refused,
@@ -221,11 +220,6 @@ def cleaned_up(claim: Claim) -> Refused:
         code="cleaned-up",
         id=claim.id,
     )
-
-
-def invalid_arguments(claim: Claim, error: InvalidArguments) -> TaskOutcome:
-    """Returns a dead letter, for arguments that are gone or do not fit the handler."""
-    return failed(claim, error, error.code)
 
 
 def _ms(seconds: float) -> int:

@@ -105,9 +105,7 @@ class ProgressReporter:
         progress = output.progress
         try:
             pages = list(chunks(output.lines, LINES_MAX, _max_utf8_bytes))
-            if not pages:
-                pages = [[]]  # one call for the progress alone
-            for lines in pages:
+            for lines in pages or [[]]:  # without lines, one call for the progress alone
                 await self._engine.run(append_output(member, progress=progress, lines=lines))
                 progress = None
         except CoordqError as error:

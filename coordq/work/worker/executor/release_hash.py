@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 import sysconfig
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -33,7 +33,11 @@ def hash_of_code(agents: Iterable[Agent]) -> str:
         if not path or package in {"coordq", "__main__"}:
             continue
         if package in with_handlers or not _is_library(path):
-            digests.update(_digests(path))
+            file = Path(path)
+            if file.name == "__init__.py":
+                digests.update(_package_digests(file.parent))
+            else:
+                digests.add(_digest(file))
     return short_hash(repr(sorted(digests)).encode())[:HASH_LENGTH]
 
 
@@ -49,15 +53,6 @@ def _file_of(module: object) -> str:
 def _is_library(path: str) -> bool:
     is_installed = "/site-packages/" in path or "/dist-packages/" in path
     return is_installed or path.startswith(_STANDARD_LIBRARY)
-
-
-def _digests(path: str) -> Iterator[str]:
-    """Yields the digest of a module's file, or those of all files of a package."""
-    file = Path(path)
-    if file.name != "__init__.py":
-        yield _digest(file)
-        return
-    yield from _package_digests(file.parent)
 
 
 @cache

@@ -78,7 +78,7 @@ class Rerouter:
             task = (await self._engine.run(get_task(claim.id))).task
             workers, recent = await self._live_and_recent()
         except UnrecognizedData:  # no version can read it
-            return outcomes.invalid_arguments(claim, error)
+            return outcomes.failed(claim, error, error.code)
         except CoordqError as failure:
             _log.warning("task %s: cannot look for other versions: %s", claim.id, failure)
             reason = f"a worker could neither read it nor look for other versions: {failure}"
