@@ -16,20 +16,16 @@ from coordq.engine.wire import REPLY_TIMEOUT_S, CommandEncoder
 from coordq.errors import InvalidOption, SchemaMismatch
 
 
-def _check_redis_timeout(seconds: object) -> None:
-    if seconds is not None and not is_number(seconds, 0):
-        raise InvalidOption(
-            f"redis_timeout is {seconds!r}. Give a duration that is not negative, "
-            "or None for no limit.",
-            option="redis_timeout",
-        )
-
-
 class EngineBase:
     """What both engines know: a namespace's address and layout, and how long calls may take."""
 
     def __init__(self, address: RedisURL, *, redis_timeout_s: float | None, name: str) -> None:
-        _check_redis_timeout(redis_timeout_s)
+        if redis_timeout_s is not None and not is_number(redis_timeout_s, 0):
+            raise InvalidOption(
+                f"redis_timeout is {redis_timeout_s!r}. Give a duration that is not negative, "
+                "or None for no limit.",
+                option="redis_timeout",
+            )
         self.address = address
         self.namespace = address.namespace
         self.redis_timeout_s = redis_timeout_s

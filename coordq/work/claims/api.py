@@ -257,8 +257,30 @@ class AsyncClaimedTask(AsyncAPIBase):
         await self._count(outcome, status.ran_ms)
 
     async def _check_repeat(self, outcome: TaskOutcome, status: ClaimStatus) -> None:
-        stored = await blobs.load(self._engine, status.outcome)
-        _check_repeat(outcome, replace(status, outcome=stored))
+        """Raises StaleClaim unless this is the outcome that the claim has stored."""
+        stored_body = await blobs.load(self._engine, status.outcome)
+        if outcome.kind == "succeeded":
+            difference = "with another result"
+            is_same = _same_json(outcome.body, stored_body)
+        else:
+            repeated = parse_object(outcome.body)
+            stored = parse_object(stored_body)
+            if stored.get("fence") != outcome.fence:
+                stored = {}  # it is the error of an earlier claim
+            if not stored:
+                difference = "without an error"
+            elif repeated:
+                difference = "with another error"
+            else:
+                difference = "with an error"
+            compared = ("type", "message", "reason")
+            is_same = all(repeated.get(key) == stored.get(key) for key in compared)
+        if not is_same:
+            raise StaleClaim(
+                f"The claim of task {outcome.id} has already ended {difference}. That outcome "
+                f"stays, and this one was not stored. See `coordq show {outcome.id}`.",
+                id=outcome.id,
+            )
 
     async def _renew(
         self, lease_ms: int, accepted_states: Collection[TaskState] = (), units: float | None = None
@@ -343,31 +365,6 @@ class AsyncClaimedTask(AsyncAPIBase):
 
     def __repr__(self) -> str:
         return f"AsyncClaimedTask({self.id!r}, me={self.me!r})"
-
-
-def _check_repeat(outcome: TaskOutcome, status: ClaimStatus) -> None:
-    """Raises StaleClaim unless this is the outcome that the claim has stored."""
-    if outcome.kind == "succeeded":
-        difference = "with another result"
-        is_same = _same_json(outcome.body, status.outcome)
-    else:
-        repeated = parse_object(outcome.body)
-        stored = parse_object(status.outcome)
-        if stored.get("fence") != outcome.fence:
-            stored = {}  # it is the error of an earlier claim
-        if not stored:
-            difference = "without an error"
-        elif repeated:
-            difference = "with another error"
-        else:
-            difference = "with an error"
-        is_same = all(repeated.get(key) == stored.get(key) for key in ("type", "message", "reason"))
-    if not is_same:
-        raise StaleClaim(
-            f"The claim of task {outcome.id} has already ended {difference}. That outcome stays, "
-            f"and this one was not stored. See `coordq show {outcome.id}`.",
-            id=outcome.id,
-        )
 
 
 def _same_json(first: bytes, second: bytes) -> bool:

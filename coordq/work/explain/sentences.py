@@ -303,7 +303,8 @@ def explain_unserved(queue: str, route: str, workers: Sequence[WorkerView]) -> s
         return f"No live worker serves queue {queue!r}: the {len(workers)} alive serve {served}."
     if any(_serves_route(worker, route) for worker in serving):
         return ""
-    known = {name for worker in serving for name in _task_names(worker)}
+    agents = [agent for worker in serving for agent in _agents_of(worker)]
+    known = {str(name) for agent in agents for name in _list_field(agent, "tasks")}
     if task_name not in known:
         similar = closest(task_name, known) or closest(task_name.rpartition(".")[2], known)
         hint = f" (did you mean {similar!r}?)" if similar else ""
@@ -426,10 +427,6 @@ def _stuck_tasks(worker: WorkerView) -> list[object]:
 
 def _queues_of(worker: WorkerView) -> list[str]:
     return [str(name) for name in worker.info.get("queues", [])]
-
-
-def _task_names(worker: WorkerView) -> set[str]:
-    return {str(name) for agent in _agents_of(worker) for name in _list_field(agent, "tasks")}
 
 
 def _list_field(facts: Mapping[str, object], key: str) -> list[object]:

@@ -229,16 +229,16 @@ class AsyncFlowsAPI(AsyncAPIBase):
         for shard in range(self._shards):
             fitting: list[FlowView] = []
             offset = 0
-            looked_at = 1
-            while looked_at and len(fitting) < limit:
+            while len(fitting) < limit:
                 page = await self._engine.run(status_calls.list_flows(shard, offset=offset))
                 fitting += [
                     flow
                     for flow in page.flows
                     if state in ("", flow.state) and name in ("", flow.name)
                 ]
-                offset = offset + page.scanned
-                looked_at = page.scanned
+                if not page.scanned:
+                    break
+                offset += page.scanned
             flows += fitting
         return sorted(flows, key=lambda view: view.created_ms, reverse=True)[:limit]
 

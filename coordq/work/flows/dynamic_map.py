@@ -63,7 +63,15 @@ def expand(task_id: str, args: Mapping[str, Any], tenant: str = "") -> Expansion
         _refuse(args, f"its input is {type(items).__name__}, not a list")
     if len(items) > EDGES_INTO_MAX:
         _refuse(args, f"it maps over {len(items):,} items; {EDGES_INTO_MAX:,} are allowed")
-    template = inherit_tenant(_template(args["spec"]), tenant)
+    template = TaskTemplate(
+        spec=read_spec(args["spec"].encode()),
+        spec_line=args["spec"],
+        delay="0",
+        on_full="force",
+        on_full_timeout_s=0,
+        reject_duplicate=False,
+    )
+    template = inherit_tenant(template, tenant)
     nodes = tuple(
         CompiledNode(
             id=child_id(task_id, str(index)),
@@ -78,17 +86,6 @@ def expand(task_id: str, args: Mapping[str, Any], tenant: str = "") -> Expansion
         (child, Edge(node.id, on, policy)) for child, on, policy in args["then"] for node in nodes
     )
     return Expansion(nodes, edges)
-
-
-def _template(spec: str) -> TaskTemplate:
-    return TaskTemplate(
-        spec=read_spec(spec.encode()),
-        spec_line=spec,
-        delay="0",
-        on_full="force",
-        on_full_timeout_s=0,
-        reject_duplicate=False,
-    )
 
 
 def _item_args(args: Mapping[str, Any], index: int, item: Any, name: str) -> bytes:

@@ -74,24 +74,21 @@ def _milestone(
     lost = tuple(key for key in unreached if states.get(key) in _LOST)
     known = all(key in expected for key in unreached)
     when_ms = max((expected[key] for key in unreached), default=0) if known else 0
+    status: MilestoneStatus
+    if not unreached:
+        status = "reached"
+    elif lost or (by_ms and now_ms > by_ms):
+        status = "missed"
+    elif not by_ms or not when_ms:
+        status = "open"
+    else:
+        status = "late" if when_ms > by_ms else "on-time"
     return Milestone(
         name=str(facts["name"]),
         needs=needs,
         done=len(needs) - len(unreached),
-        status=_status(unreached, lost, by_ms=by_ms, when_ms=when_ms, now_ms=now_ms),
+        status=status,
         by_ms=by_ms,
         expected_ms=0 if lost else when_ms,
         blockers=lost or tuple(unreached),
     )
-
-
-def _status(
-    unreached: list[str], lost: tuple[str, ...], *, by_ms: int, when_ms: int, now_ms: int
-) -> MilestoneStatus:
-    if not unreached:
-        return "reached"
-    if lost or (by_ms and now_ms > by_ms):
-        return "missed"
-    if not by_ms or not when_ms:
-        return "open"
-    return "late" if when_ms > by_ms else "on-time"

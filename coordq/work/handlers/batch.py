@@ -65,18 +65,13 @@ def _check(option: str, value: object, minimum: int, maximum: float) -> None:
 
 def check_batch(task: str, batch: object, isolation: str) -> Batch | None:
     """Checks a handler's batch. Raises InvalidInput (invalid-agent)."""
-    if batch is None or isinstance(batch, Batch):
-        if batch is not None and isolation != "none":
-            raise invalid_agent(
-                f"task {task!r}: a batch cannot run with isolation='process': its tasks are stopped"
-                " one by one.",
-                task=task,
-            )
+    if not isinstance(batch, Batch | None):
+        problem = f"batch={batch!r:.80} is not a Batch(size=..., delay=..., bytes=...)"
+    elif batch is not None and isolation != "none":
+        problem = "a batch cannot run with isolation='process': its tasks are stopped one by one"
+    else:
         return batch
-    raise invalid_agent(
-        f"task {task!r}: batch={batch!r:.80} is not a Batch(size=..., delay=..., bytes=...).",
-        task=task,
-    )
+    raise invalid_agent(f"task {task!r}: {problem}.", task=task)
 
 
 def entry_hint(task: str, parameter: str, hint: Any, *, required: bool) -> Any:

@@ -221,18 +221,16 @@ class _GraphBuilder:
         known = self._index.get(dependency)
         if known is not None:
             return known
-        self._push(dependency.provider)
+        provider = dependency.provider
+        if provider in self._path or len(self._path) >= _DEPTH_MAX:
+            cycle = " -> ".join(function_name(fn) for fn in [*self._path, provider])
+            raise invalid_agent(f"dependencies form a cycle: {cycle}.")
+        self._path.append(provider)
         call = self._make_call(dependency)
         self._path.pop()
         self.calls.append(call)
         self._index[dependency] = len(self.calls) - 1
         return len(self.calls) - 1
-
-    def _push(self, provider: Callable[..., Any]) -> None:
-        if provider in self._path or len(self._path) >= _DEPTH_MAX:
-            cycle = " -> ".join(function_name(fn) for fn in [*self._path, provider])
-            raise invalid_agent(f"dependencies form a cycle: {cycle}.")
-        self._path.append(provider)
 
     def _make_call(self, dependency: Dependency) -> ProviderCall:
         provider = dependency.provider
@@ -242,10 +240,20 @@ class _GraphBuilder:
         for name, hint, default in _parameters(provider, self.names, imports=self.imports):
             inner = find_dependency(hint, default)
             if inner is not None:
-                self._check_scope(dependency, inner)
+                if scope == "worker" and inner.scope == "task":
+                    raise invalid_agent(
+                        f"{function_name(provider)} lives as long as the worker, but depends on"
+                        f" {function_name(inner.provider)}, which lives for one task: "
+                        "give both scope='worker'."
+                    )
                 takes.append((name, self.add(inner)))
             elif is_context(name, hint):
-                ctx = self._context_parameter(dependency, name)
+                if scope == "worker":
+                    raise invalid_agent(
+                        f"{function_name(provider)} lives as long as the worker, so "
+                        f"it cannot have the context of one task ({name})."
+                    )
+                ctx = name
             elif default is inspect.Parameter.empty:
                 raise invalid_agent(
                     f"the provider {function_name(provider)} has a parameter {name!r} that nothing"
@@ -253,24 +261,6 @@ class _GraphBuilder:
                 )
         opener, enters, asynchronous = _opener(provider)
         return ProviderCall(provider, opener, enters, asynchronous, scope, tuple(takes), ctx)
-
-    @staticmethod
-    def _check_scope(outer: Dependency, inner: Dependency) -> None:
-        if outer.scope == "worker" and inner.scope == "task":
-            raise invalid_agent(
-                f"{function_name(outer.provider)} lives as long as the worker, but depends on"
-                f" {function_name(inner.provider)}, which lives for one task: "
-                "give both scope='worker'."
-            )
-
-    @staticmethod
-    def _context_parameter(dependency: Dependency, name: str) -> str:
-        if dependency.scope == "worker":
-            raise invalid_agent(
-                f"{function_name(dependency.provider)} lives as long as the worker, so "
-                f"it cannot have the context of one task ({name})."
-            )
-        return name
 
 
 def _parameters(

@@ -87,7 +87,11 @@ def read_shape(fn: Callable[..., Any], *, task: str) -> Shape:
     """
     signature = signature_of(fn)
     parameters = list(signature.parameters.values())
-    wants_context = _pop_context(parameters)
+    wants_context = False
+    if parameters and parameters[0].kind in _POSITIONAL:
+        wants_context = is_context(parameters[0].name, parameters[0].annotation)
+    if wants_context:
+        del parameters[0]
     extra: Any = _EMPTY
     if parameters and parameters[-1].kind is inspect.Parameter.VAR_KEYWORD:
         last = parameters.pop()
@@ -136,17 +140,6 @@ def make_caller(shape: Shape) -> Callable[..., Any]:
         return shape.fn(*context, *by_position, *rest, **values)
 
     return call
-
-
-def _pop_context(parameters: list[inspect.Parameter]) -> bool:
-    """Removes the first parameter if it is the context. Returns whether it was."""
-    if not parameters:
-        return False
-    first = parameters[0]
-    if first.kind not in _POSITIONAL or not is_context(first.name, first.annotation):
-        return False
-    del parameters[0]
-    return True
 
 
 def _check_parameter(parameter: inspect.Parameter, task: str) -> None:

@@ -192,7 +192,7 @@ def _next_by_clock(expression: str, tz: ZoneInfo, after_s: int) -> int | None:
         minute = next(CronSim(expression, _clock_time(since - 1, offset)), None)
         if minute is None:
             return None
-        next_s = _to_seconds(minute) - offset
+        next_s = round((minute - _EPOCH).total_seconds()) - offset
         change = _next_offset_change(since, next_s, tz)
         if change is None:
             return next_s
@@ -238,10 +238,6 @@ def _offset_s(at_s: int, tz: ZoneInfo) -> int:
 def _clock_time(at_s: int, offset_s: int) -> datetime:
     """Returns what a clock with that offset shows."""
     return _EPOCH + timedelta(seconds=at_s + offset_s)
-
-
-def _to_seconds(shown: datetime) -> int:
-    return round((shown - _EPOCH).total_seconds())
 
 
 # -- occurrences of a schedule ---------------------------------------------------------------------

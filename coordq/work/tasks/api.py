@@ -387,14 +387,11 @@ class AsyncTasksAPI(AsyncAPIBase):
                 (`blocking-wait`).
         """
         task_id = queries.check_task_id(task_id)
-        task = await self._wait(task_id, timeout)
+        task = await self._completions.get().wait(task_id, arguments.timeout("timeout", timeout))
         result = result_of(task)
         if reader := features.RESULT_READERS.get(task.name):
             return await getattr(self._client, reader).get(task_id)
         return await blobs.load_value(self._engine, result)
-
-    async def _wait(self, task_id: str, timeout: Duration | None) -> Task:
-        return await self._completions.get().wait(task_id, arguments.timeout("timeout", timeout))
 
     # -- inspect -------------------------------------------------------------------------------
 
@@ -902,18 +899,10 @@ class AsyncTasksAPI(AsyncAPIBase):
 
         Arguments and errors are those of `approve`.
         """
+        answer = {"by": by, "note": note, "key": key, "request": request}
         with features.loading:
             from coordq.work.flows.approvals import answer as answer_approval
-        await answer_approval(
-            self._engine,
-            as_id(task_id),
-            node,
-            approved=False,
-            by=by,
-            note=note,
-            key=key,
-            request=request,
-        )
+        await answer_approval(self._engine, as_id(task_id), node, approved=False, **answer)
 
     async def signal(self, name: str, value: Any = None, *, ttl: Duration | None = None) -> int:
         """Sends a signal to all tasks that wait for it. Returns their number.

@@ -100,24 +100,16 @@ class Backoff:
             object.__setattr__(self, name, value)
         check_choice("kind", self.kind, _USES)
         check_choice("jitter", self.jitter, _JITTERS)
-        self._check_factor()
-        self._check_delays()
-        self._reset_unused()
-
-    def _reset_unused(self) -> None:
-        """Resets the fields that this kind does not use, so that equal policies compare equal."""
-        unused: dict[str, float] = {"factor": 2.0, "max": 600.0, "base": 1.0}
-        for name in _USES[self.kind]:
-            del unused[name]
-        for name, value in unused.items():
-            object.__setattr__(self, name, value)
-
-    def _check_factor(self) -> None:
-        if not is_number(self.factor, 1, FACTOR_MAX):
+        if not is_number(factor, 1, FACTOR_MAX):
             raise InvalidOption(
-                f"backoff factor={self.factor!r}: give 1 to {FACTOR_MAX:.0f}.", option="factor"
+                f"backoff factor={factor!r}: give 1 to {FACTOR_MAX:.0f}.", option="factor"
             )
-        object.__setattr__(self, "factor", float(self.factor))
+        object.__setattr__(self, "factor", float(factor))
+        self._check_delays()
+        # The fields that this kind does not use are reset, so that equal policies compare equal.
+        for name, default in {"base": 1.0, "factor": 2.0, "max": 600.0}.items():
+            if name not in _USES[kind]:
+                object.__setattr__(self, name, default)
 
     def _check_delays(self) -> None:
         if self.kind == "sequence" and not 1 <= len(self.delays) <= DELAYS_MAX:

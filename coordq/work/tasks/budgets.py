@@ -99,5 +99,5 @@ def _depth(task_id: str, parents: dict[str, str]) -> int:
     depth = 0
     while task_id in parents:
         task_id = parents[task_id]
-        depth = depth + 1
+        depth += 1
     return depth

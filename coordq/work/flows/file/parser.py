@@ -31,7 +31,7 @@ answers of several tasks.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from datetime import datetime
 from pathlib import Path
 from typing import Any, Final, NoReturn
@@ -162,8 +162,10 @@ class _FlowFileParser(FieldReader):
         """Adds callbacks and milestones, which refer to tasks, and sets what the flow returns."""
         for name, add in (("on_success", flow.on_success), ("on_failure", flow.on_failure)):
             if name in data:
+                callback = {"task": data[name]} if isinstance(data[name], str) else data[name]
                 with self.errors_at(name):
-                    self._add_callback(add, name, data[name])
+                    task, args, options = self._named_task(name, callback)
+                    add(task, args, **options)
         for index, milestone in enumerate(self.sequence("milestones", data.get("milestones", []))):
             self._add_milestone(flow, f"milestones[{index}]", milestone)
         if data.get("returns") is not None:
@@ -276,12 +278,6 @@ class _FlowFileParser(FieldReader):
         if "args" in value or "inputs" in value:
             return name, args, options
         return name, None, options
-
-    def _add_callback(self, add: Callable[..., Node], place: str, value: Any) -> None:
-        task, args, options = self._named_task(
-            place, {"task": value} if isinstance(value, str) else value
-        )
-        add(task, args, **options)
 
     def _named_task(self, place: str, value: Any) -> tuple[str, dict[str, Any], dict[str, Any]]:
         """Returns the name, arguments and options of a fallback or callback."""

@@ -44,13 +44,10 @@ def mermaid(graph: Graph) -> str:
 def _node(node: RenderNode) -> str:
     first, last = _SHAPES.get(node.kind, _SHAPES["task"])
     words = [SIGNS.get(node.state, "?"), node.title, node.notes]
-    return f'{first}"{_escaped(" ".join(filter(None, words)))}"{last}'
+    label = " ".join(filter(None, words))
+    return f'{first}"{label.translate(_SPECIAL)}"{last}'
 
 
 def _arrow(edge: RenderEdge) -> str:
     arrow = "-.->" if edge.on in ("fallback", "failure") else "-->"
-    return f'{arrow}|"{_escaped(edge.label)}"|' if edge.label else arrow
-
-
-def _escaped(text: str) -> str:
-    return text.translate(_SPECIAL)
+    return f'{arrow}|"{edge.label.translate(_SPECIAL)}"|' if edge.label else arrow

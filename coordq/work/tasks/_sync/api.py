@@ -387,14 +387,11 @@ class TasksAPI(APIBase):
                 (`blocking-wait`).
         """
         task_id = queries.check_task_id(task_id)
-        task = self._wait(task_id, timeout)
+        task = self._completions.get().wait(task_id, arguments.timeout("timeout", timeout))
         result = result_of(task)
         if reader := features.RESULT_READERS.get(task.name):
             return getattr(self._client, reader).get(task_id)
         return blobs.load_value(self._engine, result)
-
-    def _wait(self, task_id: str, timeout: Duration | None) -> Task:
-        return self._completions.get().wait(task_id, arguments.timeout("timeout", timeout))
 
     # -- inspect -------------------------------------------------------------------------------
 
@@ -896,18 +893,10 @@ class TasksAPI(APIBase):
 
         Arguments and errors are those of `approve`.
         """
+        answer = {"by": by, "note": note, "key": key, "request": request}
         with features.loading:
             from coordq.work.flows._sync.approvals import answer as answer_approval
-        answer_approval(
-            self._engine,
-            as_id(task_id),
-            node,
-            approved=False,
-            by=by,
-            note=note,
-            key=key,
-            request=request,
-        )
+        answer_approval(self._engine, as_id(task_id), node, approved=False, **answer)
 
     def signal(self, name: str, value: Any = None, *, ttl: Duration | None = None) -> int:
         """Sends a signal to all tasks that wait for it. Returns their number.

@@ -113,12 +113,10 @@ class Audit:
         """Lets a Lua script check suspects again, and repair them."""
         self.report.suspects += len(suspects)
         for chunk in chunks(suspects, size):
-            findings = await self._call(
-                calls.repair_inconsistency(
-                    self.shard, chunk, epoch=self.epoch, dry_run=self.dry_run
-                )
+            call = calls.repair_inconsistency(
+                self.shard, chunk, epoch=self.epoch, dry_run=self.dry_run
             )
-            self.report.findings += findings
+            self.report.findings += await self._call(call)
 
     async def _records(self, ids: Sequence[str]) -> list[bytes | None]:
         return await self._command("MGET", *(keys.task(self.root, task_id) for task_id in ids))  # type: ignore[no-any-return]

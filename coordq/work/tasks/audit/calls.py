@@ -488,9 +488,8 @@ def _children(edges: Iterable[bytes]) -> Iterator[str]:
 
 def may_notify_children(record: bytes) -> bool:
     """Returns whether a task has not ended yet, or its fallback may have taken its place."""
-    return state_letter(record) not in STATES.ENDED or f" {OPTION.FALLBACK}=".encode() in spec_line(
-        record
-    )
+    has_ended = state_letter(record) in STATES.ENDED
+    return not has_ended or f" {OPTION.FALLBACK}=".encode() in spec_line(record)
 
 
 @dataclass(slots=True)

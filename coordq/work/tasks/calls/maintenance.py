@@ -42,10 +42,6 @@ def cleanup(
         limit: How many dead letters to look at.
         epoch: The leader's epoch, or None. The reply raises StaleEpoch if that epoch is over.
     """
-
-    def read(reply: Any) -> TaskCleanupPage:
-        return TaskCleanupPage(*reply)
-
     args: NamedArguments = {
         "epoch": "" if epoch is None else epoch,
         "dead_ms": dead_ms,
@@ -53,7 +49,7 @@ def cleanup(
         "cursor": cursor,
         "limit": limit,
     }
-    return named_call("tasks/cleanup", shard, args, read)
+    return named_call("tasks/cleanup", shard, args, lambda reply: TaskCleanupPage(*reply))
 
 
 def remove_unused_queues(

@@ -103,13 +103,10 @@ class OutputWatcher:
             self._due = dict.fromkeys(unanswered) | self._due
             for position, page in zip(positions, pages, strict=False):
                 if page is None:
-                    self._start_listening()
+                    if self._listener is None or self._listener.done():
+                        self._listener = self._tasks.start(self._listen())
                 else:
                     self._resolve(position, page)
-
-    def _start_listening(self) -> None:
-        if self._listener is None or self._listener.done():
-            self._listener = self._tasks.start(self._listen())
 
     async def _listen(self) -> None:
         connection = await self._engine.dedicated(self._shard)

@@ -112,12 +112,10 @@ class Audit:
         """Lets a Lua script check suspects again, and repair them."""
         self.report.suspects += len(suspects)
         for chunk in chunks(suspects, size):
-            findings = self._call(
-                calls.repair_inconsistency(
-                    self.shard, chunk, epoch=self.epoch, dry_run=self.dry_run
-                )
+            call = calls.repair_inconsistency(
+                self.shard, chunk, epoch=self.epoch, dry_run=self.dry_run
             )
-            self.report.findings += findings
+            self.report.findings += self._call(call)
 
     def _records(self, ids: Sequence[str]) -> list[bytes | None]:
         return self._command("MGET", *(keys.task(self.root, task_id) for task_id in ids))  # type: ignore[no-any-return]
