@@ -85,7 +85,7 @@ REFUSED: dict[str, tuple[Any, dict[str, str], int, str]] = {
     "a file": (sending({"url": "https://example.com"}), {}, 200, "text or data"),
     "no object": (sending({"data": [1]}), {}, 200, "object of arguments"),
     "rounded number": (sending({"data": {"id": [2**53 + 1]}}), {}, 200, "as text"),
-    "not a number": (sending({"data": {"x": float("nan")}}), {}, 200, "object of arguments"),
+    "not a number": (sending({"data": {"x": float("nan")}}), {}, 200, "finite"),
     "not a number in metadata": (sending(metadata={"x": float("inf")}), {}, 200, "numbers"),
     "many values": (sending({"data": {"x": [0] * 20_000}}), {}, 413, "JSON values"),
     "too deep": (sending({"data": nested(26)}), {}, 200, "25 levels"),
