@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import Final, Generic, TypeVar
 from uuid import uuid4
@@ -50,7 +50,7 @@ class AsyncCompletionWaiter(Generic[T]):
         """
         if inline.runner is not None and timeout != 0:
             await inline.runner.before_wait_async(self._engine, self._kind, subject, timeout)
-        with self.expect(subject, listen=timeout is None or timeout > 0) as wait:
+        with self._expect(subject, listen=timeout is None or timeout > 0) as wait:
             (ended,) = await self._engine.run(self._kind.watch([subject], self.mailbox))
             if ended is not None:
                 known: T = ended
@@ -59,12 +59,15 @@ class AsyncCompletionWaiter(Generic[T]):
                 await check_may_block(self._engine, self._kind.noun, subject)
             return await wait(timeout)
 
-    @contextmanager
-    def expect(self, subject: str, *, listen: bool = True) -> Iterator[_Wait[T]]:
+    def expect(self, subject: str) -> AbstractContextManager[_Wait[T]]:
         """Listens for an end that has not happened yet. Yields the function that waits for it.
 
         Raises RedisUnreachable when the client is closed.
         """
+        return self._expect(subject, listen=True)
+
+    @contextmanager
+    def _expect(self, subject: str, *, listen: bool) -> Iterator[_Wait[T]]:
         if self._closed:
             raise _closed(self._kind.noun, subject)
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
