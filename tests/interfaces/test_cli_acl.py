@@ -9,6 +9,7 @@ from tests.servers import Server
 
 
 def test_the_keys_of_rq_are_allowed_only_on_request(shell: Shell) -> None:
+    """A user of Redis should get no access to keys that it does not need."""
     assert "~rq:*" in shell.json("acl", "writer", "--rq")["command"]
     assert "~rq:*" not in shell.json("acl", "writer")["command"]
 
@@ -16,6 +17,7 @@ def test_the_keys_of_rq_are_allowed_only_on_request(shell: Shell) -> None:
 def test_a_judge_gets_a_user_and_an_open_server_a_warning(
     new_server: Callable[..., Server],
 ) -> None:
+    """A judge's own user protects nothing while anyone can connect without a password."""
     server = new_server()
     shell = Shell(server.url, "main")
     user = shell.json("acl", "judge", "ann")["user"].encode()

@@ -313,22 +313,26 @@ def test_ctrl_c_is_quiet(shell: Shell, client: Client) -> None:
     ],
 )
 def test_a_malformed_option_is_named(shell: Shell, command: str, words: str) -> None:
+    """The message must say what to fix, also for odd digits that `str.isdigit` accepts."""
     result = shell(*command.split())
     assert result.exit_code == 2
     assert words in result.stderr
 
 
 def test_errors_are_json_only_when_that_is_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
+    """After `--`, a `--json` is an argument and not a request."""
     assert not wants_json(["enqueue", "--", "--json"])
     monkeypatch.setenv("COORDQ_JSON", "Yes")
     assert wants_json(["enqueue"])
 
 
 def test_a_missing_command_is_an_error_in_json_too(shell: Shell) -> None:
+    """A script that parses errors cannot read a page of help."""
     assert json.loads(shell("fleet", COORDQ_JSON="1").stderr)["error"]["code"] == "usage"
 
 
 def test_wrong_usage_has_no_traceback_even_for_debugging(shell: Shell) -> None:
+    """The mistake is in the command line, and a traceback would only hide the message."""
     assert "Traceback" not in shell("enqueue", COORDQ_DEBUG="1").stderr
 
 
@@ -339,12 +343,14 @@ def test_wrong_usage_has_no_traceback_even_for_debugging(shell: Shell) -> None:
 def test_other_errors_have_a_code(
     capsys: pytest.CaptureFixture[str], error: Exception, code: str
 ) -> None:
+    """Scripts branch on the code, also when the error is not one of coordq's own."""
     report(error, as_json=True)
     assert json.loads(capsys.readouterr().err)["error"]["code"] == code
 
 
 @pytest.mark.parametrize(("cause", "exit_code"), [(EOFError(), 1), (KeyboardInterrupt(), 130)])
 def test_only_ctrl_c_exits_as_interrupted(cause: BaseException, exit_code: int) -> None:
+    """Click aborts at the end of input too, which a script must not take for a signal."""
     abort = click.Abort()
     abort.__cause__ = cause
     assert report(abort, as_json=False) == exit_code
@@ -365,6 +371,7 @@ def test_a_weak_token_does_not_open_a_server(monkeypatch: pytest.MonkeyPatch, to
 def test_a_worker_without_targets_looks_for_a_project(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """In a usual project, `coordq worker` alone should start or say what is missing."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("DJANGO_SETTINGS_MODULE", raising=False)
     (tmp_path / "manage.py").touch()

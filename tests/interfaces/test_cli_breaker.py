@@ -75,6 +75,7 @@ def test_bad_input_is_refused(
 
 
 def test_a_forced_breaker_has_no_trial(shell: Shell, failing: str) -> None:
+    """It stays open until an operator says otherwise, so a countdown would mislead."""
     assert "next trial in" in shell("fleet", "breaker", "show", failing).stdout
     shell("fleet", "breaker", "open", failing)
     assert "trial" not in shell("fleet", "breaker", "show", failing).stdout
@@ -83,6 +84,7 @@ def test_a_forced_breaker_has_no_trial(shell: Shell, failing: str) -> None:
 def test_a_breaker_that_was_never_open_shows_its_own_thresholds(
     shell: Shell, client: Client
 ) -> None:
+    """An operator can check a setting before any failure has put it to use."""
     client.breakers.set("openai", failures=9)
 
     shown = shell("fleet", "breaker", "show", "openai").stdout

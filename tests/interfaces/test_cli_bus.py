@@ -264,6 +264,7 @@ def test_errors_as_json(shell: Shell) -> None:
 
 
 def test_delivery_fails_only_if_it_has_waited_in_vain(shell: Shell, client: Client) -> None:
+    """A script can wait for consumers with it, and a mere look at a pending message is no error."""
     client.bus.add_group(ConsumerGroup("keeper", ("news",)))
     sent = client.bus.publish("news", 1)
 
@@ -277,6 +278,7 @@ def test_delivery_fails_only_if_it_has_waited_in_vain(shell: Shell, client: Clie
 
 
 def test_tail_names_a_kind_and_no_missing_sender(shell: Shell, client: Client) -> None:
+    """A message from a plain client has no sender, which must not be printed as None."""
     client.bus.add_group(ConsumerGroup("keeper", ("news",)))
     client.bus.publish("news", 1, kind="flash")
     assert shell.line("bus", "tail", "--group", "keeper", "--for", "50ms").endswith(
@@ -285,6 +287,7 @@ def test_tail_names_a_kind_and_no_missing_sender(shell: Shell, client: Client) -
 
 
 def test_only_the_selected_dead_letters_are_changed(shell: Shell, client: Client) -> None:
+    """A purge cannot be undone, and a filter that matches nothing must not mean everything."""
     letter = make_dead_letter(client)
     assert (
         "Delete 1 dead letter permanently?" in shell("bus", "dead-letter", "purge", letter).stderr

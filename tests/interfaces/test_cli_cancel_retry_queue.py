@@ -273,6 +273,7 @@ def test_what_arrives_during_the_question_stays(
 
 
 def test_a_queue_shows_its_settings(shell: Shell, client: Client) -> None:
+    """They explain why a queue refuses tasks or starts none."""
     client.queues.set("mail", strict_priority=True, max_backlog=5, max_bytes=2048)
     client.queues.pause("mail")
 
@@ -284,6 +285,7 @@ def test_a_queue_shows_its_settings(shell: Shell, client: Client) -> None:
 
 
 def test_the_retention_of_large_values_can_be_read(shell: Shell) -> None:
+    """An operator must be able to look at the setting without changing it."""
     assert "deleted soon after" in shell.line("queue", "blob-retention", "0")
     shell.line("queue", "blob-retention", "2h")
     assert "deleted 2h after" in shell.line("queue", "blob-retention")
@@ -300,6 +302,7 @@ def test_the_retention_of_large_values_can_be_read(shell: Shell) -> None:
 def test_a_retry_of_a_flow_ignores_no_option(
     shell: Shell, client: Client, options: str, words: str
 ) -> None:
+    """An ignored `--dry-run` would really run the flow again."""
     flow = Flow("f")
     flow.task("job")
     handle = client.flows.run(flow)
@@ -310,4 +313,5 @@ def test_a_retry_of_a_flow_ignores_no_option(
 
 
 def test_an_unknown_id_is_not_taken_for_a_flow(shell: Shell) -> None:
+    """A mistyped id should be reported as not found, and not as a wrong option."""
     assert shell("retry", "0" * 22, "--current-options").exit_code == 3

@@ -193,6 +193,7 @@ HEALTHY_INFO = {
 def test_the_settings_of_redis_are_graded(
     fields: dict[str, str], check: str, grade: str, words: str
 ) -> None:
+    """Eviction, full memory and failed writes lose or refuse tasks, often long after the setup."""
     found = {one.check: one for one in server_checks.check_info(HEALTHY_INFO | fields)}[check]
     assert found.grade == grade
     assert words in found.message
@@ -211,6 +212,7 @@ def test_the_settings_of_redis_are_graded(
     ],
 )
 def test_durability_needs_two_replicas(status: DurabilityStatus, grade: str, words: str) -> None:
+    """With only one, the loss of that replica leaves nothing to confirm writes."""
     found, message = durability_checks.describe_durability(status)
     assert found == grade
     assert words in message
@@ -220,18 +222,21 @@ def test_durability_needs_two_replicas(status: DurabilityStatus, grade: str, wor
     ("state", "words"), [("voting", "no majority, so only stale"), ("unreachable", "no majority: ")]
 )
 def test_a_store_without_a_majority_says_whether_it_can_be_read(state: Any, words: str) -> None:
+    """In an outage, an operator needs to know whether stale reads are still possible."""
     voters = (VoterStatus("a:1", "", state), VoterStatus("b:1", "", "unreachable"))
     status = ConsensusStatus("etcd", "etcd://a:1,b:1", voters, 2, has_majority=False)
     assert consensus_checks.check_majority(status).message.startswith(words)
 
 
 def test_voters_on_loopback_addresses_share_a_machine() -> None:
+    """The addresses differ, but one failure of that machine takes all the voters."""
     voters = tuple(VoterStatus(f"127.0.0.{number}:1", "", "voting") for number in (1, 2, 3))
     status = ConsensusStatus("etcd", "etcd://a,b,c", voters, 2, has_majority=True)
     assert any("are on one host" in one.message for one in consensus_checks.check_status(status))
 
 
 def test_a_full_queue_is_a_warning_and_an_empty_paused_one_is_not(client: Client) -> None:
+    """A full queue holds producers up, while an empty paused one delays nobody."""
     client.queues.pause("idle")
     client.queues.set("small", max_backlog=1)
     client.tasks.enqueue("job", queue="small", delay=3600)
@@ -247,6 +252,7 @@ def test_a_full_queue_is_a_warning_and_an_empty_paused_one_is_not(client: Client
 def test_each_kind_of_task_that_cannot_run_is_named_once(
     client: Client, names: int, last: str
 ) -> None:
+    """A large backlog must not bury the other findings under repeats."""
     add_worker(client)
     client.tasks.enqueue_many([(f"job{number}", {}) for number in range(names)] * 2, delay=3600)
 
@@ -259,6 +265,7 @@ def test_each_kind_of_task_that_cannot_run_is_named_once(
 def test_a_slow_server_and_a_wrong_clock_are_warnings(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Both are easy to overlook, but neither stops a fleet from working."""
     for limit in ("SLOW_MS", "SKEW_MS"):
         monkeypatch.setattr(server_checks, limit, -1)
 
@@ -269,6 +276,7 @@ def test_a_slow_server_and_a_wrong_clock_are_warnings(
 
 
 def test_a_url_that_asks_for_durability_in_vain_is_a_warning(url: str, client: Client) -> None:
+    """Its user believes that writes survive a failover, and they may not."""
     assert list(durability_checks.check_durability(client)) == []
 
     with skip_replica_wait(), coordq.connect(f"{url}&durability=replicas") as asking:

@@ -161,6 +161,7 @@ def test_a_supervisor_that_cannot_lead_is_named(client: Client) -> None:
 
 
 def test_a_store_that_elects_nobody_is_a_warning(shell: Shell, client: Client) -> None:
+    """Supervisors that run look healthy, though none of them does the leader's work."""
     client.engine.run(confirmation(client, 1))
     assert about_supervisors(client)["election"] == f"ok: through the consensus store {URL}"
 
@@ -173,6 +174,7 @@ def test_a_store_that_elects_nobody_is_a_warning(shell: Shell, client: Client) -
 
 
 def test_a_worker_that_has_vanished_is_named(client: Client) -> None:
+    """The name tells an operator whose logs to read."""
     add_worker(client, "w1")
     client.engine.execute(0, "ZADD", keys.workers(keys.root(client.namespace, 0)), 1, "w2")
 
@@ -183,6 +185,7 @@ def test_a_worker_that_has_vanished_is_named(client: Client) -> None:
 
 @pytest.mark.parametrize("topics", [["a"], ["a", "b"]])
 def test_full_channels_are_a_warning(client: Client, topics: list[str]) -> None:
+    """Publishers wait or fail there, so an operator needs to see every one of them."""
     client.bus.add_group(ConsumerGroup("slow", tuple(topics)))
     for topic in topics:
         client.bus.set_channel_capacity(topic, max_entries=1)

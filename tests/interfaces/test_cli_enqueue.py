@@ -274,6 +274,7 @@ def test_errors_have_line_numbers(shell: Shell, stored: Stored, line: str) -> No
 
 @pytest.mark.parametrize("option", ["--args {}", "--wait", "--wait-timeout 1s", f"--id {'0' * 22}"])
 def test_a_file_takes_no_option_of_a_single_task(shell: Shell, option: str) -> None:
+    """Ignoring `--wait` or `--id` would let a script believe that it had taken effect."""
     result = shell("enqueue", "job", "--file", "-", *option.split(), input="{}\n")
     assert "--file cannot be combined" in result.stderr
 
@@ -282,6 +283,7 @@ def test_a_file_takes_no_option_of_a_single_task(shell: Shell, option: str) -> N
 def test_only_the_first_invalid_lines_are_shown(
     shell: Shell, invalid: int, *, has_more: bool
 ) -> None:
+    """A large file in the wrong format would otherwise flood the terminal."""
     errors = shell("enqueue", "job", "--file", "-", input="[]\n" * invalid).stderr
     assert (errors.count("not a JSON object"), "... and" in errors) == (20, has_more)
 
@@ -289,6 +291,7 @@ def test_only_the_first_invalid_lines_are_shown(
 def test_lines_have_their_own_options_and_duplicates_are_counted(
     shell: Shell, client: Client
 ) -> None:
+    """Whoever loads a file needs to know that it made fewer tasks than it has lines."""
     line = '{"name": "job", "options": {"unique": "one", "capabilities": ["gpu"]}}\n'
     assert "1 existed already" in shell("enqueue", "--file", "-", input=line * 2).stdout
     assert [task.spec.capabilities for task in client.tasks.list()] == [("gpu",)]
@@ -297,6 +300,7 @@ def test_lines_have_their_own_options_and_duplicates_are_counted(
 def test_an_argument_may_come_from_stdin_or_look_like_a_huge_number(
     shell: Shell, client: Client
 ) -> None:
+    """A hash like 1e999 would otherwise be read as infinity."""
     task_id = shell("enqueue", "job", "text=@-", "commit=1e999", input="hello").stdout.strip()
     assert client.tasks.get(task_id).args == {"text": "hello", "commit": "1e999"}
 
@@ -304,6 +308,7 @@ def test_an_argument_may_come_from_stdin_or_look_like_a_huge_number(
 def test_an_agent_reports_a_total_and_reads_its_result_from_stdin(
     shell: Shell, client: Client
 ) -> None:
+    """An agent in a shell can report progress, and return more than fits on a command line."""
     handle = client.tasks.enqueue("job")
     token = shell.json("task", "claim", "job", "--me", "hand")["token"]
 
@@ -314,6 +319,7 @@ def test_an_agent_reports_a_total_and_reads_its_result_from_stdin(
 
 
 def test_an_agent_releases_a_task_for_later(shell: Shell, client: Client) -> None:
+    """Without the delay, it would claim the task that it cannot do yet again at once."""
     task_id = client.tasks.enqueue("job").id
     token = shell.json("task", "claim", "job", "--me", "hand")["token"]
     shell.line("task", "finish", token, "--release", "--delay", "1h")

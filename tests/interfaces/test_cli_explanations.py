@@ -285,6 +285,7 @@ def test_a_retry_waits_for_the_next_end_of_the_flow(shell: Shell, client: Client
 
 
 def test_a_wait_is_explained_only_while_nothing_works_on_the_task(client: Client) -> None:
+    """A notice about healthy work is noise, but an expired lease is worth one."""
     task_id = client.tasks.enqueue("job").id
     assert "No worker is alive" in notices.why_task_waits(client, task_id)
 
@@ -300,6 +301,7 @@ def test_a_wait_is_explained_only_while_nothing_works_on_the_task(client: Client
 
 
 def test_a_flow_is_explained_by_the_node_that_is_next(client: Client) -> None:
+    """A flow does nothing itself, so the cause of its wait is in one of its nodes."""
     flow = Flow("f")
     flow.task("second", after=flow.task("first"))
     flow.on_success("cheer")
@@ -320,6 +322,7 @@ def test_a_flow_is_explained_by_the_node_that_is_next(client: Client) -> None:
 def test_a_wait_prints_each_new_reason_once(
     client: Client, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """A position that only counts down must not fill the terminal with notices."""
     monkeypatch.setattr(notices, "FIRST_CHECK_S", 0.001)
     reasons, all_given = ["3 before it", "", "2 before it", "it is paused"], Event()
 

@@ -236,6 +236,7 @@ def test_names_of_fleets_are_unique(client: Client) -> None:
 def test_a_command_ends_with_the_answer_of_the_named_fleet(
     shell: Shell, client: Client, answer: dict[str, str], exit_code: int
 ) -> None:
+    """Several fleets may share a namespace, and a script must learn of a refusal."""
     register_fleets(client, "shop", "blog")
     root = keys.root(client.namespace, 0)
 

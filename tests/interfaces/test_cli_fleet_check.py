@@ -140,6 +140,7 @@ def test_external_agents_and_those_scaled_to_zero_count(client: Client, shell: S
 
 
 def test_a_stalled_worker_fails_the_check(client: Client, shell: Shell) -> None:
+    """Its heartbeats still arrive, so it looks alive while it does no work."""
     add_worker(client, "w1", state="stalled")
     client.fleet.set_read_only(on=True, by="ada")
 

@@ -163,6 +163,7 @@ def test_a_bad_store_address_starts_nothing(
 
 
 def test_lease_mode_says_when_nothing_has_changed(shell: Shell) -> None:
+    """An operator should not believe that the command has switched the mode."""
     assert shell.line("fleet", "lease-mode", "--yes").endswith(", as before")
 
 

@@ -228,6 +228,7 @@ def test_a_description_cannot_control_the_terminal(shell: Shell, client: Client)
 
 
 def test_show_has_what_a_flow_returns_once_it_has_succeeded(shell: Shell, client: Client) -> None:
+    """The result is what the flow was run for, and having none yet is no error."""
     flow = Flow("f")
     flow.returns(flow.task("job"))
     flow_id = client.flows.run(flow).id
@@ -240,6 +241,7 @@ def test_show_has_what_a_flow_returns_once_it_has_succeeded(shell: Shell, client
 
 
 def test_run_and_retry_wait_for_the_results(shell: Shell, client: Client, tmp_path: Path) -> None:
+    """A script needs the outcome of the flow, as an exit code and as data."""
     file = tmp_path / "flow.json"
     file.write_text('{"name": "f", "tasks": {"a": {"task": "job"}}}')
 

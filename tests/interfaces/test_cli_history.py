@@ -120,6 +120,7 @@ def test_a_bound_without_its_unit_deletes_nothing(shell: Shell, bound: str) -> N
 
 
 def test_info_says_how_far_the_history_reaches(shell: Shell, shard: ShardClient) -> None:
+    """That tells an operator whether the history is large enough, and an empty one has no date."""
     assert "reaches back to\t-\n" in shell("history", "set", "--max-tasks", "5000").stdout
     shard.enqueue()
     end(shard, shard.claim_only(), "succeeded")
@@ -127,6 +128,7 @@ def test_info_says_how_far_the_history_reaches(shell: Shell, shard: ShardClient)
 
 
 def test_an_expired_task_shows_only_what_it_had(shell: Shell, shard: ShardClient) -> None:
+    """Empty fields would suggest that something had been lost with the result."""
     task_id = shard.enqueue()
     end(shard, shard.claim_only(), "succeeded")
     expire(shard, task_id)

@@ -99,6 +99,7 @@ def test_bad_input_is_refused(shell: Shell, words: str, code: int, says: str) ->
 def test_a_limit_in_use_says_what_it_allows_next(
     shell: Shell, client: Client, options: str, line: str
 ) -> None:
+    """Whoever looks at a limit usually wants to know when the waiting tasks will start."""
     shell.line("queue", "limit", "set", "openai", *options.split())
     client.tasks.enqueue("job", limits=["openai:big"])
     claim_task(client)
@@ -107,5 +108,6 @@ def test_a_limit_in_use_says_what_it_allows_next(
 
 
 def test_a_pause_needs_no_limit(shell: Shell, client: Client) -> None:
+    """A provider can be paused in an outage even if nobody has set a limit for it."""
     client.limits.pause("openai")
     assert "next start\tpaused\n" in shell("queue", "limit", "show", "openai").stdout

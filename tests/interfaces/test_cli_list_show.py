@@ -344,6 +344,7 @@ def test_timeout_of_wait_does_not_stop_the_task(shell: Shell, client: Client) ->
 
 
 def test_show_has_the_options_that_are_set(shell: Shell, client: Client) -> None:
+    """Requirements and time limits often explain why a task waits or was stopped."""
     words = "enqueue job zip=10115 --role writer --capability gpu --timeout 1m --estimate 2m"
     task_id = shell.line(*words.split(), "--header", "team=shop")
     client.tasks.claim(task_id, me="hand")
@@ -359,6 +360,7 @@ def test_show_has_the_options_that_are_set(shell: Shell, client: Client) -> None
 
 
 def test_show_hides_the_headers_of_coordq(shell: Shell) -> None:
+    """Internal headers would bury the ones that the user has set."""
     task_id = shell.line("enqueue", "job", "price=0.50", "--header", "team=shop")
     assert '\nheaders\t{"team":"shop"}\n' in shell("show", task_id).stdout
 
@@ -372,6 +374,7 @@ def test_a_list_takes_dates_and_an_empty_cursor(shell: Shell, client: Client) ->
 
 
 def test_an_approval_without_a_proposal_shows_none(shell: Shell, client: Client) -> None:
+    """A proposal is optional, and an empty one would confuse the person who decides."""
     flow = Flow("f")
     flow.approval("publish")
     handle = client.flows.run(flow)
@@ -385,6 +388,7 @@ def test_an_approval_without_a_proposal_shows_none(shell: Shell, client: Client)
 
 
 def test_following_a_log_ends_with_its_task(shell: Shell, client: Client) -> None:
+    """Otherwise a script that follows a log would hang."""
     client.tasks.enqueue("job")
     held = claim_task(client)
     report_output(client, held, "one")
@@ -393,10 +397,12 @@ def test_following_a_log_ends_with_its_task(shell: Shell, client: Client) -> Non
 
 
 def test_a_log_that_has_dropped_lines_is_followed_without_repeats() -> None:
+    """A log is capped, so the count of its lines does not say which are new."""
     assert new_lines(["a", "b", "c"], ["c", "d"]) == ["d"]
 
 
 def test_events_are_selected_by_age(shell: Shell, client: Client) -> None:
+    """In an incident, only the recent events are of interest."""
     client.tasks.enqueue("job")
     assert shell("task", "events", "--since", "1h").stdout
     wait_until(lambda: not shell("task", "events", "--since", "1ms").stdout, what="an old event")

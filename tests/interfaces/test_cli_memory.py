@@ -156,6 +156,7 @@ def test_bad_input_stores_nothing(
 
 
 def test_an_entry_that_is_known_or_superseded_is_pointed_out(shell: Shell, client: Client) -> None:
+    """Whoever adds an outdated fact again should learn what has replaced it."""
     old = shell.line("memory", "add", "port 80", "--ttl", "1h")
     assert "\nexpires\t" in shell("memory", "show", old).stdout
     assert shell("memory", "add", "port 80", "--json").stderr == ""
@@ -167,6 +168,7 @@ def test_an_entry_that_is_known_or_superseded_is_pointed_out(shell: Shell, clien
 
 
 def test_an_export_may_have_one_namespace(shell: Shell) -> None:
+    """Sharing what one team knows must not give away the entries of the others."""
     shell.line("memory", "add", "here", "--memory-namespace", "one")
     shell.line("memory", "add", "there")
     assert '"here"' in shell.line("memory", "export", "--memory-namespace", "one")

@@ -81,6 +81,7 @@ def terminal(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> Iterator[Terminal
 def test_lists_are_aligned_and_an_empty_one_is_a_sentence(
     terminal: Terminal, client: Client
 ) -> None:
+    """Tabs and empty output suit scripts, but a person would take silence for a fault."""
     assert terminal("queue list").text == "No queue has been used yet."
     assert terminal("history stats job").text == "No task named job has run in the last hour."
     client.queues.pause("mail")
@@ -94,6 +95,7 @@ def test_lists_are_aligned_and_an_empty_one_is_a_sentence(
 
 
 def test_trees_and_events_have_styles(terminal: Terminal, client: Client) -> None:
+    """A terminal gets its own rendering, which must keep all that the plain one says."""
     flow = Flow("f")
     flow.task("job")
     flow_id = client.flows.run(flow).id
@@ -117,6 +119,7 @@ def test_a_requeue_of_all_dead_letters_asks_first(
     exit_code: int,
     state: str,
 ) -> None:
+    """It may start a great deal of work, so a no must leave everything as it is."""
     task_id = dead_letter()
     created_ms = client.tasks.get(task_id).since_ms
     wait_until(lambda: read_time(client.engine.execute(0, "TIME")) > created_ms)
@@ -134,6 +137,7 @@ def test_a_requeue_of_all_dead_letters_asks_first(
 def test_a_retry_from_a_step_shows_what_it_repeats_and_asks(
     terminal: Terminal, client: Client, options: str, typed: str, state: str
 ) -> None:
+    """Repeated steps are paid for again, so a person should see them first."""
     agent = Agent("steps")
 
     @agent.task
@@ -163,12 +167,14 @@ def test_a_retry_from_a_step_shows_what_it_repeats_and_asks(
     ],
 )
 def test_a_live_view_runs_until_q(terminal: Terminal, command: str, *, is_live: bool) -> None:
+    """With `--once` or `--json` the command must end by itself, even on a terminal."""
     shown = terminal(command)
     assert (shown.exit_code, HIDE_CURSOR in shown.raw) == (0, is_live)
     assert "progress" not in command or "No flow and no task is running." in shown.text
 
 
 def test_live_progress_has_bars_only_for_known_amounts(terminal: Terminal, client: Client) -> None:
+    """A bar for a task that reports nothing would look like one that is stuck at zero."""
     silent, counting = (client.tasks.enqueue("job").id for _ in range(2))
     claim_task(client)
     report_output(client, claim_task(client), progress={"done": 1, "total": 2})
@@ -180,6 +186,7 @@ def test_live_progress_has_bars_only_for_known_amounts(terminal: Terminal, clien
 def test_top_has_the_tables_that_are_not_empty(
     client: Client, dead_letter: DeadLetter, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    """Empty tables would take up the few lines that a screen has."""
     dashboard = TerminalDashboard(client)
     titles = ("ended: -", "Ready", "Worker", "Last dead letters")
 
@@ -195,4 +202,5 @@ def test_top_has_the_tables_that_are_not_empty(
 
 
 def test_the_throughput_can_be_drawn_in_ascii() -> None:
+    """Not every terminal can show block characters."""
     assert (sparkline([0, 8]), sparkline([0, 8], ascii_only=True)) == (" █", " %")

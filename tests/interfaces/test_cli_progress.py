@@ -129,6 +129,7 @@ def test_unrecognized_progress_is_ignored(client: Client, text: bytes) -> None:
 
 
 def test_a_flow_shows_a_dozen_nodes_and_counts_the_rest(shell: Shell, client: Client) -> None:
+    """A wide flow would otherwise scroll its own summary off the screen."""
     flow = Flow("wide")
     for number in range(13):
         flow.task("job", key=f"part{number}", estimate=3600)
@@ -144,6 +145,7 @@ def test_a_flow_shows_a_dozen_nodes_and_counts_the_rest(shell: Shell, client: Cl
 
 
 def test_a_slow_flow_has_a_rate_per_minute_and_names_its_approval(client: Client) -> None:
+    """A rate per second says little about slow work, and a person may be what it waits for."""
     flow = Flow("slow")
     flow.milestone("decided", needs=[flow.approval("publish")])
     progress = client.flows.progress(client.flows.run(flow).id)

@@ -193,5 +193,6 @@ def test_intervals(every: float, words: str) -> None:
 
 
 def test_show_has_the_options_of_the_task(shell: Shell) -> None:
+    """An operator can see which queue the tasks will go to before the first one is due."""
     shell("schedule", "add", "s", "job", "--every", "1h", "--queue", "mail")
     assert '\noptions\t{"queue":"mail"}\n' in shell("schedule", "show", "s").stdout

@@ -207,6 +207,7 @@ def test_bad_input_is_refused(
 def test_an_open_session_says_who_speaks_next(
     shell: Shell, client: Client, session: Session
 ) -> None:
+    """When turns stall, that is the agent to look at; other sessions have no next speaker."""
     assert "next speaker" not in shell("bus", "session", "show", session.id).stdout
     taking_turns = client.sessions.open(
         None, agent="ada", participants=["ada", "bob"], order="round-robin"
@@ -226,6 +227,7 @@ def test_an_open_session_says_who_speaks_next(
 def test_follow_of_a_closed_session_prints_all_and_ends(
     shell: Shell, client: Client, session: Session
 ) -> None:
+    """No further turn can come, so waiting for one would hang."""
     eve = client.sessions.get(session.id, agent="eve")
     eve.join()
     eve.say(None)

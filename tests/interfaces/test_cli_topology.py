@@ -144,6 +144,7 @@ def test_invalid_files_are_refused(shell: Shell, tmp_path: Path) -> None:
 
 
 def test_show_without_a_topology_says_so(shell: Shell) -> None:
+    """Having none is the default and no error, and it means that nothing is restricted."""
     shown = shell("fleet", "topology", "show")
     assert (shown.exit_code, shown.stdout) == (
         0,
@@ -152,6 +153,7 @@ def test_show_without_a_topology_says_so(shell: Shell) -> None:
 
 
 def test_show_has_the_options_that_are_set(shell: Shell, client: Client) -> None:
+    """They decide what happens to messages that the edges alone do not explain."""
     client.topology.set("mesh", ["ann", "bob"], non_members="allow", in_flight="return")
     assert (
         "non-members\tmay talk\nin flight\treturned\n\n"

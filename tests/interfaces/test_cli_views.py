@@ -70,6 +70,7 @@ def with_groups(groups: object) -> dict[str, Any]:
     ],
 )
 def test_the_status_of_a_fleet(changes: dict[str, Any], field: str, ending: str) -> None:
+    """It is read during outages, so it must cope with lost quorums and damaged records."""
     assert texts(fleet.fleet_fields(replace(STATUS, **changes)))[field].endswith(ending)
 
 
@@ -77,6 +78,7 @@ def test_the_status_of_a_fleet(changes: dict[str, Any], field: str, ending: str)
     ("health", "style"), [("healthy", ""), ("suspect", "yellow"), ("dead", "bold red")]
 )
 def test_the_headlines_of_top_stand_out_with_the_worst_worker(health: str, style: str) -> None:
+    """An operator should see trouble at a glance, without reading the table of workers."""
     worker = WorkerStatus("w1", "east", WorkerHealth(health), 0, 0, 1, 2000, 0)
     leader = Leader("s1", 4, 1000, 0, {})
     status = replace(
@@ -107,6 +109,7 @@ def test_the_headlines_of_top_stand_out_with_the_worst_worker(health: str, style
 def test_the_fields_of_an_agent(
     client: Client, changes: dict[str, Any], field: str, text: str | None
 ) -> None:
+    """Settings that an agent does not have are left out, so that those it has stand out."""
     client.agents.register("ann")
     shown = texts(agents.agent_fields(replace(client.agents.get("ann"), **changes)))
     assert field not in shown if text is None else shown[field].startswith(text)
@@ -128,6 +131,7 @@ def test_the_fields_of_an_agent(
 def test_the_time_left_is_shown_once_if_it_is_known(
     client: Client, state: str, progress: dict[str, Any] | None, estimate: int, has_time_left: int
 ) -> None:
+    """Progress and an estimate can both predict it, and two figures would contradict each other."""
     task = client.tasks.get(client.tasks.enqueue("job", estimate=estimate).id)
     since_ms = task.since_ms - 60_000
 
@@ -142,6 +146,7 @@ def test_the_time_left_is_shown_once_if_it_is_known(
 def test_a_step_shows_each_traceback_once_unless_it_has_succeeded(
     status: str, tracebacks: int
 ) -> None:
+    """Repeated tracebacks, or those of errors that were overcome, would bury what matters."""
     errors = tuple(
         {"attempt": n, "type": "E", "message": "no", "traceback": "frames"} for n in (1, 0)
     )
@@ -154,12 +159,14 @@ def test_a_step_shows_each_traceback_once_unless_it_has_succeeded(
 
 
 def test_a_milestone_of_a_plan_has_its_times() -> None:
+    """The deadline beside the forecast shows how much slack is left."""
     (line,) = plans.milestone_lines([PlanMilestone("beta", ("a",), 0, "on-time", 1, 1)])
     assert [part.split()[0] for part in line.split(", ")[1:]] == ["by", "expected", "on-time"]
 
 
 @pytest.mark.parametrize(("kind", "lost"), [("concurrent-write", "removed"), ("similar", "")])
 def test_only_a_write_can_have_lost_a_removal(kind: str, lost: str) -> None:
+    """A conflict between similar items has no losing side, so "removed" would be false."""
     (column,) = (one for one in plans.CONFLICT_COLUMNS if one.title == "Lost")
     assert column.value(PlanConflict("1", kind, "docs", "title")) == lost
 
@@ -177,10 +184,12 @@ def test_only_a_write_can_have_lost_a_removal(kind: str, lost: str) -> None:
     ids=["leader", "unreachable"],
 )
 def test_the_row_of_a_voter(voter: VoterStatus, state: Cell, round_trip: str) -> None:
+    """An operator looks here for the leader, and for the voter that does not answer."""
     row = {column.title: column.value(voter) for column in members._COLUMNS}
     assert (row["state"], row["round trip"]) == (state, round_trip)
 
 
 def test_a_narrow_table_keeps_its_essential_columns() -> None:
+    """A table that is too wide is better than one without the columns that identify a row."""
     columns: list[Column[str]] = [Column("a", str), Column("b", str, drop=1), Column("c", str)]
     assert fitting_columns(columns, [10, 10, 10], 5) == [0, 2]

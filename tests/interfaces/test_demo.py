@@ -324,6 +324,7 @@ def test_worker_that_does_not_start(
 
 @pytest.mark.quick
 def test_only_a_success_finishes_what_was_taken_back() -> None:
+    """The demo must not announce a recovery while one of the recovered tasks has failed."""
     history = DemoHistory()
     events = events_of(
         *("leader-elected s1", "ready a", "released a"),
@@ -344,5 +345,6 @@ def test_only_a_success_finishes_what_was_taken_back() -> None:
 def test_only_a_good_report_says_that_nothing_was_lost(
     capsys: pytest.CaptureFixture[str], end: str, *, is_ok: bool
 ) -> None:
+    """That sentence is the demo's whole claim, so it must follow from the counts."""
     print_report(report_of(end))
     assert ("Nothing was lost" in capsys.readouterr().out) == is_ok

@@ -326,6 +326,7 @@ Stepped = Callable[..., SteppedWorker]
 def test_a_job_without_a_task_is_left_to_rq(
     shell: Shell, queue: Queue, *, status: str, why: str, cancel: str, retry: str
 ) -> None:
+    """Since coordq cannot change such a job, it says what RQ offers instead."""
     job = queue.enqueue("jobs.pid")
     job.set_status(JobStatus(status))
 
@@ -337,6 +338,7 @@ def test_a_job_without_a_task_is_left_to_rq(
 def test_a_running_job_is_explained_and_cancelled_by_its_task(
     shell: Shell, client: coordq.Client, queue: Queue, stepped: Stepped
 ) -> None:
+    """A user may have the id of the job or that of the task, and both must work."""
     job = queue.enqueue("jobs.pid")
     task = stepped().take()
 
@@ -348,6 +350,7 @@ def test_a_running_job_is_explained_and_cancelled_by_its_task(
 def test_a_failed_job_is_shown_and_retried_by_its_task(
     shell: Shell, client: coordq.Client, queue: Queue, stepped: Stepped
 ) -> None:
+    """The id of the job is enough to find the error, retry, and see what holds the retry up."""
     job = queue.enqueue("jobs.fail")
     stepped().run_all()
     assert shell.line("why", job.id).endswith(f"no. Run it again with `coordq retry {job.id}`.")
@@ -369,6 +372,7 @@ def test_a_failed_job_is_shown_and_retried_by_its_task(
 def test_the_task_of_an_earlier_run_is_not_that_of_the_job(
     shell: Shell, queue: Queue, stepped: Stepped
 ) -> None:
+    """A retry would otherwise revive a run that RQ has since replaced."""
     job = queue.enqueue("jobs.fail")
     stepped().run_all()
     queue.connection.hset(job.key, "enqueued_at", "2099-01-01T00:00:00.000000Z")
@@ -387,6 +391,7 @@ def test_the_task_of_an_earlier_run_is_not_that_of_the_job(
 def test_a_task_still_tells_of_a_job_that_is_gone(
     shell: Shell, queue: Queue, stepped: Stepped, *, function: str, retry: Retry | None, words: str
 ) -> None:
+    """RQ expires and deletes jobs, and people ask about them afterwards."""
     job = queue.enqueue(function, retry=retry)
     stepped().run_all()
     task = task_id(job)
@@ -398,6 +403,7 @@ def test_a_task_still_tells_of_a_job_that_is_gone(
 def test_runs_are_listed_as_their_jobs_and_only_the_last_of_each(
     shell: Shell, client: coordq.Client, queue: Queue, stepped: Stepped
 ) -> None:
+    """Users know RQ's ids and function names, and a retried job is still one job to them."""
     retried = queue.enqueue("jobs.fail", retry=Retry(1, interval=3600))
     failed = queue.enqueue("jobs.fail", description="the report")
     queue.enqueue("jobs.add", 1, 2, result_ttl=0)
@@ -414,6 +420,7 @@ def test_runs_are_listed_as_their_jobs_and_only_the_last_of_each(
 
 
 def test_the_backlog_is_listed_in_pages_and_by_time(shell: Shell, queue: Queue) -> None:
+    """Ids of expired jobs at the head of a queue must not use up the limit."""
     queue.connection.rpush(queue.key, "expired", "deleted")
     job = queue.enqueue("jobs.pid")
 
@@ -422,12 +429,14 @@ def test_the_backlog_is_listed_in_pages_and_by_time(shell: Shell, queue: Queue) 
 
 
 def test_an_overdue_job_says_whether_a_scheduler_runs(shell: Shell, queue: Queue) -> None:
+    """Whether to start a scheduler is the first question about a late job."""
     job = queue.enqueue_at(datetime(2020, 1, 1, tzinfo=UTC), "jobs.pid")
     queue.connection.set("rq:scheduler-lock:default", "one")
     assert " ago. A scheduler runs" in shell.line("why", job.id)
 
 
 def test_workers_of_rq_are_named_while_they_live(shell: Shell, queue: Queue) -> None:
+    """RQ's own workers may serve the queue too, and its set of them keeps expired ones."""
     worker = SimpleWorker([queue], name="old", connection=queue.connection)
     worker.register_birth()
     queue.connection.sadd("rq:workers:default", "rq:worker:expired")
@@ -452,6 +461,7 @@ def test_workers_of_rq_are_named_while_they_live(shell: Shell, queue: Queue) -> 
 def test_a_deferred_job_names_a_few_of_the_jobs_that_it_waits_for(
     shell: Shell, queue: Queue, finished: int, waiting: int, words: str
 ) -> None:
+    """A job may have any number of dependencies, and the answer must stay short and cheap."""
     job = queue.enqueue("jobs.pid")
     ids = json.dumps([str(number) for number in range(finished + waiting)])
     with queue.connection.pipeline() as transaction:
@@ -469,6 +479,7 @@ def test_a_deferred_job_names_a_few_of_the_jobs_that_it_waits_for(
 def test_a_job_with_much_data_is_named_by_its_description(
     shell: Shell, queue: Queue, description: str, name: str
 ) -> None:
+    """A list should not load large arguments only to learn the name of a function."""
     queue.enqueue("jobs.note", os.urandom(270_000), description=description)
     assert [one["name"] for one in shell.json("list")] == [name]
 
@@ -476,6 +487,7 @@ def test_a_job_with_much_data_is_named_by_its_description(
 def test_only_workers_that_take_jobs_from_its_queue_count(
     shell: Shell, client: coordq.Client, queue: Queue, stepped: Stepped
 ) -> None:
+    """A draining worker, or one for coordq's queue of the same name, will never take the job."""
     interrupted, queued = (queue.enqueue("jobs.pid") for _ in range(2))
     worker = stepped()
     worker.take()
@@ -495,6 +507,7 @@ def test_only_workers_that_take_jobs_from_its_queue_count(
 def test_a_task_that_only_has_the_name_of_a_job_is_an_ordinary_one(
     shell: Shell, client: coordq.Client, queue: Queue, args: dict[str, int]
 ) -> None:
+    """Anyone can enqueue a task named `rq.job`, with any arguments."""
     queue.enqueue("jobs.pid")
     task = ShardClient(client.engine).enqueue("rq.job", args)
     assert shell.line("why", task).startswith("No worker is alive")

@@ -24,6 +24,7 @@ from tests.servers import Server
 
 @pytest.mark.parametrize("url", ["redis+cluster://127.0.0.1:1", "fake://"])
 def test_rq_needs_a_single_server(url: str) -> None:
+    """One script takes a job and makes its task, so it must reach the keys of both."""
     with pytest.raises(InvalidSetting, match="RQ's queues cannot be used"):
         check_rq_address(parse(url))
 
@@ -31,6 +32,7 @@ def test_rq_needs_a_single_server(url: str) -> None:
 def test_the_url_of_rq_must_lead_to_the_same_database(
     connection: redis.Redis, rq_server: Server
 ) -> None:
+    """Otherwise the worker would wait in one database while jobs arrive in another."""
     server = f"redis://127.0.0.1:{rq_server.port}"
     check_same_database(connection, f"{server}/0", shown="here")
 
@@ -47,12 +49,14 @@ def test_the_url_of_rq_must_lead_to_the_same_database(
     ],
 )
 def test_a_damaged_key_is_no_outage(error: Exception, *, expected: bool) -> None:
+    """Waiting for Redis to come back would never repair a key of the wrong type."""
     assert is_outage(error) == expected
 
 
 def test_a_spare_connection_that_the_server_has_closed_is_not_used(
     client: coordq.Client, connection: redis.Redis
 ) -> None:
+    """Redis may close idle connections, and that must not fail the next job."""
     with open_rq_redis(client.engine) as ours:
         pool = ours.connection_pool
         assert isinstance(pool, ForkReadyPool)
@@ -66,6 +70,7 @@ def test_a_spare_connection_that_the_server_has_closed_is_not_used(
 def test_a_wait_ends_for_a_job_or_a_wake_and_takes_nothing(
     client: coordq.Client, connection: redis.Redis
 ) -> None:
+    """A job that a wait took from its list would be lost if the worker died before its claim."""
     commands = [wait_for_list("jobs")]
     with closing(BlockingCommands(client.engine)) as blocking:
         blocking.wake()
@@ -79,6 +84,7 @@ def test_a_wait_ends_for_a_job_or_a_wake_and_takes_nothing(
 def test_a_wait_goes_on_after_a_command_has_failed(
     client: coordq.Client, connection: redis.Redis
 ) -> None:
+    """Once a damaged queue is repaired, its worker must notice jobs without a restart."""
     connection.set("jobs", "no list")
     with closing(BlockingCommands(client.engine)) as blocking:
         assert not blocking.wait([wait_for_list("jobs")], 60)

@@ -12,6 +12,7 @@ from coordq.integrations.rq.requirements import check_rq_installed
 
 @pytest.mark.parametrize("version", ["2.11.9", "4.0.0", "unknown"])
 def test_other_releases_are_refused(monkeypatch: pytest.MonkeyPatch, version: str) -> None:
+    """The worker relies on RQ's internals, which may differ in a release that it does not know."""
     monkeypatch.setattr(metadata, "version", lambda _: "2.12.0")
     check_rq_installed()
 

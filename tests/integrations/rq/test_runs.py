@@ -99,6 +99,7 @@ def test_each_run_has_a_task_that_ends_as_the_run_did(
 def test_a_dead_letter_has_the_error_and_goes_when_rq_requeues_its_job(
     stepped: Stepped, queue: Queue, client: coordq.Client
 ) -> None:
+    """A job that was repaired with RQ's tools must not stay among the dead letters."""
     job, worker = queue.enqueue("jobs.flaky", 1), stepped()
     worker.run_all()
     assert (client.tasks.get(task_id(job)).error or {})["message"] == "run 1"
@@ -135,6 +136,7 @@ def test_a_dead_letter_has_the_error_and_goes_when_rq_requeues_its_job(
 def test_a_job_that_cannot_start_fails_with_the_reason(
     stepped: Stepped, queue: Queue, command: tuple[Any, ...], serializer: object, words: str
 ) -> None:
+    """Damaged data, a wrong serializer and a missing module each need a different repair."""
     job = queue.enqueue("nowhere.run")
     queue.connection.execute_command(command[0], job.key, *command[1:])
 
@@ -147,6 +149,7 @@ def test_a_job_that_cannot_start_fails_with_the_reason(
 def test_ids_without_a_readable_job_do_not_end_a_burst(
     stepped: Stepped, queue: Queue, client: coordq.Client
 ) -> None:
+    """A burst would otherwise exit with good jobs still queued behind the debris."""
     queue.connection.hset("rq:job:a:b", "data", "x")
     queue.connection.rpush(queue.key, *range(101), "a:b")
     job = queue.enqueue("jobs.add", 1, 2)
@@ -161,6 +164,7 @@ def test_ids_without_a_readable_job_do_not_end_a_burst(
 def test_nothing_is_taken_while_paused_suspended_or_cut_off(
     stepped: Stepped, queue: Queue, client: coordq.Client
 ) -> None:
+    """Operators rely on both ways to stop work, and a cut-off worker cannot keep a lease."""
     job, worker = queue.enqueue("jobs.pid"), stepped()
 
     client.queues.pause("rq:default")
@@ -183,6 +187,7 @@ def test_nothing_is_taken_while_paused_suspended_or_cut_off(
 
 
 def test_a_worker_whose_record_has_expired_registers_again(stepped: Stepped, queue: Queue) -> None:
+    """After Redis has lost its data, `rq info` would otherwise miss a worker that is running."""
     worker, unborn = stepped(), stepped()
     worker.register_birth()
     queue.connection.flushall()
@@ -212,6 +217,7 @@ def test_a_job_without_a_claim_runs_as_in_rq(
 
 
 def test_a_run_has_one_outcome(stepped: Stepped, queue: Queue) -> None:
+    """A stop that comes too late must not overwrite a success."""
     queue.enqueue("jobs.pid")
     worker = stepped()
     worker.take()
@@ -225,6 +231,7 @@ def test_a_run_has_one_outcome(stepped: Stepped, queue: Queue) -> None:
 def test_a_run_whose_claim_is_lost_records_nothing(
     stepped: Stepped, queue: Queue, client: coordq.Client, function: str
 ) -> None:
+    """The job will run again, so a result or a callback from this run would be one too many."""
     job, worker = queue.enqueue(function, **CALLBACKS), stepped()
     worker.take()
     client.engine.run(release(0, [worker.claim.key], reason="crash"))
@@ -258,6 +265,7 @@ def test_a_job_whose_outcome_was_committed_before_a_crash_does_not_run_again(
 def test_a_job_whose_horse_dies_runs_again_while_it_has_attempts(
     stepped: Stepped, queue: Queue, deaths: int, status: str
 ) -> None:
+    """One kill should not lose a job, and a job that always kills must not run forever."""
     job = queue.enqueue("jobs.deadly", deaths)
 
     stepped(rq.Worker, attempts=2).run_all()
@@ -343,6 +351,7 @@ def test_a_job_that_has_changed_during_its_run_is_not_put_back(
     task: str,
     recorded: list[str],
 ) -> None:
+    """Putting it back would undo a cancellation, or run a scheduled job twice."""
     job, worker = queue.enqueue("jobs.pid"), stepped()
     worker.take()
     job.set_status(status)
@@ -361,6 +370,7 @@ def test_a_job_that_has_changed_during_its_run_is_not_put_back(
 def test_a_job_that_its_worker_class_puts_off_runs_once(
     stepped: Stepped, queue: Queue, client: coordq.Client
 ) -> None:
+    """A custom worker may enqueue a job again instead of running it, and that is no crash."""
     job = queue.enqueue("jobs.flaky", 0)
 
     stepped(import_module("jobs").PutsOffOnce).run_all()
@@ -373,6 +383,7 @@ def test_a_job_that_its_worker_class_puts_off_runs_once(
 def test_a_failure_that_the_worker_class_does_not_record_is_no_crash(
     stepped: Stepped, queue: Queue, client: coordq.Client
 ) -> None:
+    """As a crash it would run again, though the job has only raised an exception."""
     job = queue.enqueue("jobs.fail")
 
     stepped(import_module("jobs").RecordsNoFailure).run_all()
@@ -382,6 +393,7 @@ def test_a_failure_that_the_worker_class_does_not_record_is_no_crash(
 
 @pytest.mark.parametrize("base", [rq.Worker, rq.SimpleWorker])
 def test_a_fork_that_leaves_its_job_ends_there(stepped: Stepped, queue: Queue, base: type) -> None:
+    """A fork that returned into the worker's code would record a second result."""
     job = queue.enqueue("jobs.forks")
     stepped(base).run_all()
     assert [result.return_value for result in job.results()] == [[3, 1, 0]]
@@ -407,6 +419,7 @@ def test_only_a_run_that_may_have_begun_is_noted_as_interrupted(
     has_started: bool,
     crashed: bool,
 ) -> None:
+    """A job that was only claimed and handed back should have no retry in its results."""
     job, worker = queue.enqueue("jobs.flaky", 0), stepped()
     worker.take()
     if has_started:
@@ -458,6 +471,7 @@ def test_an_interrupted_job_runs_again_or_fails_once(
 def test_a_job_that_was_deleted_after_a_crash_is_skipped(
     stepped: Stepped, queue: Queue, client: coordq.Client
 ) -> None:
+    """Recovery must not bring back a job that somebody has removed."""
     job, worker = queue.enqueue("jobs.pid"), stepped()
     interrupt(worker)
     queue.connection.delete(job.key)
@@ -506,6 +520,7 @@ def test_an_interrupted_run_is_lost_if_its_id_is_in_use_again(
 def test_the_records_of_a_newer_run_outlive_the_recovery_of_an_older_one(
     stepped: Stepped, queue: Queue, client: coordq.Client
 ) -> None:
+    """RQ lets an id be used again, so the cleanup after a crash may meet another run's records."""
     old, new = stepped(), stepped()
     queue.enqueue("jobs.pid", job_id="same")
     old.take()
@@ -524,6 +539,7 @@ def test_the_records_of_a_newer_run_outlive_the_recovery_of_an_older_one(
 def test_an_interrupted_job_that_is_not_wanted_frees_its_slot(
     stepped: Stepped, queue: Queue, end: str
 ) -> None:
+    """Otherwise the jobs behind it would wait for the rate limit forever."""
     limit = pytest.importorskip("rq.rate_limit").RateLimit("api", 1)
     first, second = (queue.enqueue("jobs.add", 1, 2, rate_limit=limit) for _ in range(2))
     worker = stepped()
@@ -559,6 +575,7 @@ class StopsItsJob(rq.Worker):
 def test_a_stopped_job_does_not_run_again(
     stepped: Stepped, queue: Queue, client: coordq.Client, description: str
 ) -> None:
+    """A stop is deliberate, so it holds against a `Retry` and against a broken worker class."""
     queue.enqueue("jobs.sleepy", description=description, retry=Retry(1))
     stepped(StopsItsJob).run_all()
     assert ends(client) == ["cancelled rq-stopped"]
@@ -582,6 +599,8 @@ def test_an_outage_of_redis_is_neither_a_failure_nor_a_crash(
     error: Exception,
     crashes: int,
 ) -> None:
+    """An outage is not the job's fault, but a damaged key counts, or the job would loop forever."""
+
     def fail(*_: Any, **__: Any) -> None:
         raise error
 
@@ -596,6 +615,7 @@ def test_an_outage_of_redis_is_neither_a_failure_nor_a_crash(
 
 
 def test_a_worker_that_is_ending_takes_no_job(stepped: Stepped, queue: Queue) -> None:
+    """A job taken now would delay the shutdown, or be interrupted by it."""
     job, worker = queue.enqueue("jobs.pid"), stepped()
     worker._stop_requested = True
     worker.run_all()
@@ -605,12 +625,14 @@ def test_a_worker_that_is_ending_takes_no_job(stepped: Stepped, queue: Queue) ->
 def test_a_misspelt_queue_is_pointed_out(
     stepped: Stepped, queue: Queue, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """Otherwise the worker would sit idle without a hint, while jobs pile up."""
     Queue("defaults", queue.connection).enqueue("jobs.pid")
     warn_of_unknown_queues(stepped(), "here")
     assert "waits for it; did you mean 'defaults'?" in caplog.text
 
 
 def test_a_worker_counts_its_jobs_for_its_heartbeats(stepped: Stepped, queue: Queue) -> None:
+    """The fleet's views would otherwise show a busy worker as one that has done nothing."""
     for name in ("pid", "fail", "fail"):
         queue.enqueue(f"jobs.{name}")
     worker = stepped()

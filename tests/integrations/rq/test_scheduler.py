@@ -35,6 +35,7 @@ def test_only_jobs_that_are_due_and_wanted_are_enqueued(queue: Queue) -> None:
 
 
 def test_a_full_page_asks_for_another_round(queue: Queue) -> None:
+    """A backlog of due jobs must not drain at only one page for each interval."""
     for _ in range(PAGE + 1):
         queue.enqueue_at(PAST, "jobs.pid")
 
@@ -43,6 +44,7 @@ def test_a_full_page_asks_for_another_round(queue: Queue) -> None:
 
 
 def test_a_scheduler_that_has_just_lost_its_lock_enqueues_nothing(queue: Queue) -> None:
+    """The new holder of the lock enqueues the same jobs, which would then run twice."""
     queue.enqueue_at(PAST, "jobs.pid")
 
     def lose_lock(_: Queue) -> None:
@@ -54,6 +56,7 @@ def test_a_scheduler_that_has_just_lost_its_lock_enqueues_nothing(queue: Queue) 
 
 
 def test_due_jobs_keep_to_their_rate_limit(queue: Queue) -> None:
+    """Jobs that fall due together would otherwise all hit the limited service at once."""
     limit = pytest.importorskip("rq.rate_limit").RateLimit("api", 1)
     jobs = [queue.enqueue_at(PAST, "jobs.pid", rate_limit=limit) for _ in range(2)]
 

@@ -131,6 +131,7 @@ def test_only_entries_of_unfinished_tasks_are_renewed(engine: Engine, queue: Que
 
 
 def test_the_task_of_a_job_that_was_purged_cannot_be_ended(engine: Engine, queue: Queue) -> None:
+    """A late worker must not bring back a part of a deleted record."""
     queue.enqueue("jobs.pid")
     held = claim(engine, queue)
     queue.connection.delete(keys.task(keys.root("main", 0), held.id))
@@ -141,6 +142,7 @@ def test_the_task_of_a_job_that_was_purged_cannot_be_ended(engine: Engine, queue
 def test_a_queue_that_is_no_list_is_reported_and_not_waited_for(
     engine: Engine, queue: Queue
 ) -> None:
+    """A blocking wait on such a key fails at once, so the worker would spin."""
     queue.connection.set(queue.key, "text")
     result = engine.run(claim_call(queue))
     assert (result.not_lists, result.empty) == ((queue.key,), ())

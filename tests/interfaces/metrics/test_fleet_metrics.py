@@ -292,6 +292,7 @@ def test_a_paused_queue_has_no_age(client: Client) -> None:
 
 
 def test_hosted_and_external_agents_are_online(client: Client) -> None:
+    """Both kinds can take work, while an expired or damaged record must not count."""
     add_worker(client, "w1", agents=[{"name": "ann"}, "damaged"])
     client.agents.register("eve", ttl=600)
     client.engine.execute(0, "HSET", external_agents(keys.root(client.namespace, 0)), "gone", "1 x")
@@ -322,6 +323,7 @@ async def test_only_the_leading_supervisor_exports_the_fleet(
 
 
 def test_the_shared_counter_goes_on_after_a_reset() -> None:
+    """Prometheus would take a drop of the shared counter for a reset of all that it sums up."""
     limit, metric = LabelLimit(), definitions.PUBLISHED
     busy = [(metric, (f"busy{n}",), 100) for n in range(LABEL_VALUES_MAX)]
     limit.apply([*busy, (metric, ("a",), 5)])

@@ -293,6 +293,7 @@ def test_a_follower_is_stuck_only_behind_a_task_that_has_not_started(client: Cli
 
 
 def test_a_flow_waits_for_its_nodes_that_have_begun(client: Client) -> None:
+    """A node that is not due yet needs no slot, so the deadlock begins only when it is."""
     client.limits.set("model", concurrency=1)
     parent = hold_slot(client)
     flow = Flow("three")
@@ -306,6 +307,7 @@ def test_a_flow_waits_for_its_nodes_that_have_begun(client: Client) -> None:
 
 
 def test_a_need_that_others_can_meet_is_no_part_of_a_cycle() -> None:
+    """A false report would make an operator cancel tasks that were going to finish."""
     deadlocks = DeadlockFinder(
         {
             "a": Waiter("a", (Need(("a", "free"), blocked_by=2), Need(("b",)))),
@@ -319,6 +321,7 @@ def test_a_need_that_others_can_meet_is_no_part_of_a_cycle() -> None:
 
 
 def test_a_limit_with_a_free_slot_holds_nobody_up(client: Client) -> None:
+    """The child can still start beside its parent, and a rate only delays it."""
     client.limits.set("model", concurrency=2)
     parent = hold_slot(client)
     block(client, parent, [client.tasks.enqueue("leaf", **LIMITED).id])

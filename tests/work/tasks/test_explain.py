@@ -323,12 +323,14 @@ def test_its_tenant_is_alone(shard: ShardClient) -> None:
 
 
 def test_workers_in_the_same_state_are_named_together(shard: ShardClient) -> None:
+    """The answer must stay short in a large fleet, and survive damaged records of agents."""
     for name in ("w1", "w2"):
         register_worker(shard, name, state="draining", agents=[7, {"tasks": 7}, AGENT])
     assert "w1, w2 are draining" in explain(shard, shard.enqueue())
 
 
 def test_a_task_far_back_has_no_position(shard: ShardClient) -> None:
+    """Its exact place is not known, and a made-up number would mislead."""
     register_worker(shard)
     shard.enqueue(tenant="megacorp")
     seen = shard.details(shard.enqueue(tenant="bakery"))
@@ -354,6 +356,7 @@ def test_a_task_far_back_has_no_position(shard: ShardClient) -> None:
 def test_only_the_error_of_the_last_run_says_that_its_arguments_were_unreadable(
     shard: ShardClient, state: str, error: dict[str, Any] | None, words: str
 ) -> None:
+    """An error left from an earlier run would send the user after the wrong cause."""
     seen = shard.details(shard.enqueue())
     task = replace(seen.task, state=TaskState(state), attempt=1, error=error)
     assert words in explain_task(replace(seen, task=task), [])
@@ -369,12 +372,14 @@ def test_only_the_error_of_the_last_run_says_that_its_arguments_were_unreadable(
 def test_it_keeps_the_slots_of_a_lost_run(
     shard: ShardClient, changes: dict[str, Any], words: str
 ) -> None:
+    """Otherwise a limit would seem to be used up by a task that is not running."""
     assert words in explain_task(replace(shard.details(shard.enqueue()), **changes), [])
 
 
 def test_a_dead_letter_of_which_only_the_outcome_is_kept_cannot_be_retried(
     shard: ShardClient,
 ) -> None:
+    """Advice to retry it would lead only to a refusal."""
     task_id = shard.enqueue()
     shard.finish_one(shard.claim_only(), "failed", error_body())
     kept = RetentionStatus(holders=3, first_holder="abc", outcome_only=True)
@@ -395,6 +400,7 @@ def test_a_dead_letter_of_which_only_the_outcome_is_kept_cannot_be_retried(
 def test_the_fleet_has_made_itself_read_only(
     shard: ShardClient, reason: str, words: str, *, no_majority: bool
 ) -> None:
+    """No operator has done it, so nobody knows the cause unless the answer names it."""
     mode = ReadOnlyMode(
         by_operator=False, who="s1", since_ms=0, reason=reason, no_majority=no_majority
     )
@@ -417,6 +423,7 @@ def test_the_fleet_has_made_itself_read_only(
 def test_a_limit_says_when_it_lets_the_task_start(
     shard: ShardClient, changes: dict[str, Any], words: str
 ) -> None:
+    """A spent quota, a rate and a unique key mean very different waits."""
     register_worker(shard)
     limit = Limit("api", quota=(50, 86_400))
     view = LimitView(
@@ -438,6 +445,7 @@ def test_a_limit_says_when_it_lets_the_task_start(
 
 
 def test_an_ordered_key_counts_the_tasks_around() -> None:
+    """One task can hold up all others of its key, so both sides need to see the line."""
     assert explain_kept_key(OrderedPlace("chat", 0, 0, "abc")) == ""
     assert explain_kept_key(OrderedPlace("chat", 0, 1, "abc")).endswith("1 task is behind it.")
     assert "behind task abc (job). About" in explain_place(
@@ -446,6 +454,7 @@ def test_an_ordered_key_counts_the_tasks_around() -> None:
 
 
 def test_only_the_step_that_failed_last_has_a_known_limit(shard: ShardClient) -> None:
+    """The task's error has the limit of one step, which may be wrong for the others."""
     task = replace(shard.details(shard.enqueue()).task, error={"step": "ask#1", "max_attempts": 5})
     errors = ({"type": "E", "message": "no"},)
     steps = [
@@ -471,6 +480,7 @@ def test_only_the_step_that_failed_last_has_a_known_limit(shard: ShardClient) ->
 def test_only_a_verdict_waits_for_judges(
     shard: ShardClient, name: str, progress: dict[str, Any] | None, words: str
 ) -> None:
+    """The progress message of an ordinary task must not be read as a count of signatures."""
     seen = shard.details(shard.enqueue())
     task = replace(
         seen.task, state=TaskState.RUNNING, lease_left_ms=1000, name=name, progress=progress
@@ -479,6 +489,7 @@ def test_only_a_verdict_waits_for_judges(
 
 
 def test_tenants_do_not_take_turns_in_every_queue(shard: ShardClient) -> None:
+    """Where fairness is off, a small tenant may wait behind the whole backlog of a large one."""
     register_worker(shard)
     seen = shard.details(shard.enqueue(tenant="bakery"))
     in_order = replace(seen, queue=replace(seen.queue, fair=False))

@@ -85,6 +85,7 @@ def by_flow_of_a_plan(client: Client, general: Options, specific: Options) -> No
 def test_headers_are_merged_by_name(
     client: Client, enqueue: Callable[[Client, Options, Options], None]
 ) -> None:
+    """Adding one header must not drop the common ones, however the task is enqueued."""
     general = {"headers": {"kept": "general", "both": "general"}, "max_attempts": 7}
 
     enqueue(client, general, {"headers": {"both": "specific"}})
@@ -95,6 +96,7 @@ def test_headers_are_merged_by_name(
 
 
 def test_a_line_of_a_file_adds_to_the_headers_of_the_command(client: Client, shell: Shell) -> None:
+    """A header for the whole file must also reach the lines that have their own."""
     line = json.dumps({"name": "job", "options": {"headers": {"own": "line"}}})
 
     shell("enqueue", "--file", "-", "--header", "common=command", input=line)
@@ -104,6 +106,7 @@ def test_a_line_of_a_file_adds_to_the_headers_of_the_command(client: Client, she
 
 
 def test_the_start_time_of_an_item_replaces_a_common_delay(client: Client) -> None:
+    """Both say when to start, so keeping both would be a conflict."""
     past = datetime(2020, 1, 1, tzinfo=UTC)
 
     [handle] = client.tasks.enqueue_many([("job", {}, {"at": past})], delay="1h")
@@ -112,6 +115,7 @@ def test_the_start_time_of_an_item_replaces_a_common_delay(client: Client) -> No
 
 
 def test_a_common_period_applies_to_the_unique_key_of_each_item(client: Client) -> None:
+    """The period and the key come from different levels, and an item may have no key at all."""
     items: list[Any] = [("job", {}, {"unique": "key"}), ("job", {}, {"unique": None})]
 
     first, second = client.tasks.enqueue_many(items, unique_for="1h", on_duplicate="return")
