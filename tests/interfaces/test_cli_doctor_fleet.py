@@ -148,10 +148,9 @@ def about_supervisors(client: Client) -> dict[str, str]:
 def test_a_supervisor_that_cannot_lead_is_named(client: Client) -> None:
     """What else it says of itself may be missing, as in another version."""
     add_supervisor(client, "s1", skew_ms=7_200_000)
-    for name, info in {"s2": {"problem": "no-majority"}, "s3": {"settings": {}}}.items():
-        client.engine.run(
-            acquire_leadership(LeaderCandidate(name, 60_000, SETTINGS, dict[str, Any](info)))
-        )
+    infos: dict[str, Any] = {"s2": {"problem": "no-majority"}, "s3": {"settings": {}}}
+    for name, info in infos.items():
+        client.engine.run(acquire_leadership(LeaderCandidate(name, 60_000, SETTINGS, info)))
 
     found = about_supervisors(client)
 

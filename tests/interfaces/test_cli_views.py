@@ -13,8 +13,9 @@ from coordq.coordination.plans.model import PlanConflict
 from coordq.coordination.plans.progress import PlanMilestone
 from coordq.fleet.agents.calls import StandIn
 from coordq.fleet.supervisor.calls import Leader, SupervisorInfo
+from coordq.fleet.supervisor.membership.member_list import WorkerHealth
 from coordq.fleet.supervisor.membership.quorum import QuorumStatus
-from coordq.fleet.supervisor.membership.status import FleetStatus, WorkerHealth, WorkerStatus
+from coordq.fleet.supervisor.membership.status import FleetStatus, WorkerStatus
 from coordq.interfaces.cli.coordination.consensus import members
 from coordq.interfaces.cli.views import agents, fleet, plans, rates, tasks
 from coordq.interfaces.cli.views.progress import task_bars

@@ -387,11 +387,14 @@ class AsyncTasksAPI(AsyncAPIBase):
                 (`blocking-wait`).
         """
         task_id = queries.check_task_id(task_id)
-        task = await self._completions.get().wait(task_id, arguments.timeout("timeout", timeout))
+        task = await self._wait(task_id, timeout)
         result = result_of(task)
         if reader := features.RESULT_READERS.get(task.name):
             return await getattr(self._client, reader).get(task_id)
         return await blobs.load_value(self._engine, result)
+
+    async def _wait(self, task_id: str, timeout: Duration | None) -> Task:
+        return await self._completions.get().wait(task_id, arguments.timeout("timeout", timeout))
 
     # -- inspect -------------------------------------------------------------------------------
 

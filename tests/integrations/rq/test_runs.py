@@ -9,6 +9,7 @@ from collections.abc import Callable
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from importlib import import_module
+from importlib.metadata import version
 from typing import Any
 
 import pytest
@@ -33,7 +34,7 @@ from tests.waiting import wait_until
 
 pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
 
-needs_rq_3 = pytest.mark.skipif(rq.VERSION.startswith("2."), reason="rq 2 has no rate limits")
+needs_rq_3 = pytest.mark.skipif(version("rq").startswith("2."), reason="rq 2 has no rate limits")
 
 Stepped = Callable[..., SteppedWorker]
 CALLBACKS: dict[str, Any] = {
@@ -189,7 +190,7 @@ def test_nothing_is_taken_while_paused_suspended_or_cut_off(
 def test_a_worker_whose_record_has_expired_registers_again(stepped: Stepped, queue: Queue) -> None:
     """After Redis has lost its data, `rq info` would otherwise miss a worker that is running."""
     worker, unborn = stepped(), stepped()
-    worker.register_birth()
+    worker.register_birth()  # type: ignore[no-untyped-call]
     queue.connection.flushall()
 
     worker.heartbeat()

@@ -12,10 +12,10 @@ import pytest
 
 import coordq
 from coordq import Agent, Client, Context, Flow, allow_blocking_waits
+from coordq.base.blocking_waits import FOLLOWING
 from coordq.engine import keys
 from coordq.testing import InProcessWorker
 from coordq.work.explain.deadlock import DeadlockFinder, Need, Waiter
-from coordq.work.explain.wait_graph import FOLLOWING
 from tests.fixtures.commands import Shell
 from tests.waiting import wait_until
 from tests.work.manual_worker import claim_task, claim_tasks, succeed

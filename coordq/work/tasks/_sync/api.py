@@ -387,11 +387,14 @@ class TasksAPI(APIBase):
                 (`blocking-wait`).
         """
         task_id = queries.check_task_id(task_id)
-        task = self._completions.get().wait(task_id, arguments.timeout("timeout", timeout))
+        task = self._wait(task_id, timeout)
         result = result_of(task)
         if reader := features.RESULT_READERS.get(task.name):
             return getattr(self._client, reader).get(task_id)
         return blobs.load_value(self._engine, result)
+
+    def _wait(self, task_id: str, timeout: Duration | None) -> Task:
+        return self._completions.get().wait(task_id, arguments.timeout("timeout", timeout))
 
     # -- inspect -------------------------------------------------------------------------------
 
