@@ -19,6 +19,7 @@ import secrets
 import signal
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -76,6 +77,30 @@ def _scheduling_scope(test: str) -> str:
     if file.startswith("tests/work/pairs/"):
         return test  # each starts a worker of its own, and together they take minutes
     return "tests/chaos" if file.startswith("tests/chaos/") else file
+
+
+def pytest_sessionstart(session: pytest.Session) -> None:
+    """With `-n`, a process reports only what the terminal shows.
+
+    Sending all six messages about a test takes longer than many tests do.
+    """
+    config = session.config
+    if config.option.verbose > 0 or config.option.xmlpath:
+        return
+    for plugin in config.pluginmanager.get_plugins():
+        if type(plugin).__name__ == "WorkerInteractor":
+            worker: Any = plugin
+            worker.sendevent = partial(_send_if_shown, worker.sendevent)
+
+
+def _send_if_shown(send: Callable[..., None], event: str, **details: Any) -> None:
+    if event in {"logstart", "logfinish"}:
+        return
+    if event == "testreport":
+        report = details["data"]
+        if report["when"] != "call" and report["outcome"] == "passed" and report["duration"] < 1:
+            return
+    send(event, **details)
 
 
 @pytest.hookimpl(wrapper=True)

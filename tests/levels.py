@@ -7,6 +7,9 @@ and its fixtures. CONTRIBUTING.md says what belongs to which level.
 
 from __future__ import annotations
 
+import re
+from pathlib import Path
+
 import pytest
 
 LEVELS = ("quick", "integration", "long")
@@ -22,6 +25,7 @@ INTEGRATION_FIXTURES = frozenset(
         "sentinel_group",
     }
 )
+_LATER_MODULE = re.compile(r"^pytestmark = .*mark\.(integration|long)\b", re.MULTILINE)
 
 _running_level: str | None = None
 
@@ -65,6 +69,14 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_report_header(config: pytest.Config) -> str:
     """Says that tests are left out: with `-n`, pytest does not."""
     return f"level: {_chosen_level(config)} (--level takes {', '.join(LEVELS)} or all)"
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """The quick run does not import a file whose tests all belong to a later level."""
+    if _chosen_level(config) != "quick" or not collection_path.match("test_*.py"):
+        return None
+    source = collection_path.read_text()
+    return True if _LATER_MODULE.search(source) and "mark.quick" not in source else None
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -24,6 +24,7 @@ pytestmark = pytest.mark.filterwarnings(
 )
 
 
+@pytest.mark.integration
 def test_threads_share_a_client(client: Client) -> None:
     """Twenty threads at once: each call has a connection of its own while it lasts."""
     start = threading.Barrier(20)
@@ -63,6 +64,7 @@ def _forked(client: Client, amount: int) -> None:
         client.tasks.enqueue("job", {"pid": os.getpid(), "n": number})
 
 
+@pytest.mark.integration
 def test_a_client_works_on_both_sides_of_a_fork(client: Client) -> None:
     """Pre-forking servers connect first and fork later: replies must not get mixed up."""
     client.tasks.enqueue("job")

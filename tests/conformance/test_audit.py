@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from coordq import Client, connect
 from coordq.engine import keys
 from coordq.work.tasks.audit._sync.api import Audit
@@ -20,6 +22,7 @@ def audits(client: Client, *, dry_run: bool) -> list[AuditReport]:
     return reports
 
 
+@pytest.mark.integration
 def test_damage_on_each_shard_is_repaired(real_engine_url: str, namespace: str) -> None:
     """Counters, ready sets, leases and due times are damaged; each shard has its own audit."""
     with connect(real_engine_url, namespace=namespace) as client:

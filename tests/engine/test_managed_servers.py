@@ -32,6 +32,7 @@ def restricted_url(
         yield new_server(user=user).url.replace("://", "://app:one@")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("query", ["", "?socket_connect_timeout=30", "?client_name=mine"])
 async def test_each_kind_of_connection_works(restricted_url: str, query: str) -> None:
     """A connection does without a name."""

@@ -52,6 +52,7 @@ def test_the_shortest_blocking_call_times_out(engine: Engine, seconds: float) ->
     assert engine.execute(0, "BLPOP", "nothing", blocking(seconds)) is None
 
 
+@pytest.mark.integration
 def test_threads_share_an_engine(engine: Engine) -> None:
     """Each call has a connection of its own while it lasts; no reply goes to another."""
     barrier = threading.Barrier(8)
@@ -204,6 +205,7 @@ def test_a_redis_that_comes_back_in_time_is_no_error(proxy: LossyProxy, namespac
         assert answer.result(60).created
 
 
+@pytest.mark.integration
 def test_work_survives_a_kill_of_the_server(
     new_server: Callable[..., Server], namespace: str
 ) -> None:

@@ -5,11 +5,14 @@ from __future__ import annotations
 import ast
 from pathlib import Path
 
+import pytest
+
 import coordq
 
 EXAMPLES = sorted((Path(__file__).parents[2] / "docs" / "examples").rglob("*.py"))
 
 
+@pytest.mark.integration
 def test_examples_import_only_public_names() -> None:
     """People copy them, and every other name may change with the next release."""
     imported = {

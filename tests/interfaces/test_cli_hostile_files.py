@@ -114,6 +114,7 @@ def test_plain_yaml_is_read_as_by_pyyaml(monkeypatch: pytest.MonkeyPatch, parser
     assert file_reader.as_value(file_reader.parse(text, ".yaml")) == yaml.safe_load(text)
 
 
+@pytest.mark.integration
 def test_there_is_no_other_reader() -> None:
     """A new command gets the limits without knowing them."""
     parser = re.compile(r"(import|from) (yaml|tomllib)\b|json\.load\(")

@@ -88,6 +88,7 @@ def test_exit_in_an_asyncio_task_fails_its_task_only(client: Client) -> None:
         handle.result(0)
 
 
+@pytest.mark.integration
 def test_it_is_a_whole_worker(any_client: Client) -> None:
     """It answers messages and obeys a cancel, so a test sees what production does."""
     with InProcessWorker(any_client, agent):

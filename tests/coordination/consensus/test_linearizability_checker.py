@@ -88,6 +88,7 @@ def by_definition(history: list[TimedCall[Any]]) -> bool:
     )
 
 
+@pytest.mark.integration
 @pytest.mark.has_long_form
 def test_the_search_agrees_with_trying_every_order() -> None:
     """Its shortcuts change no verdict, on random histories of which many are good and many bad."""
@@ -108,6 +109,7 @@ def test_the_search_agrees_with_trying_every_order() -> None:
     assert min(verdicts[True], verdicts[False]) > 200
 
 
+@pytest.mark.integration
 def test_one_stale_read_is_found_in_a_long_history() -> None:
     """Neither length nor a hundred unknown outcomes make the search explode."""
     writes = [f"write {n} a{n} {n} {n + 3}" for n in range(2000)]

@@ -167,6 +167,7 @@ def test_any_text_is_kept_and_found(memory: MemoryAPI, content: str, question: s
     assert texts(memory.search(question)) == [content]
 
 
+@pytest.mark.integration
 def test_entries_of_a_megabyte_are_found_by_their_last_word(memory: MemoryAPI) -> None:
     """They are read one in a call."""
     large = [("haystacks " * 110_000 + end)[-ENTRY_BYTES_MAX:] for end in ("needle", "thread")]

@@ -57,6 +57,7 @@ def test_a_rule_keeps_matching_events(redis_url: str, namespace: str, url: str) 
         assert "hunter2" not in json.dumps(entry.to_json())
 
 
+@pytest.mark.integration
 def test_no_event_is_lost_or_doubled_when_the_leader_is_killed(
     client: Client, redis_url: str, tmp_path: Path
 ) -> None:

@@ -99,6 +99,7 @@ def test_promotions_stay_within_the_share(
     assert (warm + mover.counts["promote"]) * 50_000 < 2 * MAXMEMORY / 4
 
 
+@pytest.mark.integration
 def test_the_states_of_cold_entries_count(
     server: Server, tiers: Tiers, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

@@ -93,6 +93,7 @@ def test_threads_that_share_an_index_see_their_own_changes(client: Client) -> No
     assert client.engine.execute(0, "KEYS", pattern) == []
 
 
+@pytest.mark.integration
 async def test_coroutines_see_their_own_changes(redis_url: str, namespace: str) -> None:
     """Also when other searches are cancelled at any step."""
     async with await coordq.connect_async(redis_url, namespace=namespace) as client:

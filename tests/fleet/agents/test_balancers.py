@@ -151,6 +151,7 @@ def test_every_agent_gets_calls_again(kind: str) -> None:
     assert set(order[-5000:]) == set(times)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", ["response-time", "two-choices", "least-connections"])
 def test_slow_agents_get_fewer_calls(kind: str) -> None:
     """Calls overlap, and one of four agents is ten times slower."""
@@ -228,6 +229,7 @@ def test_agents_that_are_gone_are_forgotten(kind: str) -> None:
     assert len(kept) < 200
 
 
+@pytest.mark.integration
 @every_kind
 def test_threads_share_a_balancer(kind: str) -> None:
     """Calls in progress are counted right."""
@@ -257,6 +259,7 @@ def test_calls_of_other_clients_count() -> None:
     assert set(serve(balancer_of("least-connections"), busy, 5)) == {"b"}
 
 
+@pytest.mark.integration
 @given(st.lists(st.floats(0.05, 1e6), min_size=1, max_size=300))
 @settings(deadline=None)
 def test_quantiles_are_right_within_2_5_percent(times: list[float]) -> None:

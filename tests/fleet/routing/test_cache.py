@@ -44,6 +44,7 @@ def test_hits_for_the_same_text_change_no_result(texts: list[str], size: int) ->
     assert router.report().entries <= size
 
 
+@pytest.mark.integration
 @settings(max_examples=60)
 @given(st.lists(requests, min_size=1, max_size=30))
 def test_hits_for_the_same_text_return_its_own_decision(texts: list[str]) -> None:

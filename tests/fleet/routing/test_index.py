@@ -71,6 +71,7 @@ def test_a_route_of_many_subjects_is_found_by_each() -> None:
     assert index.nearest(axes[50], 1)[0][0] == 0
 
 
+@pytest.mark.integration
 @given(vectors, vectors)
 def test_a_score_is_the_cosine_to_four_digits(one: list[float], other: list[float]) -> None:
     """Vectors are stored as whole numbers."""

@@ -149,6 +149,7 @@ def test_a_decision_is_valid_json() -> None:
 # -- routes that change ----------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 @settings(max_examples=60)
 @given(st.lists(described, max_size=5), requests)
 def test_an_updated_router_decides_like_a_new_one(

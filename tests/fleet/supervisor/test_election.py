@@ -220,6 +220,7 @@ THREADS = 12
 ROUNDS = 25
 
 
+@pytest.mark.integration
 def test_one_of_many_candidates_wins_each_epoch(
     redis_url: str, namespace: str, shard: ShardClient
 ) -> None:

@@ -280,7 +280,6 @@ def test_new_schedule_runs_in_a_running_fleet(
     )
 
 
-@pytest.mark.quick
 def test_crash_of_the_leader_neither_skips_nor_repeats_a_run(
     client: Client, schedule_client: ScheduleClient, new_supervisor: NewSupervisor
 ) -> None:

@@ -132,6 +132,7 @@ NODES = list(AB)
 PAIRS = st.tuples(st.sampled_from(NODES), st.sampled_from(NODES))
 
 
+@pytest.mark.integration
 @given(
     links=st.lists(PAIRS, max_size=12),
     one_way=st.booleans(),

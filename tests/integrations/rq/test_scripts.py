@@ -46,6 +46,7 @@ def claim(engine: Engine, queue: Queue) -> Claim:
     return found
 
 
+@pytest.mark.integration
 def test_each_job_goes_to_one_of_many(engine: Engine, queue: Queue) -> None:
     """Six claimants race two that pop the list as RQ does; the counters are right afterwards."""
     jobs = queue.enqueue_many([queue.prepare_data("jobs.pid")] * 300)

@@ -135,7 +135,6 @@ def test_workers_of_both_kinds_share_a_queue(
     assert {queue.connection.hexists(job.key, "coordq_task") for job in first} == {True, False}
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("rq_leads", [True, pytest.param(False, marks=pytest.mark.integration)])
 def test_scheduled_jobs_run_once_beside_a_scheduler_of_rq(
     new_worker: NewWorker, queue: Queue, rq_server: Server, tmp_path: Path, *, rq_leads: bool

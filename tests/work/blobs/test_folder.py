@@ -120,6 +120,7 @@ def test_every_way_to_enqueue_and_to_read_delivers_the_value(client: Client, she
     assert len(json.dumps([task.to_json() for task in client.tasks.list()])) < 20_000
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", ["embedded", "fake"])
 async def test_a_private_server_needs_no_setting(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -248,6 +248,7 @@ def test_dependencies_cross_shards(fleet: Client) -> None:
     assert take(fleet).id == child.id
 
 
+@pytest.mark.integration
 def test_threads_of_one_agent_get_each_task_once(fleet: Client) -> None:
     """And each run is counted once."""
     handles = fleet.tasks.enqueue_many([(f"name{number % 3}", {}) for number in range(40)])

@@ -66,6 +66,7 @@ def test_a_lost_request_is_sent_again(
         assert answer.statuses == ("ok",)
 
 
+@pytest.mark.integration
 def test_every_script_of_the_package_has_a_case(shard: ShardClient) -> None:
     """A new script has to pass the same test."""
     folders = "tasks", "claims", "schedules", "flows", "limits", "journal", "catalog"

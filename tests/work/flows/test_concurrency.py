@@ -179,7 +179,6 @@ def test_tasks_are_added_completely_or_not_at_all(flows: FlowClient, redis_url: 
         assert flows.outcome(submitted) == "succeeded"
 
 
-@pytest.mark.quick
 def test_an_edge_is_added_once(flows: FlowClient, redis_url: str) -> None:
     """By three clients."""
     for _ in range(ROUNDS):
@@ -195,7 +194,6 @@ def test_an_edge_is_added_once(flows: FlowClient, redis_url: str) -> None:
         assert flows.outcome(submitted) == "succeeded"
 
 
-@pytest.mark.quick
 def test_only_one_retry_succeeds(flows: FlowClient, redis_url: str) -> None:
     """The other client gets Conflict."""
     for _ in range(ROUNDS):

@@ -144,6 +144,7 @@ def test_a_failing_comparison_is_reported() -> None:
         synthesize(agent_answers("yes", 3), same=str.casefold)
 
 
+@pytest.mark.integration
 def test_the_answers_of_the_largest_map_may_all_differ() -> None:
     """Comparing each opinion with all others would occupy a worker for days."""
     synthesis = synthesize(AgentAnswer(f"ask.{number}", number) for number in range(10_000))

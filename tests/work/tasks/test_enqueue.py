@@ -70,6 +70,7 @@ def test_a_repeated_batch_adds_only_missing_tasks(shard: ShardClient) -> None:
     assert shard.queue().enqueued == 2
 
 
+@pytest.mark.integration
 def test_a_batch_of_500_is_one_call_and_keeps_its_order(shard: ShardClient) -> None:
     """Tasks start in the order in which they were enqueued."""
     orders = [task_request("job", {"n": n}) for n in range(500)]

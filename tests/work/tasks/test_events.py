@@ -91,6 +91,7 @@ def test_events_can_be_added(shard: ShardClient) -> None:
     assert event.detail == "silent for 5 s"
 
 
+@pytest.mark.integration
 def test_every_kind_that_scripts_write_is_listed() -> None:
     """Programs may distinguish all kinds."""
     import re

@@ -226,6 +226,7 @@ def test_an_outcome_of_a_requeued_task_is_stale(shard: ShardClient) -> None:
     assert shard.finish_one(claim) == "stale"
 
 
+@pytest.mark.integration
 def test_two_hundred_outcomes_and_claims_are_one_call(shard: ShardClient) -> None:
     """Workers collect them under load."""
     for _ in range(300):

@@ -144,6 +144,7 @@ def test_removed_worker_learns_it_even_if_replies_are_lost(
     asyncio.run(run())
 
 
+@pytest.mark.integration
 def test_estimated_time_is_never_ahead_of_redis(redis_url: str, namespace: str) -> None:
     """A lease must not end later than it would by Redis's own clock."""
 

@@ -37,6 +37,7 @@ def test_a_group_has_the_patterns_of_all_its_live_consumers(sharded_url: str) ->
         assert client.bus.subscribe("c", group="g").group.patterns == ("c",)
 
 
+@pytest.mark.integration
 def test_a_busy_consumer_stays_alive(client: Client) -> None:
     """Without heartbeats a long handler would lose its message, and a nameless group."""
     with client.bus.subscribe("t.*", group="g", consumer="me") as messages:

@@ -121,7 +121,7 @@ def test_agents_ask_each_other_and_replies_are_part_of_the_session(
     ]
 
 
-@pytest.mark.quick
+@pytest.mark.integration
 def test_killed_handler_adds_no_turn_twice(
     open_session: Callable[..., Any], tmp_path: Path
 ) -> None:

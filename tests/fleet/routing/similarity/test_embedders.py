@@ -62,6 +62,7 @@ def test_a_vector_depends_only_on_its_text(name: str) -> None:
     assert all((one == other).all() for one, other in zip(together, alone, strict=True))
 
 
+@pytest.mark.integration
 @given(st.text(max_size=300))
 def test_the_default_embeds_any_text(text: str) -> None:
     """Also symbols, other scripts and lone surrogates."""

@@ -102,6 +102,7 @@ pieces = st.sampled_from(
 )
 
 
+@pytest.mark.integration
 @given(st.lists(pieces, max_size=12).map("".join))
 def test_the_quick_check_for_code_misses_nothing(text: str) -> None:
     """It saves most of the time of the guards."""
@@ -110,6 +111,7 @@ def test_the_quick_check_for_code_misses_nothing(text: str) -> None:
     )
 
 
+@pytest.mark.integration
 @given(st.text(max_size=80), st.text(max_size=80))
 def test_the_order_of_texts_does_not_matter(one: str, other: str) -> None:
     """Otherwise hits would depend on the order of a stream."""

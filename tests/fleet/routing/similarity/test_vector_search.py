@@ -31,6 +31,7 @@ def expected(rows: VectorMatrix, vector: np.ndarray, least: float) -> list[tuple
     return sorted((one for one in scores if one[1] >= least), key=lambda one: (-one[1], one[0]))
 
 
+@pytest.mark.integration
 @settings(max_examples=60)
 @given(steps, texts, st.sampled_from([0.2, 0.5, 0.85, 1.0]))
 def test_a_search_finds_what_all_scores_show(

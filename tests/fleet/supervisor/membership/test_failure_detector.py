@@ -89,6 +89,7 @@ def test_a_slow_clock_is_learnt() -> None:
     assert set(fleet.kinds()) == {"worker-joined"}
 
 
+@pytest.mark.integration
 def test_a_starved_machine_is_not_dead() -> None:
     """Its heartbeats come up to three quarters of an interval late."""
     fleet = SimulatedFleet()

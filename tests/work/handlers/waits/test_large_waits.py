@@ -104,6 +104,7 @@ def test_a_timeout_resumes_it_after_its_edges_are_gone(
     )
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("is_requeued", [False, True])
 def test_a_cancel_ends_it_at_once(
     shard: ShardClient, ids: tuple[str, ...], *, is_requeued: bool

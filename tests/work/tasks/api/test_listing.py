@@ -56,6 +56,7 @@ def any_client(request: pytest.FixtureRequest, url: str) -> Iterator[Client]:
         yield client
 
 
+@pytest.mark.integration
 def test_pages_of_dead_letters_are_stable_while_others_come_and_go(any_client: Client) -> None:
     """Also when many failed in one millisecond, and the last one of a page is deleted."""
     for _ in range(6):
@@ -71,6 +72,7 @@ def test_pages_of_dead_letters_are_stable_while_others_come_and_go(any_client: C
     assert [task.since_ms for task in seen] == sorted((one.since_ms for one in seen), reverse=True)
 
 
+@pytest.mark.integration
 def test_a_rare_error_is_found_in_order_on_all_shards(any_client: Client) -> None:
     """Calls that find nothing on one shard must not let older tasks of another overtake."""
     for _ in range(4):

@@ -62,6 +62,7 @@ def test_tasks_are_listed_by_queue_and_name(client: Client, id_by_state: dict[st
     assert tasks.list(queue="mail", name="job") == []
 
 
+@pytest.mark.integration
 def test_a_task_that_starts_and_ends_meanwhile_is_listed_once(client: Client) -> None:
     """The states are read one after the other, while tasks move from one to the next."""
 

@@ -130,6 +130,7 @@ async def test_an_async_result_is_waited_for(client: Client, url: str) -> None:
         assert await waiting == "done"
 
 
+@pytest.mark.integration
 async def test_hundreds_of_waits_share_a_listener(client: Client, url: str) -> None:
     """Waiting for 300 tasks takes one connection, and each waiter gets its own result."""
     async with coordq.connect_async(url) as aclient:

@@ -109,6 +109,7 @@ def test_a_lost_claim_spawns_nothing(shard: ShardClient, parent: Claim) -> None:
         spawn(shard, parent)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("caller_dies", [False, True])
 def test_a_cancel_reaches_any_depth_and_number(
     shard: ShardClient, parent: Claim, *, caller_dies: bool

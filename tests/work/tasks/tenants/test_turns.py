@@ -51,6 +51,7 @@ def test_small_tenants_run_beside_a_large_one(shard: ShardClient, at_once: int) 
     assert all(9 <= counts[f"small-{number}"] <= 10 for number in range(9))
 
 
+@pytest.mark.integration
 def test_a_large_claim_is_as_fair_as_single_ones(shard: ShardClient) -> None:
     """A worker with a hundred slots serves tenants like a hundred workers with one."""
     weights = {"a": 1, "b": 2.5, "c": 0.3, "d": 7}

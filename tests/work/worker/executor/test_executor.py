@@ -381,6 +381,7 @@ def test_error_is_valid_json_for_any_message(message: str, reason: str) -> None:
     assert f'"reason":"{error_of(end_of(reject))["reason"]}"'.encode() in body
 
 
+@pytest.mark.integration
 def test_thousand_parallel_tasks_leave_nothing_behind() -> None:
     """A leak would end a worker after days."""
     agent = Agent("a")
