@@ -284,6 +284,18 @@ def test_a_queue_shows_its_settings(shell: Shell, client: Client) -> None:
     assert "max bytes\t2.0 KiB\n" in shown
 
 
+@pytest.mark.parametrize(
+    ("setting", "shown"),
+    [
+        ("--max-backlog=10", "max backlog\t10\nresume at\t8\nmax bytes\tnone\n"),
+        ("--max-bytes=2KiB", "max backlog\tnone\nresume at\tnone\nmax bytes\t2.0 KiB\n"),
+    ],
+)
+def test_each_bound_of_a_queue_is_shown_alone(shell: Shell, setting: str, shown: str) -> None:
+    """Most queues have only one of them."""
+    assert shown in shell("queue", "set", "mail", setting).stdout
+
+
 def test_the_retention_of_large_values_can_be_read(shell: Shell) -> None:
     """An operator must be able to look at the setting without changing it."""
     assert "deleted soon after" in shell.line("queue", "blob-retention", "0")

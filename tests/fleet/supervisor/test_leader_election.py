@@ -429,3 +429,21 @@ async def test_a_stand_by_accepts_a_leader_without_settings(
 
     assert "stand-by: old leads" in caplog.text
     assert "resigned" not in caplog.text
+
+
+async def test_a_term_ends_while_its_renewal_is_still_unanswered(
+    proxy: LossyProxy, namespace: str
+) -> None:
+    """Otherwise this supervisor would go on leading beside the next one."""
+    url = f"{proxy.url}?ns={namespace}"
+    async with await open_async_engine(url) as engine, await engine.dedicated(0) as connection:
+        await connection.run(acquire_leadership(LeaderCandidate("a", 600_000, {}, {})))
+        candidate = election(engine, TermLog(), lease_ms=200)
+        term = LeadershipTerm(engine, name="a", epoch=1)
+        proxy.delay(2)
+
+        async with asyncio.timeout(60):
+            await candidate._renew(connection, term, clock.monotonic())
+        proxy.delay(0)
+
+    assert term.reason.startswith("Redis has not confirmed it")

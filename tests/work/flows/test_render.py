@@ -301,3 +301,16 @@ def test_a_large_flow_is_drawn(draw: Any) -> None:
     flow.chain(wide.reduce("sum"), *(["node"] * 1000))
 
     assert "leaf ×10000" in draw(graph_of_compiled(flow.compile()))  # noqa: RUF001 - times
+
+
+def test_an_only_child_is_drawn_below_its_parent() -> None:
+    """A vertical edge is the easiest to follow."""
+    flow = Flow("columns")
+    parents = [flow.task(name) for name in ("left", "middle", "right")]
+    flow.task("child", after=parents[-1])
+    graph = graph_of_compiled(flow.compile())
+
+    positions = lay_out(graph, {node.id: 100 for node in graph.nodes}).positions
+
+    x = {node.key: positions[node.id].x for node in graph.nodes}
+    assert x["child"] == x["right"]

@@ -278,3 +278,22 @@ def test_a_child_joins_the_flow_of_its_parent_unless_it_is_detached(*, detached:
         (child,) = (task for task in runner.enqueued if task.name == "leaf")
 
     assert bool(child.spec.flow) is not detached
+
+
+@pytest.mark.parametrize("has_parent", [False, True])
+def test_a_delayed_child_does_not_start_early(client: Client, *, has_parent: bool) -> None:
+    """With `after`, the delay begins when the other task has succeeded."""
+    agent = Agent("patient")
+
+    @agent.task
+    async def remind() -> None: ...
+
+    @agent.task
+    async def plan(ctx: Context) -> str:
+        after = [await ctx.spawn(remind, key="first", detached=True)] if has_parent else []
+        return await ctx.spawn(remind, key="later", after=after, delay="1h", detached=True)
+
+    handle = plan.enqueue(client)
+    run_burst(client, agent)
+
+    assert client.tasks.get(handle.result(0)).state == "scheduled"
