@@ -1,7 +1,7 @@
 """Changes a Python or Lua file in small ways, and lists the changes that no test notices.
 
     scripts/run.py mutate coordq/base/durations.py tests/base/test_durations.py
-    scripts/run.py mutate lua/tasks/cancel.lua tests/work/tasks/test_cancel.py
+    scripts/run.py mutate lua/tasks/cancel_task.lua tests/work/tasks/test_cancel.py
 
 The mutants are tested in a copy of the checkout, so yours never changes. A mutant that survives
 shows a missing assertion, unless it behaves like the original.
@@ -13,6 +13,7 @@ import argparse
 import difflib
 import os
 import random
+import shlex
 import shutil
 import signal
 import subprocess
@@ -127,7 +128,8 @@ def main() -> int:
         shutil.copytree(ROOT, checkout, ignore=shutil.ignore_patterns(".*", "build"))
         began = time.monotonic()
         if not run_tests(checkout, options.tests):
-            parser.error("these tests must pass without a mutant, and one of them must be quick")
+            command = shlex.join(["./scripts/test", "--level", "quick", *options.tests])
+            parser.error(f"the tests must pass without a mutant. Try: {command}")
         timeout_s = 3 * (time.monotonic() - began) + 5
         for mutant in sample:
             write_mutant(checkout, module.relative_to(ROOT), mutant)

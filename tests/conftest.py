@@ -112,6 +112,7 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         gc.collect()
         gc.freeze()
+        gc.set_threshold(20_000)  # tests make many objects that do not live long
         gc.enable()
 
 

@@ -43,6 +43,13 @@ def test_an_option_of_rq_keeps_its_meaning(words: str, field: str, value: object
     assert getattr(settings, field) == value
 
 
+def test_without_queues_the_default_one_is_served() -> None:
+    """RQ's own examples start its worker without arguments."""
+    settings, _ = parse("--burst")
+
+    assert settings.queues == ("default",)
+
+
 @pytest.mark.parametrize(
     ("words", "name", "value"),
     [

@@ -32,6 +32,8 @@ _INSTEAD_IN_GROUP: Final = {
     ("coordq", "stats"): "top --once",
     ("coordq", "verdicts"): "judges",
     ("coordq", "version"): "--version",
+    ("dead-letter", "retry"): "dead-letter requeue",
+    ("dead-letter", "show"): "coordq show",
     ("plan", "milestones"): "plan show",
     ("queue", "dead"): "coordq dead-letter",
     ("queue", "dead-letter"): "coordq dead-letter",

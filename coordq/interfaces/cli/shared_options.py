@@ -167,7 +167,7 @@ def print_changed(cli: GlobalOptions, verb: str, changed: int, ids: tuple[str, .
     cli.print({verb: changed}, f"{verb} {pluralize(changed, 'dead letter')}")
     missing = len(set(ids)) - changed
     if missing > 0:
-        raise NotFound(f"{missing} of the {len(set(ids))} given ids are not dead letters.")
+        raise NotFound(f"No dead letter was found for {missing} of the {len(set(ids))} given ids.")
 
 
 def read_input(file: str, **facts: Any) -> str:

@@ -81,8 +81,8 @@ def is_by_name(name: object) -> bool:
 def merge_options(declared: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
     """Returns defaults or declared options, overridden by more specific ones.
 
-    Headers are merged by name. A start time replaces a delay, and `unique=None` also removes the
-    period of the key.
+    Headers are merged by name. `at` and `delay` replace each other, and `unique=None` also removes
+    the period of the key.
     """
     merged = {**declared, **given}
     headers = given.get("headers")
@@ -91,6 +91,8 @@ def merge_options(declared: Mapping[str, Any], given: Mapping[str, Any]) -> dict
         merged["headers"] = {**declared["headers"], **(headers or {})}
     if given.get("at") is not None and "delay" not in given:
         merged.pop("delay", None)
+    if "delay" in given and "at" not in given:
+        merged.pop("at", None)
     if "unique" in given and given["unique"] is None and "unique_for" not in given:
         merged.pop("unique_for", None)
     return merged

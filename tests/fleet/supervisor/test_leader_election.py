@@ -440,7 +440,7 @@ async def test_a_term_ends_while_its_renewal_is_still_unanswered(
         await connection.run(acquire_leadership(LeaderCandidate("a", 600_000, {}, {})))
         candidate = election(engine, TermLog(), lease_ms=200)
         term = LeadershipTerm(engine, name="a", epoch=1)
-        proxy.delay(2)
+        proxy.delay(0.7)
 
         async with asyncio.timeout(60):
             await candidate._renew(connection, term, clock.monotonic())

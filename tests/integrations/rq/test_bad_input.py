@@ -236,7 +236,7 @@ def test_with_json_nothing_is_unpickled(
 @pytest.mark.parametrize(
     ("arguments", "code", "words"),
     [
-        ("--burst", 2, "Missing argument 'QUEUES...'"),
+        ("--sentry-dsn x", 2, "name that with --preload"),
         ("a,,b", 2, "A queue has no name"),
         ("a --concurrency 4", 2, "use --processes"),
         ("a --attempts 0", 2, "use a value from 1 to 100"),

@@ -114,6 +114,15 @@ def test_the_start_time_of_an_item_replaces_a_common_delay(client: Client) -> No
     assert handle.get().state == "ready"
 
 
+def test_the_delay_of_an_item_replaces_a_common_start_time(client: Client) -> None:
+    """The more specific option wins, whichever of the two it is."""
+    future = datetime(2100, 1, 1, tzinfo=UTC)
+
+    [handle] = client.tasks.enqueue_many([("job", {}, {"delay": 0})], at=future)
+
+    assert handle.get().state == "ready"
+
+
 def test_a_common_period_applies_to_the_unique_key_of_each_item(client: Client) -> None:
     """The period and the key come from different levels, and an item may have no key at all."""
     items: list[Any] = [("job", {}, {"unique": "key"}), ("job", {}, {"unique": None})]

@@ -64,6 +64,7 @@ _HINTS: Final = {
     ),
     "--disable-job-desc-logging": "--log-level warning leaves out the lines that start each job",
     "--connection-class": "the URL decides: redis://, rediss://, unix:// or redis+sentinel://",
+    "--sentry-dsn": "call sentry_sdk.init in a module, and name that with --preload",
     "--pid": "leave it out; the first line of the log has the process id",
 }
 
@@ -94,7 +95,7 @@ def _look_up(name: str, table: dict[str, str]) -> str | None:
 
 
 @rq_command.command("worker", cls=CommandWithRQAliases, sections=_SECTIONS, epilog=_EXAMPLES)
-@click.argument("queues", nargs=-1, required=True, envvar="COORDQ_RQ_WORKER_QUEUES")
+@click.argument("queues", nargs=-1, envvar="COORDQ_RQ_WORKER_QUEUES")
 @option(
     "--django SETTINGS",
     "Set up this django-rq project. Default: DJANGO_SETTINGS_MODULE.",
@@ -120,8 +121,8 @@ def _look_up(name: str, table: dict[str, str]) -> str | None:
 def rq_worker(cli: GlobalOptions, **options: Any) -> None:
     """Start a worker that runs RQ's jobs, in place of `rq worker`.
 
-    QUEUES are RQ's queues; the first is emptied first. Each process runs one job at a time, and the
-    scheduler is always on.
+    QUEUES are RQ's queues, or else `default`. The first is emptied first. Each process runs one job
+    at a time, and the scheduler is always on.
 
     --url defaults to COORDQ_URL, the Redis of a Django or Flask project, RQ_REDIS_URL or
     redis://localhost:6379.
@@ -142,7 +143,8 @@ def take_rq_settings(options: dict[str, Any]) -> RQSettings:
     elif not flask:
         django = settings.django_settings_module() if find_spec("django") else ""
         flask = settings.flask_app() if find_spec("flask_rq") else ""
-    queues = ",".join(options.pop("queues")).split(",")  # also as in `coordq worker --queues`
+    given = options.pop("queues") or ("default",)
+    queues = ",".join(given).split(",")  # also as in `coordq worker --queues`
     same = ("preload", "fair", "attempts", "serializer", "job_class", "queue_class", "worker_class")
     return RQSettings(
         tuple(name.strip() for name in queues),
