@@ -110,7 +110,8 @@ end
 
 local function remove_dead_consumers(group, stream)
   local key = KEYS[1] .. 'bus:s:' .. stream
-  for _, fields in ipairs(redis.pcall('XINFO', 'CONSUMERS', key, group)) do
+  local consumers = redis.pcall('XINFO', 'CONSUMERS', key, group)
+  for _, fields in ipairs(consumers.err and {} or consumers) do
     local facts = {}
     for i = 1, #fields, 2 do
       facts[fields[i]] = fields[i + 1]

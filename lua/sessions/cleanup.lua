@@ -49,7 +49,8 @@ for _, id in ipairs(due) do
   if not session or session.state ~= 'open' then
     delete_session(id)
   else
-    close_if_over(session)
+    local is_late = session['until'] > 0 and now >= session['until']
+    close_session(session, is_late and 'deadline' or 'idle')
     closed = closed + 1
     spend_work(5 * redis.call('HLEN', KEYS[1] .. 'bus:participants:' .. id))
   end

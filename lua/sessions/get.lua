@@ -26,7 +26,8 @@ local key = KEYS[1] .. 'bus:s:' .. session_stream(ARG.session)
 local positions = {}
 local cursor, turns = read_entries('XRANGE', key, ARG.cursor, '(' .. ARG.after .. '-0', ARG.limit)
 if ARG.cursor ~= '' then return { cursor, turns } end
-for _, group in ipairs(redis.pcall('XINFO', 'GROUPS', key)) do
+local groups = redis.pcall('XINFO', 'GROUPS', key)
+for _, group in ipairs(groups.err and {} or groups) do
   local facts = {}
   for i = 1, #group, 2 do
     facts[group[i]] = group[i + 1]

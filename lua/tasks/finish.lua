@@ -265,6 +265,7 @@ local function finish()
       members[#members + 1] = member
       keys[#keys + 1] = KEYS[1] .. 't:' .. string.sub(member, 1, LENGTH.ID)
     end
+    if #members == 0 then return statuses end
     local leased = redis.call('ZMSCORE', KEYS[1] .. 'lease', unpack(members))
     redis.call('ZREM', KEYS[1] .. 'lease', unpack(members))
     local texts = redis.call('MGET', unpack(keys))

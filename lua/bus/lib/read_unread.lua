@@ -27,7 +27,7 @@ local function next_turn(receiver, group, key)
   while work_left > 0 do
     local read =
       redis.pcall('XREADGROUP', 'GROUP', group, receiver.consumer, 'COUNT', 1, 'STREAMS', key, '>')
-    local entry = read and read[1] and read[1][2][1]
+    local entry = read and not read.err and read[1] and read[1][2][1]
     if not entry then return {} end
     if is_addressed_to(group, entry[2]) then return { entry } end
     redis.call('XACK', key, group, entry[1])
@@ -61,7 +61,7 @@ local function read_stream(receiver, group, settings, stream, amount)
       'XREADGROUP', 'GROUP', group, receiver.consumer, 'COUNT', string.format('%d', amount),
       'STREAMS', key, '>'
     )
-    entries = read and read[1] and read[1][2] or {}
+    entries = read and not read.err and read[1] and read[1][2] or {}
     note_read(group, stream, entries)
   end
   if #entries < amount or in_session then

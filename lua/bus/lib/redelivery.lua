@@ -152,7 +152,7 @@ local function release_previous(receiver, group)
   for stream in pairs(streams) do
     local pending =
       redis.pcall('XPENDING', stream_key(stream), group, '-', '+', 1000, receiver.consumer)
-    for _, pending_entry in ipairs(pending) do
+    for _, pending_entry in ipairs(pending.err and {} or pending) do
       redis.call('ZADD', held, 'XX', '0', stream .. ' ' .. pending_entry[1])
     end
   end

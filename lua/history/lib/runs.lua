@@ -54,8 +54,8 @@ local last_error, last_description
 
 local function describe_error(stored_error)
   if stored_error == last_error then return last_description end
-  local _, fields = pcall(cjson.decode, stored_error)
-  if type(fields) ~= 'table' then fields = {} end
+  local is_json, fields = pcall(cjson.decode, stored_error)
+  if not is_json or type(fields) ~= 'table' then fields = {} end
   spend_work(2 + #stored_error / WORK.BYTES_PER_UNIT)
   last_error = stored_error
   last_description = string.format(
@@ -102,8 +102,8 @@ function task_runs.release_of(claimant)
   if not releases_by_worker[worker] then
     local text = redis.call('MGET', KEYS[1] .. 'worker:' .. worker)[1] or ''
     spend_work(1 + #text / WORK.BYTES_PER_UNIT)
-    local _, info = pcall(cjson.decode, text)
-    local release = type(info) == 'table' and info.release
+    local is_json, info = pcall(cjson.decode, text)
+    local release = is_json and type(info) == 'table' and info.release
     releases_by_worker[worker] = type(release) == 'string' and string.match(release, '^%S+$') or '-'
   end
   return releases_by_worker[worker]

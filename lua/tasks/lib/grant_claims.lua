@@ -35,7 +35,8 @@ local function with_time_left(task, text)
   local total_ms = task.options ~= '' and option(task, OPTION.TOTAL_TIMEOUT)
   if not total_ms then return text end
   -- must not fail, like next_fence
-  local ends = tonumber(redis.pcall('ZSCORE', KEYS[1] .. 'due', DUE.TOTAL_TIMEOUT .. task.id))
+  local ends = redis.pcall('ZSCORE', KEYS[1] .. 'due', DUE.TOTAL_TIMEOUT .. task.id)
+  ends = type(ends) ~= 'table' and ends and tonumber(ends)
   return text .. '\n' .. (ends and string.format('%d', math.max(0, ends - now)) or total_ms)
 end
 

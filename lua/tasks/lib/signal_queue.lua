@@ -68,8 +68,8 @@ end
 -- Returns by name the number of the last kept signal that a handler has had.
 local function signal_positions(task)
   local stored = redis.call('HGET', KEYS[1] .. 'checkpoint:' .. task.id, 'signals')
-  local _, positions = pcall(cjson.decode, stored or '{}')
-  return type(positions) == 'table' and positions or {}
+  local success, positions = pcall(cjson.decode, stored or '{}')
+  return success and type(positions) == 'table' and positions or {}
 end
 
 -- Notes that a handler has had a kept signal. The caller writes the record.

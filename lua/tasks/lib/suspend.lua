@@ -88,9 +88,9 @@ local function make_waits()
 
   -- Returns a stored wait, or nil when it is invalid.
   local function read_wait(text)
-    local _, wait = pcall(cjson.decode, text)
+    local success, wait = pcall(cjson.decode, text)
     spend_work(WORK.PER_TRANSITION * math.floor(#text / 8192))
-    if type(wait) ~= 'table' or type(wait.key) ~= 'string' then return nil end
+    if not success or type(wait) ~= 'table' or type(wait.key) ~= 'string' then return nil end
     if type(wait.id) ~= 'string' then wait.id = wait.key end
     if wait.kind == 'first' then
       if not are_valid_conditions(wait.conditions) then return nil end
@@ -148,7 +148,7 @@ local function make_waits()
   local function unwatch(task, wait, all)
     local key = KEYS[1] .. 'checkpoint:' .. task.id
     local watched, ids = unpack(redis.call('HMGET', key, 'watched', 'unwatch'))
-    if wait and redis.call('HDEL', key, 'open', 'watched') > 0 then
+    if wait and wait.ids and redis.call('HDEL', key, 'open', 'watched') > 0 then
       ids = table.concat(wait.ids, '', 1, math.min(#wait.ids, tonumber(watched) or #wait.ids))
     end
     if not ids then return true end

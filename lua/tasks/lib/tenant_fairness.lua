@@ -142,7 +142,10 @@ local function make_fairness()
 
   -- Gives a tenant its turn back, because a claimed task is in the ready list `list` again.
   function fairness.return_turn(queue, list)
-    local fair_list, tenant = string.match(list, '^([^~]*~)(.*)$')
+    local tilde = string.find(list, '~', 1, true)
+    if not tilde then return end -- the task has no tenant
+    local fair_list = string.sub(list, 1, tilde)
+    local tenant = string.sub(list, tilde + 1)
     fairness.add_tenant(queue, fair_list, tenant, true)
   end
 
