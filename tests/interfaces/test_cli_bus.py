@@ -238,7 +238,7 @@ BAD = {
     "a dead letter that is none": (
         ["bus", "dead-letter", "requeue", "0/1-0"],
         3,
-        "not dead letters",
+        "No dead letter was found",
     ),
     "half a bound": (["bus", "capacity", "a"], 2, "--max-entries"),
     "a negative bound": (["bus", "capacity", "a", "--max-entries", "-1"], 2, "entries"),
