@@ -49,7 +49,7 @@ def list_changes(node: Node, constants: tuple[bytes, bytes]) -> Iterator[tuple[N
                 half = node.child_by_field_name(side)
                 assert half is not None
                 yield node, b"(%b)" % (half.text or b"")
-        elif part.type in WRONG_OPERATORS and part.prev_sibling and node.type != "attribute":
+        elif part.type in WRONG_OPERATORS and part.prev_sibling:  # a sign is no operator
             yield part, WRONG_OPERATORS[part.type]
         yield from list_changes(part, constants)
 

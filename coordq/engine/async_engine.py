@@ -325,7 +325,7 @@ class DedicatedConnection(AsyncShardConnection[AsyncEngine, AsyncServerConnectio
     async def _connect(self) -> AsyncServerConnection:
         return await self._engine.connect(self.shard, self._deadline)
 
-    def _errors(self) -> tuple[type[Exception], ...]:
+    def _request_errors(self) -> tuple[type[Exception], ...]:
         return connection_errors()
 
     def _keep(self, connection: AsyncServerConnection) -> None:
@@ -348,7 +348,7 @@ class DedicatedConnection(AsyncShardConnection[AsyncEngine, AsyncServerConnectio
             # A copy, since the traceback of the error would keep the call's arguments alive.
             engine.outages[self.shard] = ConnectionLost(str(error), refusal=error.refusal)
             await engine.close_idle(self.shard)
-            reply = await self._repeat(attempt, error)
+            reply = await self._repeat_until_connected(attempt, error)
         engine.outages.pop(self.shard, None)
         return reply
 

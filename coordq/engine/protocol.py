@@ -181,8 +181,8 @@ class AsyncShardConnection(ABC, Generic[E, C]):
         """Returns a connection without an open request. Raises ConnectionLost."""
 
     @abstractmethod
-    def _errors(self) -> tuple[type[Exception], ...]:
-        """Returns the errors with which a connection fails a request, and `translate` takes."""
+    def _request_errors(self) -> tuple[type[Exception], ...]:
+        """Returns the exception classes that mean a failed request on this kind of connection."""
 
     @abstractmethod
     def _keep(self, connection: C) -> None:
@@ -222,9 +222,11 @@ class AsyncShardConnection(ABC, Generic[E, C]):
         try:
             return await attempt()
         except ConnectionLost as error:
-            return await self._repeat(attempt, error)
+            return await self._repeat_until_connected(attempt, error)
 
-    async def _repeat(self, attempt: Callable[[], Awaitable[T]], error: ConnectionLost) -> T:
+    async def _repeat_until_connected(
+        self, attempt: Callable[[], Awaitable[T]], error: ConnectionLost
+    ) -> T:
         """Repeats an attempt that has failed with `error`, if there is time left."""
         where = self._engine.address.shown
         timeout_s = self._engine.redis_timeout_s
@@ -310,7 +312,7 @@ class AsyncShardConnection(ABC, Generic[E, C]):
         except NotReplicated:  # it is an OSError too, but the connection is in order
             self._keep(connection)
             raise
-        except self._errors() as error:
+        except self._request_errors() as error:
             raise await self._after_error(error, connection, operation) from error
         except BaseException as error:
             await self._discard(connection, error)

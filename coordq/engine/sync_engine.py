@@ -233,7 +233,7 @@ class _PooledConnection(ShardConnection[Engine, BlockingConnection]):
     def _connect(self) -> BlockingConnection:
         return self._engine.get_connection(self.shard, self._deadline)
 
-    def _errors(self) -> tuple[type[Exception], ...]:
+    def _request_errors(self) -> tuple[type[Exception], ...]:
         # redis-py wraps the errors of its sockets. Another OSError may be a signal handler's.
         return redis.RedisError, ConnectionError
 

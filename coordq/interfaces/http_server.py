@@ -37,7 +37,7 @@ PROXY_HEADERS: Final = ("forwarded", "x-forwarded-for", "x-real-ip")
 
 
 @dataclass(frozen=True, slots=True)
-class HTTPAnswer:
+class HTTPResponse:
     """A complete response, which sends itself as an ASGI application."""
 
     status: int
@@ -51,11 +51,11 @@ class HTTPAnswer:
         await send({"type": "http.response.body", "body": body})
 
 
-HEALTHY: Final = HTTPAnswer(
+HEALTHY: Final = HTTPResponse(
     200, '{"healthy":true}', {"Content-Type": "application/json", "Cache-Control": "no-store"}
 )
 """Says that the process answers. It does not ask Redis, which no restart would bring back."""
-MakeError = Callable[[int, str, str, Mapping[str, str] | None], HTTPAnswer]
+MakeError = Callable[[int, str, str, Mapping[str, str] | None], HTTPResponse]
 """Makes an answer in a server's protocol from a status, a code, a message and headers."""
 
 
@@ -132,7 +132,7 @@ class AccessMiddleware:
             app = self._make_error(*refusal)
             if refusal.code == "foreign-host" and "text/html" in headers.get("accept", ""):
                 for_a_person = {"Content-Type": "text/plain; charset=utf-8"}
-                app = HTTPAnswer(refusal.status, refusal.message, for_a_person)
+                app = HTTPResponse(refusal.status, refusal.message, for_a_person)
         await app(scope, receive, send)
 
     def _authenticate(self, headers: Mapping[str, str]) -> Caller | None:
@@ -222,15 +222,15 @@ async def _receive_after(unread: list[Message], receive: Receive) -> Message:
     return unread.pop() if unread else await receive()
 
 
-async def until_hangup(receive: Receive, *work: Coroutine[Any, Any, Any]) -> Any:
+async def run_until_disconnect(receive: Receive, *work: Coroutine[Any, Any, Any]) -> Any:
     """Runs coroutines until one ends or the caller hangs up. Returns the result of the first."""
 
-    async def wait_for_hangup() -> None:
+    async def wait_for_disconnect() -> None:
         while (await receive())["type"] != "http.disconnect":
             pass
 
     async with asyncio.TaskGroup() as group:
-        running = [group.create_task(part) for part in (*work, wait_for_hangup())]
+        running = [group.create_task(part) for part in (*work, wait_for_disconnect())]
         await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
         for task in running:
             task.cancel()
@@ -244,11 +244,11 @@ def to_json(value: Any) -> str:
 
 def error_response(
     status: int, code: str, message: str, headers: Mapping[str, str] | None = None
-) -> HTTPAnswer:
+) -> HTTPResponse:
     """Returns a JSON-RPC error, which the clients of both protocols can show."""
     error = {"code": -32000, "message": f"{code}: {message}"}
     body = to_json({"jsonrpc": "2.0", "id": None, "error": error})
-    return HTTPAnswer(status, body, {"Content-Type": "application/json", **(headers or {})})
+    return HTTPResponse(status, body, {"Content-Type": "application/json", **(headers or {})})
 
 
 def _digest(token: str) -> str:

@@ -17,10 +17,10 @@ from coordq.interfaces.http_server import (
     MAX_BODY_BYTES,
     AccessMiddleware,
     AccessRules,
-    HTTPAnswer,
+    HTTPResponse,
     listen,
     read_whole_body,
-    until_hangup,
+    run_until_disconnect,
 )
 from coordq.interfaces.policy.tokens import Caller, TokenFile
 
@@ -34,7 +34,7 @@ async def echo(scope: Any, receive: Any, send: Any) -> None:
     seen = {name: scope.get(name) for name in ("scheme", "path", "root_path")}
     seen["caller"] = getattr(scope["coordq.caller"], "name", "nobody")
     seen["size"] = len((await read_whole_body(receive))["body"])
-    await HTTPAnswer(200, json.dumps(seen))(scope, receive, send)
+    await HTTPResponse(200, json.dumps(seen))(scope, receive, send)
 
 
 async def ask(app: AccessMiddleware, line: str = "POST /", **request: Any) -> httpx.Response:
@@ -185,9 +185,9 @@ async def test_work_for_a_caller_ends_when_it_hangs_up() -> None:
             await asyncio.sleep(0)
         return "done"
 
-    assert await until_hangup(incoming.get, slow()) == "done"
+    assert await run_until_disconnect(incoming.get, slow()) == "done"
     incoming.put_nowait({"type": "http.disconnect"})
-    assert await until_hangup(incoming.get, slow()) is None
+    assert await run_until_disconnect(incoming.get, slow()) is None
 
 
 def test_only_a_server_with_tokens_listens_for_other_machines() -> None:

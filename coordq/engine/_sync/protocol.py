@@ -178,8 +178,8 @@ class ShardConnection(ABC, Generic[E, C]):
         """Returns a connection without an open request. Raises ConnectionLost."""
 
     @abstractmethod
-    def _errors(self) -> tuple[type[Exception], ...]:
-        """Returns the errors with which a connection fails a request, and `translate` takes."""
+    def _request_errors(self) -> tuple[type[Exception], ...]:
+        """Returns the exception classes that mean a failed request on this kind of connection."""
 
     @abstractmethod
     def _keep(self, connection: C) -> None:
@@ -219,9 +219,9 @@ class ShardConnection(ABC, Generic[E, C]):
         try:
             return attempt()
         except ConnectionLost as error:
-            return self._repeat(attempt, error)
+            return self._repeat_until_connected(attempt, error)
 
-    def _repeat(self, attempt: Callable[[], T], error: ConnectionLost) -> T:
+    def _repeat_until_connected(self, attempt: Callable[[], T], error: ConnectionLost) -> T:
         """Repeats an attempt that has failed with `error`, if there is time left."""
         where = self._engine.address.shown
         timeout_s = self._engine.redis_timeout_s
@@ -307,7 +307,7 @@ class ShardConnection(ABC, Generic[E, C]):
         except NotReplicated:  # it is an OSError too, but the connection is in order
             self._keep(connection)
             raise
-        except self._errors() as error:
+        except self._request_errors() as error:
             raise self._after_error(error, connection, operation) from error
         except BaseException as error:
             self._discard(connection, error)

@@ -115,7 +115,7 @@ class _Endpoints:
             if model.has_too_many_values(await request.json()):
                 log_call(policy.caller, "an agent", "payload-too-large")
                 return error_response(413, "payload-too-large", model.TOO_MANY_VALUES)
-        response = await http_server.until_hangup(request.receive, self._dispatch(request))
+        response = await http_server.run_until_disconnect(request.receive, self._dispatch(request))
         if isinstance(response, EventSourceResponse):  # the SDK has no such option
             response.ping_interval = PING_S
         return response or Response()
@@ -129,14 +129,16 @@ class _SDKHandler(RequestHandler):
 
     async def on_message_send(self, params: Any, context: ServerCallContext) -> a2a.Task:
         with self._request(params, context) as agent:
-            return _task(await agent.send(_json(params)), params.configuration)
+            return _to_sdk_task(await agent.send(_json(params)), params.configuration)
 
     async def on_message_send_stream(
         self, params: Any, context: ServerCallContext
     ) -> AsyncGenerator[Event]:
         with self._request(params, context) as agent:
             async with aclosing(agent.stream(_json(params))) as events:
-                yield _task((await anext(events))["task"], getattr(params, "configuration", None))
+                yield _to_sdk_task(
+                    (await anext(events))["task"], getattr(params, "configuration", None)
+                )
                 async for event in events:
                     update = ParseDict(event, a2a.StreamResponse())
                     yield getattr(update, update.WhichOneof("payload"))
@@ -145,11 +147,11 @@ class _SDKHandler(RequestHandler):
 
     async def on_get_task(self, params: Any, context: ServerCallContext) -> a2a.Task:
         with self._request(params, context) as agent:
-            return _task(await agent.get(params.id), params)
+            return _to_sdk_task(await agent.get(params.id), params)
 
     async def on_cancel_task(self, params: Any, context: ServerCallContext) -> a2a.Task:
         with self._request(params, context) as agent:
-            return _task(await agent.cancel(params.id), None)
+            return _to_sdk_task(await agent.cancel(params.id), None)
 
     async def on_list_tasks(self, params: Any, context: ServerCallContext) -> a2a.ListTasksResponse:
         with self._request(params, context) as agent:
@@ -161,7 +163,7 @@ class _SDKHandler(RequestHandler):
             after = cursor.sort_key()[1:] if cursor else None
             since = params.status_timestamp_after.ToMilliseconds()
             page, last = await agent.list_page(_json(params), size, since_ms=since, after=after)
-            tasks = [_task(task, params) for task in page.pop("tasks")]
+            tasks = [_to_sdk_task(task, params) for task in page.pop("tasks")]
             response: a2a.ListTasksResponse = ParseDict(page, a2a.ListTasksResponse(tasks=tasks))
             if last:
                 cursor = task_utils.ListTasksCursor(*last)
@@ -209,7 +211,7 @@ def _json(params: Any) -> A2AObject:
         raise A2AFailure("A request's numbers must be finite. Send others as text.") from None
 
 
-def _task(shown: A2AObject, settings: task_utils.HistoryLengthConfig | None) -> a2a.Task:
+def _to_sdk_task(shown: A2AObject, settings: task_utils.HistoryLengthConfig | None) -> a2a.Task:
     return task_utils.apply_history_length(ParseDict(shown, a2a.Task()), settings)
 
 

@@ -42,7 +42,7 @@ class Owner:
         tenant = self.policy.caller.tenant
         return (*key, tenant) if tenant else key
 
-    def has(self, task: Task) -> bool:
+    def owns(self, task: Task) -> bool:
         """Returns whether a message of this caller to this agent has started a task."""
         headers = task.spec.headers
         of_task = headers.get(AGENT), headers.get(CALLER), shard_of(task.id)

@@ -59,7 +59,7 @@ class ServedAgents:
     """None serves all."""
 
     def policy(self, caller: object) -> CallerPolicy:
-        """Returns that of a caller that the middleware has accepted. Raises PermissionError."""
+        """Returns a caller's policy. Raises PermissionError unless it is authenticated."""
         if not isinstance(caller, Caller):
             raise PermissionError
         named = self.names or ()
@@ -147,13 +147,13 @@ class AgentOperations:
         matches = await self._find(request, since_ms)
         page: A2AObject = {"tasks": [], "pageSize": size, "totalSize": len(matches)}
         if after:
-            matches = [listed for listed in matches if _position(listed) < after]
+            matches = [listed for listed in matches if _page_position(listed) < after]
         for listed in matches[:size]:
             with suppress(errors.TaskNotFound, errors.UnrecognizedData):  # expired, or damaged
                 task = await self._get(listed.id)
                 task = task if request.get("includeArtifacts") else replace(task, result=None)
                 page["tasks"].append(await self._show(task))
-        return page, _position(matches[size - 1]) if len(matches) > size else None
+        return page, _page_position(matches[size - 1]) if len(matches) > size else None
 
     async def extended_card(self, url: str) -> A2AObject:
         """Returns the card that the caller's token gives."""
@@ -278,7 +278,7 @@ class AgentOperations:
         is_on_own_shard = is_id(task_id) and shard_of(task_id) == self._owner.shard
         # The history does not know a task's A2A caller, so it must not explain a missing one.
         task = await self._policy.find_task(task_id) if is_on_own_shard else None
-        if task is not None and self._owner.has(task):
+        if task is not None and self._owner.owns(task):
             return task
         raise task_not_found(task_id[:ID_MAX])
 
@@ -323,5 +323,5 @@ class AgentOperations:
         ]
 
 
-def _position(task: ListedTask) -> tuple[int, str]:
+def _page_position(task: ListedTask) -> tuple[int, str]:
     return task.since_ms * 1_000_000, task.id  # the SDK's page tokens have nanoseconds

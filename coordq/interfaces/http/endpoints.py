@@ -12,10 +12,10 @@ from coordq.base.content_hash import digest
 from coordq.base.ids import as_id, new_id
 from coordq.interfaces.http import idempotency, model
 from coordq.interfaces.http.event_stream import error_stream_response, format_event, send_events
-from coordq.interfaces.http.model import APIRequest, CallerHungUp
+from coordq.interfaces.http.model import APIRequest, CallerDisconnected
 from coordq.interfaces.http.openapi import make_document
 from coordq.interfaces.http.problems import problem_response, response_for
-from coordq.interfaces.http_server import HTTPAnswer, to_json
+from coordq.interfaces.http_server import HTTPResponse, to_json
 from coordq.interfaces.policy.api import CallerPolicy
 from coordq.interfaces.policy.reporting import code_of, log_call, public_task_error
 from coordq.interfaces.policy.tokens import Caller, permission_denied
@@ -42,8 +42,8 @@ async def answer(client: AsyncClient, operation: Operation, request: APIRequest)
     try:
         _refuse_forms(request)
         response = await operation(CallerPolicy(client, caller), request)
-    except CallerHungUp:
-        return HTTPAnswer(400)
+    except CallerDisconnected:
+        return HTTPResponse(400)
     except Exception as error:  # noqa: BLE001 - it is logged under an id
         outcome = code_of(error)
         response = response_for(error)
@@ -125,14 +125,14 @@ async def approve(policy: CallerPolicy, request: APIRequest) -> ASGIApp:
     """`POST /tasks/ID/approve`."""
     body = await request.read_body(model.ApproveBody)
     await policy.answer_approval(request.path_params["id"], approved=True, **dict(body))
-    return HTTPAnswer(204)
+    return HTTPResponse(204)
 
 
 async def reject(policy: CallerPolicy, request: APIRequest) -> ASGIApp:
     """`POST /tasks/ID/reject`."""
     body = await request.read_body(model.RejectBody)
     await policy.answer_approval(request.path_params["id"], approved=False, **dict(body))
-    return HTTPAnswer(204)
+    return HTTPResponse(204)
 
 
 async def signal_task(policy: CallerPolicy, request: APIRequest) -> ASGIApp:
@@ -152,7 +152,7 @@ async def signal_task(policy: CallerPolicy, request: APIRequest) -> ASGIApp:
             "it again when the task is suspended.",
             id=task_id,
         )
-    return HTTPAnswer(204)
+    return HTTPResponse(204)
 
 
 async def signal(policy: CallerPolicy, request: APIRequest) -> ASGIApp:
@@ -199,9 +199,9 @@ async def _describe(policy: CallerPolicy, task: Task) -> dict[str, Any]:
     return shown
 
 
-def _json(value: Any, status: int = 200, headers: Mapping[str, str] | None = None) -> HTTPAnswer:
+def _json(value: Any, status: int = 200, headers: Mapping[str, str] | None = None) -> HTTPResponse:
     usual = {"Content-Type": "application/json", "Cache-Control": "no-store"}
-    return HTTPAnswer(status, to_json(value) + "\n", {**usual, **(headers or {})})
+    return HTTPResponse(status, to_json(value) + "\n", {**usual, **(headers or {})})
 
 
 ROUTES: Final[tuple[tuple[str, str, Operation], ...]] = (

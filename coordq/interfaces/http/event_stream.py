@@ -8,7 +8,12 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.interfaces.http.problems import response_for
-from coordq.interfaces.http_server import HTTPAnswer, start_response, to_json, until_hangup
+from coordq.interfaces.http_server import (
+    HTTPResponse,
+    run_until_disconnect,
+    start_response,
+    to_json,
+)
 
 if TYPE_CHECKING:
     from starlette.types import Receive, Scope, Send
@@ -31,15 +36,15 @@ def _format_error(error: Exception) -> str:
     return f"event: error\ndata: {response_for(error).body.strip()}\n\n"
 
 
-def error_stream_response(error: Exception) -> HTTPAnswer:
+def error_stream_response(error: Exception) -> HTTPResponse:
     """Returns a stream whose only event is `error`."""
-    return HTTPAnswer(200, _format_error(error), _HEADERS)
+    return HTTPResponse(200, _format_error(error), _HEADERS)
 
 
 async def send_events(events: AsyncGenerator[str], _: Scope, receive: Receive, send: Send) -> None:
     """Answers with events from `format_event`. An exception becomes a last event, `error`."""
     await start_response(send, 200, _HEADERS)
-    await until_hangup(receive, _write_events(events, send), _send_pings(send))
+    await run_until_disconnect(receive, _write_events(events, send), _send_pings(send))
     await send({"type": "http.response.body"})
 
 

@@ -68,7 +68,7 @@ class SignalBody(TaskSignalBody):
 BodyT = TypeVar("BodyT", bound=RequestBody)
 
 
-class CallerHungUp(Exception):
+class CallerDisconnected(Exception):
     """The connection was closed before the body had arrived."""
 
 
@@ -83,10 +83,10 @@ class APIRequest:
         self._receive = receive
 
     async def read_body(self, kind: type[BodyT]) -> BodyT:
-        """Returns the body, which may be empty. Raises CallerHungUp."""
+        """Returns the body, which may be empty. Raises CallerDisconnected."""
         whole = await read_whole_body(self._receive)
         if whole["type"] == "http.disconnect":
-            raise CallerHungUp
+            raise CallerDisconnected
         if len(whole["body"]) > MAX_BODY_BYTES:  # with `access=None`, nothing has checked it yet
             raise PayloadTooLarge(TOO_LARGE)
         try:

@@ -8,7 +8,7 @@ from math import ceil
 from typing import Any, Final
 
 from coordq import errors
-from coordq.interfaces.http_server import HTTPAnswer, to_json
+from coordq.interfaces.http_server import HTTPResponse, to_json
 from coordq.interfaces.policy.reporting import public_error
 
 PROBLEM_TYPE: Final = "application/problem+json"
@@ -38,17 +38,17 @@ _SHOWN_FACTS: Final = ("id", "parameter", "option", "scope")
 
 def problem_response(
     status: int, code: str, message: str, headers: Mapping[str, str] | None = None, **facts: Any
-) -> HTTPAnswer:
+) -> HTTPResponse:
     """Returns the answer for an error."""
     title = _TITLES.get(status) or HTTPStatus(status).phrase
     body = {"type": "about:blank", "title": title, "status": status, "code": code}
     body |= {"detail": message, **facts}
-    return HTTPAnswer(
+    return HTTPResponse(
         status, to_json(body) + "\n", {"Content-Type": PROBLEM_TYPE, **(headers or {})}
     )
 
 
-def response_for(error: Exception) -> HTTPAnswer:
+def response_for(error: Exception) -> HTTPResponse:
     """Returns the answer for an exception, with only what the policy lets a caller hear."""
     public = public_error(error)
     status = next((status for kind, status in _STATUS.items() if errors.is_error(error, kind)), 500)

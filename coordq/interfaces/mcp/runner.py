@@ -90,7 +90,7 @@ class ToolRunner:
             return "a token without a tenant, since agents, messages and plans have none"
         return ""
 
-    def offered(self, caller: Caller) -> list[Tool]:
+    def tools_for(self, caller: Caller) -> list[Tool]:
         """Returns the tools that a caller may call."""
         return [tool for tool in TOOLS.values() if not self._lacks(caller, tool)]
 

@@ -60,7 +60,7 @@ class ToolServer(ToolRunner):
         return self._server.streamable_http_app(stateless_http=True, transport_security=unchecked)
 
     async def _list_tools(self, request: Request, _params: object) -> types.ListToolsResult:
-        return types.ListToolsResult(tools=list(map(_definition, self.offered(_caller(request)))))
+        return types.ListToolsResult(tools=list(map(_definition, self.tools_for(_caller(request)))))
 
     async def _call_tool(self, request: Request, params: types.CallToolRequestParams) -> Any:
         """Returns the answer as structured content, and as text for clients that read only that."""

@@ -902,10 +902,18 @@ class AsyncTasksAPI(AsyncAPIBase):
 
         Arguments and errors are those of `approve`.
         """
-        answer = {"by": by, "note": note, "key": key, "request": request}
         with features.loading:
             from coordq.work.flows.approvals import answer as answer_approval
-        await answer_approval(self._engine, as_id(task_id), node, approved=False, **answer)
+        await answer_approval(
+            self._engine,
+            as_id(task_id),
+            node,
+            approved=False,
+            by=by,
+            note=note,
+            key=key,
+            request=request,
+        )
 
     async def signal(self, name: str, value: Any = None, *, ttl: Duration | None = None) -> int:
         """Sends a signal to all tasks that wait for it. Returns their number.

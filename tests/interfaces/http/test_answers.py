@@ -15,7 +15,7 @@ from coordq.interfaces.http import endpoints
 from coordq.interfaces.http.model import APIRequest
 from coordq.interfaces.http.openapi import make_document
 from coordq.interfaces.http.problems import response_for
-from coordq.interfaces.http_server import MAX_BODY_BYTES, HTTPAnswer
+from coordq.interfaces.http_server import MAX_BODY_BYTES, HTTPResponse
 from coordq.interfaces.policy.tokens import LOCAL_CALLER
 from tests.fixtures.commands import end
 from tests.interfaces.http.api_setup import CALLERS, bearer, problem, read_events, served
@@ -109,7 +109,7 @@ async def test_without_the_middleware_a_request_is_still_checked(url: str) -> No
         scope = {"method": "POST", "headers": [], "path_params": {"name": "go"}}
         request = APIRequest({**scope, "coordq.caller": caller}, incoming.get)
         answer = await endpoints.answer(client, endpoints.signal, request)
-        assert isinstance(answer, HTTPAnswer)
+        assert isinstance(answer, HTTPResponse)
         return answer.status
 
     async with coordq.connect_async(url) as client:

@@ -29,7 +29,7 @@ async def test_a_caller_is_offered_only_the_tools_that_it_may_call(url: str) -> 
     """Agents, messages and plans belong to no tenant."""
 
     def offered(call: ToolCaller) -> set[str]:
-        return {tool.name for tool in call.runner.offered(call.caller)}
+        return {tool.name for tool in call.runner.tools_for(call.caller)}
 
     async with tools(url, "ada") as ada, tools(url, "ada", read_only=True) as limited:
         assert offered(ada) == offered(ada.of("narrow")) == set(TOOLS)

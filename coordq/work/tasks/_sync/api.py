@@ -896,10 +896,18 @@ class TasksAPI(APIBase):
 
         Arguments and errors are those of `approve`.
         """
-        answer = {"by": by, "note": note, "key": key, "request": request}
         with features.loading:
             from coordq.work.flows._sync.approvals import answer as answer_approval
-        answer_approval(self._engine, as_id(task_id), node, approved=False, **answer)
+        answer_approval(
+            self._engine,
+            as_id(task_id),
+            node,
+            approved=False,
+            by=by,
+            note=note,
+            key=key,
+            request=request,
+        )
 
     def signal(self, name: str, value: Any = None, *, ttl: Duration | None = None) -> int:
         """Sends a signal to all tasks that wait for it. Returns their number.
