@@ -477,6 +477,10 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         "forked-transaction": (
             "A task cannot wait for a transaction of Django that its process inherited in a fork."
         ),
+        "journal-mismatch": (
+            "A handler has left the path of its earlier runs, so its task is held. Bring back code "
+            "that fits, or use `coordq resume`."
+        ),
         "log-full": "A log holds a million batches. Trim it.",
         "manual-transaction": (
             "A task cannot wait for a commit while Django's autocommit is off. Use `atomic()`."

@@ -234,6 +234,7 @@ LUA_KEYS = {
         "The last report of a service of the leader: STRING, JSON, expires; shard 0 only."
     ),
     "sweep-position": "How far lua/catalog/sweep.lua has come: STRING, JSON.",
+    "held-offers:<worker>": "The held tasks that a worker has yet to try: ZSET, expires.",
     "reroute:<code_version>": (
         "Scheduled tasks that workers of a code version may take at once: ZSET, expires."
     ),

@@ -136,6 +136,7 @@ EXPECTED = {
     "inside-step": ("InvalidInput", 2),
     "not-awaited": ("InvalidInput", 2),
     "cleaned-up": ("Refused", 5),
+    "journal-mismatch": ("Refused", 5),
     "unsupported-wait": ("InvalidInput", 2),
     "spawn-key-reused": ("InvalidInput", 2),
     "stale-claim": ("StaleClaim", 5),

@@ -82,6 +82,8 @@ class FLAG:
     """Its total timeout passed while it ran."""
     CLEANS_UP: Final = "C"
     """It has to stop, and runs again only for its clean-up steps."""
+    HELD: Final = "H"
+    """It waits for code that fits its journal, see `tasks/lib/hold`."""
     HAS_CHECKPOINT: Final = "s"
     """`checkpoint:<id>` exists."""
     HAS_JOURNAL: Final = "t"
@@ -266,6 +268,8 @@ class OUTCOME:
     """A snooze that also pauses a limit for all workers."""
     REROUTE: Final = "h"
     """A snooze that workers with other code may cut short, see `tasks/lib/reroute`."""
+    HOLD: Final = "d"
+    """The worker's code does not fit the task's journal, see `tasks/lib/hold`."""
     SET_LIMITS: Final = "m"
     """A release by which a task gets the limits that its `OPTION.LIMIT_TEMPLATES` stood for."""
 

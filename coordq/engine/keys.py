@@ -108,6 +108,11 @@ def dead(root: str) -> str:
     return f"{root}dead"
 
 
+def held(root: str) -> str:
+    """The tasks that wait for code which fits their journal: ZSET, see lua/tasks/lib/hold.lua."""
+    return f"{root}held"
+
+
 def events(root: str) -> str:
     """The shard's events: STREAM, capped, see lua/lib/event.lua."""
     return f"{root}events"

@@ -80,8 +80,14 @@ class FakeBackend:
     def log(self, claim: Any, line: str, /) -> None:
         self.logs.append(line)
 
-    async def checkpoint(self, claim: Any, label: WriteLabel, body: bytes, /) -> None:
-        self._saved = replace(read_saved_state({"state": body}), entries=len(self._journal))
+    async def checkpoint(
+        self, claim: Any, label: WriteLabel, body: bytes, entries: int | None, /
+    ) -> None:
+        entries = len(self._journal) if entries is None else entries
+        self._saved = replace(read_saved_state({"state": body}), entries=entries)
+
+    async def end_hold(self, claim: Any, /) -> None:
+        pass
 
     async def store_blob(self, claim: Any, body: bytes, what: str, /) -> bytes:
         return body

@@ -179,7 +179,9 @@ class FakeContext(Context[Any]):
     async def _finish_steps(self, error: BaseException | None) -> None:
         if isinstance(error, Exception):
             await run_control.on_error(self, error)
-        elif error is None and run_control.stop_reason(self) is None:
+        elif error is None:
+            await run_control.check_replay(self)
+        if error is None and run_control.stop_reason(self) is None:
             await run_control.on_return(self)
 
     def _end_run(self, error: BaseException | None) -> bool:

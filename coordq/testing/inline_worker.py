@@ -17,7 +17,7 @@ from coordq.base.clock import monotonic
 from coordq.base.json_fields import read_json
 from coordq.client import AsyncClient
 from coordq.engine import keys
-from coordq.errors import TaskNotFound, WaitTimeout
+from coordq.errors import Refused, TaskNotFound, WaitTimeout
 from coordq.testing.inline_threads import InlinePool
 from coordq.testing.inline_timers import Timers
 from coordq.work.claims.calls import routes_of
@@ -239,6 +239,9 @@ class InlineWorker:
             self._timers.sleeping.add(claimed.id)
         await self._engine.run(finish(0, [outcome]))
         self._activity.last_run = object()
+        if outcome.kind == "hold" and not outcome.delay_ms:  # no other code will come
+            message = read_json(outcome.body or b"{}").get("message", "")
+            raise Refused(f"Task {claimed.name!r} is held. {message}", code="journal-mismatch")
         _, error = self._errors.get(claimed.id, (None, None))
         if error is not None and _ends_the_test(error):
             await self._client.tasks.cancel(claimed.id)  # its retry would end a later run too

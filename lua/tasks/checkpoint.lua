@@ -6,6 +6,7 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  member    "id|fence": the claim; a checkpoint by any other is refused
 ARGV[2]  write     the label of this write, see journal/lib/writes
 ARGV[3]  state     JSON, at most 1 MiB; see tasks/lib/checkpoints
+ARGV[4]  entries   how many entries of the journal come before it, or "" for all
 
 Returns  1 stored, now or by an earlier call; 0 the claim is no longer held; -1 an earlier write of
          the run is missing
@@ -26,7 +27,8 @@ if write.follows_hole then return -1 end
 if write.is_repeat then return 1 end
 local had_checkpoint = has_checkpoint(task)
 save_checkpoint(task, 'state', ARG.state)
-local entries = redis.call('HGET', KEYS[1] .. 'journal:' .. task.id, 'length')
+local entries = ARG.entries
+if entries == '' then entries = redis.call('HGET', KEYS[1] .. 'journal:' .. task.id, 'length') end
 if entries then save_checkpoint(task, 'entries', entries) end
 if not had_checkpoint then redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task)) end
 count_write(write)

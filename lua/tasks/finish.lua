@@ -16,10 +16,11 @@ ARGV[8...] outcomes  of about 256 KiB with their records, each:
                    instead; see journal/lib/writes. A further " 1" or " 0" says whether the handler
                    has clean-up steps left, see tasks/lib/clean_up_run
          member    "id|fence": the claim
-         delay_ms  until the next run. For SUSPEND it is the timeout, or 0. For SUCCEEDED it is 0,
+         delay_ms  until the next run. For SUSPEND and HOLD, 0 means no limit. For SUCCEEDED it is 0,
                    or the values of the conditions on the result, see flows/lib/resolve_edges
          body      SUCCEEDED: the result as JSON
                    RETRY, RETRY_STEP, FAILED, CANCELLED, REROUTE: the error as JSON
+                   HOLD: likewise, or "" to keep the error that the task has
                    SUSPEND: the wait as JSON, see tasks/lib/suspend
                    CONTINUE: the new arguments
                    RATE_LIMITED: the slot to pause, see limits/lib/limit_state
@@ -85,7 +86,8 @@ local function finish()
   end
 
   -- Makes a task ready or scheduled again. `body` is its last error or nil, and `what` the event.
-  local function put_back(task, state, delay_ms, body, what)
+  -- Its `detail` defaults to the delay.
+  local function put_back(task, state, delay_ms, body, what, detail)
     task.state = state
     task.version = task.version + 1
     task.since = now
@@ -106,7 +108,7 @@ local function finish()
       task.id,
       what,
       task,
-      state == STATE.SCHEDULED and string.format('%.0f', delay_ms) or ''
+      detail or state == STATE.SCHEDULED and string.format('%.0f', delay_ms) or ''
     )
   end
 
@@ -135,6 +137,14 @@ local function finish()
     else
       put_back(task, STATE.READY, 0, nil, 'released')
     end
+  end
+
+  local function hold_task(task, delay_ms, body)
+    task.attempt = math.max(0, task.attempt - 1) -- this run does not count
+    if end_if_cancelled(task, 'cancelled while it ran') then return end
+    count_put_back(task, 'the code of its worker did not fit its journal')
+    local held_for_ms = get_hold().begin(task, ARG.release, delay_ms)
+    put_back(task, STATE.SCHEDULED, held_for_ms, body, 'held', ARG.release)
   end
 
   -- Suspends the task. An invalid wait makes a dead letter.
@@ -200,6 +210,8 @@ local function finish()
       retry(task, kind, delay_ms, body)
     elseif kind == OUTCOME.SUSPEND then
       return wait_or_fail(task, delay_ms, body)
+    elseif kind == OUTCOME.HOLD then
+      hold_task(task, delay_ms, body)
     elseif kind == OUTCOME.CONTINUE then
       start_next_round(task, body)
     elseif kind == OUTCOME.RATE_LIMITED then
@@ -232,6 +244,10 @@ local function finish()
       replace_templates(task, body)
       kind = OUTCOME.RELEASE
       body = 'the keys of its limits had to be filled from its arguments'
+    end
+    -- A release says nothing about whether the code fits.
+    if has_flag(task, FLAG.HELD) and kind ~= OUTCOME.HOLD and kind ~= OUTCOME.RELEASE then
+      get_hold().leave(task)
     end
     if has_any_flag(task, FLAG.CANCEL_REQUESTED .. FLAG.TOTAL_TIMEOUT_PASSED) then
       local next_kind = get_clean_up_run().after_run(task, kind)

@@ -31,6 +31,8 @@ callback runs by itself.
 --- @include tasks/lib/finalize_task
 --- @include tasks/lib/requeue_task
 local function prepare_journal(task)
+  -- Its failures are unread because of the code, and not because the task has failed at them.
+  if has_flag(task, FLAG.HELD) then return end
   if task.state ~= STATE.SUCCEEDED then return note_requeue(task) end
   redis.call('UNLINK', KEYS[1] .. 'spawned:' .. task.id)
   if has_flag(task, FLAG.HAS_JOURNAL) then restart_journal(task) end

@@ -7,5 +7,10 @@ ARGV[1]  worker    its name
 
 Returns  1 when it was known, else 0
 ]]
-redis.call('DEL', KEYS[1] .. 'worker:' .. ARG.worker, KEYS[1] .. 'inbox:' .. ARG.worker)
+redis.call(
+  'DEL',
+  KEYS[1] .. 'worker:' .. ARG.worker,
+  KEYS[1] .. 'inbox:' .. ARG.worker,
+  KEYS[1] .. 'held-offers:' .. ARG.worker
+)
 return redis.call('ZREM', KEYS[1] .. 'workers', ARG.worker)

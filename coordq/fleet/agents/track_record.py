@@ -145,7 +145,8 @@ class OpenRuns:
             # The detail is empty if the worker gave the task back as the outcome of its run.
             _fence, _, worker = event.detail.partition(" ")
             return worker
-        if event.kind in {*OUTCOMES, "cancelled", "snoozed", "suspended", "rerouted", "continued"}:
+        put_back = ("snoozed", "suspended", "rerouted", "held", "continued")
+        if event.kind in {*OUTCOMES, "cancelled", *put_back}:
             return self._runs.pop(event.subject, "")
         return ""
 

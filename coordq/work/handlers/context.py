@@ -514,6 +514,31 @@ class Context(Generic[ClientT]):
         return self._run_on_backend("emit", lambda run: run.output.write(step, body))
 
     @overload
+    def patched(self: Context[AsyncClient], name: str) -> Coroutine[Any, Any, bool]: ...
+    @overload
+    def patched(self: Context[Client], name: str) -> bool: ...
+    def patched(self, name: str) -> Any:
+        """Tells whether to take a new path in the code: `if await ctx.patched("review"): ...`.
+
+        Use it to add, remove or change steps, spawns and waits while tasks are in progress. Delete
+        the call and the old path once the tasks from before the change have ended.
+
+        Args:
+            name: The name of the change. A task gets the same answer for it in all places and runs.
+
+        Returns:
+            False if the task had already passed this place with the old code, and otherwise true.
+
+        Raises:
+            InvalidInput: The name is not valid, or the call is inside a step (`inside-step`).
+        """
+        check_key(name)
+        if not name:
+            raise InvalidInput('ctx.patched needs the name of the change: ctx.patched("review").')
+        self._refuse_inside_step("patched")
+        return self._run_on_backend("patched", lambda run: run.patched(name))
+
+    @overload
     def checkpoint(self: Context[AsyncClient], state: Any) -> Coroutine[Any, Any, None]: ...
     @overload
     def checkpoint(self: Context[Client], state: Any) -> None: ...
@@ -571,7 +596,8 @@ class Context(Generic[ClientT]):
     ) -> Any:
         """Makes a task, by its name or function, and returns its id.
 
-        It is made once, however often and however late this task runs again. Its
+        It is made once, however often and however late this task runs again. Each run must pass
+        the same task and arguments, or this task is held. Its
         result is kept while this task can run again, and at least for a day (option result_ttl).
         It is cancelled with this task. In a flow it becomes a part of the flow, which ends only
         after it. Make all tasks that belong together before you wait for them. It inherits the
@@ -588,8 +614,8 @@ class Context(Generic[ClientT]):
             **options: As in coordq.TaskOptions, except `id`.
 
         Raises:
-            InvalidInput: A value is not valid, an earlier run made this call with other arguments
-                (`spawn-key-reused`), or parallel calls use the same key (`ambiguous-key`).
+            InvalidInput: A value is not valid, or parallel calls use the same key
+                (`ambiguous-key`).
             Refused: The flow was cancelled (`flow-ended`), or `after` makes a cycle
                 (`dependency-cycle`).
             RedisFull: Redis has no memory left.
@@ -813,7 +839,13 @@ class Context(Generic[ClientT]):
     @overload
     def sleep(self: Context[Client], seconds: Duration, *, key: str = "") -> None: ...
     def sleep(self, seconds: Duration, *, key: str = "") -> Any:
-        """Waits for a time such as 30 or "2h", at most 366 days, without holding a slot."""
+        """Waits for a time such as 30 or "2h", at most 366 days, without holding a slot.
+
+        Args:
+            seconds: How long to sleep.
+            key: The name of this sleep. Without one, sleeps are told apart only by their order, so
+                coordq cannot notice when a deploy removes the first of two in a row.
+        """
         return self._wait_until(self._wait("sleep", key, timeout=seconds))
 
     @overload
@@ -1151,7 +1183,7 @@ class Context(Generic[ClientT]):
         run = self._run or self._create_run()
         self._raise_if_suspended()
         if self._cancelled or self.cancelled or self._over:
-            if method not in {"step", "emit"} or self._over:
+            if method not in {"step", "emit", "patched"} or self._over:
                 run.cancellation.warn_if_cleaning_up(method)
                 raise asyncio.CancelledError
             if not run.cancellation.admits_caller():

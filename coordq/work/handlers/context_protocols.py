@@ -49,8 +49,13 @@ class ContextBackendProtocol(Protocol):
     async def append(self, claim: Any, label: WriteLabel, entries: Sequence[Entry], /) -> None:
         """Adds entries to the task's journal."""
 
-    async def checkpoint(self, claim: Any, label: WriteLabel, body: bytes, /) -> None:
-        """Saves a state."""
+    async def checkpoint(
+        self, claim: Any, label: WriteLabel, body: bytes, entries: int | None, /
+    ) -> None:
+        """Saves a state that comes after so many entries of the journal, or with None after all."""
+
+    async def end_hold(self, claim: Any, /) -> None:
+        """Notes that the code fits a task that was held."""
 
     async def store_blob(self, claim: Any, body: bytes, what: str, /) -> bytes:
         """Returns JSON that fits into Redis, or a reference to it. `what` names it in errors."""

@@ -36,6 +36,7 @@ def call_sync(ctx: Context, handler: Callable[..., Any], arguments: dict[str, An
     ctx._main_thread = threading.current_thread()
     if ctx._run is not None:
         ctx._run.main_thread = ctx._main_thread
+        ctx._run.scope.main = ctx._run.scope.main or ctx._main_thread
     return handler(ctx, **arguments)
 
 
@@ -121,6 +122,8 @@ async def on_error(ctx: Context, error: Exception, *, reopen: bool = False) -> N
     run = ctx._run
     if run is None:
         return
+    if not reopen:  # otherwise the unread entries may be those of hooks
+        run.order.note_error(error)
     await run.scope.finish()
     if run.ended_by is not None or run.is_stopped:
         return
@@ -131,16 +134,24 @@ async def on_error(ctx: Context, error: Exception, *, reopen: bool = False) -> N
     run.scope.is_closed = not reopen
 
 
+async def check_replay(ctx: Context) -> None:
+    """Ends the run for a `JournalMismatch` if its handler has returned without reading all."""
+    has_history = ctx._backend is not None and getattr(ctx._claim, "history", None) is not None
+    if has_history:
+        await ctx._create_run().order.catch_up(None)
+
+
 async def on_return(ctx: Context) -> None:
     """Completes a run whose handler has returned. Raises if its result must not count."""
-    has_history = ctx._backend is not None and getattr(ctx._claim, "history", None) is not None
-    if ctx._run is not None or has_history:
+    if ctx._run is not None:
         await ctx._durable_run("return").on_return()
 
 
 async def store_note(ctx: Context, key: str, value: Any) -> None:
     """Stores a value as the result of a step. Unlike a step, this never counts as a clean-up."""
-    writer = ctx._durable_run("step").writer
+    run = ctx._durable_run("step")
+    run.order.expect_nothing()  # a handler with notes never asks for them
+    writer = run.writer
     ended_ms = clock.redis_now_ms()
     body = to_json(value)
     writer.add(Entry(STEP, f"{key}#1", SUCCEEDED, attempt=1, ended_ms=ended_ms, body=body))
@@ -156,6 +167,7 @@ def take_over(ctx: Context, last_write: int) -> None:
     """
     ctx._asynchronous = True
     run = ctx._durable_run("spawn")
+    run.order.expect_nothing()  # the handler has been checked, in this run or an earlier one
     run.scope = run.new_scope("", running_task())
     run.writer.continue_after(last_write)
 

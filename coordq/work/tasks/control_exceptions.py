@@ -139,6 +139,20 @@ class WaitRefused(Suspended):
         self.args = error.args
 
 
+class JournalMismatch(WaitRefused):
+    """Ends the run like a wait, and holds the task, since the code does not fit its journal.
+
+    Args:
+        facts: What is stored with the error, so that an operator can let the task go on.
+        may_pass: Whether an error from outside the steps has caused it, which may not come again.
+    """
+
+    def __init__(self, error: Exception, facts: dict[str, object], *, may_pass: bool) -> None:
+        super().__init__("journal", error)
+        self.facts = facts
+        self.may_pass = may_pass
+
+
 class StepRetry(Suspended):
     """Ends the run like a wait, so that the next one tries a step again. `key` is the step's id."""
 

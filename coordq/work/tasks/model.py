@@ -102,6 +102,8 @@ class Task(JSONFields):
     """Whether it is a node that ended before the other nodes of its flow had let it start."""
     superseded: bool = False
     """Whether a later call of its unique key has come, so that it cannot be retried by hand."""
+    held: bool = False
+    """Whether it waits for code that fits its journal. `error` says what did not fit."""
 
     @property
     def uuid(self) -> UUID:
@@ -230,6 +232,7 @@ def _read_task(task_id: str, record: bytes, args: bytes | None, extra: dict[str,
         worker=None if worker in {"", "-"} else worker,
         cancel_requested=FLAG.CANCEL_REQUESTED in flags,
         ended_waiting=FLAG.ENDED_WAITING in flags,
+        held=FLAG.HELD in flags,
         superseded=FLAG.SUPERSEDED in flags,
         args=_json(arguments) if arguments is not None else None,
         result=outcome if state is TaskState.SUCCEEDED else None,

@@ -13,6 +13,7 @@ end has lost its parent: it gives its claims back and exits.
 | `{"do": "ping", "id": ...}` | answer, to show that your event loop runs |
 | `{"do": "dump"}` | log where the async handlers wait |
 | `{"do": "reserve", "tasks": n, "listeners": {...}}` | its predecessors use these slots |
+| `{"do": "claim"}` | claim now: held tasks were offered to this worker |
 | `{"do": "check", "round": n}` | burst: report when you are idle |
 
 | from the child | means |

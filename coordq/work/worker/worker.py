@@ -42,6 +42,7 @@ from coordq.work.worker.child_pool import ChildPool, SpawnChild
 from coordq.work.worker.child_process import ChildPhase, ChildProcess
 from coordq.work.worker.executor.time_accounting import trimmed
 from coordq.work.worker.heartbeat import Heartbeat
+from coordq.work.worker.held_tasks import HeldTasks
 from coordq.work.worker.ipc import Message
 from coordq.work.worker.recycling import rss_mb
 from coordq.work.worker.remote_commands import reply_to_command
@@ -97,6 +98,10 @@ class Worker:
         self._children_cpu_s = 0.0
         self._example = ""
         self._release = ""
+        self._joined_ms = 0
+        """When it joined the fleet, by Redis's clock."""
+        self._held_tasks: HeldTasks | None = None
+        self._held_loop: asyncio.Task[None] | None = None
         self._files: reload.Snapshot = {}
         self._engine: AsyncEngine
         self._child_pool: ChildPool
@@ -156,6 +161,7 @@ class Worker:
         self._schedules = ScheduleRegistrar(self._engine, worker=self._name)
         self._totals = TotalsReporter(self._engine, lambda: self._child_pool.totals().by_agent)
         await self._heartbeat.join()  # as patient as connecting: a Redis that just started may load
+        self._joined_ms = clock.redis_now_ms()
         self._engine.limit_only_retries(REDIS_TIMEOUT_S)
         self._watch_signals()
         if settings.reload:
@@ -281,6 +287,8 @@ class Worker:
         If no other worker is alive, expired leases are taken back only one lease after the start.
         """
         settings = self._settings
+        if self._held_tasks is not None and self._held_tasks.is_behind:
+            return  # `_claim_held` starts the next round
         is_new = clock.now_ms() - self._started_ms < 3 * settings.lease_ms
         if is_new and self._heartbeat.has_expired_leases:
             self._heartbeat.beat_now()
@@ -367,6 +375,31 @@ class Worker:
             self._release = child.release
             agents = [agent["name"] for agent in child.agents]
             self._run_in_background(add_deploy(child.release, agents))
+            self._try_held_tasks(child)
+
+    def _try_held_tasks(self, child: ChildProcess) -> None:
+        """Begins to try all held tasks with the code that a child has loaded."""
+        if self._held_loop is not None:
+            self._held_loop.cancel()
+        self._held_tasks = HeldTasks(
+            self._engine,
+            self._name,
+            {"queues": child.queues, "agents": child.agents, "release": child.release},
+            started_ms=self._joined_ms,
+            pause_s=2 * self._settings.beat_s,
+            on_offers=self._claim_held,
+        )
+        self._held_loop = self._loops.keep_running(self._held_tasks.run)
+
+    def _claim_held(self) -> None:
+        """Has the children claim now, since no wake-up announces the offers to a single worker."""
+        children = self._child_pool.children
+        if self._settings.burst:
+            self._burst.restart(children)
+            return
+        for child in children:
+            if child.phase is ChildPhase.SERVING:
+                child.send({"do": "claim"})
 
     def _watch_listeners(self, child: ChildProcess, ready: Message) -> None:
         """Starts the heartbeats for the consumer groups of a child's listeners, if it has any."""
@@ -426,6 +459,7 @@ class Worker:
         shown = ", ".join(map(os.path.basename, changed[:CHANGED_FILES_SHOWN]))
         others = " and others" if len(changed) > CHANGED_FILES_SHOWN else ""
         _log.info("reload: %s%s changed", shown, others)
+        self._release = ""  # the new code tries the held tasks, even if `--release` names both
         await self._child_pool.replace_all()
 
     def _ping_children(self, ping_id: str) -> None:

@@ -604,7 +604,10 @@ local function get_limits()
   -- Ends a claim with an OUTCOME. `units` is what the run has really cost, or nil.
   function limits.end_claim(task, kind, units)
     if units then limits.book(task, task.fence, units) end
-    local keep_paid = kind == OUTCOME.RELEASE or kind == OUTCOME.SUSPEND or kind == OUTCOME.REROUTE
+    local keep_paid = kind == OUTCOME.RELEASE
+      or kind == OUTCOME.SUSPEND
+      or kind == OUTCOME.REROUTE
+      or kind == OUTCOME.HOLD
     if keep_paid then limits.keep_paid(task) end
     limits.release(task, keep_paid)
   end

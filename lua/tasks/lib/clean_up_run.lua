@@ -81,6 +81,7 @@ function clean_up_run.after_run(task, kind)
     .. OUTCOME.SNOOZE
     .. OUTCOME.RATE_LIMITED
     .. OUTCOME.REROUTE
+    .. OUTCOME.HOLD
     .. OUTCOME.RELEASE
   if string.find(UNFINISHED, kind, 1, true) then return kind end
   clean_up_run.finish(task, true)

@@ -204,6 +204,11 @@ local function notify_clients(task, text, outcome)
   if has_flag(task, FLAG.HAS_OUTPUT) then wake_readers(task.id) end
 end
 
+local function get_hold()
+  --- @include tasks/lib/hold
+  return hold
+end
+
 -- Ends a task as succeeded, failed or cancelled. `outcome` is the result or error as JSON, and
 -- `detail` goes into the event. The caller has removed the task from where it was (its lease, its
 -- ready list or ZSET due), and has changed nothing else.
@@ -214,6 +219,7 @@ local function end_task(task, state, outcome, detail)
   local is_skipped = false
   if not is_plain then
     if has_flag(task, FLAG.HAS_PLACE) then get_limits().order().leave(task) end
+    if has_flag(task, FLAG.HELD) then get_hold().leave(task) end
     mark_if_unstarted(task)
     -- These come before the change of state, since they measure how long the task ran.
     local is_first_end = note_for_dependents(task, outcome)

@@ -336,18 +336,29 @@ local function get_preference(...)
   return load_preference(...)
 end
 
--- Takes the tasks that were rerouted to the claimant's code. Returns whether there may be more.
-local function take_rerouted(choice, key)
-  if redis.call('EXISTS', key) == 0 then return false end
-  local rerouted, has_more
-  rerouted, has_more, bytes_left = get_reroute().take(key, choice.want, bytes_left)
-  for _, task in ipairs(rerouted) do
+-- Adds tasks to a choice that were taken without a ready list. Returns `has_more`.
+local function choose_offered(choice, tasks, has_more, room_bytes)
+  bytes_left = room_bytes
+  for _, task in ipairs(tasks) do
     if get_admission().admit(task, task.id) == true then
       table.insert(choice.tasks, task)
       choice.seen[task.id] = true
     end
   end
   return has_more
+end
+
+-- Takes the tasks that were rerouted to the claimant's code. Returns whether there may be more.
+local function take_rerouted(choice, key)
+  if redis.call('EXISTS', key) == 0 then return false end
+  return choose_offered(choice, get_reroute().take(key, choice.want, bytes_left))
+end
+
+-- Takes the held tasks that the claimant's worker has yet to try. Returns whether there may be more.
+local function take_held(choice, key)
+  if redis.call('EXISTS', key) == 0 then return false end
+  local amount = choice.want - #choice.tasks
+  return choose_offered(choice, get_reroute().take_held(key, amount, bytes_left))
 end
 
 -- Returns whether a choice has all its tasks, or has searched as much as one call may.
@@ -377,8 +388,8 @@ local function take_from_queue(choice, queue, served, preference)
 end
 
 -- Returns whether the shard is read-only, whether better agents get a head start, and whether there
--- are limits, pauses or rerouted tasks. Usually one command tells that none of this is so.
-local function read_rare_keys(reroute_key)
+-- are limits, pauses or offered tasks. Usually one command tells that none of this is so.
+local function read_rare_keys(reroute_key, offers_key)
   local root = KEYS[1]
   local count = redis.call(
     'EXISTS',
@@ -386,6 +397,7 @@ local function read_rare_keys(reroute_key)
     root .. 'limits',
     root .. 'pauses',
     reroute_key,
+    offers_key,
     root .. 'claim-preference'
   )
   if count == 0 then return false, false, false end
@@ -398,13 +410,15 @@ end
 -- tasks, `more` as in tasks/claim, and `next_due` or an earlier time at which to ask again.
 local function choose_tasks(queues, served, want, claimant, next_due)
   local reroute_key = KEYS[1] .. 'reroute:' .. (string.match(served, '^ #(%x+)') or '')
+  local worker = string.match(claimant, '^[^/:]*')
+  local offers_key = KEYS[1] .. 'held-offers:' .. worker
   is_outside_claim = not is_worker_child(claimant)
   local is_read_only, has_preference
-  is_read_only, has_preference, limits_exist = read_rare_keys(reroute_key)
+  is_read_only, has_preference, limits_exist = read_rare_keys(reroute_key, offers_key)
   local due_or_never = next_due or math.huge
   -- The end of read-only mode wakes nobody, so the caller has to ask again every second.
   if is_read_only then return {}, -1, math.min(due_or_never, now + 1000) end
-  local preference = has_preference and get_preference(string.match(claimant, '^[^/:]*'), serves)
+  local preference = has_preference and get_preference(worker, serves)
 
   local choice = {
     want = want,
@@ -414,11 +428,12 @@ local function choose_tasks(queues, served, want, claimant, next_due)
     lookups_left = 2000, -- the unit is reading one name from a queue's index of lists
   }
   local has_more_rerouted = limits_exist and take_rerouted(choice, reroute_key)
+  local has_more_held = limits_exist and take_held(choice, offers_key)
   for queue in string.gmatch(queues, '[^ ]+') do
     take_from_queue(choice, queue, served, preference)
   end
   if fairness_module then fairness_module.return_unused_turns() end
-  local may_have_more = is_choice_full(choice) or has_more_rerouted
+  local may_have_more = is_choice_full(choice) or has_more_rerouted or has_more_held
   local tasks = choice.tasks
   if limits_exist then tasks = get_admission().remaining(tasks) end
 

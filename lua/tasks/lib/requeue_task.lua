@@ -106,6 +106,7 @@ local function requeue_task(task, changes)
     redis.call('ZREM', KEYS[1] .. 'dead', task.id)
     on_task_keys(task.id, 'PERSIST')
   end
+  if has_flag(task, FLAG.HELD) then get_hold().leave(task) end
   get_task_runs().revoke_end(task)
   change_options(task, changes)
   task.state = STATE.READY

@@ -5,6 +5,8 @@ The task is scheduled, and also a member of ZSET reroute:<code version>, with th
 ZSET due. Claimants of that version take it from there at once. If none does, it becomes ready for
 all when it is due. So the ZSET is only a hint: a member whose scores differ is out of date, and the
 key expires.
+
+A held task (tasks/lib/hold) is taken in the same way, from the offers to a single worker.
 ]]
 --- @include lib/clock
 --- @include lib/event
@@ -31,6 +33,22 @@ function reroute.offer(task, delay_ms, body)
   redis.call('PEXPIRE', KEYS[1] .. 'marker:' .. task.queue .. ':' .. route, delay_ms + KEPT_MS)
 end
 
+local function may_take(task)
+  return task.state == STATE.SCHEDULED and not get_queue_settings(task.queue).paused
+end
+
+local function take_scheduled(task)
+  task.state = STATE.READY
+  task.version = task.version + 1
+  task.since = now
+  redis.call('ZREM', KEYS[1] .. 'due', task.id)
+  redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
+  change_counter(task.queue, 'scheduled', -1)
+  change_counter(task.queue, 'ready', 1)
+  add_event(task.id, 'ready', task)
+  return task
+end
+
 -- Makes up to `amount` tasks ready, without a list. Returns them, whether the key may hold more,
 -- and the bytes left.
 function reroute.take(key, amount, room_bytes)
@@ -42,18 +60,33 @@ function reroute.take(key, amount, room_bytes)
     redis.call('ZREM', key, id)
     local task = tonumber(redis.call('ZSCORE', KEYS[1] .. 'due', id)) == tonumber(offers[i + 1])
       and load_record(id)
-    if task and task.state == STATE.SCHEDULED and not get_queue_settings(task.queue).paused then
+    if task and may_take(task) then
       room_bytes = room_bytes - task_bytes(task)
-      task.state = STATE.READY
-      task.version = task.version + 1
-      task.since = now
-      redis.call('ZREM', KEYS[1] .. 'due', id)
-      redis.call('SET', KEYS[1] .. 't:' .. id, format_record(task))
-      change_counter(task.queue, 'scheduled', -1)
-      change_counter(task.queue, 'ready', 1)
-      add_event(id, 'ready', task)
-      tasks[#tasks + 1] = task
+      tasks[#tasks + 1] = take_scheduled(task)
     end
   end
   return tasks, #offers == 2 * amount or room_bytes <= 0, room_bytes
+end
+
+-- The same for held tasks. An offer stays until the worker has held the task again, because a
+-- limit may yet give the task to another worker.
+function reroute.take_held(key, amount, room_bytes)
+  local PAGE = 25
+  local tasks = {}
+  local has_dropped = false
+  for _, id in ipairs(redis.call('ZRANGE', key, 0, PAGE - 1)) do
+    if #tasks == amount or room_bytes <= 0 then return tasks, true, room_bytes end
+    local task = load_record(id)
+    if task and has_flag(task, FLAG.HELD) then
+      redis.call('ZADD', key, now, id) -- to the back, so that it is not in the way of the others
+      if may_take(task) then
+        room_bytes = room_bytes - task_bytes(task)
+        tasks[#tasks + 1] = take_scheduled(task)
+      end
+    else
+      redis.call('ZREM', key, id)
+      has_dropped = true
+    end
+  end
+  return tasks, has_dropped or #tasks > 0, room_bytes
 end

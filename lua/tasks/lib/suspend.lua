@@ -215,6 +215,7 @@ local function make_waits()
       status = string.find(outcome, '^{"error"') and 'failed' or 'succeeded',
       parallel = wait.parallel,
       after = wait.after,
+      optional = wait.optional,
       ended_ms = now,
     })
     append_entries(task.id, { header .. '\n' .. outcome }, 1)

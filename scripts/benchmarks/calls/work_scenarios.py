@@ -26,7 +26,7 @@ from coordq.work.claims.calls import list_external_claims
 from coordq.work.tasks.audit import calls as audit
 from coordq.work.tasks.audit.api import Audit
 from coordq.work.tasks.blobs.api import SWEEP_PAGE
-from coordq.work.tasks.calls import heartbeat
+from coordq.work.tasks.calls import heartbeat, held
 from coordq.work.tasks.calls.budgets import set_cap
 from coordq.work.tasks.calls.code_versions import (
     add_deploy,
@@ -221,6 +221,8 @@ async def lost_workers(run: ScenarioRun) -> None:
     request = heartbeat.HeartbeatRequest(run.name, tuple(claim.key for claim in claims), b"{}")
     await run.call(heartbeat.heartbeat(0, request))
     await run.call(start_suspect(claims[0].key))
+    await run.call(held.end_hold(claims[0].key))
+    await run.call(held.offer_held(0, run.name, "-", 0, [claim.id for claim in claims[:100]]))
     await run.call(
         heartbeat.release(0, [claim.key for claim in claims[:SMALL_PAGE]], claimants=[me])
     )

@@ -10,7 +10,7 @@ from chaos.history.history import History
 from coordq.work.tasks.events.model import Event
 
 ENDS: Final = frozenset({"succeeded", "failed", "cancelled", "skipped"})
-OUTCOMES: Final = frozenset({"succeeded", "retrying", "snoozed", "suspended", "rerouted"})
+OUTCOMES: Final = frozenset({"succeeded", "retrying", "snoozed", "suspended", "rerouted", "held"})
 """Written by a finish, with the fence of the claim that it commits."""
 RELEASES: Final = frozenset({"released", "crashed", "lease-expired"})
 OTHER_TRANSITIONS: Final = frozenset(

@@ -8,10 +8,12 @@ from coordq.engine.call import Call
 from coordq.work.flows.status import causes
 from coordq.work.flows.status.calls import cleanup
 from coordq.work.tasks.calls import approvals_and_signals, task_data
+from coordq.work.tasks.calls import held as held_calls
 from coordq.work.tasks.calls.approvals_and_signals import SignalResult
 from coordq.work.tasks.calls.approvals_and_signals import resolve_approval as answering
 from coordq.work.tasks.calls.approvals_and_signals import send_signal as signalling
-from coordq.work.tasks.calls.finish import finish
+from coordq.work.tasks.calls.claim import ClaimRequest, claim
+from coordq.work.tasks.calls.finish import TaskOutcome, finish
 from coordq.work.tasks.calls.task_data import checkpoint as checkpointing
 from coordq.work.tasks.calls.task_data import get_checkpoints as reading
 from coordq.work.tasks.journal import calls as journal
@@ -55,6 +57,35 @@ def start_suspect(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert shard.task(held.id).version == held.version
 
     return task_data.start_suspect(held.key), check
+
+
+@case
+def end_hold(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The task runs, and is no longer held."""
+    shard.enqueue()
+    first = shard.claim_only()
+    shard.finish(TaskOutcome("hold", first.id, first.fence, b'{"reason":"journal-mismatch"}'))
+    shard.run(held_calls.offer_held(0, "other", "2", 0, [first.id]))
+    (second,) = shard.run(claim(0, ClaimRequest("other/0:a", "1", 1, "default", " job "))).claims
+
+    def check(has_claim: Any) -> None:
+        task = shard.task(first.id)
+        assert (has_claim, task.state, task.held, task.error) == (True, "running", False, None)
+
+    return held_calls.end_hold(second.key), check
+
+
+@case
+def offer_held(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The worker has one offer."""
+    shard.enqueue()
+    first = shard.claim_only()
+    shard.finish(TaskOutcome("hold", first.id, first.fence, b'{"reason":"journal-mismatch"}'))
+
+    def check(offers: Any) -> None:
+        assert offers == 1
+
+    return held_calls.offer_held(0, "other", "2", 0, [first.id]), check
 
 
 @case

@@ -224,12 +224,13 @@ def test_long_keys_are_told_apart_by_their_ends(client: Client) -> None:
     """A key may be made from a URL."""
 
     async def handler(ctx: Context) -> list[str]:
-        for end in "ab"[:: -1 if calls else 1]:
-            assert await ctx.step("x" * 5000 + end, pay, end) == end
+        ends = "ab"[:: -1 if calls else 1]
+        results = await asyncio.gather(*[ctx.step("x" * 5000 + end, pay, end) for end in ends])
+        assert results == list(ends)
         await ctx.sleep(0.01)
         return calls
 
-    assert start(client, handler).result(30) == ["a", "b"]
+    assert sorted(start(client, handler).result(30)) == ["a", "b"]
 
 
 def test_an_error_lets_the_running_steps_finish(client: Client) -> None:

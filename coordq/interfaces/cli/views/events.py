@@ -131,6 +131,7 @@ _SENTENCES: Final[dict[str, Callable[[Event], str]]] = {
     "retrying": lambda event: _after_delay(event, "failed, retried"),
     "snoozed": lambda event: _after_delay(event, "postponed by its handler, continues"),
     "rerouted": lambda _: "its arguments do not fit: left to another version of the code",
+    "held": lambda _: "the code does not fit its journal: held",
     "continued": lambda _: "continues as new: ready",
     "released": lambda event: _by_worker(
         event, "released by {worker}, the attempt does not count: ready"

@@ -8,6 +8,7 @@ only whether and when a task is suspended, and never an outcome.
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import gc
 import sys
 import threading
@@ -16,6 +17,8 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType, MethodType
 from typing import Any, Final
+
+from coordq.base.blocking_waits import current_claims
 
 _CALLERS_OF_HANDLERS: Final = {
     "coordq.work.worker.executor.executor.Executor._outcome",
@@ -28,6 +31,7 @@ _WAIT: Final = "coordq.work.handlers.replay.waits."
 _SLEEP: Final = "asyncio.tasks.sleep"
 _SYNCHRONISATION: Final = ("asyncio.locks.", "asyncio.queues.")
 _BLOCKED_THREAD: Final = ("threading.", "queue.", "selectors.", "asyncio.")
+_IDLE_THREAD: Final = (*_BLOCKED_THREAD, "concurrent.futures.", "coordq.", "redis.")
 _ASYNC_LIBRARIES: Final = ("asyncio.", "anyio.", "async_timeout")
 _NESTED_MANAGERS_MAX: Final = 5
 
@@ -259,3 +263,38 @@ def _parts_of(future: object) -> list[Any]:
             cells = dict(zip(callback.__code__.co_freevars, callback.__closure__, strict=True))
             return [cells["inner"].cell_contents]
     return list(getattr(future, "_children", ()))
+
+
+def has_busy_task(claim: object, waiting: Collection[object]) -> bool:
+    """Returns whether an asyncio task of a run works outside steps. Call it from a callback.
+
+    Args:
+        claim: The claim of the run. It finds the tasks that the handler does not await yet, too.
+        waiting: The asyncio tasks that are in a call of the context.
+    """
+    search = _Search(waiting)
+    for task in asyncio.all_tasks():
+        frames = [_name(frame) for _, frame in stack_of(task)]
+        # The worker's own tasks inherit the context of the handler that has first needed them.
+        is_of_handler = any(not name.startswith("coordq.") for name in frames[:1])
+        is_of_handler |= not _CALLERS_OF_HANDLERS.isdisjoint(frames)
+        if is_of_handler and claim in _claims_of(task) and search.visit(task).is_busy:
+            return True
+    return False
+
+
+def _claims_of(task: asyncio.Task[Any]) -> Collection[object]:
+    # Before Python 3.12, a task has no `get_context`.
+    contexts = [value for value in gc.get_referents(task) if isinstance(value, contextvars.Context)]
+    return contexts[0].get(current_claims, ()) if contexts else ()
+
+
+def has_busy_thread(main_thread: threading.Thread | None) -> bool:
+    """Returns whether a thread works outside coordq. Nothing tells to which run it belongs."""
+    frames = sys._current_frames()  # noqa: SLF001 - it is documented
+    others = set(threading.enumerate()) - {threading.main_thread()}
+    for thread in filter(None, {main_thread, *others}):
+        innermost = frames.get(thread.ident or 0)
+        if innermost is not None and not _name(innermost).startswith(_IDLE_THREAD):
+            return True
+    return False

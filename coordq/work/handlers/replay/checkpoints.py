@@ -80,7 +80,7 @@ class Checkpoints:
         """Counts a call, and returns its occurrence. Raises InvalidInput (ambiguous-key)."""
         if inside is not None:
             return inside.occurrences.count(subject, method, key)
-        if self.state_was_read and _hash(subject) in self._before_checkpoint:
+        if self.may_skip(subject):
             raise ambiguous_key(
                 method,
                 key,
@@ -98,6 +98,10 @@ class Checkpoints:
     def completed(self, subject: str) -> None:
         """Notes that a call has ended, so that the next checkpoint may let runs skip it."""
         self._completed.add(subject)
+
+    def may_skip(self, subject: str) -> bool:
+        """Returns whether the handler has read a checkpoint that came after such a call."""
+        return self.state_was_read and _hash(subject) in self._before_checkpoint
 
     def has_completed(self, subject: str) -> bool:
         """Returns whether such a call has ended in this run, or before its checkpoint."""

@@ -15,9 +15,13 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
+from coordq.work.handlers.replay.identity import running_task
 from coordq.work.tasks.journal.model import Entry
+
+if TYPE_CHECKING:
+    from coordq.work.handlers.replay.scope import DurableCall
 
 ROUNDS: Final = 20
 """An outcome needs two rounds to pass through each asyncio task around its call."""
@@ -33,23 +37,26 @@ class OutcomeTurn:
     """The place of one outcome in the order. It holds back later ones until it is over."""
 
     number: int
+    call: DurableCall | None = field(default=None, compare=False)
+    task: object = field(default=None, compare=False)
+    """The asyncio task that waits for it."""
     has_come: asyncio.Future[None] | None = field(default=None, compare=False)
     """None until the call waits for its turn."""
     is_over: bool = field(default=False, compare=False)
 
 
 class OutcomeOrder:
-    """The order of the calls of a handler, or of those inside one step.
+    """The order of the calls inside one step. `HandlerOrder` is that of the handler's own calls.
 
     Args:
-        expected: The stored outcomes of parallel calls, by ascending number.
-        skipped_until: Returns the number up to which the handler is known to skip its calls.
+        expected: The stored outcomes that later ones have to wait for, by ascending number.
+        is_skipped: Returns whether the handler is known to skip the call of an entry.
     """
 
-    def __init__(self, expected: Iterable[Entry], skipped_until: Callable[[], int]) -> None:
+    def __init__(self, expected: Iterable[Entry], is_skipped: Callable[[Entry], bool]) -> None:
         self._expected = deque(expected)
-        self._skipped_until = skipped_until
-        self._reserved: set[int] = set()
+        self._is_skipped = is_skipped
+        self._asked: set[str] = set()
         self._turns: list[OutcomeTurn] = []
         """A heap."""
         self._settling: list[asyncio.Future[None]] = []
@@ -58,11 +65,14 @@ class OutcomeOrder:
         self.given_up = ""
         """The call for which the replay has waited in vain, if any."""
 
-    def reserve(self, number: int) -> OutcomeTurn:
-        """Returns the turn of the outcome with this number. Call `release` with it in any case."""
-        turn = OutcomeTurn(number)
+    def note_call(self, call: DurableCall) -> None:
+        """Notes that the handler has come to a call, whether it is replayed or new."""
         if self._expected:
-            self._reserved.add(number)
+            self._asked.add(call.name)
+
+    def reserve(self, number: int, call: DurableCall | None = None) -> OutcomeTurn:
+        """Returns the turn of the outcome with this number. Call `release` with it in any case."""
+        turn = OutcomeTurn(number, call)
         heapq.heappush(self._turns, turn)
         return turn
 
@@ -70,13 +80,17 @@ class OutcomeOrder:
         """Returns an earlier outcome whose call the handler has yet to make."""
         while self._expected:
             entry = self._expected[0]
-            if entry.number not in self._reserved and entry.number > self._skipped_until():
+            if self._is_unread(entry):
                 return entry if entry.number < turn.number else None
             self._expected.popleft()
         return None
 
+    def _is_unread(self, entry: Entry) -> bool:
+        return entry.call not in self._asked and not self._is_skipped(entry)
+
     async def wait(self, turn: OutcomeTurn) -> None:
         """Returns when the handler has had all earlier outcomes, and time to react to them."""
+        turn.task = running_task()
         turn.has_come = asyncio.get_running_loop().create_future()
         self._count_rounds()
         await turn.has_come
@@ -124,22 +138,37 @@ class OutcomeOrder:
         if missing is None:
             self._stop_patience()
             turn.has_come.set_result(None)
-        elif self._patience is None:
-            loop = asyncio.get_running_loop()
-            self._patience = loop.call_later(PATIENCE_S, self._give_up, missing)
+        else:
+            self._wait_for_call(missing, turn)
 
-    def _give_up(self, missing: Entry) -> None:
+    def _wait_for_call(self, missing: Entry, turn: OutcomeTurn) -> None:
+        """Gives the handler time to come to the entry that holds up a turn."""
+        if self._patience is None:
+            loop = asyncio.get_running_loop()
+            self._patience = loop.call_later(PATIENCE_S, self._end_patience, missing, turn)
+
+    def _end_patience(self, missing: Entry, turn: OutcomeTurn) -> None:
+        self._patience = None
+        if not turn.is_over and self.missing_before(turn) is missing:
+            self._give_up(missing, turn)
+        self._count_rounds()
+
+    def _give_up(self, missing: Entry, turn: OutcomeTurn) -> None:
         _log.warning(
             "the replay goes on without the %s, since the handler has not come to it within %g s. "
-            "That is expected if a deploy has removed it. Otherwise move slow work into steps, and "
-            "give asyncio.as_completed tasks, since it starts coroutines in a random order",
+            "That is expected if it answered an error, or if a step's body has changed. Otherwise "
+            "move slow work into steps, and give asyncio.as_completed tasks, since it starts "
+            "coroutines in a random order",
             missing.call,
             PATIENCE_S,
         )
-        self._patience = None
         self.given_up = missing.call
-        self._expected.clear()  # or each removed call would cost that time
-        self._count_rounds()
+        # All at once, or each removed call would cost that time.
+        self._expected = deque(filter(self._is_required, self._expected))
+
+    def _is_required(self, entry: Entry) -> bool:
+        """Returns False, since the body of a step may differ between its attempts."""
+        return False
 
     def _stop_patience(self) -> None:
         if self._patience is not None:

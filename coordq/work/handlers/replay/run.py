@@ -10,12 +10,16 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet
 
+from pydantic_core import to_json
+
 from coordq.base import clock
 from coordq.base.json_fields import read_json
 from coordq.errors import PayloadTooLarge
 from coordq.work.handlers.replay.cancellation import RunCancellation
 from coordq.work.handlers.replay.clean_up import CleanUp, InnerCleanUps
+from coordq.work.handlers.replay.handler_order import HandlerOrder
 from coordq.work.handlers.replay.identity import running_task
+from coordq.work.handlers.replay.order import OutcomeOrder
 from coordq.work.handlers.replay.output import OutputWriter
 from coordq.work.handlers.replay.scope import DurableCall, Scope
 from coordq.work.handlers.replay.spawns import Spawns
@@ -24,7 +28,7 @@ from coordq.work.handlers.replay.waits import Waits
 from coordq.work.handlers.replay.writer import RunWriter
 from coordq.work.tasks.control_exceptions import StepRetry, Suspended
 from coordq.work.tasks.journal.history import JournalHistory
-from coordq.work.tasks.journal.model import ENTRIES_MAX, Entry
+from coordq.work.tasks.journal.model import ENTRIES_MAX, PATCH, STEP, Entry
 
 if TYPE_CHECKING:
     from coordq.work.handlers.context_protocols import ContextBackendProtocol
@@ -77,7 +81,12 @@ class DurableRun:
         self.requested_arguments: bytes | None = None
         """Set by that call itself, whose exception may get lost in a branch."""
         self._ignored_ends = 0
-        self.scope = self.new_scope("", main_task)
+        self._is_held: bool = getattr(claim, "is_held", False)
+        self._patches = {name: read_json(one.body) for name, one in self.history.patches.items()}
+        self._replayed_checkpoint: tuple[bytes, int] | None = None
+        """The last checkpoint that the handler has made during the replay, and its position."""
+        self.order = HandlerOrder(self)
+        self.scope = Scope(self, "", main_task or main_thread, self.order)
         """The calls outside steps."""
         self.output = OutputWriter(self)
         self.steps = Steps(self)
@@ -85,12 +94,19 @@ class DurableRun:
         self.waits = Waits(self)
 
     def new_scope(self, step_id: str, main: object = None) -> Scope:
-        """Returns the scope for the calls inside a step, or for those of the handler."""
-        return Scope(self, step_id, main, self._parallel_outcomes.pop(step_id, ()))
+        """Returns the scope for the calls inside a step, or for those that follow the handler."""
+        order = OutcomeOrder(self._parallel_outcomes.pop(step_id, ()), self.is_skipped)
+        return Scope(self, step_id, main, order)
 
     def skipped_until(self) -> int:
         """Returns the number of the last entry whose call this run need not come to."""
         return max(self.checkpoints.skipped_entries, self.history.started_over_at)
+
+    def is_skipped(self, entry: Entry) -> bool:
+        """Returns whether this run need not come to the call of an entry."""
+        if entry.number > self.history.length:  # an open wait, which has no place in the journal
+            return self.checkpoints.may_skip(entry.id.rpartition("#")[0])
+        return entry.number <= self.skipped_until()
 
     @property
     def ended_by(self) -> Suspended | None:
@@ -102,6 +118,35 @@ class DurableRun:
     def fail(self, error: Exception) -> None:
         """Makes the run fail even if the handler catches `error`, which hides a stored outcome."""
         self._fatal_error = error
+
+    async def before_new_call(self, call: DurableCall) -> None:
+        """Completes the replay. It closes the run if the code does not fit the journal."""
+        if call.is_after_stop or call.scope.is_closed:
+            return
+        if not self.order.is_caught_up:
+            await self.order.catch_up(call)
+        if self.scope.is_closed:
+            return
+        if self._replayed_checkpoint is not None:
+            body, entries = self._replayed_checkpoint
+            await self.replace_checkpoint(body, entries=entries)
+        # The end of the run would tell Redis too, but a step may take hours. The inside of a step
+        # that has begun before has yet to be replayed.
+        if self._is_held and call.kind == STEP and not self.order.has_inner_calls(call):
+            self._is_held = False
+            await self.backend.end_hold(self.claim)
+
+    async def patched(self, name: str) -> bool:
+        """Returns whether the run takes the new path of a patch. See `Context.patched`."""
+        if name not in self._patches:
+            is_new_place = await self.order.is_at_end()
+            if self.scope.is_closed:
+                raise await self.scope.unwind()
+            if name not in self._patches:  # another branch may have asked meanwhile
+                self._patches[name] = is_new_place
+                self.writer.add(Entry(PATCH, name, body=to_json(is_new_place)))
+        await self.writer.flush()
+        return bool(self._patches[name])
 
     def check_may_start(self, call: DurableCall) -> None:
         """Raises if the run must not start a new call."""
@@ -126,12 +171,24 @@ class DurableRun:
         self.inner_clean_ups.end_all(self.scope)
         await self.scope.go_on()
         await self.spawns.replace_lost_children()  # likewise their spawns
-        await self.replace_checkpoint(self.checkpoints.with_completed(state))
+        body = self.checkpoints.with_completed(state)
+        if unread := self.order.first_unread():
+            # An earlier run has come further. Its checkpoint stays until this code is known to fit.
+            self._replayed_checkpoint = body, unread.number - 1
+        else:
+            await self.replace_checkpoint(body)
         self.checkpoints.set_state(read_json(state))  # as a later run will find it
 
-    async def replace_checkpoint(self, body: bytes) -> None:
-        """Stores a checkpoint in the format of `checkpoints.py`."""
-        await self.writer.write(lambda label: self.backend.checkpoint(self.claim, label, body))
+    async def replace_checkpoint(self, body: bytes, *, entries: int | None = None) -> None:
+        """Stores a checkpoint in the format of `checkpoints.py`.
+
+        Args:
+            body: The checkpoint.
+            entries: How many entries of the journal come before it. Defaults to all.
+        """
+        self._replayed_checkpoint = None
+        save = self.backend.checkpoint
+        await self.writer.write(lambda label: save(self.claim, label, body, entries))
 
     async def on_return(self) -> None:
         """Completes a run whose handler has returned. Raises if its result must not count."""
@@ -179,8 +236,8 @@ class DurableRun:
 
 
 def _parallel_outcomes(history: JournalHistory) -> dict[str, list[Entry]]:
-    """Returns the outcomes of parallel calls in their order, by the step that made the calls."""
-    parallel = [entry for entry in history.outcomes.values() if entry.parallel]
+    """Returns the outcomes of parallel calls inside steps in their order, by the outer step."""
+    parallel = [entry for entry in history.outcomes.values() if entry.parallel and entry.parent]
     by_step = defaultdict(list)
     for entry in sorted(parallel, key=lambda entry: entry.number):
         by_step[entry.parent].append(entry)

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
@@ -22,7 +22,7 @@ from pydantic_core import to_json
 
 from coordq.base import clock
 from coordq.work.handlers.replay import outer_errors
-from coordq.work.handlers.replay.final_errors import mark_replayed
+from coordq.work.handlers.replay.final_errors import is_replayed, mark_replayed
 from coordq.work.handlers.replay.identity import ambiguous_key, running_task
 from coordq.work.handlers.replay.order import OutcomeOrder, OutcomeTurn
 from coordq.work.handlers.replay.stored_exceptions import dump_exception, load_exception
@@ -69,6 +69,12 @@ class DurableCall:
             return outer_errors.around_thread(run.main_thread)
         return outer_errors.around_task(self.caller, run.main_task)
 
+    @property
+    def outside_error(self) -> BaseException | None:
+        """The error that the call answers, unless later runs get that error from the journal."""
+        handled = (self.handling, self.scope.outside_error, *self.outer.errors)
+        return next((one for one in handled if one is not None and not is_replayed(one)), None)
+
     def entry(self, status: str, body: bytes = b"null") -> Entry:
         """Returns an entry for an outcome of this call."""
         # A slow call is alone at its end, although others have ended while it ran.
@@ -80,6 +86,7 @@ class DurableCall:
             parent=self.scope.step_id,
             parallel=was_overtaken or not self.scope.is_alone(self),
             after=self.after,
+            optional=self.outside_error is not None,
             body=body,
         )
 
@@ -90,18 +97,18 @@ class Scope:
     Args:
         step_id: The id of that step; "" for the handler.
         main: The asyncio task or thread that is no branch. Defaults to that of the first call.
-        expected: The stored outcomes of its parallel calls.
+        order: Knows the stored outcomes that its calls have to wait for.
     """
 
-    def __init__(
-        self, run: DurableRun, step_id: str, main: object, expected: Iterable[Entry]
-    ) -> None:
+    def __init__(self, run: DurableRun, step_id: str, main: object, order: OutcomeOrder) -> None:
         self.run = run
         self.step_id = step_id
         self.main = main
         self.handling: BaseException | None = None
         """The error in whose `except` or `finally` block its step was called."""
-        self.order = OutcomeOrder(expected, run.skipped_until)
+        self.outside_error: BaseException | None = None
+        """That of its step, see `DurableCall.outside_error`."""
+        self.order = order
         self.open_calls: set[DurableCall] = set()
         self.running: set[DurableCall] = set()
         """The steps that have started, and whose outcome is not stored yet."""
@@ -133,6 +140,7 @@ class Scope:
                 self._branches.add(task)
                 task.add_done_callback(self._branches.discard)
         self.open_calls.add(call)
+        self.order.note_call(call)
         self.run.clean_up.note_call(call)
         self.run.inner_clean_ups.note_call(call)
         if self.order.given_up:
@@ -155,7 +163,7 @@ class Scope:
         entry = call.stored = self.run.history.outcomes.get(call.name)
         if entry is None:
             return None
-        call.turn = self.order.reserve(entry.number)
+        call.turn = self.order.reserve(entry.number, call)
         if entry.status == CANCELLED:
             await self._await_cancellation(call, float(entry.body))
             return None
@@ -178,6 +186,7 @@ class Scope:
             call: An open call.
             check: Raises if the call may not start, as when a budget is used up.
         """
+        await self.run.before_new_call(call)
         await self.run.cancellation.before_start(call)
         if not self.is_alone(call):
             # An error that was just delivered may yet end the handler, and then stays unhandled.
@@ -287,7 +296,7 @@ class Scope:
         self._is_out_of_order |= call.name == self.order.given_up  # so no deploy has removed it
         key, _, occurrence = call.id.rpartition("#")
         stored = self.run.history.outcomes.get(f"{STEP} {key}#1")
-        is_repeated = call.kind == STEP and occurrence != "1" and not call.is_in_branch
+        is_repeated = call.kind == STEP and occurrence != "1"
         if is_repeated and stored is not None and stored.parallel:
             self._repeated_key = key
         if self._is_out_of_order and self._repeated_key:
@@ -313,6 +322,8 @@ class Scope:
         """Waits for the handler to cancel a call again. It returns if the handler has changed."""
         assert call.turn is not None
         await self.order.wait(call.turn)
+        if self.ended_by is not None:
+            raise await self.unwind()
         await asyncio.sleep(after_s + CANCEL_MARGIN_S)
         task = running_task()
         if task is not None and task.cancelling():
@@ -338,10 +349,15 @@ class Scope:
         self.is_closed = True
         await self.wait_until(lambda: not self.running)
 
-    async def end_with(self, reason: Suspended) -> BaseException:
-        """Ends the scope for a wait or a retry, and returns what the call has to raise."""
+    def close_for(self, reason: Suspended) -> None:
+        """Refuses further calls, unless another reason has done that already."""
         if not self.is_closed:
             self.ended_by = reason
+            self.is_closed = True
+
+    async def end_with(self, reason: Suspended) -> BaseException:
+        """Ends the scope for a wait or a retry, and returns what the call has to raise."""
+        self.close_for(reason)
         return await self.unwind()
 
     async def unwind(self) -> BaseException:

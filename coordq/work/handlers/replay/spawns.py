@@ -20,7 +20,7 @@ from pydantic_core import from_json
 from coordq.base.ids import shard_of
 from coordq.errors import CoordqError
 from coordq.work.handlers.replay.scope import DurableCall
-from coordq.work.handlers.spawn import key_reused, spawn_digest
+from coordq.work.handlers.spawn import spawn_digest
 from coordq.work.tasks.journal.model import SPAWN, SUCCEEDED, Entry, WriteLabel
 
 if TYPE_CHECKING:
@@ -58,8 +58,11 @@ class Spawns:
         scope.open(call)
         try:
             is_unconfirmed = call.name in self._run.history.unconfirmed_spawns
-            confirm = partial(self._confirm, child) if is_unconfirmed else None
+            is_changed = self._is_changed(call, child)
+            confirm = partial(self._confirm, child) if is_unconfirmed and not is_changed else None
             entry = await scope.replay(call, confirm)
+            if entry is not None and is_changed and call.name not in self._run.history.passed_over:
+                raise await self._run.order.stop_at_misfit(call, entry)  # noqa: TRY301 - closed below
             if entry is None:
                 task_id = await self._create(call, child)
             else:
@@ -73,13 +76,16 @@ class Spawns:
         scope.close(call)
         return task_id
 
+    def _is_changed(self, call: DurableCall, child: SpawnRequest) -> bool:
+        """Returns whether an earlier run has made this call for another task or other arguments."""
+        entry = self._run.history.outcomes.get(call.name)
+        if entry is None or entry.status != SUCCEEDED:
+            return False
+        return bool(from_json(entry.body)["digest"] != spawn_digest(child))
+
     def _replay(self, child: SpawnRequest, entry: Entry) -> str:
         stored = from_json(entry.body)
         task_id: str = stored["id"]
-        if stored["digest"] != spawn_digest(child):
-            error = key_reused(child, task_id)
-            self._run.fail(error)
-            raise error
         if stored["key"] != child.key:
             child = replace(child, key=stored["key"])
         self._remember(task_id, child, entry)

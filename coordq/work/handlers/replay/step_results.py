@@ -11,6 +11,8 @@ from types import UnionType
 from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID, uuid4
 
+from pydantic_core import SchemaValidator
+
 from coordq.base import clock
 from coordq.base.json_fields import read_json
 from coordq.base.signatures import return_hint
@@ -22,6 +24,13 @@ if TYPE_CHECKING:
 
 _RETURN_TYPES: Final[dict[object, type]] = {uuid4: UUID, **clock.STANDARD_READERS}
 """Functions that a handler has to call in a step, but that have no annotations."""
+
+
+class Misfit(BaseException):
+    """A stored result does not fit the return type that its step has now.
+
+    It is no Exception, since the stored error of a step may be any of those.
+    """
 
 
 def dump_result(step: StepCall, value: Any) -> bytes:
@@ -46,14 +55,32 @@ def dump_result(step: StepCall, value: Any) -> bytes:
     return body
 
 
-def load_result(step: StepCall, body: bytes) -> Any:
-    """Returns the value that all runs get, including the first."""
-    codec = codec_of(step.function)
+def load_result(step: StepCall, body: bytes, *, check: bool = False) -> Any:
+    """Returns the value that all runs get, including the first. Raises Misfit.
+
+    Args:
+        step: The call.
+        body: The stored JSON.
+        check: Whether a plain return type, such as `bool`, has to fit too.
+    """
+    return_type = _return_type_of(step.function)
+    value = read_json(body)
+    if isinstance(return_type, SchemaValidator):
+        if check and not return_type.isinstance_python(value, strict=True):
+            raise Misfit
+        return value
     try:
-        return codec.load(read_json(body)) if codec else read_json(body)
+        return return_type.load(value) if return_type else value
     except ValueError as error:
-        advice = "If that type has changed, give the step a new key"
-        raise _not_json(step, f"it does not fit the function's return type. {advice}") from error
+        raise Misfit from error
+
+
+def is_untyped(step: StepCall, body: bytes) -> bool:
+    """Returns whether a new result contradicts its plain return type, which Python allows."""
+    return_type = _return_type_of(step.function)
+    if not isinstance(return_type, SchemaValidator):
+        return False
+    return not return_type.isinstance_python(read_json(body), strict=True)
 
 
 def _not_json(step: StepCall, why: str) -> InvalidInput:
@@ -63,6 +90,12 @@ def _not_json(step: StepCall, why: str) -> InvalidInput:
 
 def codec_of(fn: Any) -> type_codec.ResultCodec | None:
     """The codec for a function's return type; None if it has no usable one, or it is plain JSON."""
+    return_type = _return_type_of(fn)
+    return None if isinstance(return_type, SchemaValidator) else return_type
+
+
+def _return_type_of(fn: Any) -> type_codec.ResultCodec | SchemaValidator | None:
+    """Returns a codec, or a validator for plain JSON, or None if the type is of no use."""
     while isinstance(fn, partial):
         fn = fn.func
     try:
@@ -77,7 +110,7 @@ def codec_of(fn: Any) -> type_codec.ResultCodec | None:
 
 
 @lru_cache(maxsize=1024)
-def _compile(hint: Any, module: str) -> type_codec.ResultCodec | None:
+def _compile(hint: Any, module: str) -> type_codec.ResultCodec | SchemaValidator | None:
     """Only the return type is resolved, since those of parameters may be unknown at run time."""
     holder = type("Step", (), {"__annotations__": {"result": hint}, "__module__": module})
     hint = typing.get_type_hints(holder, include_extras=True)["result"]
@@ -85,4 +118,5 @@ def _compile(hint: Any, module: str) -> type_codec.ResultCodec | None:
         hint = typing.get_args(hint)[-1]
     if typing.get_origin(hint) in {typing.Union, UnionType}:  # SDKs write `Message | Stream`
         hint = reduce(operator.or_, filter(type_codec.is_usable, typing.get_args(hint)))
-    return None if type_codec.simple_schema(hint) else type_codec.compile_result("step", hint)
+    schema = type_codec.simple_schema(hint)
+    return SchemaValidator(schema) if schema else type_codec.compile_result("step", hint)

@@ -21,12 +21,13 @@ from coordq.work.handlers.replay.call_sites import CallSites
 from coordq.work.handlers.replay.final_errors import is_final, mark_final
 from coordq.work.handlers.replay.identity import Occurrences
 from coordq.work.handlers.replay.scope import DurableCall, Scope
-from coordq.work.handlers.replay.step_results import dump_result, load_result
+from coordq.work.handlers.replay.step_results import Misfit, dump_result, is_untyped, load_result
 from coordq.work.handlers.replay.stored_exceptions import dump_exception, load_exception
 from coordq.work.handlers.spawn import value_digest
 from coordq.work.tasks.blobs.model import MARK
 from coordq.work.tasks.control_exceptions import (
     ControlException,
+    JournalMismatch,
     RateLimited,
     Snooze,
     StepRetry,
@@ -98,6 +99,7 @@ class StepCall(DurableCall):
         """The steps and spawns inside it."""
         scope = self.scope.run.new_scope(self.id)
         scope.handling = self.handling
+        scope.outside_error = self.outside_error
         return scope
 
     @property
@@ -186,7 +188,10 @@ class Steps:
     async def _run_async(self, step: StepCall) -> Any:
         outcome = await self._begin(step)
         if outcome is not None:
-            return self._replay(step, outcome)
+            try:
+                return _replay(step, outcome)
+            except Misfit:
+                raise await self._run.order.stop_at_misfit(step, outcome) from None
         result: bytes | BaseException
         try:
             with set_temporarily(_current, step):
@@ -202,7 +207,10 @@ class Steps:
         on_loop = self._run.backend.run_blocking
         outcome = on_loop(self._begin(step))
         if outcome is not None:
-            return self._replay(step, outcome)
+            try:
+                return _replay(step, outcome)
+            except Misfit:
+                raise on_loop(self._run.order.stop_at_misfit(step, outcome)) from None
         result: bytes | BaseException
         try:
             with set_temporarily(_current, step):
@@ -235,15 +243,6 @@ class Steps:
         if not outcome.body.startswith(MARK):
             return outcome.body
         return await self._run.backend.load_blob(outcome.body)
-
-    def _replay(self, step: StepCall, outcome: Entry) -> Any:
-        if outcome.status == FAILED:
-            raise load_exception(outcome.body)
-        try:
-            return load_result(step, outcome.body)
-        except CoordqError as error:
-            self._run.fail(error)  # a fallback must not run for a step that has succeeded
-            raise
 
     async def _start(self, step: StepCall) -> None:
         run = self._run
@@ -301,7 +300,7 @@ class Steps:
             self._run.clean_up.has_overspent = True
         try:
             outcome = await self._decide(step, result)
-            if isinstance(outcome, StepRetry):
+            if isinstance(outcome, StepRetry | JournalMismatch):
                 step.is_abandoned = True
                 step.scope.stop_running(step)
                 outcome = await step.scope.end_with(outcome)
@@ -342,6 +341,7 @@ class Steps:
         except CoordqError as error:
             return await self._fail(step, error)
         entry = step.entry(SUCCEEDED, body)
+        entry.untyped = is_untyped(step, result)
         await step.scope.store(step, entry)
         return entry
 
@@ -389,6 +389,13 @@ class Steps:
         if not isinstance(outcome, Entry) or outcome.status != SUCCEEDED:
             step.is_abandoned = True
             self._last_failed[step.scope, step.key] = step, _arguments_digest(step)
+
+
+def _replay(step: StepCall, outcome: Entry) -> Any:
+    """Returns or raises the stored outcome of a step. Raises Misfit."""
+    if outcome.status == FAILED:
+        raise load_exception(outcome.body)
+    return load_result(step, outcome.body, check=not outcome.untyped)
 
 
 def _unwrap(step: StepCall, outcome: Entry | BaseException, result: bytes | BaseException) -> Any:

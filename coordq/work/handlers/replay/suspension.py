@@ -196,8 +196,8 @@ class Suspension:
         """Returns the first blocked wait, which lists the others that Redis is told about."""
         for call in self._blocked:
             entry = call.entry("")
-            if entry.parallel or entry.after:
-                call.wait.entry_fields = {"parallel": entry.parallel, "after": entry.after}
+            fields = {"parallel": entry.parallel, "after": entry.after, "optional": entry.optional}
+            call.wait.entry_fields = {name: value for name, value in fields.items() if value}
         waits = [call.wait for call in self._blocked]
         first = waits[0]
         waits[:0] = own_waits

@@ -13,7 +13,7 @@ from collections.abc import Coroutine, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final, Literal
 
-from coordq.base.json_fields import read_json
+from coordq.base.json_fields import dump_json, read_json
 from coordq.errors import ApprovalRejected, Conflict, CoordqError, WaitExpired, ending_error
 from coordq.work.handlers.replay.final_errors import mark_final, mark_replayed
 from coordq.work.handlers.replay.identity import running_task
@@ -21,7 +21,7 @@ from coordq.work.handlers.replay.scope import DurableCall
 from coordq.work.handlers.replay.suspension import Suspension
 from coordq.work.handlers.spawn import value_digest
 from coordq.work.tasks.control_exceptions import Suspended
-from coordq.work.tasks.journal.model import FAILED, SUCCEEDED, WAIT, Entry
+from coordq.work.tasks.journal.model import FAILED, PASS_OVER, SUCCEEDED, WAIT, Entry
 from coordq.work.tasks.result_refs import ParentOutcome
 
 if TYPE_CHECKING:
@@ -116,7 +116,10 @@ class Waits:
         return Winner("task", task_id, task["result"])
 
     async def _value_of(self, call: WaitCall) -> Any:
-        if call.wait.kind == "time" and not call.wait.timeout_s:
+        is_zero_sleep = call.wait.kind == "time" and not call.wait.timeout_s
+        # A duration may be computed from the clock, so an earlier run may have slept here.
+        if is_zero_sleep and call.name not in self._run.history.outcomes:
+            call.scope.order.note_call(call)
             return None
         outcome = await self._outcome(call)
         if call.wait.kind == "approval":
@@ -162,31 +165,27 @@ class Waits:
         return outcome
 
     async def _start(self, call: WaitCall) -> Entry:
+        is_approval = call.wait.kind == "approval"
+        earlier = self._run.order.take_other_proposal(call) if is_approval else None
         await call.scope.start(call)
+        if earlier is not None:
+            self._replace_question(call, earlier)
         await self._run.spawns.replace_lost_children()
         if call.task_ids:
             entry = await self._read_tasks(call) or await self._linger(call)
             if entry is not None:
                 return entry
-        if call.wait.kind == "approval":
-            self._warn_if_asked_before(call.wait)
         raise await self.suspension.block(call)
 
-    def _warn_if_asked_before(self, wait: Suspended) -> None:
-        run = self._run
-        for entry in run.history.outcomes.values():
-            if entry.kind != WAIT or not entry.id.startswith("approval "):
-                continue
-            subject = entry.id.rpartition("#")[0]
-            _kind, _proposal, key = subject.split(" ", 2)
-            if key == wait.key and not run.checkpoints.has_completed(subject):
-                _log.warning(
-                    "task %s asks for the approval %r again, because its proposal differs from "
-                    "the one that was answered. Compute the proposal in ctx.step.",
-                    run.claim.id,
-                    wait.key,
-                )
-                return
+    def _replace_question(self, call: WaitCall, earlier: Entry) -> None:
+        """Stores that an approval takes the place of one whose proposal was another."""
+        self._run.writer.add(Entry(PASS_OVER, body=dump_json({"calls": [earlier.call]})))
+        _log.warning(
+            "task %s asks for the approval %r again, because its proposal differs from the one "
+            "that was answered. Compute the proposal in ctx.step.",
+            self._run.claim.id,
+            call.wait.key,
+        )
 
     # -- other tasks -----------------------------------------------------------------------------
 

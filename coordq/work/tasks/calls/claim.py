@@ -61,6 +61,8 @@ class Claim:
     """What its journal says, once that was read."""
     stop_reason: str = field(default="", compare=False)
     """If this run is only for the task's clean-up steps, why: cancelled or deadline."""
+    is_held: bool = field(default=False, compare=False)
+    """Whether the code of the last worker that had it did not fit its journal."""
     secret_names: frozenset[str] = field(default=frozenset(), compare=False)
     """The fields that its handler declares as secrets."""
     secret_defaults: dict[str, Any] | None = field(default=None, compare=False, repr=False)
@@ -181,6 +183,7 @@ def _read_claim(task_id: bytes, record: bytes) -> Claim:
         size=len(record),
         holds_slots=FLAG.HOLDS_SLOTS in flags,
         has_journal=FLAG.HAS_JOURNAL in flags,
+        is_held=FLAG.HELD in flags,
         stop_reason=_stop_reason(flags) if FLAG.CLEANS_UP in flags else "",
     )
 

@@ -34,6 +34,7 @@ LETTERS: Final = {
     "continue": OUTCOME.CONTINUE,
     "rate-limited": OUTCOME.RATE_LIMITED,
     "reroute": OUTCOME.REROUTE,
+    "hold": OUTCOME.HOLD,
     "set-limits": OUTCOME.SET_LIMITS,
 }
 
@@ -48,7 +49,8 @@ class TaskOutcome:
     count as an attempt. rate-limited is a snooze that also pauses a limit for the whole fleet;
     `body` names the limit. reroute is a snooze that workers of one code version may cut short;
     `body` is an error that names it in "rerouted_to". continue starts the task again, with `body`
-    as its arguments. set-limits is a release that gives the task the limits in `body`."""
+    as its arguments. set-limits is a release that gives the task the limits in `body`. hold keeps
+    the task for a worker whose code fits its journal; `body` is an error."""
     id: str
     fence: int
     body: bytes = b""

@@ -16,15 +16,18 @@ LINE_MAX: Final = 4096
 """Characters of one log line; the rest is cut off, and a note says so."""
 
 
-def checkpoint(claim_key: str, state: bytes, label: WriteLabel = NOT_COUNTED) -> Call[bool]:
+def checkpoint(
+    claim_key: str, state: bytes, label: WriteLabel = NOT_COUNTED, *, entries: int | None = None
+) -> Call[bool]:
     """Replaces a task's checkpoint. The reply is False when the claim is lost.
 
     Args:
         claim_key: The claim, as `id|fence`.
         state: JSON of at most 1 MiB, for later runs.
         label: The place among the run's writes. The reply raises WritesLost if one is missing.
+        entries: How many entries of the journal come before the checkpoint. Defaults to all.
     """
-    args = claim_key, str(label), state
+    args = claim_key, str(label), state, "" if entries is None else entries
     return Call("tasks/checkpoint", shard_of(claim_key), args, was_written)
 
 

@@ -13,6 +13,8 @@ from coordq.work.tasks.journal.model import (
     FAILED,
     HANDLED,
     INNER_CLEAN_UP,
+    PASS_OVER,
+    PATCH,
     REFUSED,
     REQUEUE,
     RETRYING,
@@ -35,6 +37,10 @@ def spawned_ids(entries: Iterable[Entry]) -> set[str]:
     """Returns the ids of the children that are among the entries. Raises one of READ_ERRORS."""
     spawns = [entry for entry in entries if entry.kind == SPAWN and entry.status == SUCCEEDED]
     return {read_json(entry.body)["id"] for entry in spawns}
+
+
+def _before(number: int, entries: dict[str, Entry]) -> dict[str, Entry]:
+    return {name: entry for name, entry in entries.items() if entry.number < number}
 
 
 class JournalHistory:
@@ -76,6 +82,12 @@ class JournalHistory:
         """The dropped steps whose output has yet to be withdrawn."""
         self.has_emitted_before_rewind = False
         """Whether the handler had emitted outside steps."""
+        self.patches: dict[str, Entry] = {}
+        """What `ctx.patched` has answered, by name."""
+        self.reopened: dict[str, Entry] = {}
+        """The rejections that a requeue has dropped. The person has to be asked again."""
+        self.passed_over: set[str] = set()
+        """The calls that a replay may leave out, as an operator or a new proposal has decided."""
         self._rewinds_at_start: dict[str, int] = {}
         """For the failed calls that a rewind has not dropped: `rewinds` when they began."""
         self._clean_ups: list[Entry] = []
@@ -90,6 +102,10 @@ class JournalHistory:
 
     def _add_call(self, entry: Entry) -> None:
         call = entry.call
+        # The calls of a clean-up follow from an error or a stop, and not from the other outcomes.
+        if self.clean_up or self.inner_clean_ups or self.stopped_at:
+            entry.optional = True
+        self.passed_over.discard(call)
         if entry.after in self.outcomes:
             number = self.outcomes[entry.after].number
             self.received[entry.parent] = max(number, self.received.get(entry.parent, 0))
@@ -103,18 +119,23 @@ class JournalHistory:
             self._tentative[call] = entry
         else:
             self.unconfirmed_spawns.discard(call)
+            self.reopened.pop(call, None)
             earlier = self.outcomes.get(call)
             # An entry is sent again if its first write was interrupted. It keeps its position.
             if earlier is None or earlier.status != entry.status:
                 self.outcomes[call] = entry
 
-    def _apply(self, entry: Entry) -> None:
+    def _apply(self, entry: Entry) -> None:  # noqa: C901 - one case for each kind
         if entry.kind == HANDLED:
             self._apply_handled(entry)
         elif entry.kind in {CLEAN_UP, INNER_CLEAN_UP}:
             self._apply_clean_up(entry)
         elif entry.kind == STOPPED:
             self.stopped_at = self.stopped_at or entry.number
+        elif entry.kind == PATCH:
+            self.patches.setdefault(entry.id, entry)
+        elif entry.kind == PASS_OVER:
+            self._apply_pass_over(entry)
         elif entry.kind == REQUEUE:
             self._requeue()
         elif entry.kind == REWIND:
@@ -123,6 +144,7 @@ class JournalHistory:
             self._clean_ups.clear()
             self._forget([step.call for step in self.last_attempts()])
             self.started_over_at = entry.number
+            self.patches.clear()
             self.clean_up = None
             self.inner_clean_ups.clear()
         elif entry.kind == ROUND:
@@ -145,8 +167,20 @@ class JournalHistory:
             if status != FAILED and call in self._tentative:
                 self.outcomes[call] = self._tentative.pop(call)
 
+    def _apply_pass_over(self, entry: Entry) -> None:
+        body = read_json(entry.body)
+        self.passed_over.update(body.get("calls", ()))
+        if "from" in body:
+            later = [call for call in self.calls() if call.number >= body["from"]]
+            self.passed_over.update(call.call for call in later)
+        if "repeats" in body:
+            self._forget([body["repeats"]])
+
     def _requeue(self) -> None:
         failed = {call for call, entry in self.outcomes.items() if entry.status == FAILED}
+        for call in failed - self.handled:
+            if self.outcomes[call].is_rejection:
+                self.reopened[call] = self.outcomes[call]
         self._forget(failed - self.handled)
         self._forget(self.retries.keys() - self.outcomes.keys())
         self.unconfirmed_spawns = {
@@ -173,6 +207,8 @@ class JournalHistory:
             if entry.number >= number or entry.id.startswith(f"{step_id}/")
         }
         self._forget(dropped)
+        self.patches = _before(number, self.patches)
+        self.reopened = _before(number, self.reopened)
         self._tentative.clear()
         self._requeue()
         repeated = [entry for call, entry in calls.items() if call not in self.outcomes]
@@ -209,6 +245,15 @@ class JournalHistory:
             self.outcomes.pop(call, None)
             self.retries.pop(call, None)
             self.handled.discard(call)
+
+    def calls(self) -> list[Entry]:
+        """Returns an entry for each call that counts, in the order of the journal.
+
+        For a step without an outcome that is its first attempt.
+        """
+        attempts = {call: tries[min(tries)] for call, tries in self.retries.items()}
+        by_call = attempts | self.reopened | self.outcomes
+        return sorted(by_call.values(), key=lambda entry: entry.number)
 
     def last_attempts(self) -> list[Entry]:
         """Returns the last entry of each step, in the order of the journal."""

@@ -26,6 +26,8 @@ REWIND: Final = "rewind"
 START_OVER: Final = "start-over"
 ROUND: Final = "round"
 STOPPED: Final = "stopped"
+PATCH: Final = "patch"
+PASS_OVER: Final = "pass-over"  # noqa: S105 - no password
 
 # How a call has ended.
 SUCCEEDED: Final = "succeeded"
@@ -33,6 +35,14 @@ RETRYING: Final = "retrying"
 FAILED: Final = "failed"
 REFUSED: Final = "refused"
 CANCELLED: Final = "cancelled"
+
+_WAIT_NOUNS: Final = {
+    "approval": "approval",
+    "signal": "signal",
+    "time": "sleep",
+    "tasks": "wait for tasks",
+    "first": "wait_first",
+}
 
 
 @dataclass(slots=True)
@@ -56,6 +66,10 @@ class Entry:
     """What this attempt of a step has reported with `ctx.spend`."""
     over_budget: bool = False
     """Whether it is a clean-up step that started although a budget was used up."""
+    optional: bool = False
+    """Whether the call answers an error from outside the steps, which a later run may not have."""
+    untyped: bool = False
+    """Whether the result did not fit its step's return type even when it was stored."""
     ended_ms: int = 0
     """In milliseconds since 1970, by Redis's clock."""
     body: bytes = b"null"
@@ -67,6 +81,12 @@ class Entry:
     def call(self) -> str:
         """What identifies the call within its task, such as `step draft#1`."""
         return f"{self.kind} {self.id}"
+
+    @property
+    def is_rejection(self) -> bool:
+        """Whether it is the answer of a person who has said no."""
+        is_failed_wait = self.kind == WAIT and self.status == FAILED
+        return is_failed_wait and from_json(self.body).get("error") == "rejected"
 
     def header(self) -> bytes:
         """Returns the first line of the stored entry."""
@@ -87,6 +107,33 @@ _HEADER_FIELDS: Final = dict.fromkeys(
 def step_name(step_id: str) -> str:
     """Returns the id of a step as people write it: `draft` for the first, and then `draft#2`."""
     return step_id.replace("#1/", "/").removesuffix("#1")
+
+
+def describe_call(call: str) -> str:
+    """Returns an `Entry.call` as people know it, such as "the approval 'refund'"."""
+    kind, _, call_id = call.partition(" ")
+    if kind == STEP:
+        return f"the step {step_name(call_id)!r}"
+    if kind == SPAWN:
+        return f"the child {call_id!r}"
+    subject, _, occurrence = call_id.rpartition("#")
+    wait_kind, _, rest = subject.partition(" ")
+    about, _, key = rest.partition(" ")
+    name = key or (about if wait_kind == "signal" else "")  # of other kinds, it is a digest
+    words = ["the", _WAIT_NOUNS.get(wait_kind, "wait")]
+    if name:
+        words.append(repr(name))
+    if occurrence != "1":
+        words.append(f"number {occurrence}")
+    return " ".join(words)
+
+
+def describe_entry(entry: Entry) -> str:
+    """Returns the call of an entry as people know it, with the answer if it is a rejection."""
+    if not entry.is_rejection:
+        return describe_call(entry.call)
+    by = from_json(entry.body).get("by") or "somebody"
+    return f"{describe_call(entry.call)} (rejected by {by})"
 
 
 def read_entries(text: bytes, first_number: int = 1) -> list[Entry]:

@@ -31,12 +31,18 @@ class SavedState(JSONFields):
     """The stored JSON of a result that waits for `validate_by`; "" if there is none."""
     has_open_waits: bool = False
     """Whether waits of an earlier run are still open, because a parallel one has ended first."""
+    unanswered_waits: Sequence[str] = ()
+    """The ids of those that still wait."""
+    answered_waits: Sequence[str] = ()
+    """The ids of those whose answer Redis keeps until the task waits for it again."""
 
 
 def read_saved_state(fields: Mapping[str, bytes]) -> SavedState:
     """Reads the fields of HASH checkpoint:<id>. Raises ValueError when they are invalid."""
     lines = (fields.get("state", b"null") + b"\n\n\n").split(b"\n")  # empty ones are not stored
     state, hashes, chunks, pending_result = lines[:4]
+    conditions = read_json(fields["wait"]).get("conditions", ()) if "wait" in fields else ()
+    answered = {one["id"] for one in conditions if "answered_us" in one}
     return SavedState(
         state=read_json(state),
         completed=hashes.decode().split(),
@@ -45,6 +51,8 @@ def read_saved_state(fields: Mapping[str, bytes]) -> SavedState:
         emitters=[str(read_json(name[2:])) for name in fields if name.startswith("o:")],
         pending_result=pending_result.decode(),
         has_open_waits="wait" in fields,
+        unanswered_waits=sorted({one["id"] for one in conditions} - answered),
+        answered_waits=sorted(answered),
     )
 
 

@@ -403,6 +403,9 @@ class ChildMain:
                 self._parent.send({"event": "pong", "id": message["id"]})
             case "dump":
                 self._executor.log_stacks()
+            case "claim":
+                for consumer in self._consumers:
+                    consumer.request_claim()
             case "check":
                 self._background.start(self._report_idle(int(message["round"])))
             case "reserve":

@@ -43,7 +43,7 @@ from coordq.work.handlers.spawn import announce_spawn, as_spawn, keep_tasks, spa
 from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.tasks import operations
 from coordq.work.tasks.blobs import api as blobs
-from coordq.work.tasks.calls import task_data
+from coordq.work.tasks.calls import held, task_data
 from coordq.work.tasks.calls.enqueue import EnqueueResult, MakeCall, TaskRequest, enqueue
 from coordq.work.tasks.calls.queries import by_shard
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
@@ -119,10 +119,17 @@ class ContextBackend:
             await self._lost(claim)
         self.spending.note_budgets(claim, budgets)
 
-    async def checkpoint(self, claim: Any, label: WriteLabel, body: bytes, /) -> None:
+    async def checkpoint(
+        self, claim: Any, label: WriteLabel, body: bytes, entries: int | None, /
+    ) -> None:
         """Saves a state."""
-        if not await self._write(claim, label, partial(task_data.checkpoint, claim.key, body)):
+        make_call = partial(task_data.checkpoint, claim.key, body, entries=entries)
+        if not await self._write(claim, label, make_call):
             await self._lost(claim)
+
+    async def end_hold(self, claim: Any, /) -> None:
+        """Notes that the code fits a task that was held."""
+        await _outlast_outage(self._engine.run, held.end_hold(claim.key))
 
     async def emit(
         self, claim: Any, label: WriteLabel, step: str, index: int, chunk: bytes, /

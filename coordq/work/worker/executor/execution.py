@@ -25,6 +25,7 @@ from coordq.base import clock
 from coordq.base.terminal import printable
 from coordq.work.handlers import run_control
 from coordq.work.handlers.replay.identity import running_task
+from coordq.work.tasks.control_exceptions import JournalMismatch
 from coordq.work.tasks.stored_error import TimedOut, is_own_frame
 from coordq.work.worker.executor.outcomes import attempts_of
 from coordq.work.worker.executor.stop_reasons import GIVEN_BACK, LOST, SUSPENDED, TIMEOUT
@@ -238,6 +239,12 @@ class Execution:
         """Whether a clean-up step has failed, and the task has to wait for its next attempt."""
         may_go_on = self.reason not in GIVEN_BACK and self.clean_up_left_s() > 0
         return may_go_on and self.suspension is not None
+
+    @property
+    def cannot_replay_for_clean_up(self) -> bool:
+        """Whether it is a clean-up run whose code does not fit the journal. Other code may."""
+        is_mismatch = isinstance(self.suspension, JournalMismatch)
+        return is_mismatch and bool(self.earlier_reason) and self.reason not in GIVEN_BACK
 
     @property
     def may_clean_up(self) -> bool:

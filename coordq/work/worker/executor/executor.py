@@ -43,7 +43,13 @@ from coordq.work.process import logs, trace_export
 from coordq.work.process.logs import TASK_LOGGER, claim_fields
 from coordq.work.tasks import ambiguous_values
 from coordq.work.tasks.calls.finish import TaskOutcome, with_filled_limits
-from coordq.work.tasks.control_exceptions import ContinuedAsNew, Retry, StepRetry, WaitRefused
+from coordq.work.tasks.control_exceptions import (
+    ContinuedAsNew,
+    JournalMismatch,
+    Retry,
+    StepRetry,
+    WaitRefused,
+)
 from coordq.work.tasks.payload import PAYLOAD_MAX
 from coordq.work.tasks.stored_error import TimedOut, TotalTimeoutExceeded
 from coordq.work.worker.executor import outcomes, result_validation, stop_reasons
@@ -398,8 +404,8 @@ class Executor:
         except (ContinuedAsNew, BaseExceptionGroup) as error:
             await run_control.on_continue(run.ctx or self._context(run), error)
             value = None
-        # Without a stop or a context, `_returned` has nothing to do and would only cost time.
-        is_plain = run.reason is None and run.ctx is None
+        # Without a stop, a context or a journal, `_returned` would only cost time.
+        is_plain = run.reason is None and run.ctx is None and history is None
         return self._succeeded(run, value) if is_plain else await self._returned(run, value)
 
     async def _unreadable(self, run: Execution, error: InvalidArguments) -> TaskOutcome:
@@ -408,6 +414,8 @@ class Executor:
             rerouted = await self.reroute_message(run.claim)
             if rerouted is not None:
                 return rerouted
+        if not run.handler.handles_messages and run.claim.is_held:
+            return outcomes.still_held(run.claim)
         if self.rerouter is None or run.handler.handles_messages:
             return outcomes.failed(run.claim, error, error.code)
         return await self.rerouter.outcome(run.claim, error)
@@ -453,6 +461,8 @@ class Executor:
 
     async def _returned(self, run: Execution, value: Any) -> TaskOutcome | None:
         """Returns the outcome of a handler that has returned."""
+        if run.reason is None and getattr(run.claim, "history", None) is not None:
+            await run_control.check_replay(run.ctx or self._context(run))
         if run.must_stop:
             return await self._stopped(run)
         if run.suspension is not None:
@@ -556,7 +566,7 @@ class Executor:
     ) -> TaskOutcome | None:
         """Returns the outcome of a run that was told to stop, whatever the handler did about it."""
         await run.finish_stop(error)
-        if run.retries_clean_up:
+        if run.retries_clean_up or run.cannot_replay_for_clean_up:
             return await self._suspended(run, run.suspension)
         return await self._outcome_of_stop(run, error)
 
@@ -604,6 +614,12 @@ class Executor:
         if error is not None and error is not wait:
             run_control.note_exit(run.ctx, error)
         run.mark_ended()
+        if isinstance(wait, JournalMismatch):
+            # Each worker tries a held task, and only the first has news.
+            level = logging.INFO if run.claim.is_held else logging.WARNING
+            message = printable(str(wait.error))
+            _log.log(level, "%s is held: %s", run, message, extra=claim_fields(run.claim))
+            return outcomes.held(run.claim, wait)
         if isinstance(wait, WaitRefused):
             outcome = self._error_outcome(run, wait.error, "exception")
             return await self._call_end_hooks(run, outcome, wait.error)

@@ -170,6 +170,7 @@ def _claim(job: dict[str, Any]) -> Claim:
         key=job["member"],
         saved_state=saved_state,
         stop_reason=job["stop_reason"],
+        is_held=job["is_held"],
     )
 
 

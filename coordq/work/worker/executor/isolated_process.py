@@ -174,6 +174,7 @@ def _job(
         "member": claim.key,
         "saved_state": claim.saved_state.to_json() if claim.saved_state else None,
         "stop_reason": claim.stop_reason,
+        "is_held": claim.is_held,
         "has_journal": claim.has_journal,
         "result_max": result_max,
         "targets": list(isolation.targets),

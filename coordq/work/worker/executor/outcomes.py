@@ -5,6 +5,7 @@
                         the task does not retry on this exception
     control exception   as it says
     suspended           suspended until what it waits for has come: no slot, no attempt
+    journal mismatch    held until other code fits its journal: no slot, no attempt
     timeout, crash      as raised: both cost an attempt
     deadline            a dead letter: the total timeout has passed
     cancelled           cancelled
@@ -37,6 +38,7 @@ from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.tasks.control_exceptions import (
     ControlException,
+    JournalMismatch,
     RateLimited,
     Reject,
     Retry,
@@ -61,6 +63,8 @@ if TYPE_CHECKING:
 Chance = Callable[[], float]
 """Returns a random number from 0 to 1, for the jitter of a backoff."""
 REASON_MAX: Final = 500
+HELD_RETRY_MS: Final = 1000
+"""When a task that an error outside its steps has held is first tried again. Redis doubles it."""
 
 
 class Crashed(Exception):
@@ -94,6 +98,18 @@ def suspended(claim: Claim, wait: Suspended) -> TaskOutcome:
     # 0 means no timeout, so the shortest real one is 1 ms.
     limit_ms = 0 if wait.timeout_s is None else max(1, _ms(wait.timeout_s))
     return TaskOutcome("suspend", claim.id, claim.fence, text, limit_ms)
+
+
+def held(claim: Claim, mismatch: JournalMismatch) -> TaskOutcome:
+    """Returns an outcome that keeps the task as it is, for a worker whose code fits its journal."""
+    body = error_body(mismatch.error, "journal-mismatch", **mismatch.facts)
+    delay_ms = HELD_RETRY_MS if mismatch.may_pass else 0
+    return TaskOutcome("hold", claim.id, claim.fence, body, delay_ms)
+
+
+def still_held(claim: Claim) -> TaskOutcome:
+    """Returns the outcome of a held task that this worker cannot even start. Its error stays."""
+    return TaskOutcome("hold", claim.id, claim.fence)
 
 
 def of_step_retry(claim: Claim, retry: StepRetry) -> TaskOutcome:

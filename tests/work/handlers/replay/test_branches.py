@@ -145,10 +145,16 @@ def test_a_wait_ends_beside_a_loop_of_steps(
 def test_a_loop_does_not_get_swapped_steps(
     client: Client, monkeypatch: pytest.MonkeyPatch, later_order: str, *, outlasts_branches: bool
 ) -> None:
-    """`as_completed` starts coroutines in any order, and a semaphore then enforces that one."""
+    """`as_completed` starts coroutines in any order, and a semaphore then enforces that one.
+
+    The inside of a step may go another way, but not that far. The handler itself would be held.
+    """
     monkeypatch.setattr(order, "PATIENCE_S", 0.01)
 
     async def handler(ctx: Context) -> None:
+        await ctx.step("outer", fetch_all, ctx)
+
+    async def fetch_all(ctx: Context) -> None:
         semaphore = asyncio.Semaphore()
 
         async def fetch(name: str) -> str:
@@ -163,7 +169,8 @@ def test_a_loop_does_not_get_swapped_steps(
         tasks = [asyncio.create_task(fetch(name)) for name in (later_order if calls else "abc")]
         for fetched in asyncio.as_completed(tasks):
             await ctx.step("save", save, await fetched)
-        await ctx.sleep(0.001)
+        if ctx.attempt == 1:
+            raise OSError
 
     assert failure(start(client, handler))[0] == "ambiguous-key"
 

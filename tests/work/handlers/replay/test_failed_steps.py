@@ -20,7 +20,14 @@ from coordq import (
     Snooze,
     SyncContext,
 )
-from coordq.errors import ApprovalRejected, InvalidInput, InvalidOption, QueueFull, TaskFailed
+from coordq.errors import (
+    ApprovalRejected,
+    InvalidInput,
+    InvalidOption,
+    QueueFull,
+    Refused,
+    TaskFailed,
+)
 from coordq.testing import FakeContext, InProcessWorker
 from coordq.work.handlers.replay import order, run
 from tests.waiting import wait_until
@@ -276,22 +283,28 @@ def test_a_result_that_no_longer_fits_starts_no_fallback(client: Client) -> None
             await ctx.step("wallet", pay, "wallet")
         await ctx.sleep(0.001)
 
-    assert failure(start(client, handler))[0] == "result-not-json"
+    handle = start(client, handler)
+
+    wait_until(lambda: handle.get().held)
     assert calls == ["card"]
 
 
-def test_a_deploy_may_remove_a_parallel_step(
+def test_a_step_may_leave_out_a_parallel_step_inside_it(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The replay waits for it only for a while."""
+    """Its body may differ between attempts, so the replay waits only for a while."""
     monkeypatch.setattr(order, "PATIENCE_S", 0.01)
 
-    async def handler(ctx: Context) -> list[str]:
+    async def pay_all(ctx: Context) -> list[str]:
         results = await asyncio.gather(
             *[ctx.step(key, pay, key) for key in "ab"[len(calls) // 2 :]]
         )
-        await ctx.sleep(0.001)
+        if ctx.attempt == 1:
+            raise OSError
         return results
+
+    async def handler(ctx: Context) -> list[str]:
+        return await ctx.step("outer", pay_all, ctx)
 
     assert start(client, handler).result(30) == ["b"]
 
@@ -440,7 +453,7 @@ async def test_a_replay_notices_that_a_child_would_get_other_arguments() -> None
         await ctx.spawn("child", {"n": len(calls)})
         await ctx.step("call", flaky, "call")
 
-    with pytest.raises(InvalidInput, match="another name or other arguments"):
+    with pytest.raises(Refused, match="another task or other arguments"):
         await handler(FakeContext())
 
 

@@ -83,22 +83,17 @@ def answer(client: Client, task_id: str, value: Any, signal: str = "", key: str 
 
 
 def test_each_of_random_waits_gets_its_own_answer(client: Client) -> None:
-    """Names and keys repeat across kinds, and a deploy adds a wait in front at any moment."""
+    """Names and keys repeat across kinds."""
     questions = [(name, key) for name in ("", "a", "b") for key in ("", "a", "approval.1", "a#1")]
     questions.remove(("", ""))
     for rng in map(random.Random, range(15)):
-        added, *others = rng.sample(questions, 4)
-        deployed[:] = waits = rng.choices(others, k=5)
-        handle, deploy_at = ask.enqueue(client), rng.randrange(5)
-        for number, question in enumerate(waits):
+        deployed[:] = rng.choices(rng.sample(questions, 3), k=5)
+        handle = ask.enqueue(client)
+        for number, question in enumerate(deployed):
             reach(client, handle.id)
-            if number == deploy_at:
-                deployed.insert(0, added)
             answer(client, handle.id, number, *question)
-            if number == deploy_at:
-                answer(client, handle.id, "added", *added)
 
-        assert handle.result(60) == ["added", 0, 1, 2, 3, 4]
+        assert handle.result(60) == [0, 1, 2, 3, 4]
 
 
 def test_a_loop_that_continues_from_a_checkpoint_asks_in_each_round(client: Client) -> None:

@@ -1,0 +1,260 @@
+"""Stops a replay whose code does not fit the journal, before it starts anything new.
+
+A handler has to ask for its stored calls in their order, and for all of them before it starts a new
+one or returns. Otherwise a call could get the outcome of another one, or go past a rejection. The
+run then ends with `JournalMismatch`, and its task is held: see lua/tasks/lib/hold.lua.
+
+The rule holds in every replay, since a setting or a library can change the path of unchanged code.
+Temporal and DBOS compare by position. Here the keys decide, so branches may ask in any order.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from typing import TYPE_CHECKING, Final
+
+from coordq.errors import Refused
+from coordq.work.handlers.replay import activity
+from coordq.work.handlers.replay.final_errors import is_replayed
+from coordq.work.handlers.replay.order import OutcomeOrder, OutcomeTurn
+from coordq.work.tasks.control_exceptions import JournalMismatch
+from coordq.work.tasks.journal.model import (
+    CANCELLED,
+    STEP,
+    WAIT,
+    Entry,
+    describe_call,
+    describe_entry,
+)
+
+if TYPE_CHECKING:
+    from coordq.work.handlers.replay.run import DurableRun
+    from coordq.work.handlers.replay.scope import DurableCall
+
+BUSY_ROUNDS_MAX: Final = 20
+"""How often the patience of a replay begins anew while a branch works outside steps."""
+_LOOK: Final = f"{WAIT} look#"
+"""Begins the waits that coordq makes by itself, see `Suspension.before_step`."""
+_APPROVAL: Final = f"{WAIT} approval "
+
+
+class HandlerOrder(OutcomeOrder):
+    """The order of the calls that a handler makes outside steps."""
+
+    def __init__(self, run: DurableRun) -> None:
+        self._run = run
+        self._end = run.history.length + 2
+        """The number of a turn after all entries, and after the answers of open waits."""
+        self._inside: dict[str, set[str]] = defaultdict(set)
+        """For each step with stored calls inside: the entries that stand for those."""
+        self._open_waits = {f"{WAIT} {one}" for one in run.checkpoints.saved.unanswered_waits}
+        super().__init__(self._read_expected(), run.is_skipped)
+        self.is_caught_up = not self._expected and not self._open_waits
+        """Whether the replay is complete, so that new calls may start."""
+        self._asking_for_end: list[OutcomeTurn] = []
+        self._busy_rounds: dict[str, int] = defaultdict(int)
+
+    def _read_expected(self) -> list[Entry]:
+        history = self._run.history
+        calls = history.calls()
+        own = {entry.call: entry for entry in calls if not entry.parent}
+        expected = {}
+        for entry in calls:
+            if entry.parent:
+                unended = self._outer_step_of(entry, own)
+                if unended is not None and entry.call not in history.passed_over:
+                    expected.setdefault(unended.call, unended)
+            # An optional call still has its place among parallel ones, if it is asked for.
+            elif entry.parallel or self._is_required(entry):
+                expected[entry.call] = entry
+        for wait_id in self._run.checkpoints.saved.answered_waits:
+            answer = Entry(WAIT, wait_id, parallel=True, number=history.length + 1)
+            expected.setdefault(answer.call, answer)
+        left_out = history.passed_over
+        return [
+            entry
+            for call, entry in expected.items()
+            if call not in left_out and not call.startswith(_LOOK)
+        ]
+
+    def _outer_step_of(self, inner: Entry, own: dict[str, Entry]) -> Entry | None:
+        """Returns an entry for the step around a stored call, unless that has one of its own."""
+        # A key may contain "#1/" too, so each such place could end the id of the outermost step.
+        ends = re.finditer(r"#\d+(?=/|$)", inner.parent)
+        outer_calls = [f"{STEP} {inner.parent[: end.end()]}" for end in ends]
+        for call in outer_calls:
+            self._inside[call].add(f"{STEP} {inner.parent}")
+        if inner.optional or any(call in own for call in outer_calls):
+            return None
+        return Entry(STEP, inner.parent, parallel=True, number=inner.number)
+
+    def _is_required(self, entry: Entry) -> bool:
+        # The loser of a race may be cancelled before it has come to its call.
+        is_optional = entry.optional or entry.status == CANCELLED
+        return not is_optional or entry.is_rejection
+
+    # -- what the handler does -------------------------------------------------------------------
+
+    def note_call(self, call: DurableCall) -> None:
+        """Notes that the handler has come to a call, whether it is replayed or new."""
+        self._open_waits.discard(call.name)
+        if self._expected:
+            self._asked.add(call.name)
+            self._asked.update(self._inside.get(call.name, ()))
+
+    def has_inner_calls(self, step: DurableCall) -> bool:
+        """Returns whether earlier runs have stored calls inside a step."""
+        return step.name in self._inside
+
+    def take_other_proposal(self, approval: DurableCall) -> Entry | None:
+        """Returns the unread answer whose place a new approval takes, since it has the same key."""
+        for entry in self._expected:
+            is_unread_approval = entry.call.startswith(_APPROVAL) and self._is_unread(entry)
+            if is_unread_approval and _approval_key(entry.call) == _approval_key(approval.name):
+                self._asked.add(entry.call)
+                return entry
+        return None
+
+    def first_unread(self) -> Entry | None:
+        """Returns the first entry that the handler still has to ask for."""
+        self.missing_before(OutcomeTurn(0))  # drops those that were read
+        unread = filter(self._is_unread, self._expected)
+        return next(filter(self._is_required, unread), None)
+
+    def expect_nothing(self) -> None:
+        """Ends the check, for calls that are not the handler's."""
+        self._expected.clear()
+        self.is_caught_up = True
+
+    async def catch_up(self, call: DurableCall | None) -> None:
+        """Returns when the handler has had all entries, or when the run was closed for one.
+
+        Args:
+            call: The new call that waits for this; None if the handler has returned.
+        """
+        if self.is_caught_up or self._run.scope.is_closed:
+            return
+        # After a stop, the journal has only clean-up steps, which come after the cancel.
+        turn = self.reserve(self._run.history.stopped_at or self._end, call)
+        try:
+            is_alone = call is None or call.scope.is_alone(call)
+            if not is_alone or self.missing_before(turn):
+                await self.wait(turn)
+        finally:
+            self.release(turn)
+        self.is_caught_up = True
+
+    async def is_at_end(self) -> bool:
+        """Returns whether the caller is past all calls of earlier runs."""
+        if self.is_caught_up:
+            return True
+        unread = self.first_unread()
+        if (unread and unread.parallel) or (not unread and self._open_waits):
+            # These may belong to other branches, which first go as far as they can.
+            turn = self.reserve(self._end)
+            self._asking_for_end.append(turn)
+            try:
+                await self.wait(turn)
+            finally:
+                self._asking_for_end.remove(turn)
+                self.release(turn)
+        may_skip = self._run.checkpoints.may_skip
+        subjects = (name.removeprefix(f"{WAIT} ").rpartition("#")[0] for name in self._open_waits)
+        return self.first_unread() is None and all(map(may_skip, subjects))
+
+    def note_error(self, error: Exception) -> None:
+        """Stops a handler that ends with a stored error, although an earlier run has gone on."""
+        unread = self.first_unread()
+        if unread is not None and not unread.parallel and is_replayed(error):
+            self._stop_at(unread, f"ended with {type(error).__name__}")
+
+    # -- when an entry holds up a turn -----------------------------------------------------------
+
+    def _wait_for_call(self, missing: Entry, turn: OutcomeTurn) -> None:
+        is_of_handler = turn.call is None or not turn.call.is_in_branch
+        if self._asking_for_end:
+            for asking in self._asking_for_end:
+                if asking.has_come is not None and not asking.has_come.done():
+                    asking.has_come.set_result(None)
+        elif self._run.is_stopped:
+            self._expected.clear()  # the stop decides the outcome
+            self._count_rounds()
+        elif is_of_handler and not missing.parallel:
+            self._give_up(missing, turn)  # it was no branch's call, so nobody will come to it
+        else:
+            super()._wait_for_call(missing, turn)
+
+    def _give_up(self, missing: Entry, turn: OutcomeTurn) -> None:
+        if not self._is_required(missing):
+            super()._give_up(missing, turn)
+            return
+        may_still_come = missing.parallel or (turn.call is not None and turn.call.is_in_branch)
+        if may_still_come and self._busy_rounds[missing.call] < BUSY_ROUNDS_MAX and self._is_busy():
+            self._busy_rounds[missing.call] += 1
+        elif turn.call is None:
+            self._stop_at(missing, "returned")
+        else:
+            self._stop_at(missing, f"asked for {describe_call(turn.call.name)}", turn.call)
+
+    def _is_busy(self) -> bool:
+        """Returns whether a branch works outside steps, and so may still come to its call."""
+        if self._run.main_task is None:
+            return activity.has_busy_thread(self._run.main_thread)
+        waiting = {turn.task for turn in self._turns if not turn.is_over}
+        return activity.has_busy_task(self._run.claim, waiting)
+
+    # -- stopping --------------------------------------------------------------------------------
+
+    def _stop_at(self, unread: Entry, instead: str, call: DurableCall | None = None) -> None:
+        problem = f"The journal has {describe_entry(unread)} next, but the handler {instead}"
+        error = call.outside_error if call else None
+        if error is not None:
+            problem += f" while it handled {error!r:.200}"
+        elif unread.parallel:
+            problem += ", and no branch came to it"
+        self._stop(problem, self._all_unread(), may_pass=error is not None)
+
+    async def stop_at_misfit(self, call: DurableCall, stored: Entry) -> BaseException:
+        """Stops the run because a call has changed. Returns what the call has to raise."""
+        name = describe_entry(stored)
+        if call.kind == STEP:
+            problem = f"The stored result of {name} does not fit its function's return type"
+            pass_over = self._all_unread() | {"repeats": call.name}
+        else:
+            problem = f"The journal has {name} with another task or other arguments"
+            pass_over = {"calls": [call.name]}
+        return await call.scope.end_with(self._stop(problem, pass_over))
+
+    def _all_unread(self) -> dict[str, object]:
+        """Returns the body of a `pass-over` entry after which no entry has to be asked for."""
+        first = self.first_unread()
+        if first is None:
+            return {}
+        answers = [entry for entry in self._expected if entry.number > self._run.history.length]
+        calls = [answer.call for answer in answers if self._is_unread(answer)]
+        return {"from": first.number, "calls": calls}
+
+    def _stop(
+        self, problem: str, pass_over: dict[str, object], *, may_pass: bool = False
+    ) -> JournalMismatch:
+        """Ends the run like a wait, so that no `except` or `finally` block starts a step."""
+        run = self._run
+        error = Refused(
+            f"{problem}. The task continues as soon as a worker's code fits: roll the deploy back, "
+            "or keep the old path with ctx.patched. If the code has not changed, it depends on "
+            "something outside its steps, such as the time or the order of a set. To let the task "
+            f"go on with this code instead, run `coordq resume {run.claim.id}`.",
+            code="journal-mismatch",
+        )
+        facts = {"problem": problem, "pass_over": pass_over}
+        mismatch = JournalMismatch(error, facts, may_pass=may_pass)
+        run.scope.close_for(mismatch)
+        self._expected.clear()  # the calls that wait for their turns now raise it
+        self._count_rounds()
+        return mismatch
+
+
+def _approval_key(call: str) -> str:
+    """Returns the key from `wait approval <digest of the proposal> <key>#<occurrence>`."""
+    return call.removeprefix(_APPROVAL).partition(" ")[2].rpartition("#")[0]

@@ -1,0 +1,117 @@
+"""Has the children of a worker try each held task once, since their code may fit its journal.
+
+Every worker does so, and not only one of each release: a changed setting or library leaves the
+release the same. See lua/tasks/lib/hold.lua for the other side.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Final
+
+from coordq.engine import keys
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import CoordqError, UnrecognizedData
+from coordq.work.tasks.calls.held import offer_held
+from coordq.work.tasks.model import read_task
+from coordq.work.tasks.queues.calls import WorkerView
+
+PAGE: Final = 100
+BUSY_PAUSE_S: Final = 0.5
+"""The pause after a page, which leaves room for other tasks, and while offers are waiting."""
+
+_log: Final = logging.getLogger("coordq.worker")
+
+
+@dataclass(slots=True)
+class _ShardPosition:
+    """How far the worker has read the held tasks of one shard."""
+
+    after: bytes = b"0"
+    """The score of the last task that it has read."""
+    is_behind: bool = True
+    """Whether more may follow."""
+    offers: int = 0
+
+
+class HeldTasks:
+    """Offers the held tasks to one worker that has loaded its code.
+
+    Args:
+        info: The worker's queues, agents and release.
+        started_ms: When the worker started, by Redis's clock.
+        pause_s: How often it looks for new held tasks.
+        on_offers: Called when the children should claim, and after each page of a backlog.
+    """
+
+    def __init__(
+        self,
+        engine: AsyncEngine,
+        worker: str,
+        info: dict[str, Any],
+        *,
+        started_ms: int,
+        pause_s: float,
+        on_offers: Callable[[], None],
+    ) -> None:
+        self._engine = engine
+        self._worker = WorkerView(worker, 0, info)
+        self._started_ms = started_ms
+        self._pause_s = pause_s
+        self._on_offers = on_offers
+        self._positions = [_ShardPosition() for _ in range(engine.shards)]
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether it has yet to offer some of the held tasks."""
+        return any(position.is_behind for position in self._positions)
+
+    async def run(self) -> None:
+        """Looks for held tasks, for ever."""
+        while True:
+            await asyncio.gather(*map(self._look, range(self._engine.shards)))
+            is_busy = self.is_behind or any(one.offers for one in self._positions)
+            await asyncio.sleep(BUSY_PAUSE_S if is_busy else self._pause_s)
+
+    async def _look(self, shard: int) -> None:
+        position = self._positions[shard]
+        was_behind = position.is_behind
+        try:
+            await self._offer_page(shard, position)
+        except CoordqError as error:  # the heartbeat reports an outage of Redis
+            _log.debug("held tasks are tried later: %s", error)
+            position.is_behind = False  # a burst must not wait for a key that stays damaged
+        if position.offers or was_behind:
+            self._on_offers()
+
+    async def _offer_page(self, shard: int, position: _ShardPosition) -> None:
+        key = keys.held(keys.root(self._engine.namespace, shard))
+        page = ("LIMIT", 0, PAGE, "WITHSCORES")
+        reply = await self._engine.execute(
+            shard, "ZRANGEBYSCORE", key, b"(" + position.after, "+inf", *page
+        )
+        ids = [task_id.decode(errors="replace") for task_id in reply[::2]]
+        if ids or position.offers:
+            release = self._worker.info["release"]
+            served = await self._served(ids)
+            offer = offer_held(shard, self._worker.name, release, self._started_ms, served)
+            position.offers = await self._engine.run(offer)
+        if ids:
+            position.after = b"%d" % float(reply[-1])
+        position.is_behind = len(ids) == PAGE
+
+    async def _served(self, ids: Sequence[str]) -> list[str]:
+        """Returns those of the tasks that this worker can claim."""
+        from coordq.work.explain.sentences import can_claim
+        from coordq.work.tasks.blobs.api import read_records
+
+        served = []
+        for task_id, record in (await read_records(self._engine, ids)).items():
+            with suppress(UnrecognizedData):
+                if record and can_claim(self._worker, read_task(task_id, record)):
+                    served.append(task_id)
+        return served

@@ -1,0 +1,33 @@
+--[[
+tasks/offer_held: lets a worker claim held tasks, so that it tries each of them once.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  worker    its name
+ARGV[2]  release   its release
+ARGV[3]  started_ms  when it started, since an earlier worker may have had its name
+ARGV[4...] ids     at most 100 held tasks that it serves; none to only keep its offers
+
+Returns  how many offers the worker has
+
+The tasks that the worker has held itself are left out. See tasks/lib/hold, and
+tasks/lib/reroute for how they are claimed.
+]]
+--- @include lib/clock
+local KEPT_MS = 600000
+local key = KEYS[1] .. 'held-offers:' .. ARG.worker
+
+local function has_held_itself(id)
+  local held_by = redis.pcall('HGET', KEYS[1] .. 'put-backs:' .. id, 'held_by')
+  if held_by ~= ARG.worker .. ' ' .. ARG.release then return false end
+  local held_us = tonumber(redis.call('ZSCORE', KEYS[1] .. 'held', id)) or 0
+  return held_us >= 1000 * tonumber(ARG.started_ms)
+end
+
+-- This must work on a full Redis, which allows this first write and then all later ones.
+redis.call('PERSIST', key)
+for at = ARG_INDEX.ids, #ARGV do
+  if not has_held_itself(ARGV[at]) then redis.call('ZADD', key, now, ARGV[at]) end
+end
+redis.call('PEXPIRE', key, KEPT_MS)
+return redis.call('ZCARD', key)
