@@ -114,6 +114,7 @@ nav:
       - Calling models:
           - agents/steps.md
           - agents/rewind.md
+          - agents/deploys.md
           - agents/approvals.md
           - agents/wait-first.md
           - agents/sagas.md

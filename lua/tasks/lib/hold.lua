@@ -23,7 +23,7 @@ function hold.begin(task, release, retry_ms)
   local worker = string.match(task.worker, '^[^/]*')
   -- pcall, because an outcome must not depend on what somebody has stored at these keys
   redis.pcall('ZREM', KEYS[1] .. 'held-offers:' .. worker, task.id)
-  local since_us = tonumber(redis.pcall('ZSCORE', key, task.id) or '')
+  local since_us = has_flag(task, FLAG.HELD) and tonumber(redis.pcall('ZSCORE', key, task.id) or '')
   if not since_us then
     -- No two scores are equal, since a worker continues after the last one that it has read.
     local last_us = tonumber(redis.pcall('ZRANGE', key, -1, -1, 'WITHSCORES')[2]) or 0

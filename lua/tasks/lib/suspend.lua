@@ -216,6 +216,7 @@ local function make_waits()
       parallel = wait.parallel,
       after = wait.after,
       optional = wait.optional,
+      replaces = wait.replaces,
       ended_ms = now,
     })
     append_entries(task.id, { header .. '\n' .. outcome }, 1)

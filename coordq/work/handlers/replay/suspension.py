@@ -196,7 +196,12 @@ class Suspension:
         """Returns the first blocked wait, which lists the others that Redis is told about."""
         for call in self._blocked:
             entry = call.entry("")
-            fields = {"parallel": entry.parallel, "after": entry.after, "optional": entry.optional}
+            fields = {
+                "parallel": entry.parallel,
+                "after": entry.after,
+                "optional": entry.optional,
+                "replaces": call.replaces,
+            }
             call.wait.entry_fields = {name: value for name, value in fields.items() if value}
         waits = [call.wait for call in self._blocked]
         first = waits[0]

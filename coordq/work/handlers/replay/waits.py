@@ -13,7 +13,7 @@ from collections.abc import Coroutine, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final, Literal
 
-from coordq.base.json_fields import dump_json, read_json
+from coordq.base.json_fields import read_json
 from coordq.errors import ApprovalRejected, Conflict, CoordqError, WaitExpired, ending_error
 from coordq.work.handlers.replay.final_errors import mark_final, mark_replayed
 from coordq.work.handlers.replay.identity import running_task
@@ -21,7 +21,7 @@ from coordq.work.handlers.replay.scope import DurableCall
 from coordq.work.handlers.replay.suspension import Suspension
 from coordq.work.handlers.spawn import value_digest
 from coordq.work.tasks.control_exceptions import Suspended
-from coordq.work.tasks.journal.model import FAILED, PASS_OVER, SUCCEEDED, WAIT, Entry
+from coordq.work.tasks.journal.model import FAILED, SUCCEEDED, WAIT, Entry
 from coordq.work.tasks.result_refs import ParentOutcome
 
 if TYPE_CHECKING:
@@ -70,6 +70,8 @@ class WaitCall(DurableCall):
         self.task_ids = task_ids
         self.task: object = None
         """The asyncio task that awaits it."""
+        self.replaces = ""
+        """Of an approval: the stored one whose proposal was another."""
         self.outcomes_before = run.waits.outcome_count
 
 
@@ -178,8 +180,8 @@ class Waits:
         raise await self.suspension.block(call)
 
     def _replace_question(self, call: WaitCall, earlier: Entry) -> None:
-        """Stores that an approval takes the place of one whose proposal was another."""
-        self._run.writer.add(Entry(PASS_OVER, body=dump_json({"calls": [earlier.call]})))
+        """Notes that an approval takes the place of one whose proposal was another."""
+        call.replaces = earlier.call
         _log.warning(
             "task %s asks for the approval %r again, because its proposal differs from the one "
             "that was answered. Compute the proposal in ctx.step.",

@@ -102,10 +102,7 @@ class JournalHistory:
 
     def _add_call(self, entry: Entry) -> None:
         call = entry.call
-        # The calls of a clean-up follow from an error or a stop, and not from the other outcomes.
-        if self.clean_up or self.inner_clean_ups or self.stopped_at:
-            entry.optional = True
-        self.passed_over.discard(call)
+        self._note_what_is_optional(entry)
         if entry.after in self.outcomes:
             number = self.outcomes[entry.after].number
             self.received[entry.parent] = max(number, self.received.get(entry.parent, 0))
@@ -124,6 +121,14 @@ class JournalHistory:
             # An entry is sent again if its first write was interrupted. It keeps its position.
             if earlier is None or earlier.status != entry.status:
                 self.outcomes[call] = entry
+
+    def _note_what_is_optional(self, entry: Entry) -> None:
+        # The calls of a clean-up follow from an error or a stop, and not from the other outcomes.
+        if self.clean_up or self.inner_clean_ups or self.stopped_at:
+            entry.optional = True
+        self.passed_over.discard(entry.call)
+        if entry.replaces:
+            self.passed_over.add(entry.replaces)
 
     def _apply(self, entry: Entry) -> None:  # noqa: C901 - one case for each kind
         if entry.kind == HANDLED:

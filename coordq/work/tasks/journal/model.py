@@ -68,6 +68,8 @@ class Entry:
     """Whether it is a clean-up step that started although a budget was used up."""
     optional: bool = False
     """Whether the call answers an error from outside the steps, which a later run may not have."""
+    replaces: str = ""
+    """The `call` of the approval that this one has repeated, with another proposal."""
     untyped: bool = False
     """Whether the result did not fit its step's return type even when it was stored."""
     ended_ms: int = 0
