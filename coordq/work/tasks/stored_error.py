@@ -61,10 +61,15 @@ def error_fields(error: BaseException) -> dict[str, Any]:
     return {
         "type": type(error).__name__,
         **({"code": _without_escapes(str(error.code))} if isinstance(error, CoordqError) else {}),
-        "message": _valid_unicode(_masked(message_of(error)))[:MESSAGE_MAX],
+        "message": stored_message(message_of(error)),
         "traceback": _valid_unicode(_trace(error)),
         **vars(error).get(ORIGIN, {}),
     }
+
+
+def stored_message(text: str) -> str:
+    """Returns a text as an error may hold it: bounded, and without the running task's secrets."""
+    return _valid_unicode(_masked(text))[:MESSAGE_MAX]
 
 
 def message_of(error: object) -> str:

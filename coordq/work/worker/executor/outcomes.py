@@ -53,6 +53,7 @@ from coordq.work.tasks.stored_error import (
     TotalTimeoutExceeded,
     error_body,
     own_frames,
+    stored_message,
 )
 from coordq.work.tasks.stored_waits import dump_wait
 
@@ -102,7 +103,8 @@ def suspended(claim: Claim, wait: Suspended) -> TaskOutcome:
 
 def held(claim: Claim, mismatch: JournalMismatch) -> TaskOutcome:
     """Returns an outcome that keeps the task as it is, for a worker whose code fits its journal."""
-    body = error_body(mismatch.error, "journal-mismatch", **mismatch.facts)
+    problem = stored_message(str(mismatch.facts["problem"]))  # it may quote the handler's error
+    body = error_body(mismatch.error, "journal-mismatch", **mismatch.facts | {"problem": problem})
     delay_ms = HELD_RETRY_MS if mismatch.may_pass else 0
     return TaskOutcome("hold", claim.id, claim.fence, body, delay_ms)
 
