@@ -3,7 +3,7 @@ tasks/count_tasks: returns the numbers of tasks that the shard keeps in one inde
 
 KEYS[1]  root      prefix of every key of the shard
 
-Returns  {running, due, dead, ended}
+Returns  {running, due, dead, ended, held}
 
 `due` counts timers, not tasks: beside scheduled tasks, ZSET due has timeouts and other DUE members.
 `ended` counts the tasks in the history.
@@ -14,4 +14,5 @@ return {
   redis.call('ZCARD', KEYS[1] .. 'due'),
   redis.call('ZCARD', KEYS[1] .. 'dead'),
   read_history_totals().tasks + measure_page(read_page(HISTORY_KEY)),
+  redis.call('ZCARD', KEYS[1] .. 'held'),
 }

@@ -144,6 +144,10 @@ local function finish()
     if end_if_cancelled(task, 'cancelled while it ran') then return end
     count_put_back(task, 'the code of its worker did not fit its journal')
     local held_for_ms = get_hold().begin(task, ARG.release, delay_ms)
+    -- The next worker that tries it replaces the error, so the release has to be a part of that.
+    if string.sub(body, 1, 2) == '{"' and ARG.release ~= '-' then
+      body = '{"release":' .. cjson.encode(ARG.release) .. ',' .. string.sub(body, 2)
+    end
     put_back(task, STATE.SCHEDULED, held_for_ms, body, 'held', ARG.release)
   end
 

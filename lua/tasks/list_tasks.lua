@@ -3,7 +3,8 @@ tasks/list_tasks: finds the tasks of a state that match a filter, up to 40 entri
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  states    one letter of STATE; history/list has SUCCEEDED and CANCELLED
+ARGV[1]  states    one letter of STATE; history/list has SUCCEEDED and CANCELLED. FLAG.HELD stands
+                   for the held tasks, whose time is that at which they were first held
 ARGV[2]  position  from an earlier reply for the same states and queue; "" to begin
 ARGV[3]  want      it stops after this many tasks
 ARGV[4]  queue     "" for all
@@ -91,7 +92,7 @@ local function read_head(id)
 end
 
 local function matches_filter(task)
-  return string.find(states, task.state, 1, true)
+  return (states == task.state or states == FLAG.HELD and has_flag(task, FLAG.HELD))
     and (queue == '' or task.queue == queue)
     and (name == '' or task.name == name)
     and (tenant == '' or option(task, OPTION.TENANT) == tenant)
@@ -120,6 +121,7 @@ local function visit(id, path, cursor, member, failed_ms)
     task, last_error = read_head(id)
   end
   local at_ms, matches = examine(id, task, failed_ms)
+  if states == FLAG.HELD then at_ms = math.floor(cursor / 1000) end -- its score in ZSET held
   last_ms = failed_ms or at_ms or last_ms
   local position = path .. cursor .. ' ' .. member
   if matches and at_ms >= since_ms and at_ms < until_ms then
@@ -312,6 +314,8 @@ elseif states == STATE.RUNNING then
   stop = walk_members('ZSCAN', KEYS[1] .. 'lease', '', nil, true)
 elseif states == STATE.SCHEDULED then
   stop = walk_sorted(KEYS[1] .. 'due', '', 'ZRANGE')
+elseif states == FLAG.HELD then
+  stop = walk_sorted(KEYS[1] .. 'held', '', 'ZRANGE')
 else
   stop = walk_sorted(KEYS[1] .. 'dead', '', 'ZREVRANGE')
 end

@@ -12,6 +12,7 @@ ARGV[3...] suspects  at most 1000, each: kind, subject
          lease     id|fence: whether such a claim exists
          due       a member: whether it has a task that still waits for it
          dead      an id: whether it is a dead letter
+         held      an id: whether it is held
          cancel    an id: whether it is running
          payload, saved, budget, journal, output, need, children, spawned, needs
                    an id: whether its task exists
@@ -58,6 +59,7 @@ local repairs = {
   lease = repair_lease,
   due = repair_due,
   dead = repair_dead,
+  held = repair_held_entry,
   cancel = repair_cancel,
   payload = repair_payload,
   unique = repair_unique,

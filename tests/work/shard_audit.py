@@ -33,6 +33,7 @@ def audit(redis: Redis, root: str) -> None:
     _lines(redis, root, names, tasks)
     _due(redis, root, tasks)
     _dead(redis, root, tasks)
+    _held(redis, root, tasks)
     _unique(redis, root, names, tasks)
     _waiting(redis, root, tasks)
     _limits(redis, root, names, tasks)
@@ -93,6 +94,11 @@ def _leases(redis: Redis, root: str, tasks: dict[str, Task]) -> None:
     assert all(task.fence <= last for task in tasks.values()), (
         "no fence is above the last one given out"
     )
+
+
+def _held(redis: Redis, root: str, tasks: dict[str, Task]) -> None:
+    listed = {member.decode() for member in redis("ZRANGE", f"{root}held", 0, -1)}
+    assert listed == {task.id for task in tasks.values() if task.held}, "held tasks are listed"
 
 
 def _lines(redis: Redis, root: str, names: list[str], tasks: dict[str, Task]) -> None:

@@ -48,6 +48,7 @@ ENDED: Final = Metric(
 RETRIED: Final = Metric("coordq_tasks_retried_total", "Failed attempts with a retry.", "queue")
 RECLAIMED: Final = Metric("coordq_tasks_reclaimed_total", "Leases that have expired.", "queue")
 DEAD_LETTERS: Final = Metric("coordq_dead_letters", "Dead letters that are stored.", "kind")
+HELD_TASKS: Final = Metric("coordq_held_tasks", "Tasks whose journal no worker's code fits.")
 FLOWS: Final = Metric("coordq_flows_running", "Flows that have not ended.")
 SCHEDULE_DELAY: Final = Metric(
     "coordq_schedule_delay_seconds", "For how long the most overdue schedule has been due."

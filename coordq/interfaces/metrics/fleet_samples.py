@@ -121,6 +121,7 @@ class FleetReader:
             yield defined.RETRIED, name, queue.retried
             yield defined.RECLAIMED, name, queue.reclaimed
         yield defined.DEAD_LETTERS, ("task",), sum(await self._on_each_shard("ZCARD", keys.dead))
+        yield defined.HELD_TASKS, (), sum(await self._on_each_shard("ZCARD", keys.held))
         yield defined.FLOWS, (), sum(await self._on_each_shard("ZCARD", keys.flows_open))
 
     async def _read_schedules(self) -> AsyncIterator[Sample]:

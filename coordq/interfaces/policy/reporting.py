@@ -98,7 +98,8 @@ def public_task_error(task: Task) -> ErrorForCaller | None:
     error_id = _log_task_error(task.id, task.attempt, kind, message)
     if task.state is TaskState.CANCELLED:
         return _hidden("task-cancelled", f"The task was cancelled ({reason}).", error_id)
-    return _hidden("task-failed", f"The task failed ({reason}).", error_id)
+    what = "is held" if task.held else "failed"
+    return _hidden("task-failed", f"The task {what} ({reason}).", error_id)
 
 
 @lru_cache(maxsize=1024)

@@ -14,6 +14,7 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import FlowNotFound, TaskNotFound, UnrecognizedData
 from coordq.work.claims.claim_next import active_claimants, is_left_to_workers
 from coordq.work.explain.sentences import (
+    explain_awaited_held_task,
     explain_expired,
     explain_kept_key,
     explain_place,
@@ -22,7 +23,7 @@ from coordq.work.explain.sentences import (
     explain_waiting,
 )
 from coordq.work.explain.sentences import explain_task as explain
-from coordq.work.explain.wait_graph import explain_deadlock
+from coordq.work.explain.wait_graph import explain_deadlock, find_awaited_held_tasks
 from coordq.work.flows.lookup import get_flow_view
 from coordq.work.limits.api import list_limits
 from coordq.work.limits.calls import LimitWait, OrderedPlace
@@ -49,7 +50,22 @@ async def explain_task(engine: AsyncEngine, task_id: str) -> str:
             return explain_expired(summary)
         raise
     deadlock = "" if details.task.state.ended else await explain_deadlock(engine, details.task.id)
-    return deadlock or await _explain_state_and_place(engine, details)
+    if deadlock:
+        return deadlock
+    sentence = await _explain_state_and_place(engine, details)
+    return sentence + await _explain_awaited_held_tasks(engine, details.task)
+
+
+async def _explain_awaited_held_tasks(engine: AsyncEngine, task: Task) -> str:
+    """Returns further sentences if a task waits for a held one, since that may be for ever."""
+    if task.state not in {TaskState.WAITING, TaskState.SUSPENDED}:
+        return ""
+    ids = await find_awaited_held_tasks(engine, task.id)
+    if ids:
+        with suppress(TaskNotFound, UnrecognizedData):
+            first = await engine.run(queries.get_task(ids[0]))
+            return explain_awaited_held_task(first, len(ids))
+    return ""
 
 
 async def _explain_state_and_place(engine: AsyncEngine, details: queries.TaskDetails) -> str:
@@ -110,7 +126,7 @@ async def _explain_step_retries(engine: AsyncEngine, task: Task) -> str:
 
 
 async def _explain_flow(engine: AsyncEngine, flow_id: str) -> str:
-    """Names the cause of a flow's end, or explains the node that has been unchanged longest."""
+    """Names the cause of a flow's end, or explains a held node, or the one unchanged longest."""
     view = await get_flow_view(engine, flow_id, nodes=True)
     if view.state == TaskState.SUCCEEDED:
         return f"Flow {view.name!r} has succeeded."
@@ -125,7 +141,8 @@ async def _explain_flow(engine: AsyncEngine, flow_id: str) -> str:
     ]
     if not active:
         return f"Flow {view.name!r} is {view.state}. See `coordq flow show {view.id}`."
-    oldest = min(active, key=lambda node: node.since_ms)
+    held = set(await find_awaited_held_tasks(engine, flow_id))
+    oldest = min(active, key=lambda node: (node.id not in held, node.since_ms))
     reason = await explain_task(engine, oldest.id)
     return f"Flow {view.name!r} waits for its node {oldest.key}: {reason}"
 

@@ -56,6 +56,11 @@ class DeadlockFinder:
         self._waiters = waiters
         self.stuck = _find_stuck(waiters)
 
+    def awaited_ids(self) -> set[str]:
+        """Returns all that any waiter of the graph waits for."""
+        needs = {need for waiter in self._waiters.values() for need in waiter.needs}
+        return {other for need in needs for other in need.ids}
+
     def find_all(self) -> list[Deadlock]:
         """Returns a cycle for each set of waiters that block each other."""
         deadlocks = []

@@ -53,8 +53,49 @@ def explain_task(
         stopped: Who made the fleet read-only, if it is.
         advice: What to do about a failed task, if a plain retry would not help.
     """
+    task = details.task
+    if task.held and task.state is TaskState.SCHEDULED:
+        return _explain_held(details)
     state = _explain_state(details, workers, claimants, stopped, advice)
+    if task.held:
+        return f"{_explain_held(details)} It is being tried again. {state}"
     return state + _explain_put_backs(details)
+
+
+def _explain_held(details: TaskDetails) -> str:
+    """Says which code did not fit, and how to go on. The error has most of that."""
+    task = details.task
+    release = (task.error or {}).get("release")
+    code = f"release {release}" if release else "its worker"
+    subject = "Its clean-up" if details.cleans_up else "It"
+    sentences = [
+        f"{subject} is held, because the code of {code} does not fit its journal.",
+        _message(task),
+    ]
+    if not details.cleans_up:
+        sentences.append(
+            f"You can also rewind it with `coordq retry {task.id} --from STEP`, or cancel it."
+        )
+    if task.due_in_ms is not None:
+        delay = format_duration(max(0, task.due_in_ms))
+        sentences.append(f"It is tried again in {delay}, since that error may be over by then.")
+    if details.total_left_ms is not None:
+        left = format_duration(max(0, details.total_left_ms))
+        end = "It ends without its clean-up" if details.cleans_up else "Its total timeout passes"
+        sentences.append(f"{end} in {left}.")
+    return " ".join(sentences)
+
+
+def explain_awaited_held_task(first: TaskDetails, amount: int) -> str:
+    """Returns further sentences about the first of the held tasks that another one waits for."""
+    task = first.task
+    if not task.held:
+        return ""  # it has gone on meanwhile
+    others = f", and for {pluralize(amount - 1, 'more held task')}" if amount > 1 else ""
+    return (
+        f" It waits, directly or not, for the held task {task.id} ({task.name}){others}. "
+        f"About that task: {_explain_held(first)}"
+    )
 
 
 def explain_step_retries(task: Task, steps: Sequence[StepRecord]) -> str:

@@ -63,6 +63,23 @@ async def find_deadlocks(engine: AsyncEngine) -> list[Deadlock]:
     return (await _search(engine, first_ids)).find_all()
 
 
+async def find_awaited_held_tasks(engine: AsyncEngine, subject: str) -> list[str]:
+    """Returns the held tasks that a task or flow waits for, directly or not, the oldest first."""
+    indexes = [keys.held(keys.root(engine.namespace, shard)) for shard in range(engine.shards)]
+    sizes = [await engine.execute(shard, "ZCARD", key) for shard, key in enumerate(indexes)]
+    if not any(sizes):
+        return []
+    now_ms = read_time(await engine.execute(0, "TIME"))
+    graph = await _GraphReader(engine, now_ms - FRESH_MS).read([subject])
+    awaited = [one for one in graph.awaited_ids() if is_id(one) and shard_of(one) < engine.shards]
+    held: list[str] = []
+    for ids in by_shard(awaited):
+        shard = shard_of(ids[0])
+        scores = await engine.execute(shard, "ZMSCORE", indexes[shard], *ids)
+        held += (one for one, score in zip(ids, scores, strict=True) if score)
+    return sorted(held)
+
+
 async def _search(engine: AsyncEngine, ids: Sequence[str]) -> DeadlockFinder:
     """Looks for deadlocks, and takes up to a few seconds to make sure of those that it finds.
 

@@ -23,9 +23,11 @@ from coordq.engine import keys
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_batcher import AsyncBatcher
 from coordq.engine.async_concurrency import per_loop
+from coordq.engine.deadline import Deadline
 from coordq.engine.durability import with_ids
 from coordq.errors import (
     Conflict,
+    CoordqError,
     FlowNotFound,
     InvalidOption,
     NotReplicated,
@@ -33,6 +35,7 @@ from coordq.errors import (
     RedisUnreachable,
     TaskNotFound,
     UnrecognizedData,
+    WaitTimeout,
 )
 from coordq.work.tasks import arguments, operations
 from coordq.work.tasks.blobs import api as blobs
@@ -44,6 +47,7 @@ from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.key_templates import fill_keys
+from coordq.work.tasks.listing.calls import get_records
 from coordq.work.tasks.listing.model import Filters, Selection, TaskCount, TaskPage, select
 from coordq.work.tasks.model import Task, TaskState
 from coordq.work.tasks.options import (
@@ -56,7 +60,7 @@ from coordq.work.tasks.options import (
 )
 from coordq.work.tasks.payload import PAYLOAD_MAX
 from coordq.work.tasks.results.async_completion_waiter import AsyncCompletionWaiter
-from coordq.work.tasks.results.completion import TASKS, result_of
+from coordq.work.tasks.results.completion import TASKS, held_timeout, result_of
 from coordq.work.tasks.results.handler_waits import check_tenant_slot
 from coordq.work.tasks.results.progress_poller import AsyncTaskPoller
 from coordq.work.tasks.shards.api import flush_outboxes
@@ -79,6 +83,7 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 CLAIM_LEASE_S: Final = 60.0
 COUNT_MAX: Final = 5_000
+HELD_CHECK_S: Final = 0.5
 CANCEL_PASSES: Final = 3
 CANCEL_PAGES_MAX: Final = 5000
 _log: Final = logging.getLogger("coordq.tasks")
@@ -369,7 +374,12 @@ class AsyncTasksAPI(AsyncAPIBase):
                 enqueued = await self._enqueue(request)
                 note([enqueued])
             if enqueued.created and enqueued.id == request.id:
-                return await blobs.load_value(self._engine, result_of(await wait(limit)))
+                try:
+                    task = await wait(limit)
+                except WaitTimeout as error:
+                    await self._raise_if_held(request.id, error)
+                    raise
+                return await blobs.load_value(self._engine, result_of(task))
         # Another task holds the unique key, so the wait above was for the wrong id.
         return await self.result(enqueued.id, timeout=limit)
 
@@ -387,7 +397,11 @@ class AsyncTasksAPI(AsyncAPIBase):
                 (`blocking-wait`).
         """
         task_id = queries.check_task_id(task_id)
-        task = await self._wait(task_id, timeout)
+        try:
+            task = await self._wait(task_id, timeout)
+        except WaitTimeout as error:
+            await self._raise_if_held(task_id, error)
+            raise
         result = result_of(task)
         if reader := features.RESULT_READERS.get(task.name):
             return await getattr(self._client, reader).get(task_id)
@@ -395,6 +409,15 @@ class AsyncTasksAPI(AsyncAPIBase):
 
     async def _wait(self, task_id: str, timeout: Duration | None) -> Task:
         return await self._completions.get().wait(task_id, arguments.timeout("timeout", timeout))
+
+    async def _raise_if_held(self, task_id: str, error: WaitTimeout) -> None:
+        """Raises a timeout with another message if waiting for longer would not help."""
+        task = None
+        with suppress(CoordqError):  # an outage must neither replace the timeout nor delay it much
+            call = get_records(shard_of(task_id), [task_id], large=False)
+            (task,) = await self._engine.run(call, Deadline(HELD_CHECK_S))
+        if task is not None and task.held:
+            raise held_timeout(task_id) from error
 
     # -- inspect -------------------------------------------------------------------------------
 
@@ -559,7 +582,8 @@ class AsyncTasksAPI(AsyncAPIBase):
         meanwhile can be missing, or be on two pages. Values in the blob store are not loaded.
 
         Args:
-            state: only tasks in this state.
+            state: only tasks in this state. "held" selects those with `Task.held`, in the order
+                and by the time at which they were first held.
             limit: how many tasks a page has at most.
             cursor: the `cursor` of the previous page, which had the same filters.
             max_scanned: stop after looking at about this many entries, and return a short page

@@ -7,7 +7,7 @@ from typing import Final
 
 from coordq.base.names import check_choice, check_name, invalid_name
 from coordq.errors import InvalidOption
-from coordq.work.tasks.model import TaskState
+from coordq.work.tasks.model import HELD, TaskState
 from coordq.work.tasks.option_values import to_seconds
 
 _POSITION: Final = re.compile(r"\$\Z|[0-9]{1,19}(-[0-9]{1,19})?\Z")
@@ -23,8 +23,10 @@ def timeout(option: str, value: object) -> float | None:
 
 
 def state(value: object) -> TaskState | None:
-    """Returns the state called `value`; None: any. Raises InvalidOption."""
-    return None if value is None else TaskState(check_choice("state", value, list(TaskState)))
+    """Returns the state called `value`; None: any, as for "held". Raises InvalidOption."""
+    if value is None or check_choice("state", value, [*TaskState, HELD]) == HELD:
+        return None
+    return TaskState(str(value))
 
 
 def wanted(kind: str, name: object) -> str:

@@ -56,6 +56,10 @@ _LETTERS: Final = {
 }
 BY_LETTER: Final = {letter: state for state, letter in _LETTERS.items()}
 TERMINAL: Final = frozenset({TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED})
+HELD: Final = "held"
+"""Stands in place of a state for the tasks with `Task.held`, in lists and in their filters."""
+HELD_RETRY_MAX_MS: Final = 3_600_000
+"""A held task that is due later only waits for other code, see lua/tasks/lib/hold.lua."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,6 +128,10 @@ class Task(JSONFields):
         """Returns "2 of 5", or "2" if the limit is that of the handler, which only workers know."""
         limit = self.spec.max_attempts
         return f"{self.attempt}{separator}{limit}" if limit else str(self.attempt)
+
+    def format_state(self) -> str:
+        """Returns its state as lists show it: "held" if it is only scheduled for that reason."""
+        return HELD if self.held and self.state is TaskState.SCHEDULED else self.state.value
 
     def format_failed_step(self) -> str:
         """Returns "step 'draft', attempt 2 of 9" if its error is that of a step, or else ""."""

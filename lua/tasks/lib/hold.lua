@@ -14,6 +14,16 @@ This is a part of tasks/lib/finalize_task, and is made on first use.
 --- @include tasks/lib/record
 local hold = {}
 
+-- Adds a task to the end of ZSET held, and returns its score.
+function hold.list(id)
+  local key = KEYS[1] .. 'held'
+  -- No two scores are equal, since a worker continues after the last one that it has read.
+  local last_us = tonumber(redis.pcall('ZRANGE', key, -1, -1, 'WITHSCORES')[2]) or 0
+  local since_us = math.max(now_us, last_us + 1)
+  redis.pcall('ZADD', key, string.format('%.0f', since_us), id)
+  return since_us
+end
+
 -- Holds a task whose claim has ended, and returns after how many milliseconds it is due. With a
 -- `retry_ms` above 0, any worker tries it again by then. The caller schedules it.
 function hold.begin(task, release, retry_ms)
@@ -25,10 +35,7 @@ function hold.begin(task, release, retry_ms)
   redis.pcall('ZREM', KEYS[1] .. 'held-offers:' .. worker, task.id)
   local since_us = has_flag(task, FLAG.HELD) and tonumber(redis.pcall('ZSCORE', key, task.id) or '')
   if not since_us then
-    -- No two scores are equal, since a worker continues after the last one that it has read.
-    local last_us = tonumber(redis.pcall('ZRANGE', key, -1, -1, 'WITHSCORES')[2]) or 0
-    since_us = math.max(now_us, last_us + 1)
-    redis.pcall('ZADD', key, string.format('%.0f', since_us), task.id)
+    since_us = hold.list(task.id)
     redis.pcall('HSET', KEYS[1] .. 'put-backs:' .. task.id, 'held_by', worker .. ' ' .. release)
   end
   add_flag(task, FLAG.HELD)

@@ -76,6 +76,15 @@ local function repair_dead(id)
   end)
 end
 
+local function repair_held_entry(id)
+  local task = load_record(id)
+  local is_held = task and has_flag(task, FLAG.HELD) and not has_ended(task)
+  if is_held or not zset_has('held', id) then return end
+  report_problem(id, task, 'wrongly listed as held', 'removed', function()
+    redis.call('ZREM', KEYS[1] .. 'held', id)
+  end)
+end
+
 local function repair_cancel(id)
   local task = load_record(id)
   if

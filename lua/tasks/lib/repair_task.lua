@@ -37,6 +37,14 @@ local function repair_scheduled(task)
   end)
 end
 
+-- Workers find held tasks only in that index.
+local function repair_held(task)
+  if not has_flag(task, FLAG.HELD) or zset_has('held', task.id) then return end
+  report_problem(task.id, task, 'a held task that was not listed', 'listed', function()
+    get_hold().list(task.id)
+  end)
+end
+
 local function repair_failed(task)
   if zset_has('dead', task.id) or has_flag(task, FLAG.PURGED) then return end
   report_problem(task.id, task, 'a dead letter that was not listed', 'listed', function()
@@ -99,6 +107,7 @@ local function repair_task(id)
   if has_ended(task) then return end
   repair_total_timeout(task)
   repair_place(task)
+  repair_held(task)
   if state == STATE.WAITING then return repair_waiting(task) end
   if state == STATE.SUSPENDED then return repair_suspended(task) end
   repair_slot_holder(task)

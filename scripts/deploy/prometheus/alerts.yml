@@ -159,6 +159,15 @@ groups:
           summary: "More than 100 tasks of the queue {{ $labels.queue }} became dead letters in ten minutes."
           runbook: docs/production/troubleshooting.md#dead-letters-pile-up
 
+      # During a rolling deploy, workers of the old release finish held tasks within seconds.
+      - alert: CoordqTasksHeld
+        expr: max by (namespace) (coordq_held_tasks) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Tasks are held, because the code of the workers does not fit their journals."
+          runbook: docs/production/troubleshooting.md#tasks-are-held-after-a-deploy
+
       # All other rules are silent without metrics. This one is raised for a day.
       - alert: CoordqFleetDown
         expr: |-

@@ -232,6 +232,20 @@ tests:
               summary: More than 100 tasks of the queue mail became dead letters in ten minutes.
               runbook: docs/production/troubleshooting.md#dead-letters-pile-up
 
+  - name: CoordqTasksHeld
+    interval: 1m
+    input_series:
+      - { series: 'coordq_held_tasks{namespace="bad"}', values: 1x10 }
+      - { series: 'coordq_held_tasks{namespace="good"}', values: 0x5 50x4 }
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: CoordqTasksHeld
+        exp_alerts:
+          - exp_labels: { namespace: bad, severity: warning }
+            exp_annotations:
+              summary: Tasks are held, because the code of the workers does not fit their journals.
+              runbook: docs/production/troubleshooting.md#tasks-are-held-after-a-deploy
+
   - name: CoordqFleetDown
     interval: 1m
     input_series:

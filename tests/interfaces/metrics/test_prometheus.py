@@ -34,7 +34,7 @@ from tests.replicas import Trio
 from tests.scraping import address_of, scrape
 from tests.servers import Server, free_port
 from tests.waiting import wait_until
-from tests.work.manual_worker import id_from_an_hour_ago
+from tests.work.manual_worker import claim_task, finish_task, id_from_an_hour_ago
 from tests.work.worker.process_tree import ProcessTree
 from tests.work.worker.worker_process import WorkerProcess
 
@@ -242,6 +242,13 @@ def test_tasks_and_messages_that_fail(fleet: WatchedFleet) -> None:
     with fleet.raises_alert("CoordqDeadLettersBurst", queue="orders"):
         for _ in range(120):
             fleet.client.tasks.enqueue("charge", {"broken": True}, queue="orders")
+
+
+def test_a_task_whose_code_has_changed(fleet: WatchedFleet) -> None:
+    """No worker of the fleet knows the task, so it stays held."""
+    fleet.client.tasks.enqueue("job")
+    with fleet.raises_alert("CoordqTasksHeld"):
+        finish_task(fleet.client, claim_task(fleet.client), "hold", {"reason": "journal-mismatch"})
 
 
 def test_a_topic_that_nobody_reads(fleet: WatchedFleet) -> None:

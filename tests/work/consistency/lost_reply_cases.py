@@ -547,7 +547,7 @@ def count_tasks(shard: ShardClient) -> tuple[Call[Any], Check]:
     shard.enqueue(delay=60)
 
     def check(counts: Any) -> None:
-        assert counts == [0, 1, 0, 0]
+        assert counts == [0, 1, 0, 0, 0]
 
     return queue_calls.count_tasks(0), check
 

@@ -1,13 +1,14 @@
-"""Checks for tasks that no live worker can run, and for schedules that do not fire."""
+"""Checks for tasks that are held or that no worker can run, and for schedules that do not fire."""
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import chain, count, islice
 from typing import TYPE_CHECKING, Final
 
-from coordq.base.wording import join_names, pluralize
+from coordq.base.wording import join_names, one_line, pluralize
 from coordq.engine import keys
 from coordq.errors import TaskNotFound, UnrecognizedData
 from coordq.interfaces.cli.doctor.finding import DoctorFinding, finding
@@ -25,17 +26,39 @@ if TYPE_CHECKING:
 PAGE: Final = 200
 SHOWN_MAX: Final = 20
 SCHEDULED_MAX: Final = 1000
+HELD_MAX: Final = 1000
 _ID_LENGTH: Final = 22
 
 
 def check_tasks(client: Client) -> Iterator[DoctorFinding]:
-    """Reports one task for each queue, name and requirement that no live worker serves."""
+    """Reports held tasks, and one task for each queue and route that no live worker serves."""
+    held = list(islice(_held(client), SHOWN_MAX))
+    yield from held
     findings = list(islice(_unserved(client), SHOWN_MAX + 1))
     yield from findings[:SHOWN_MAX]
     if len(findings) > SHOWN_MAX:
         yield finding("tasks", "warn", "there are more. See: coordq list --state ready")
-    elif not findings:
+    elif not findings and not held:
         yield finding("tasks", "ok", "none was found that no worker can run")
+
+
+def _held(client: Client) -> Iterator[DoctorFinding]:
+    """Yields a warning for each name with held tasks."""
+    page = client.tasks.list(state="held", limit=HELD_MAX)
+    by_name: dict[str, list[Task]] = defaultdict(list)
+    for task in page:
+        by_name[task.name].append(task)
+    for name, tasks in by_name.items():
+        first = tasks[0]
+        error = first.error or {}
+        amount = ("at least " if page.cursor else "") + pluralize(len(tasks), "held task")
+        release = f" (release {error['release']})" if "release" in error else ""
+        message = (
+            f"{name} has {amount}, such as {first.id}{release}: "
+            f"{one_line(str(error.get('problem')))}. Roll the deploy back, or see: "
+            f"coordq why {first.id}"
+        )
+        yield finding("tasks", "warn", message, task=name, id=first.id, held=len(tasks))
 
 
 def _unserved(client: Client) -> Iterator[DoctorFinding]:

@@ -20,6 +20,7 @@ STYLES: Final = {
     "cancelled": "dim",
     "running": "cyan",
     "scheduled": "yellow",
+    "held": "red",
     "retrying": "yellow",
     "crashed": "bold red",
     "lease-expired": "bold red",

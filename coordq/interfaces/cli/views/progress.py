@@ -110,7 +110,7 @@ def task_bars(tasks: Iterable[Task]) -> list[Bar]:
     bars = []
     for task in tasks:
         progress = read_progress(task.progress)
-        text = progress_line(task.progress) or task.state.value
+        text = progress_line(task.progress) or task.format_state()
         if progress and progress.remaining_s is None and not task.state.ended:
             left_s = progress.left_s((redis_now_ms() - task.since_ms) / 1000)
             text += "" if left_s is None else f", about {format_duration(left_s * 1000)} left"

@@ -51,6 +51,8 @@ def _task_note(task: Task) -> str:
     """Returns the note of a task; for one of RQ's jobs, after its description."""
     from coordq.interfaces.rq_jobs import is_job
 
+    if task.held and task.error and "problem" in task.error:
+        return one_line(str(task.error["problem"]))
     text = note(task.error, None if task.state.ended else task.worker)
     if not is_job(task):
         return text or ("result expired" if task.expired else "")
@@ -59,7 +61,7 @@ def _task_note(task: Task) -> str:
 
 TASK_COLUMNS: Final[Columns[Task]] = (
     Column("ID", lambda task: task.id, short_max=36),  # RQ's ids are UUIDs
-    Column("State", lambda task: state_cell(task.state.value)),
+    Column("State", lambda task: state_cell(task.format_state())),
     Column("Name", lambda task: task.name, drop=1),
     Column("Queue", lambda task: task.queue, drop=4),
     Column("Priority", lambda task: task.priority, drop=6),
@@ -100,7 +102,7 @@ def task_fields(task: Task) -> Fields:
         ("id", task.id),
         ("name", task.name),
         ("queue", task.queue),
-        ("state", state_cell(task.state.value)),
+        ("state", state_cell(task.format_state())),
         ("since", f"{format_time(task.since_ms)} ({format_age(task.since_ms)} ago)"),
         ("created", format_time(task.created_ms)),
         ("priority", task.priority),
@@ -396,8 +398,9 @@ def summary_line(stats: NamespaceStats) -> str:
         for state in ("waiting", "suspended")
         if (amount := sum(map(QUEUE_COUNTERS[state], stats.queues)))
     )
+    held = f" ({format_number(stats.held)} held)" if stats.held else ""
     return (
-        f"{format_number(ready)} ready, {format_number(scheduled)} scheduled, "
+        f"{format_number(ready)} ready, {format_number(scheduled)} scheduled{held}, "
         f"{format_number(stats.running)} running, {others}"
         f"{pluralize(stats.dead_letters, 'dead letter')}, {pluralize(len(stats.workers), 'worker')}"
     )

@@ -23,7 +23,7 @@ from coordq.interfaces.dashboard.pages.filters import (
 from coordq.interfaces.masking import TaskMask
 from coordq.interfaces.task_history import find_summary, history_start_ms, read_summary_and_errors
 from coordq.interfaces.text_format import json_text
-from coordq.work.tasks.model import TaskState
+from coordq.work.tasks.model import HELD, TaskState
 
 if TYPE_CHECKING:
     from coordq.work.tasks.journal.model import StepRecord
@@ -46,7 +46,7 @@ class _Span:
 
 
 def _tasks(visit: Visit) -> Context:
-    tabs = {"": "All"} | {state.value: state.capitalize() for state in TaskState}
+    tabs = {"": "All"} | {str(state): state.capitalize() for state in (*TaskState, HELD)}
     return {"tabs": tabs, "found": visit.attempt(_find, visit)}
 
 
@@ -86,19 +86,20 @@ def _task(visit: Visit) -> Context:
             return {"expired": summary}
         job = rq_jobs.find_rq_job(client, task_id, error)
         return {"job": job, "why": client.tasks.why(task_id)}
-    is_waiting = not task.state.ended and task.state != "running"
+    is_waiting = task.held or (not task.state.ended and task.state != "running")
     mask = TaskMask(client, task)
     timeline = _timeline(visit, task, mask)
     # Of a failed task with steps, the reason tells whether a plain retry would help.
     may_need_rewind = task.state == "failed" and timeline["timeline"].total
     needs_reason = is_waiting or may_need_rewind or rq_jobs.is_job(task)
+    may_ask = task.state == "suspended" or task.held
     summary, errors = read_summary_and_errors(client, task, mask)
     return {
         "task": mask.task(),
         "summary": summary,
         "errors": [error for error in errors if not error.step],  # the timeline has the others
         "why": client.tasks.why(task.id) if needs_reason else "",
-        "requests": client.tasks.approvals(task.id) if task.state == "suspended" else [],
+        "requests": client.tasks.approvals(task.id) if may_ask else [],
         "budgets": client.tasks.budgets(task.id),
         "log": mask.value(client.tasks.logs(task.id)),
     } | timeline
@@ -220,7 +221,8 @@ def _rewind(visit: Visit) -> str:
 def _ask_cancel_many(visit: Visit) -> Question:
     filters = until_now(visit, read_filters(visit.params, "state"))
     wanted = filters.pop("state", None)
-    states = [state for state in TaskState if not state.ended and wanted in {None, state}]
+    unfinished = [state for state in TaskState if not state.ended and wanted in {None, state}]
+    states = [HELD] if wanted == HELD else unfinished
     counts = [visit.client.tasks.count(state=state, **filters) for state in states]
     amount = "" if all(counted.exact for counted in counts) else "at least "
     amount += pluralize(sum(counted.count for counted in counts), "task")

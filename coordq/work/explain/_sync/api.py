@@ -12,8 +12,9 @@ from coordq.engine import keys
 from coordq.engine.sync_engine import Engine
 from coordq.errors import FlowNotFound, TaskNotFound, UnrecognizedData
 from coordq.work.claims._sync.claim_next import active_claimants, is_left_to_workers
-from coordq.work.explain._sync.wait_graph import explain_deadlock
+from coordq.work.explain._sync.wait_graph import explain_deadlock, find_awaited_held_tasks
 from coordq.work.explain.sentences import (
+    explain_awaited_held_task,
     explain_expired,
     explain_kept_key,
     explain_place,
@@ -48,7 +49,22 @@ def explain_task(engine: Engine, task_id: str) -> str:
             return explain_expired(summary)
         raise
     deadlock = "" if details.task.state.ended else explain_deadlock(engine, details.task.id)
-    return deadlock or _explain_state_and_place(engine, details)
+    if deadlock:
+        return deadlock
+    sentence = _explain_state_and_place(engine, details)
+    return sentence + _explain_awaited_held_tasks(engine, details.task)
+
+
+def _explain_awaited_held_tasks(engine: Engine, task: Task) -> str:
+    """Returns further sentences if a task waits for a held one, since that may be for ever."""
+    if task.state not in {TaskState.WAITING, TaskState.SUSPENDED}:
+        return ""
+    ids = find_awaited_held_tasks(engine, task.id)
+    if ids:
+        with suppress(TaskNotFound, UnrecognizedData):
+            first = engine.run(queries.get_task(ids[0]))
+            return explain_awaited_held_task(first, len(ids))
+    return ""
 
 
 def _explain_state_and_place(engine: Engine, details: queries.TaskDetails) -> str:
@@ -109,7 +125,7 @@ def _explain_step_retries(engine: Engine, task: Task) -> str:
 
 
 def _explain_flow(engine: Engine, flow_id: str) -> str:
-    """Names the cause of a flow's end, or explains the node that has been unchanged longest."""
+    """Names the cause of a flow's end, or explains a held node, or the one unchanged longest."""
     view = get_flow_view(engine, flow_id, nodes=True)
     if view.state == TaskState.SUCCEEDED:
         return f"Flow {view.name!r} has succeeded."
@@ -124,7 +140,8 @@ def _explain_flow(engine: Engine, flow_id: str) -> str:
     ]
     if not active:
         return f"Flow {view.name!r} is {view.state}. See `coordq flow show {view.id}`."
-    oldest = min(active, key=lambda node: node.since_ms)
+    held = set(find_awaited_held_tasks(engine, flow_id))
+    oldest = min(active, key=lambda node: (node.id not in held, node.since_ms))
     reason = explain_task(engine, oldest.id)
     return f"Flow {view.name!r} waits for its node {oldest.key}: {reason}"
 

@@ -20,11 +20,13 @@ from coordq.base.names import check_is_text
 from coordq.base.number_validation import whole
 from coordq.engine import keys
 from coordq.engine._sync.api_base import APIBase
+from coordq.engine.deadline import Deadline
 from coordq.engine.durability import with_ids
 from coordq.engine.sync_batcher import Batcher
 from coordq.engine.sync_concurrency import per_loop
 from coordq.errors import (
     Conflict,
+    CoordqError,
     FlowNotFound,
     InvalidOption,
     NotReplicated,
@@ -32,6 +34,7 @@ from coordq.errors import (
     RedisUnreachable,
     TaskNotFound,
     UnrecognizedData,
+    WaitTimeout,
 )
 from coordq.work.tasks import arguments
 from coordq.work.tasks._sync import operations
@@ -44,6 +47,7 @@ from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.catalog._sync.cache import CatalogCache
 from coordq.work.tasks.key_templates import fill_keys
+from coordq.work.tasks.listing.calls import get_records
 from coordq.work.tasks.listing.model import Filters, Selection, TaskCount, TaskPage, select
 from coordq.work.tasks.model import Task, TaskState
 from coordq.work.tasks.options import (
@@ -57,7 +61,7 @@ from coordq.work.tasks.options import (
 from coordq.work.tasks.payload import PAYLOAD_MAX
 from coordq.work.tasks.results._sync.handler_waits import check_tenant_slot
 from coordq.work.tasks.results._sync.progress_poller import TaskPoller
-from coordq.work.tasks.results.completion import TASKS, result_of
+from coordq.work.tasks.results.completion import TASKS, held_timeout, result_of
 from coordq.work.tasks.results.sync_completion_waiter import CompletionWaiter
 from coordq.work.tasks.shards._sync.api import flush_outboxes
 from coordq.work.tasks.shards.placement import check_shards_exist
@@ -79,6 +83,7 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 CLAIM_LEASE_S: Final = 60.0
 COUNT_MAX: Final = 5_000
+HELD_CHECK_S: Final = 0.5
 CANCEL_PASSES: Final = 3
 CANCEL_PAGES_MAX: Final = 5000
 _log: Final = logging.getLogger("coordq.tasks")
@@ -369,7 +374,12 @@ class TasksAPI(APIBase):
                 enqueued = self._enqueue(request)
                 note([enqueued])
             if enqueued.created and enqueued.id == request.id:
-                return blobs.load_value(self._engine, result_of(wait(limit)))
+                try:
+                    task = wait(limit)
+                except WaitTimeout as error:
+                    self._raise_if_held(request.id, error)
+                    raise
+                return blobs.load_value(self._engine, result_of(task))
         # Another task holds the unique key, so the wait above was for the wrong id.
         return self.result(enqueued.id, timeout=limit)
 
@@ -387,7 +397,11 @@ class TasksAPI(APIBase):
                 (`blocking-wait`).
         """
         task_id = queries.check_task_id(task_id)
-        task = self._wait(task_id, timeout)
+        try:
+            task = self._wait(task_id, timeout)
+        except WaitTimeout as error:
+            self._raise_if_held(task_id, error)
+            raise
         result = result_of(task)
         if reader := features.RESULT_READERS.get(task.name):
             return getattr(self._client, reader).get(task_id)
@@ -395,6 +409,15 @@ class TasksAPI(APIBase):
 
     def _wait(self, task_id: str, timeout: Duration | None) -> Task:
         return self._completions.get().wait(task_id, arguments.timeout("timeout", timeout))
+
+    def _raise_if_held(self, task_id: str, error: WaitTimeout) -> None:
+        """Raises a timeout with another message if waiting for longer would not help."""
+        task = None
+        with suppress(CoordqError):  # an outage must neither replace the timeout nor delay it much
+            call = get_records(shard_of(task_id), [task_id], large=False)
+            (task,) = self._engine.run(call, Deadline(HELD_CHECK_S))
+        if task is not None and task.held:
+            raise held_timeout(task_id) from error
 
     # -- inspect -------------------------------------------------------------------------------
 
@@ -559,7 +582,8 @@ class TasksAPI(APIBase):
         meanwhile can be missing, or be on two pages. Values in the blob store are not loaded.
 
         Args:
-            state: only tasks in this state.
+            state: only tasks in this state. "held" selects those with `Task.held`, in the order
+                and by the time at which they were first held.
             limit: how many tasks a page has at most.
             cursor: the `cursor` of the previous page, which had the same filters.
             max_scanned: stop after looking at about this many entries, and return a short page

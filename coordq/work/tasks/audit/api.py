@@ -153,6 +153,7 @@ class Audit:
             (keys.lease(self.root), expected.leased),
             (keys.due(self.root), expected.due),
             (keys.dead(self.root), expected.dead),
+            (keys.held(self.root), expected.held),
         ):
             if members:
                 scores = await self._command("ZMSCORE", key, *members)
@@ -231,6 +232,7 @@ class Audit:
             ("lease", keys.lease(self.root)),
             ("due", keys.due(self.root)),
             ("dead", keys.dead(self.root)),
+            ("held", keys.held(self.root)),
             ("waiting", keys.waiting(self.root)),
             ("cancel", keys.cancels(self.root)),
         ):

@@ -68,6 +68,7 @@ _STATES_OF_INDEX: Final = {
     "lease": STATE.RUNNING,
     "cancel": STATE.RUNNING,
     "dead": STATE.FAILED,
+    "held": STATES.UNFINISHED,
     "waiting": STATES.BLOCKED,
 }
 COUNTED_MAX: Final = 250
@@ -132,6 +133,8 @@ class ExpectedEntries:
     """Members that `due` should have."""
     dead: list[str] = field(default_factory=list)
     """Ids that `dead` should have."""
+    held: list[str] = field(default_factory=list)
+    """Ids that `held` should have."""
     cancels: list[str] = field(default_factory=list)
     """Ids that `cancels` should have."""
     payloads: list[str] = field(default_factory=list)
@@ -187,6 +190,8 @@ def _add_unfinished(
         expected.with_limits.append(task_id)
     if OPTION.TOTAL_TIMEOUT in _options(start) and FLAG.TOTAL_TIMEOUT_PASSED not in flags:
         expected.due.append(DUE.TOTAL_TIMEOUT + task_id)
+    if FLAG.HELD in flags:
+        expected.held.append(task_id)
     if state == STATE.RUNNING:
         fence = (start["fence"] or b"0").decode()
         expected.leased.append(f"{task_id}|{fence}")
@@ -266,11 +271,13 @@ def _agrees(kind: str, member: str, record: bytes | None) -> bool:
         return state == STATE.SCHEDULED
     if kind == "due":
         return state not in {STATE.SUCCEEDED, STATE.FAILED, STATE.CANCELLED}
+    fits = True
     if kind == "lease":
         leased_fence = member[LENGTH.ID + 1 :]  # the member is `<id>|<fence>`
-        if status_word(status_words(record), StatusWord.FENCE) != leased_fence:
-            return False
-    return state in _STATES_OF_INDEX[kind]
+        fits = status_word(status_words(record), StatusWord.FENCE) == leased_fence
+    elif kind == "held":
+        fits = FLAG.HELD in status_word(status_words(record), StatusWord.FLAGS)
+    return fits and state in _STATES_OF_INDEX[kind]
 
 
 def ended_holders(digests: Sequence[str], records: Sequence[bytes | None]) -> list[Suspect]:

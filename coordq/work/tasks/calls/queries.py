@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from coordq.base.ids import Id, as_id, describe_wrong_id, is_id, shard_of
@@ -13,6 +13,7 @@ from coordq.engine.codes import FLAG
 from coordq.errors import TaskNotFound
 from coordq.work.limits.calls import LimitWait, OrderedPlace, read_limit_wait, read_ordered_place
 from coordq.work.tasks.model import (
+    HELD_RETRY_MAX_MS,
     Task,
     read_task,
     task_not_found,
@@ -87,6 +88,8 @@ class TaskDetails:
     """Whether a worker has had it, so that no agent outside workers gets it."""
     place: OrderedPlace | None = None
     """Only for an unfinished task with an ordered key."""
+    cleans_up: bool = False
+    """Whether it has to stop, and runs again only for its clean-up steps."""
 
 
 def check_task_id(task_id: object) -> str:
@@ -122,6 +125,8 @@ def get_task(task_id: Id) -> Call[TaskDetails]:
             lease_left_ms=lease_left,
             due_in_ms=due_in,
         )
+        if task.held and (due_in or 0) > HELD_RETRY_MAX_MS:
+            task = replace(task, due_in_ms=None)
         queue = read_queue(task.queue, fields, -1)
         put_backs, put_back_reason = put_back or (0, b"")
         flags = status_word(status_words(record), StatusWord.FLAGS)
@@ -138,6 +143,7 @@ def get_task(task_id: Id) -> Call[TaskDetails]:
             put_back_reason=put_back_reason.decode(errors="replace"),
             is_begun=FLAG.BEGUN_BY_WORKER in flags,
             place=read_ordered_place(place),
+            cleans_up=FLAG.CLEANS_UP in flags,
         )
 
     return Call("tasks/get_task", shard_of(task_id), (task_id,), read)

@@ -19,7 +19,7 @@ from coordq.base.names import check_is_text
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.errors import InvalidInput
 from coordq.work.tasks import arguments
-from coordq.work.tasks.model import Task, TaskState
+from coordq.work.tasks.model import HELD, Task, TaskState
 from coordq.work.tasks.option_values import to_unix_ms
 from coordq.work.tasks.stored_error import MESSAGE_MAX
 
@@ -61,6 +61,11 @@ class Selection:
     until_ms: int = NEVER_MS
     error: str = ""
     group: str = ""
+    held: bool = False
+
+    def matches_state(self, task: Task) -> bool:
+        """Returns whether a task passes the filter `state`."""
+        return task.held if self.held else self.state in {None, task.state}
 
     def matches_error(self, kind: str, message: str) -> bool:
         """Returns whether an error passes the filters `error` and `group`."""
@@ -85,6 +90,7 @@ def select(
         arguments.wanted("tenant", tenant),
         0 if since is None else to_unix_ms(since, "since"),
         NEVER_MS if until is None else to_unix_ms(until, "until"),
+        held=state == HELD,
     )
 
 

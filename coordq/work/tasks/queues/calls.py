@@ -93,6 +93,8 @@ class NamespaceStats(JSONFields):
     ended: int
     """Tasks in the history."""
     workers: tuple[WorkerView, ...]
+    held: int = 0
+    """Tasks that wait for code which fits their journal. Their queues count them as scheduled."""
 
 
 _INFO_SHAPES: Final[dict[str, Any]] = {
@@ -222,7 +224,7 @@ def get_queues(
 
 
 def count_tasks(shard: int) -> Call[list[int]]:
-    """Reads `running`, `due`, `dead_letters` and `ended` of `NamespaceStats` for one shard."""
+    """Reads one shard's `running`, `due`, `dead_letters`, `ended` and `held` of NamespaceStats."""
     return Call("tasks/count_tasks", shard, (), list)
 
 

@@ -28,8 +28,8 @@ async def read_stats(engine: AsyncEngine) -> NamespaceStats:
     queues = await read_queues(engine)
     workers = await read_workers(engine)
     counts = [await engine.run(calls.count_tasks(shard)) for shard in range(engine.shards)]
-    running, due, dead_letters, ended = map(sum, zip(*counts, strict=True))
-    return NamespaceStats(tuple(queues), running, due, dead_letters, ended, tuple(workers))
+    running, due, dead_letters, ended, held = map(sum, zip(*counts, strict=True))
+    return NamespaceStats(tuple(queues), running, due, dead_letters, ended, tuple(workers), held)
 
 
 async def queue_names(engine: AsyncEngine) -> list[str]:

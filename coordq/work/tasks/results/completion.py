@@ -45,6 +45,15 @@ TASKS: Final[CompletionKind[Task]] = CompletionKind(
 )
 
 
+def held_timeout(task_id: str) -> WaitTimeout:
+    """Makes the error for a wait that has timed out on a held task."""
+    return WaitTimeout(
+        f"Task {task_id} did not end in time. It is held, because the code of its workers does not "
+        f"fit its journal. `coordq why {task_id}` says what did not fit, and how to go on.",
+        id=task_id,
+    )
+
+
 def result_of(task: Task) -> Any:
     """Returns the result of an ended task. Raises TaskFailed, TaskCancelled."""
     if task.state is TaskState.SUCCEEDED:

@@ -80,6 +80,22 @@ def missing_lease(shard: ShardClient, ids: dict[str, str]) -> tuple[str, str]:
 
 
 @planted_error
+def held_task_that_is_not_listed(shard: ShardClient, _: dict[str, str]) -> tuple[str, str]:
+    """No worker would try it, and no alert would name it."""
+    claim = shard.claim_by_id(shard.enqueue())
+    shard.finish_one(claim, "hold")
+    shard.execute("DEL", shard.key("held"))
+    return claim.id, "a held task that was not listed"
+
+
+@planted_error
+def task_that_is_listed_as_held(shard: ShardClient, ids: dict[str, str]) -> tuple[str, str]:
+    """The alert would never end."""
+    shard.execute("ZADD", shard.key("held"), 1, ids["scheduled"])
+    return ids["scheduled"], "wrongly listed as held"
+
+
+@planted_error
 def lease_without_a_claim(shard: ShardClient, ids: dict[str, str]) -> tuple[str, str]:
     """Its task is ready."""
     shard.execute("ZADD", shard.key("lease"), shard.now_ms() + 60_000, f"{ids['ready']}|7")

@@ -77,7 +77,7 @@ class _AsyncJobSearch(TaskSearch):
             self.positions |= {f"{source} {queue}": "" for source in self.positions}
         names = [name for name in rq_queues if wanted.queue in {"", queue_of_tasks(name)}]
         states = [state for state in _WAITING_IN if wanted.state in {None, state}]
-        if not wanted.tenant:  # jobs have none
+        if not wanted.tenant and not wanted.held:  # jobs have no tenant, and no journal
             sources = [f"{state.letter} rq {name}" for state in states for name in names]
             self.positions = dict.fromkeys(sources, "") | self.positions
 

@@ -67,7 +67,9 @@ def cancel_command(
         raise click.UsageError("Give either IDs, or filters such as --queue.")
     if filters:
         filters = filters if yes else until_now(cli, filters)
-        states = [state for state in UNFINISHED if filters.get("state", state) == state]
+        wanted = filters.get("state")
+        unfinished = [state for state in UNFINISHED if wanted in {None, state}]
+        states = ["held"] if wanted == "held" else unfinished
         counts = [
             cli.client.tasks.count(**dict[str, Any](filters, state=state)) for state in states
         ]

@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from coordq.work.tasks.model import Task
 
 UNFINISHED: Final = ("waiting", "scheduled", "ready", "running", "suspended")
-STATES: Final = (*UNFINISHED, "succeeded", "failed", "cancelled")
+STATES: Final = (*UNFINISHED, "held", "succeeded", "failed", "cancelled")
 WAITING: Final = ("waiting", "suspended")
 LIMIT_MAX: Final = 100_000
 FOLLOW_INTERVAL_S: Final = 0.3
@@ -79,6 +79,9 @@ def list_command(cli: GlobalOptions, **options: Any) -> None:
     The states share each page. Running tasks come first, then suspended, ready, scheduled and
     waiting ones, dead letters, and the tasks in the history, whose results may have expired. RQ's
     jobs have RQ's id, and the name of their function.
+
+    A scheduled task is shown as held if it waits for code that fits its journal. --state held lists
+    these tasks, also while a worker tries them.
     """
     from coordq.interfaces.rq_jobs import list_tasks
 
@@ -150,13 +153,14 @@ def _print_task(cli: GlobalOptions, task: Task) -> None:
     from coordq.interfaces.rq_jobs import is_job
 
     task_id = task.id
-    reason = cli.client.tasks.why(task_id) if task.state in WAITING or is_job(task) else ""
+    needs_reason = task.state in WAITING or task.held or is_job(task)
+    reason = cli.client.tasks.why(task_id) if needs_reason else ""
     mask = TaskMask(cli.client, task)
     task = mask.task()
     steps = mask.steps(cli.client.tasks.steps(task_id, load_blobs=False))
     children = cli.client.tasks.children(task_id)
     budgets = cli.client.tasks.budgets(task_id)
-    asked = cli.client.tasks.approvals(task_id) if task.state == "suspended" else []
+    asked = cli.client.tasks.approvals(task_id) if task.state == "suspended" or task.held else []
     summary, errors = read_summary_and_errors(cli.client, task, mask)
     if cli.json:
         more = {"why": reason, "steps": steps, "children": children, "budgets": budgets}
@@ -227,7 +231,7 @@ def _print_job(cli: GlobalOptions, job: RQJob) -> None:
 def _print_outcome(task: Task, steps: list[StepRecord]) -> None:
     if task.state == "succeeded":
         print_block("result", value_text(task.result))
-    if task.error:
+    if task.error and not task.held:  # the field `why` has that of a held task
         print_block("error" if task.state.ended else "earlier error", error_line(task.error))
         is_a_fault = task.error.get("reason") != "budget-exceeded"
         unsuccessful = [step for step in steps if step.status != "succeeded"]

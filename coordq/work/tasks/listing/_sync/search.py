@@ -10,7 +10,7 @@ from typing import Final
 
 from coordq.base.number_validation import whole
 from coordq.engine.call import PAGE
-from coordq.engine.codes import STATE
+from coordq.engine.codes import FLAG, STATE
 from coordq.engine.sync_engine import Engine
 from coordq.work.tasks.listing import calls
 from coordq.work.tasks.listing.calls import Scan
@@ -20,6 +20,7 @@ from coordq.work.tasks.model import Task, TaskState
 UNFINISHED: Final = (STATE.WAITING, STATE.SCHEDULED, STATE.READY, STATE.RUNNING, STATE.SUSPENDED)
 """In the order of a task's life, so that a task that moves on during a search is still found."""
 _SHOWN_ORDER: Final = (
+    FLAG.HELD,
     STATE.RUNNING,
     STATE.SUSPENDED,
     STATE.READY,
@@ -37,7 +38,7 @@ class TaskSearch:
     """One search through several sources.
 
     A source is the index of a state on a shard. Its name is `<letters of states> <shard>`, followed
-    by the name of a queue if that replaces the filter's.
+    by the name of a queue if that replaces the filter's. The held tasks have the letter FLAG.HELD.
     """
 
     def __init__(
@@ -50,15 +51,16 @@ class TaskSearch:
         self._engine = engine
         self._wanted = wanted
         self._errors = errors
-        indexes = (
-            [wanted.state.letter]
-            if wanted.state
-            else [*UNFINISHED, STATE.FAILED, STATE.SUCCEEDED + STATE.CANCELLED]
-        )
+        if wanted.held:
+            indexes = [FLAG.HELD]
+        elif wanted.state:
+            indexes = [wanted.state.letter]
+        else:
+            indexes = [*UNFINISHED, STATE.FAILED, STATE.SUCCEEDED + STATE.CANCELLED]
         self.positions = {
             f"{letters} {shard}": ""
             for letters in indexes
-            if ended or letters in UNFINISHED
+            if ended or wanted.held or letters in UNFINISHED
             for shard in range(engine.shards)
         }
         """Where to go on in each source that is not exhausted."""
@@ -149,7 +151,7 @@ class TaskSearch:
                 tasks |= zip(ids, read, strict=False)
                 del ids[: len(read)]
         in_order = (tasks[row.id] or calls.expired_task(row) for row in rows)
-        return [task for task in in_order if task and self._wanted.state in {None, task.state}]
+        return [task for task in in_order if task and self._wanted.matches_state(task)]
 
 
 def _ranked_rows(source: str, scan: Scan, *, by_time: bool) -> list[tuple[int, int, str, ScanRow]]:

@@ -27,8 +27,8 @@ def read_stats(engine: Engine) -> NamespaceStats:
     queues = read_queues(engine)
     workers = read_workers(engine)
     counts = [engine.run(calls.count_tasks(shard)) for shard in range(engine.shards)]
-    running, due, dead_letters, ended = map(sum, zip(*counts, strict=True))
-    return NamespaceStats(tuple(queues), running, due, dead_letters, ended, tuple(workers))
+    running, due, dead_letters, ended, held = map(sum, zip(*counts, strict=True))
+    return NamespaceStats(tuple(queues), running, due, dead_letters, ended, tuple(workers), held)
 
 
 def queue_names(engine: Engine) -> list[str]:

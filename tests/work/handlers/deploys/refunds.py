@@ -1,0 +1,49 @@
+"""A task that asks before it pays, and a release that has lost the question."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from coordq import Client, Context, TaskHandle
+from coordq.testing import run_burst
+from tests.work.handlers.deploys.releases import release
+
+PROBLEM = (
+    "The journal has the approval 'refund' (rejected by ann) next, but the handler asked for the "
+    "step 'pay'"
+)
+
+
+async def asking(ctx: Context) -> str:
+    """The old release."""
+    await ctx.step("check", str, "checked")
+    await ctx.wait_approval("refund")
+    return await ctx.step("pay", str, "paid")
+
+
+async def paying(ctx: Context) -> str:
+    """The new release."""
+    await ctx.step("check", str, "checked")
+    return await ctx.step("pay", str, "paid without asking")
+
+
+def hold_all(client: Client, *, approved: int = 0) -> None:
+    """Takes the enqueued tasks to their approvals, answers those, and deploys the new release.
+
+    The first `approved` are approved by Bob, and the others rejected by Ann.
+    """
+    run_burst(client, release(asking))
+    ids = sorted(request.task_id for request in client.tasks.approvals())
+    for task_id in ids[:approved]:
+        client.tasks.approve(task_id, by="bob")
+    for task_id in ids[approved:]:
+        client.tasks.reject(task_id, by="ann")
+    run_burst(client, release(paying))
+
+
+def held_refund(client: Client, **options: Any) -> TaskHandle[Any]:
+    """Returns a task that is held at a rejection."""
+    handle = client.tasks.enqueue("job", **options)
+    hold_all(client)
+    assert handle.get().held
+    return handle
