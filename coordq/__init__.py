@@ -129,6 +129,8 @@ if TYPE_CHECKING:
     from coordq.work.tasks.model import TaskState as TaskState
     from coordq.work.tasks.option_table import TaskOptions as TaskOptions
     from coordq.work.tasks.output.model import OutputItem as OutputItem
+    from coordq.work.tasks.resume.model import ResumePreview as ResumePreview
+    from coordq.work.tasks.resume.model import ResumeRecord as ResumeRecord
     from coordq.work.tasks.rewind.model import RewindPreview as RewindPreview
     from coordq.work.tasks.typed_options import TaskDefaultsDict as TaskDefaultsDict
     from coordq.work.tasks.typed_options import TaskOptionsDict as TaskOptionsDict
@@ -220,6 +222,8 @@ _MODULE_OF = {
     "SharedText": "coordq.coordination.plans.shared_values",
     "Snooze": "coordq.work.tasks.control_exceptions",
     "StepCaller": "coordq.work.handlers.replay.step_options",
+    "ResumePreview": "coordq.work.tasks.resume.model",
+    "ResumeRecord": "coordq.work.tasks.resume.model",
     "RewindPreview": "coordq.work.tasks.rewind.model",
     "StepRecord": "coordq.work.tasks.journal.model",
     "SyncContext": "coordq.work.handlers.context",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
@@ -33,6 +33,11 @@ def join_names(names: Sequence[str], limit: int = LISTED_MAX) -> str:
     """Returns the first `limit` names in the given order: ann, bob and 3 more."""
     more = f" and {len(names) - limit:,} more" if len(names) > limit else ""
     return ", ".join(names[:limit]) + more
+
+
+def titled_lists(lists: Mapping[str, Sequence[str]], limit: int) -> list[str]:
+    """Returns a line such as `Steps that are kept: scan, parse.` for each list that has names."""
+    return [f"{title}: {join_names(names, limit)}." for title, names in lists.items() if names]
 
 
 def one_line(text: str, limit: int = 500) -> str:

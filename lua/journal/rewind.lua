@@ -1,5 +1,5 @@
 --[[
-journal/rewind: makes a task that has ended ready, to run again from one of its steps.
+journal/rewind: makes a task that has ended or is held ready, to run again from one of its steps.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -20,6 +20,7 @@ Returns  "ok"         now or by an earlier call
          or an ENQUEUED status, as in tasks/requeue_tasks: nothing was changed
 
 The caller has checked that nothing has used the outcome, and has cancelled the dropped children.
+The open waits of a held task are withdrawn, with the answers that were kept for them.
 ]]
 --- @once
 --- @include journal/lib/entries
@@ -37,7 +38,14 @@ local function has_any_changed()
   return false
 end
 
+local function may_be_rewound(task)
+  if has_ended(task) then return true end
+  if task.state == STATE.RUNNING or has_flag(task, FLAG.CLEANS_UP) then return false end
+  return has_flag(task, FLAG.HELD)
+end
+
 local function rewind_checkpoint(task)
+  if has_flag(task, FLAG.HELD) then get_waits().withdraw(task) end
   local entries = tonumber(redis.call('HGET', checkpoint_key, 'entries') or 0) or 0
   if entries >= tonumber(ARG.from) then redis.call('HDEL', checkpoint_key, 'state', 'entries') end
   local signals = redis.call('HGET', journal_key, 'signals')
@@ -55,7 +63,7 @@ end
 
 local task = load_record(ARG.id)
 if not task or has_flag(task, FLAG.RELEASED_NEEDS) then return 'missing' end
-if not has_ended(task) or has_any_changed() then return 'changed' end
+if not may_be_rewound(task) or has_any_changed() then return 'changed' end
 if has_flag(task, FLAG.OUTCOME_USED) then return 'changed' end
 begin_admission(ARG.on_full)
 local refusal = admit_again(task, '')

@@ -22,6 +22,9 @@ flows/lib/propagate_completion had not reached yet wait for the next end. A node
 cannot be requeued. Neither can one that ended while it waited for its parents: only a retry of its
 flow makes it wait for them again.
 
+A held task that gets no other options does not start over. It is only made ready, so that a worker
+tries it again, and the result is also "ok" if it is ready or being tried already.
+
 A flow that has failed goes on with a requeued node, by a partial retry (flows/lib/retry_flow). A
 flow that still runs does so in place of failing: its field requeued has the node's queue. A
 callback runs by itself.
@@ -41,9 +44,18 @@ end
 local changes = cjson.decode(ARG.changes)
 local continued = {} -- flow -> whether it goes on at once
 
+local function is_only_tried_again(task)
+  local is_wanted = string.find(ARG.from, STATE.SCHEDULED, 1, true)
+  return is_wanted and has_flag(task, FLAG.HELD) and not has_ended(task) and not changes[task.id]
+end
+
 -- Requeues a task if that is allowed, and returns its result.
 local function try_requeue(id)
   local task, refusal = load_for_requeue(id, ARG.from, ARG.succeeded)
+  if task and is_only_tried_again(task) then
+    get_hold().end_delay(task)
+    return 'ok'
+  end
   if refusal then return refusal end
   prepare_journal(task)
   requeue_task(task, changes[id] or '')

@@ -31,6 +31,7 @@ COMMAND_FLAGS = {
     "task logs": "--follow",
     "cancel": "--reason --yes",
     "retry": "",
+    "resume": "--name --dry-run --yes",
     "dead-letter list": "--queue --name --older-than --limit",
     "dead-letter requeue": "--queue --name --all",
     "dead-letter purge": "--queue --name --older-than --all --yes",

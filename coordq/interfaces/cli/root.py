@@ -44,6 +44,9 @@ SECTIONS: Final[Sections] = {
             "work.schedules", "Enqueue tasks periodically: at intervals, or by cron."
         ),
         "flow": CommandSpec("work.flows", "Run tasks that depend on each other."),
+        "resume": CommandSpec(
+            "work.tasks.cancel_retry", "Let held tasks go on with code that does not fit them."
+        ),
         "approve": CommandSpec(
             "work.tasks.approvals_and_signals", "Approve a task that waits for an approval."
         ),

@@ -77,6 +77,7 @@ if TYPE_CHECKING:
     from coordq.work.tasks.listing.search import AsyncTaskSearch
     from coordq.work.tasks.output.model import OutputItem
     from coordq.work.tasks.output.streams import AsyncOutputStreams
+    from coordq.work.tasks.resume.model import ResumePreview, ResumeRecord
     from coordq.work.tasks.rewind.model import RewindPreview
     from coordq.work.tasks.typed_options import EnqueueOptionsDict
 
@@ -468,6 +469,13 @@ class AsyncTasksAPI(AsyncAPIBase):
 
         return await get_steps(self._engine, task_id, load_blobs=load_blobs)
 
+    async def resumes(self, task_id: Id) -> builtins.list[ResumeRecord]:
+        """Returns who has called `resume` for a task, oldest first. Raises TaskNotFound."""
+        with features.loading:
+            from coordq.work.tasks.resume.api import get_resumes
+
+        return await get_resumes(self._engine, queries.check_task_id(task_id))
+
     async def children(self, task_id: Id) -> dict[str, str]:
         """Returns the ids of the tasks that a task has spawned, by key. Raises TaskNotFound."""
         with features.loading:
@@ -673,6 +681,39 @@ class AsyncTasksAPI(AsyncAPIBase):
 
     # -- change --------------------------------------------------------------------------------
 
+    async def preview_resume(self, task_id: Id) -> ResumePreview:
+        """Returns what `resume` would pass over, or raises its errors."""
+        with features.loading:
+            from coordq.work.tasks.resume.api import plan_resume
+        details = await self._engine.run(get_task(task_id))
+        return (await plan_resume(self._engine, details.task)).preview
+
+    async def resume(
+        self, task_id: Id, *, by: str = "", expected_digest: str | None = None
+    ) -> Task:
+        """Lets a held task go on with the code that does not fit its journal.
+
+        From the first difference on, that code gets each stored outcome that it asks for. The
+        others are passed over, even a rejection, so look at `preview_resume` first. The task keeps
+        its attempts and its timeouts. If a worker is trying it, the call waits up to 10 seconds.
+
+        Args:
+            by: Who has decided. It is stored with the task, see `resumes`.
+            expected_digest: The `digest` from `preview_resume`. With it, nothing is passed over
+                that the preview has not shown.
+
+        Raises:
+            TaskNotFound: There is no such task, or it has expired.
+            Conflict: The task is not held, a worker is still trying it, or its digest is another.
+            InvalidInput: `by` is no text of at most 100 characters.
+        """
+        with features.loading:
+            from coordq.work.tasks.resume.api import resume
+
+        task_id = queries.check_task_id(task_id)
+        await resume(self._engine, task_id, by=by, digest=expected_digest)
+        return await self.get(task_id, load_blobs=False)
+
     async def preview_retry(self, task_id: Id, *, from_step: str) -> RewindPreview:
         """Returns what `retry` with this `from_step` would do, or raises its errors."""
         with features.loading:
@@ -691,14 +732,15 @@ class AsyncTasksAPI(AsyncAPIBase):
         """Makes a failed, cancelled or scheduled task ready now.
 
         A failed flow goes on with its node. A logged warning says if a flow does not go on at once,
-        or if the task gets its error again unless you give `from_step`.
+        or if the task gets its error again unless you give `from_step`. Without `from_step` and
+        `current_options`, a held task is only tried again, and keeps its attempts and timeouts.
 
         Args:
             budget: A new cap for the task's budget, in any state of the task. Descendants that a
                 budget has stopped are retried too.
             from_step: Runs this step again, and everything after it: "draft", or "draft#2" if
-                several steps have that key. The task must have ended, and may have succeeded.
-                Children that were spawned after the step are cancelled first.
+                several steps have that key. The task must be held or have ended, and may have
+                succeeded. Children that were spawned after the step are cancelled first.
             expected_version: With `from_step`, the `version` from `preview_retry`.
             current_options: Gives the task the `timeout`, `total_timeout`, `expires`,
                 `max_attempts` and `backoff` that it declares now. Otherwise it keeps those with

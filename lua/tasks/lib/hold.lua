@@ -11,6 +11,9 @@ held-offers:<worker>, from which it claims. The task stays in ZSET held while it
 This is a part of tasks/lib/finalize_task, and is made on first use.
 ]]
 --- @include lib/clock
+--- @include lib/event
+--- @include tasks/lib/make_ready
+--- @include tasks/lib/queue
 --- @include tasks/lib/record
 local hold = {}
 
@@ -42,6 +45,22 @@ function hold.begin(task, release, retry_ms)
   if retry_ms == 0 then return YEAR_MS end
   -- It waits for as long as it has been held, so the delays double.
   return math.min(RETRY_MAX_MS, math.max(retry_ms, math.floor((now_us - since_us) / 1000)))
+end
+
+-- Makes a task ready if it is scheduled, and writes its record. Unlike a requeue, this keeps its
+-- attempts and timers. The caller writes counters and events.
+function hold.end_delay(task)
+  if task.state == STATE.SCHEDULED then
+    redis.call('ZREM', KEYS[1] .. 'due', task.id)
+    change_counter(task.queue, 'scheduled', -1)
+    change_counter(task.queue, 'bytes', -task_bytes(task))
+    task.state = STATE.READY
+    task.version = task.version + 1
+    task.since = now
+    make_ready(task, false)
+    add_event(task.id, 'ready', task)
+  end
+  redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
 end
 
 -- Notes that a task is no longer held, and drops the error that said so. The caller writes the

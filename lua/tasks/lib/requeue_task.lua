@@ -98,15 +98,18 @@ end
 
 local function requeue_task(task, changes)
   local had_ended = has_ended(task)
-  if task.state == STATE.SCHEDULED then
-    redis.call('ZREM', KEYS[1] .. 'due', task.id)
-    change_counter(task.queue, 'scheduled', -1)
-    change_counter(task.queue, 'bytes', -task_bytes(task))
-  else
+  if had_ended then
     redis.call('ZREM', KEYS[1] .. 'dead', task.id)
     on_task_keys(task.id, 'PERSIST')
+    task.mailbox = '-' -- those who waited have been told of that end
+  else
+    remove_from_backlog(task)
   end
-  if has_flag(task, FLAG.HELD) then get_hold().leave(task) end
+  if has_flag(task, FLAG.HELD) then
+    get_hold().leave(task)
+    forget_put_backs(task)
+    if has_any_flag(task, FLAG.HOLDS_SLOTS .. FLAG.PAID_LIMITS) then get_limits().release(task) end
+  end
   get_task_runs().revoke_end(task)
   change_options(task, changes)
   task.state = STATE.READY
@@ -146,7 +149,6 @@ local function requeue_task(task, changes)
   task.attempt = 0
   task.crashes = 0
   task.fence = '0'
-  task.mailbox = '-'
   if had_ended then join_ordered_key(task) end
   redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
   restart_timers(task, 0)

@@ -33,6 +33,7 @@ from coordq.work.tasks.calls.code_versions import (
     list_code_versions,
     register_code_version,
 )
+from coordq.work.tasks.calls.finish import TaskOutcome, finish
 from coordq.work.tasks.calls.task_data import start_suspect
 from coordq.work.tasks.catalog import calls as catalog
 from coordq.work.tasks.catalog import late_declarations
@@ -212,6 +213,19 @@ async def continue_as_new(run: ScenarioRun) -> None:
     task = await run.client.tasks.enqueue("long_round", args, queue=run.name, budget=1e6)
     await run.work(durable)
     await task.result()
+
+
+@with_values
+async def held_tasks(run: ScenarioRun) -> None:
+    """Tasks whose journal the code does not fit, and what an operator does with them."""
+    claims = await run.claim(f"{run.name}/0.0:a")
+    error = b'{"problem":"","pass_over":{"from":1}}'
+    for one in claims:
+        await run.call(finish(0, [TaskOutcome("hold", one.id, one.fence, error)]))
+    await run.client.tasks.list(state="held")
+    await run.client.tasks.retry(claims[0].id)
+    await run.client.tasks.resume(claims[-1].id)
+    await run.client.queues.purge(run.name)
 
 
 @with_values

@@ -18,6 +18,7 @@ from tests.interfaces.dashboard.browsing import NewTab, Tab, expect
 from tests.interfaces.dashboard.conftest import NewDashboard
 from tests.servers import Server
 from tests.waiting import wait_until
+from tests.work.handlers.deploys.refunds import PROBLEM, held_refund
 from tests.work.manual_worker import claim_task
 
 pytestmark = pytest.mark.integration
@@ -97,6 +98,27 @@ def test_a_task_is_retried_from_a_step(client: Client, tab: Tab) -> None:
 
     expect(tab.page.locator(".byline .state")).to_have_text("ready")
     assert [step.key for step in client.tasks.steps(handle.id)] == ["fetch"]
+
+
+def test_a_held_task_is_found_from_the_overview_and_resumed(client: Client, tab: Tab) -> None:
+    """The question names the rejection, and the page later says who has passed over it."""
+    handle = held_refund(client)
+    state = tab.page.locator(".byline .state")
+    tab.open("/")
+    expect(tab.content).to_contain_text("1 held task")
+    tab.page.get_by_role("link", name="Review the tasks").click()
+    expect(tab.content).to_contain_text(PROBLEM)
+    tab.open(f"/tasks/show?id={handle.id}")
+    expect(state).to_have_text("held")
+    expect(tab.page.locator("#why")).to_contain_text(PROBLEM)
+    expect(tab.button("Retry from here check")).to_be_visible()
+
+    tab.button("Resume").click()
+    expect(tab.page.locator("dialog")).to_contain_text("REJECTIONS that may be passed over")
+    tab.button("Resume the task").click()
+
+    expect(state).to_have_text("ready")
+    expect(tab.content).to_contain_text("Resumed by ")
 
 
 def test_a_task_is_run_now_cancelled_and_retried(client: Client, tab: Tab) -> None:

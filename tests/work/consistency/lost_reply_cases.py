@@ -24,6 +24,7 @@ from coordq.work.tasks.journal.model import Entry, WriteLabel
 from coordq.work.tasks.listing import calls as listing
 from coordq.work.tasks.listing.model import Selection
 from coordq.work.tasks.queues import calls as queue_calls
+from coordq.work.tasks.resume.calls import resume_task
 from coordq.work.tasks.rewind.calls import rewind_task
 from tests.work.shard_client import ERROR, ShardClient, claim_request, task_request, task_requests
 from tests.work.tasks.retention.spawn_helpers import spawn_call
@@ -375,6 +376,20 @@ def rewind(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert (reply, shard.queue().ready) == (("ok", ""), 1)
 
     return rewind_task(shard.task(task_id), step), check
+
+
+@case
+def resume(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The journal gets one entry, and the caller learns that the task was resumed."""
+    task_id = shard.enqueue()
+    shard.finish_one(shard.claim_only(), "hold")
+
+    def check(was_resumed: Any) -> None:
+        entries, _ = shard.run(read_page(task_id))
+        assert [entry.kind for entry in entries] == ["pass-over"]
+        assert (was_resumed, shard.queue().ready, shard.task(task_id).held) == (True, 1, False)
+
+    return resume_task(shard.task(task_id), {"from": 1}, by="ann", summary=""), check
 
 
 @case

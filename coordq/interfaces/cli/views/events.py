@@ -133,6 +133,7 @@ _SENTENCES: Final[dict[str, Callable[[Event], str]]] = {
     "snoozed": lambda event: _after_delay(event, "postponed by its handler, continues"),
     "rerouted": lambda _: "its arguments do not fit: left to another version of the code",
     "held": lambda _: "the code does not fit its journal: held",
+    "passed-over": lambda event: f"resumed by {event.detail}, with code that does not fit",
     "continued": lambda _: "continues as new: ready",
     "released": lambda event: _by_worker(
         event, "released by {worker}, the attempt does not count: ready"

@@ -100,6 +100,7 @@ def _task(visit: Visit) -> Context:
         "errors": [error for error in errors if not error.step],  # the timeline has the others
         "why": client.tasks.why(task.id) if needs_reason else "",
         "requests": client.tasks.approvals(task.id) if may_ask else [],
+        "resumes": client.tasks.resumes(task.id),
         "budgets": client.tasks.budgets(task.id),
         "log": mask.value(client.tasks.logs(task.id)),
     } | timeline
@@ -218,6 +219,18 @@ def _rewind(visit: Visit) -> str:
     return f"The task is {task.state} again."
 
 
+def _ask_resume(visit: Visit) -> Question:
+    preview = visit.client.tasks.preview_resume(visit.params["id"])
+    title = "Let the task go on with the new code?"
+    return Question(title, str(preview), "Resume the task", {"digest": preview.digest})
+
+
+def _resume(visit: Visit) -> str:
+    digest = visit.params["digest"]
+    task = visit.client.tasks.resume(visit.params["id"], by=visit.user, expected_digest=digest)
+    return f"The task is {task.state} again."
+
+
 def _ask_cancel_many(visit: Visit) -> Question:
     filters = until_now(visit, read_filters(visit.params, "state"))
     wanted = filters.pop("state", None)
@@ -246,5 +259,6 @@ ACTIONS: Final = {
     "cancel-task": Action(_cancel, _ask_cancel),
     "retry-task": Action(_retry),
     "rewind-task": Action(_rewind, _ask_rewind),
+    "resume-task": Action(_resume, _ask_resume),
     "cancel-tasks": Action(_cancel_many, _ask_cancel_many),
 }

@@ -117,7 +117,7 @@ def resolve_approval(
         "id": task_id,
         "decision": "approve" if approved else "reject",
         "key": _text("key", key, 2 * NAME_MAX),
-        "by": _text("by", by, NAME_MAX) or "somebody",
+        "by": check_person(by),
         "note": _text("note", note, NOTE_MAX),
         "value": dump_value(value),
         "nonce": nonce or new_id(),
@@ -232,6 +232,11 @@ def dump_value(value: Any) -> bytes:
     from coordq.work.tasks.type_codec import dump_json
 
     return dump_json("The value", value, VALUE_MAX)
+
+
+def check_person(by: object) -> str:
+    """Returns the name under which a decision is recorded. Raises InvalidInput."""
+    return _text("by", by, NAME_MAX) or "somebody"
 
 
 def _text(name: str, text: object, most: int) -> str:

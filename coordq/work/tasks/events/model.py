@@ -25,6 +25,7 @@ EVENTS = {
     "snoozed": "A task postponed itself. The detail is the delay in milliseconds.",
     "rerouted": "A task was offered to workers with another version of the code.",
     "held": "A worker's code did not fit the journal of a task. The detail is its release.",
+    "passed-over": "Somebody let a held task go on with new code. The detail names them.",
     "released": "A worker gave a task back without finishing it.",
     "crashed": "The process that ran a task died.",
     "lease-expired": "A task was taken from a worker that had stopped renewing its lease.",

@@ -13,7 +13,8 @@ from coordq.engine.scan import scan_pairs
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.journal.calls import read_page, reading_journal
 from coordq.work.tasks.journal.history import REWIND_MARK, JournalHistory
-from coordq.work.tasks.journal.model import Entry, StepRecord
+from coordq.work.tasks.journal.model import FAILED, SUCCEEDED, WAIT, Entry, StepRecord
+from coordq.work.tasks.journal.saved_state import read_saved_state
 from coordq.work.tasks.model import task_not_found
 
 
@@ -38,6 +39,26 @@ async def get_steps(engine: AsyncEngine, task_id: str, *, load_blobs: bool) -> l
         with reading_journal(task_id):
             steps.append(history.step_record(entry))
     return steps
+
+
+async def get_open_waits(engine: AsyncEngine, task_id: str) -> list[Entry]:
+    """Reads the waits that stay open while a task is not suspended. Raises UnrecognizedData.
+
+    They are not in the journal yet. If Redis keeps an answer for one, it has a status and a body.
+    See lua/tasks/lib/wait_conditions.lua.
+    """
+    shard = shard_of(task_id)
+    key = keys.checkpoint(keys.root(engine.namespace, shard), task_id)
+    stored = await engine.execute(shard, "HGET", key, "wait")
+    with reading_journal(task_id):
+        saved = read_saved_state({"wait": stored} if stored else {})
+    waits = [Entry(WAIT, wait_id) for wait_id in saved.unanswered_waits]
+    for wait_id in saved.answered_waits:
+        answer = await engine.execute(shard, "HGET", key, f"answer:{wait_id}")
+        if answer is not None:  # otherwise a run has just taken it
+            status = FAILED if answer.startswith(b'{"error"') else SUCCEEDED
+            waits.append(Entry(WAIT, wait_id, status, body=answer))
+    return waits
 
 
 async def get_children(engine: AsyncEngine, task_id: str) -> dict[str, str]:

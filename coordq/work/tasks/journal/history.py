@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
 
 from coordq.base.json_fields import read_json
 from coordq.work.tasks.blobs.model import read_value
@@ -88,6 +88,8 @@ class JournalHistory:
         """The rejections that a requeue has dropped. The person has to be asked again."""
         self.passed_over: set[str] = set()
         """The calls that a replay may leave out, as an operator or a new proposal has decided."""
+        self.resumes: list[Entry] = []
+        """The `pass-over` entries, by which operators have let the task go on."""
         self._rewinds_at_start: dict[str, int] = {}
         """For the failed calls that a rewind has not dropped: `rewinds` when they began."""
         self._clean_ups: list[Entry] = []
@@ -173,7 +175,11 @@ class JournalHistory:
                 self.outcomes[call] = self._tentative.pop(call)
 
     def _apply_pass_over(self, entry: Entry) -> None:
-        body = read_json(entry.body)
+        self.resumes.append(entry)
+        self.pass_over(read_json(entry.body))
+
+    def pass_over(self, body: Mapping[str, Any]) -> None:
+        """Lets a replay leave out the calls that the body of a `pass-over` entry names."""
         self.passed_over.update(body.get("calls", ()))
         if "from" in body:
             later = [call for call in self.calls() if call.number >= body["from"]]

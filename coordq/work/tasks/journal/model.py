@@ -111,6 +111,27 @@ def step_name(step_id: str) -> str:
     return step_id.replace("#1/", "/").removesuffix("#1")
 
 
+class WaitId(NamedTuple):
+    """The parts of the id of a wait."""
+
+    kind: str
+    name: str
+    """Its key, or the name of its signal; "" if it has neither."""
+    occurrence: str
+
+    def __str__(self) -> str:
+        return f"{self.kind} {self.name}".strip()
+
+
+def read_wait_id(wait_id: str) -> WaitId:
+    """Parses the id of a wait. `str()` of the result is a short name, such as `approval deploy`."""
+    subject, _, occurrence = wait_id.rpartition("#")
+    kind, _, rest = subject.partition(" ")
+    about, _, key = rest.partition(" ")
+    name = key or (about if kind == "signal" else "")  # of other kinds, it is a digest
+    return WaitId(kind, name, occurrence)
+
+
 def describe_call(call: str) -> str:
     """Returns an `Entry.call` as people know it, such as "the approval 'refund'"."""
     kind, _, call_id = call.partition(" ")
@@ -118,10 +139,7 @@ def describe_call(call: str) -> str:
         return f"the step {step_name(call_id)!r}"
     if kind == SPAWN:
         return f"the child {call_id!r}"
-    subject, _, occurrence = call_id.rpartition("#")
-    wait_kind, _, rest = subject.partition(" ")
-    about, _, key = rest.partition(" ")
-    name = key or (about if wait_kind == "signal" else "")  # of other kinds, it is a digest
+    wait_kind, name, occurrence = read_wait_id(call_id)
     words = ["the", _WAIT_NOUNS.get(wait_kind, "wait")]
     if name:
         words.append(repr(name))
@@ -132,10 +150,23 @@ def describe_call(call: str) -> str:
 
 def describe_entry(entry: Entry) -> str:
     """Returns the call of an entry as people know it, with the answer if it is a rejection."""
-    if not entry.is_rejection:
-        return describe_call(entry.call)
-    by = from_json(entry.body).get("by") or "somebody"
-    return f"{describe_call(entry.call)} (rejected by {by})"
+    return describe_call(entry.call) + (describe_answer(entry) if entry.is_rejection else "")
+
+
+def describe_answer(entry: Entry) -> str:
+    """Returns words such as " (approved by ann)" for a wait that was answered; else ""."""
+    if entry.kind != WAIT or entry.status not in {SUCCEEDED, FAILED}:
+        return ""
+    outcome = from_json(entry.body)
+    by = outcome.get("by") or "somebody"
+    if entry.is_rejection:
+        return f" (rejected by {by})"
+    if "by" in outcome:
+        return f" (approved by {by})"
+    if "timeout" in {outcome.get("error"), outcome.get("kind")}:
+        return " (timed out)"
+    is_signal = outcome.get("kind", read_wait_id(entry.id).kind) == "signal"
+    return " (received)" if is_signal else ""
 
 
 def read_entries(text: bytes, first_number: int = 1) -> list[Entry]:

@@ -20,14 +20,15 @@ from coordq.engine.call import PAGE
 from coordq.errors import Conflict, TaskNotFound, UnrecognizedData
 from coordq.work.tasks.blobs.api import read_records
 from coordq.work.tasks.budgets import check_new_cap, set_budget
-from coordq.work.tasks.calls.queries import check_task_id, get_task
+from coordq.work.tasks.calls.queries import TaskDetails, check_task_id, get_task
 from coordq.work.tasks.dead_letters.calls import check_requeue
 from coordq.work.tasks.dead_letters.requeue import raise_if_refused, requeue_one, warn_about_flow
-from coordq.work.tasks.journal.api import get_children, get_history
+from coordq.work.tasks.journal.api import get_children, get_history, get_open_waits
 from coordq.work.tasks.journal.calls import reading_journal
 from coordq.work.tasks.journal.history import JournalHistory, spawned_ids
 from coordq.work.tasks.journal.model import SPAWN, STEP, WAIT, Entry, step_name
 from coordq.work.tasks.model import TERMINAL, Task, TaskState, read_task, task_not_found
+from coordq.work.tasks.resume.api import read_between_tries
 from coordq.work.tasks.rewind.calls import OTHERS_MAX, rewind_task
 from coordq.work.tasks.rewind.consumers import check_unused
 from coordq.work.tasks.rewind.model import (
@@ -36,8 +37,8 @@ from coordq.work.tasks.rewind.model import (
     awaited_tasks,
     cannot_rewind,
     find_step,
+    name_wait,
     rewind_advice,
-    wait_name,
 )
 from coordq.work.tasks.shards.api import find_room
 
@@ -62,23 +63,19 @@ async def plan_rewind(client: AsyncClient, task_id: str, name: str) -> RewindPla
     """Reads what a rewind would do. Raises TaskNotFound, InvalidOption, Conflict."""
     engine = client.engine
     check_is_text("from_step", name)
-    details = await engine.run(get_task(check_task_id(task_id)))
+    details = await read_between_tries(engine, check_task_id(task_id))
     task = details.task
-    if not task.state.ended:
-        raise cannot_rewind(task, f"it is {task.state}", "Cancel it, or wait until it has ended")
-    if details.retention.outcome_only:
-        raise cannot_rewind(task, "it was purged or has expired, and only its outcome is left")
-    (answer,) = await engine.run(check_requeue([task_id], states=TERMINAL))
-    if answer.status != "no-room":  # that can change at any moment, so only `rewind` decides it
-        await raise_if_refused(engine, task_id, answer)
+    await _check_state(engine, details)
     history = await get_history(engine, task_id)
     if (await engine.run(get_task(task_id))).task.version != task.version:
         raise _has_changed(task)  # another rewind may have dropped the step
     step = find_step(task_id, history, name)
-    versions = await check_unused(client, details)
+    versions = {} if task.held else await check_unused(client, details)  # it has no outcome yet
+    open_waits = await get_open_waits(engine, task_id)
     with reading_journal(task_id):
         dropped = history.rewind(step.id, step.number)
         child_ids = spawned_ids(dropped) - spawned_ids(history.outcomes.values())
+        withdrawn_waits = tuple(map(name_wait, open_waits))
     children = await _with_descendants(engine, task_id, child_ids)
     preview = RewindPreview(
         id=task_id,
@@ -86,14 +83,33 @@ async def plan_rewind(client: AsyncClient, task_id: str, name: str) -> RewindPla
         from_step=step_name(step.id),
         steps=tuple(step_name(entry.id) for entry in dropped if entry.kind == STEP),
         kept_steps=tuple(step_name(entry.id) for entry in history.last_attempts()),
-        waits=tuple(wait_name(entry) for entry in dropped if entry.kind == WAIT),
+        waits=tuple(name_wait(entry) for entry in dropped if entry.kind == WAIT),
         children=tuple(entry.id for entry in dropped if entry.kind == SPAWN),
         cancels=tuple(child.id for child in children if not child.state.ended),
         drops_checkpoint=await _entries_at_checkpoint(engine, task_id) >= step.number,
+        withdrawn_waits=withdrawn_waits,
     )
     nodes = _unsuccessful_nodes(task, children)
     needed = await _needed_again(engine, task, history, dropped)
-    return RewindPlan(task, step, preview, children, nodes, needed, versions)
+    return RewindPlan(task, step, preview, children, nodes, needed, versions, history.length)
+
+
+async def _check_state(engine: AsyncEngine, details: TaskDetails) -> None:
+    """Raises if a task is not held, and could not run again either."""
+    task = details.task
+    if task.held:
+        if details.cleans_up:
+            raise cannot_rewind(task, "it has to stop, and to clean up", "Wait until it has ended")
+        if task.state is TaskState.RUNNING:
+            raise cannot_rewind(task, "a worker is trying it", "Try again when that run has ended")
+        return  # it still has its room and its keys
+    if not task.state.ended:
+        raise cannot_rewind(task, f"it is {task.state}", "Cancel it, or wait until it has ended")
+    if details.retention.outcome_only:
+        raise cannot_rewind(task, "it was purged or has expired, and only its outcome is left")
+    (answer,) = await engine.run(check_requeue([task.id], states=TERMINAL))
+    if answer.status != "no-room":  # that can change at any moment, so only `rewind` decides it
+        await raise_if_refused(engine, task.id, answer)
 
 
 async def rewind(
@@ -120,7 +136,7 @@ async def rewind(
         dropped = {child.id for child in plan.dropped_children}
         await set_budget(engine, plan.task, budget, leave=dropped)
     call = rewind_task(
-        plan.task,
+        await _after_tries(engine, plan),
         plan.step,
         emitters=await _read_emitters(engine, task_id),
         versions=plan.versions,
@@ -140,6 +156,19 @@ async def rewind(
         raise _has_changed(plan.task)
     if answer.detail:
         await warn_about_flow(engine, answer.detail)
+
+
+async def _after_tries(engine: AsyncEngine, plan: RewindPlan) -> Task:
+    """Returns the task with the version that the script has to find.
+
+    A worker may have tried a held task while its children stopped. If that has changed nothing
+    else, the rewind has to go on, since those children are cancelled.
+    """
+    if not plan.task.held:
+        return plan.task
+    task = (await read_between_tries(engine, plan.task.id)).task
+    history = await get_history(engine, task.id)
+    return task if task.held and history.length == plan.journal_length else plan.task
 
 
 def _has_changed(task: Task) -> Conflict:

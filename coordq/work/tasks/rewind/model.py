@@ -8,10 +8,20 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from coordq.base.json_fields import JSONFields, parse_object, read_json
-from coordq.base.wording import did_you_mean, join_names
+from coordq.base.wording import did_you_mean, join_names, titled_lists
 from coordq.errors import Conflict, InvalidOption
 from coordq.work.tasks.journal.history import JournalHistory
-from coordq.work.tasks.journal.model import FAILED, REFUSED, STEP, SUCCEEDED, WAIT, Entry, step_name
+from coordq.work.tasks.journal.model import (
+    FAILED,
+    REFUSED,
+    STEP,
+    SUCCEEDED,
+    WAIT,
+    Entry,
+    describe_answer,
+    read_wait_id,
+    step_name,
+)
 from coordq.work.tasks.model import Task, TaskState
 
 NAMED_MAX: Final = 20
@@ -36,18 +46,22 @@ class RewindPreview(JSONFields):
     cancels: tuple[str, ...]
     """The ids of the unfinished children and their descendants, which are cancelled first."""
     drops_checkpoint: bool
+    withdrawn_waits: tuple[str, ...] = ()
+    """The open waits of a held task, with the answers that are dropped with them."""
 
-    def __str__(self) -> str:
-        lists = {
+    def lists(self) -> dict[str, tuple[str, ...]]:
+        """Returns the lists by their titles."""
+        return {
             "Steps that run again": self.steps,
             "Steps that are kept": self.kept_steps,
             "Waits that are repeated": self.waits,
+            "Open waits that are withdrawn": self.withdrawn_waits,
             "Children that are spawned anew": self.children,
             "Children that are cancelled first": self.cancels,
         }
-        lines = [
-            f"{title}: {join_names(names, NAMED_MAX)}." for title, names in lists.items() if names
-        ]
+
+    def __str__(self) -> str:
+        lines = titled_lists(self.lists(), NAMED_MAX)
         if self.drops_checkpoint:
             lines.append("The checkpoint is dropped, so all code outside steps runs again.")
         return "\n".join(lines)
@@ -67,6 +81,7 @@ class RewindPlan:
     """The tasks that it released when it succeeded, and will read again."""
     versions: Mapping[str, int]
     """Of the unfinished tasks that have not used its outcome, but may still do so."""
+    journal_length: int
 
 
 def cannot_rewind(task: Task, reason: str, advice: str = "Enqueue a new task instead") -> Conflict:
@@ -106,13 +121,11 @@ def _as_listed(step_id: str) -> str:
     return key if occurrence == "1" else f"{key} #{occurrence}"
 
 
-def wait_name(wait: Entry) -> str:
-    """Returns a wait as people know it, such as `approval deploy`."""
-    subject, _, _occurrence = wait.id.rpartition("#")
-    kind, _, rest = subject.partition(" ")
-    about, _, key = rest.partition(" ")
-    name = key or (about if kind == "signal" else "")  # of other kinds, it is a digest
-    return f"{kind} {name}".strip()
+def name_wait(wait: Entry) -> str:
+    """Returns a wait as a preview lists it, such as `approval deploy (rejected by ann)`."""
+    # Nobody expects a rewind to drop a rejection, or an answer that the task has not had yet.
+    has_news = wait.is_rejection or not wait.number
+    return f"{read_wait_id(wait.id)}{describe_answer(wait) if has_news else ''}"
 
 
 def awaited_tasks(entry: Entry) -> dict[str, Any]:
@@ -184,5 +197,5 @@ def _lasting_failure(task: Task, history: JournalHistory) -> str:
     if not failures:
         return ""
     last = failures[-1]
-    name = wait_name(last) if last.kind == WAIT else step_name(last.id)
+    name = str(read_wait_id(last.id)) if last.kind == WAIT else step_name(last.id)
     return f"the failure of {last.kind} {name!r}"

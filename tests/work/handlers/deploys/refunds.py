@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 from coordq import Client, Context, TaskHandle
 from coordq.testing import run_burst
-from tests.work.handlers.deploys.releases import release
+from tests.work.handlers.deploys.releases import begin, release, run
 
 PROBLEM = (
     "The journal has the approval 'refund' (rejected by ann) next, but the handler asked for the "
@@ -25,6 +26,13 @@ async def paying(ctx: Context) -> str:
     """The new release."""
     await ctx.step("check", str, "checked")
     return await ctx.step("pay", str, "paid without asking")
+
+
+async def asking_three(ctx: Context) -> str:
+    """An old release whose other approvals stay open when the first is answered."""
+    await ctx.step("check", str, "checked")
+    await asyncio.gather(*map(ctx.wait_approval, ("legal", "money", "risk")))
+    return await ctx.step("pay", str, "paid")
 
 
 def hold_all(client: Client, *, approved: int = 0) -> None:
@@ -46,4 +54,12 @@ def held_refund(client: Client, **options: Any) -> TaskHandle[Any]:
     handle = client.tasks.enqueue("job", **options)
     hold_all(client)
     assert handle.get().held
+    return handle
+
+
+def held_with_open_waits(client: Client) -> TaskHandle[Any]:
+    """Returns a held task that has had the approval "legal", and still waits for two others."""
+    handle = begin(client, asking_three)
+    client.tasks.approve(handle.id, key="legal", by="bob")
+    assert run(client, handle, paying).held
     return handle

@@ -1,11 +1,11 @@
-"""`coordq cancel` and `coordq retry`."""
+"""`coordq cancel`, `coordq retry` and `coordq resume`."""
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
@@ -15,15 +15,16 @@ from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.errors import report
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.notices import explaining_missing_task, printing_warnings
-from coordq.interfaces.cli.param_types import ID
 from coordq.interfaces.cli.shared_options import (
     confirm,
     confirm_count,
     current_options_option,
     dry_run_option,
     ids_argument,
+    user_name,
     yes_option,
 )
+from coordq.interfaces.cli.views.previews import preview_lines
 from coordq.interfaces.cli.views.table import print_json, print_text
 from coordq.interfaces.cli.work.tasks.list_show import (
     UNFINISHED,
@@ -35,9 +36,14 @@ from coordq.interfaces.cli.work.tasks.list_show import (
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
+    from coordq.work.tasks.resume.model import ResumePreview
+    from coordq.work.tasks.rewind.model import RewindPreview
 
 Outcome = tuple[str, dict[str, Any]]
 """The result for one task, as text and as JSON."""
+Preview = TypeVar("Preview", "ResumePreview", "RewindPreview")
+SKIPPED: Final = frozenset({NotFound.exit_code, Refused.exit_code})
+"""The exit codes of the errors that concern one task, so that a command goes on with the others."""
 
 
 @click.command("cancel", cls=CLICommand)
@@ -103,7 +109,9 @@ def cancel_command(
 
 
 @click.command("retry", cls=CLICommand)
-@click.argument("ids", type=ID, nargs=-1, required=True, metavar="ID...")
+@ids_argument
+@option("--state -s", "With --name, in place of ids: all held tasks.", choices=("held",))
+@option("--name -n NAME", "With --state held, the name of the tasks.")
 @option(
     "--budget UNITS", "Set a new budget, and retry the descendants that ran out of it.", type=float
 )
@@ -117,6 +125,8 @@ def retry_command(
     cli: GlobalOptions,
     *,
     ids: tuple[str, ...],
+    state: str | None,
+    name: str | None,
     budget: float | None,
     from_step: str | None,
     dry_run: bool,
@@ -128,40 +138,49 @@ def retry_command(
     The id of a flow retries that flow. The id of one of RQ's jobs retries that job, if it has
     failed or was stopped on a coordq worker.
 
-    With --from, the task must have ended, and may have succeeded. The command first prints what
-    will run again, and asks you if it runs in a terminal.
+    With --from, the task must be held or have ended, and may have succeeded. The command first
+    prints what will run again, and asks you if it runs in a terminal. Without --from, a held task
+    is only tried again.
     """
     if dry_run and from_step is None:
         raise click.UsageError("--dry-run needs --from.")
-
-    def retry(client: Client, task_id: str) -> Outcome:
-        try:
-            with explaining_missing_task(client, task_id, "retry"):
-                task = client.tasks.retry(task_id, budget=budget, current_options=current_options)
-            state: str = task.state.value
-        except TaskNotFound as error:
-            from coordq.interfaces.rq_jobs import find_task_of_job
-
-            if current_options and "flow" in error.facts:
-                raise click.UsageError(
-                    f"{task_id} is a flow, and --current-options is for tasks. Give the ids of its "
-                    f"failed nodes from `coordq flow show {task_id}`."
-                ) from None
-            if budget is not None or current_options:
-                raise
-            if "flow" in error.facts:
-                state = client.flows.retry(task_id).state
-            else:
-                ended = find_task_of_job(client, task_id, error, cancel=False)
-                state = client.tasks.retry(ended).state.value
-        return state, {"state": state, "worker": None}
-
-    change: Callable[[Client, str], Outcome] = retry
-    if from_step is not None:
-        changes: dict[str, Any] = {"budget": budget, "current_options": current_options}
-        change = partial(_rewind, cli=cli, step=from_step, dry_run=dry_run, yes=yes, **changes)
+    if bool(state) != bool(name) or bool(ids) == bool(name):
+        raise click.UsageError("Give either IDs, or --state held and --name.")
+    changes: dict[str, Any] = {"budget": budget, "current_options": current_options}
+    selected = ids or _held_ids(cli.client, str(name))
     with printing_warnings(cli):
-        _for_each(cli, ids, change)
+        if from_step is None:
+            _for_each(cli, selected, partial(_retry, **changes))
+        elif ids:
+            rewind = partial(_rewind, cli=cli, step=from_step, dry_run=dry_run, yes=yes, **changes)
+            _for_each(cli, ids, rewind)
+        else:
+            preview = partial(cli.client.tasks.preview_retry, from_step=from_step)
+            apply = partial(_apply_rewind, cli.client, from_step, **changes)
+            _change_as_shown(cli, "Rewind", selected, preview, apply, dry_run=dry_run, yes=yes)
+
+
+def _retry(client: Client, task_id: str, *, budget: float | None, current_options: bool) -> Outcome:
+    try:
+        with explaining_missing_task(client, task_id, "retry"):
+            task = client.tasks.retry(task_id, budget=budget, current_options=current_options)
+        state: str = task.state.value
+    except TaskNotFound as error:
+        from coordq.interfaces.rq_jobs import find_task_of_job
+
+        if current_options and "flow" in error.facts:
+            raise click.UsageError(
+                f"{task_id} is a flow, and --current-options is for tasks. Give the ids of its "
+                f"failed nodes from `coordq flow show {task_id}`."
+            ) from None
+        if budget is not None or current_options:
+            raise
+        if "flow" in error.facts:
+            state = client.flows.retry(task_id).state
+        else:
+            ended = find_task_of_job(client, task_id, error, cancel=False)
+            state = client.tasks.retry(ended).state.value
+    return state, {"state": state, "worker": None}
 
 
 def _rewind(
@@ -184,8 +203,98 @@ def _rewind(
     if dry_run:
         return "nothing was changed", preview.to_json()
     confirm(f"Retry task {task_id} from step {preview.from_step!r}?", yes=not asks)
-    task = client.tasks.retry(task_id, from_step=step, expected_version=preview.version, **changes)
+    return _apply_rewind(client, step, preview, **changes)
+
+
+def _apply_rewind(client: Client, step: str, preview: RewindPreview, **changes: Any) -> Outcome:
+    version = preview.version
+    task = client.tasks.retry(preview.id, from_step=step, expected_version=version, **changes)
     return task.state.value, {"state": task.state.value, "worker": None, **preview.to_json()}
+
+
+@click.command("resume", cls=CLICommand)
+@ids_argument
+@option("--name -n NAME", "In place of ids: all held tasks with this name.")
+@option("--by NAME", "Who has decided. Default: your user name.")
+@option("--dry-run", "Only print what may be passed over.", is_flag=True)
+@yes_option
+def resume_command(
+    cli: GlobalOptions,
+    *,
+    ids: tuple[str, ...],
+    name: str | None,
+    by: str | None,
+    dry_run: bool,
+    yes: bool,
+) -> None:
+    """Let held tasks go on with code that does not fit them.
+
+    A task is held when new code asks for other steps or waits than the task has passed. After a
+    resume, that code gets each stored outcome that it asks for. The others are passed over, even a
+    rejection. The command first prints these outcomes, and asks you. `coordq show` later says who
+    has resumed the task.
+    """
+    if bool(ids) == bool(name):
+        raise click.UsageError("Give either IDs, or --name.")
+    tasks = cli.client.tasks
+
+    def resume(preview: ResumePreview) -> Outcome:
+        task = tasks.resume(preview.id, by=by or user_name(), expected_digest=preview.digest)
+        return task.state.value, {"state": task.state.value, **preview.to_json()}
+
+    selected = ids or _held_ids(cli.client, str(name))
+    _change_as_shown(
+        cli, "Resume", selected, tasks.preview_resume, resume, dry_run=dry_run, yes=yes
+    )
+
+
+def _held_ids(client: Client, name: str) -> list[str]:
+    """Returns the ids of all held tasks with a name. Raises NotFound if there is none."""
+    page = client.tasks.list(state="held", name=name)
+    ids = [task.id for task in page]
+    while page.cursor:
+        page = client.tasks.list(state="held", name=name, cursor=page.cursor)
+        ids += (task.id for task in page)
+    if not ids:
+        raise NotFound(f"No task {name!r} is held. See `coordq list --state held`.")
+    return ids
+
+
+def _change_as_shown(
+    cli: GlobalOptions,
+    verb: str,
+    ids: Sequence[str],
+    read_preview: Callable[[str], Preview],
+    apply: Callable[[Preview], Outcome],
+    *,
+    dry_run: bool,
+    yes: bool,
+) -> None:
+    """Prints the previews of all tasks together, asks once, and applies each preview."""
+    previews: dict[str, Preview] = {}
+    refusals: dict[str, CoordqError] = {}
+    for task_id in dict.fromkeys(ids):
+        try:
+            previews[task_id] = read_preview(task_id)
+        except CoordqError as error:
+            if error.exit_code not in SKIPPED:
+                raise
+            refusals[task_id] = error
+    asks = not yes and not dry_run
+    if not cli.json or (asks and sys.stdin.isatty()):
+        print_text(*preview_lines(list(previews.values())), err=cli.json)
+    if asks and previews:
+        others = f", and leave out {len(refusals):,} that cannot be changed" if refusals else ""
+        confirm(f"{verb} {pluralize(len(previews), 'task')}{others}?", yes=False)
+
+    def change(_client: Client, task_id: str) -> Outcome:
+        if task_id in refusals:
+            raise refusals[task_id]
+        preview = previews[task_id]
+        return ("nothing was changed", preview.to_json()) if dry_run else apply(preview)
+
+    # A line for each of many unchanged tasks would push the previews off the screen.
+    _for_each(cli, list(refusals) if dry_run and not cli.json else ids, change)
 
 
 def _for_each(
@@ -198,7 +307,7 @@ def _for_each(
         try:
             text, fields = change(cli.client, task_id)
         except CoordqError as error:
-            if error.exit_code not in {NotFound.exit_code, Refused.exit_code}:
+            if error.exit_code not in SKIPPED:
                 raise
             exit_code = max(exit_code, report(error, as_json=cli.json))
             results.append({"id": task_id, "error": error.code})

@@ -160,11 +160,12 @@ def _print_task(cli: GlobalOptions, task: Task) -> None:
     steps = mask.steps(cli.client.tasks.steps(task_id, load_blobs=False))
     children = cli.client.tasks.children(task_id)
     budgets = cli.client.tasks.budgets(task_id)
+    resumes = cli.client.tasks.resumes(task_id)
     asked = cli.client.tasks.approvals(task_id) if task.state == "suspended" or task.held else []
     summary, errors = read_summary_and_errors(cli.client, task, mask)
     if cli.json:
         more = {"why": reason, "steps": steps, "children": children, "budgets": budgets}
-        more |= {"approvals": asked, "errors": errors}
+        more |= {"approvals": asked, "errors": errors, "resumes": resumes}
         known = summary.to_json() if summary else {}
         print_json(task.to_json() | known | {name: value for name, value in more.items() if value})
         return
@@ -176,6 +177,9 @@ def _print_task(cli: GlobalOptions, task: Task) -> None:
     print_block("args", value_text(task.args or {}))
     if steps:
         print_block("steps", "\n".join(line for step in steps for line in step_lines(step)))
+    for resume in resumes:
+        title = f"resumed by {printable(resume.by)} at {format_time(resume.at_ms)}"
+        print_block(title, resume.summary)
     if children:
         lines = [f"{child}  {printable(key)}" for key, child in children.items()]
         print_block("children", "\n".join(lines))

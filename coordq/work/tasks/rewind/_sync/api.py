@@ -19,18 +19,19 @@ from coordq.engine.sync_engine import Engine
 from coordq.errors import Conflict, TaskNotFound, UnrecognizedData
 from coordq.work.tasks._sync.budgets import check_new_cap, set_budget
 from coordq.work.tasks.blobs._sync.api import read_records
-from coordq.work.tasks.calls.queries import check_task_id, get_task
+from coordq.work.tasks.calls.queries import TaskDetails, check_task_id, get_task
 from coordq.work.tasks.dead_letters._sync.requeue import (
     raise_if_refused,
     requeue_one,
     warn_about_flow,
 )
 from coordq.work.tasks.dead_letters.calls import check_requeue
-from coordq.work.tasks.journal._sync.api import get_children, get_history
+from coordq.work.tasks.journal._sync.api import get_children, get_history, get_open_waits
 from coordq.work.tasks.journal.calls import reading_journal
 from coordq.work.tasks.journal.history import JournalHistory, spawned_ids
 from coordq.work.tasks.journal.model import SPAWN, STEP, WAIT, Entry, step_name
 from coordq.work.tasks.model import TERMINAL, Task, TaskState, read_task, task_not_found
+from coordq.work.tasks.resume._sync.api import read_between_tries
 from coordq.work.tasks.rewind._sync.consumers import check_unused
 from coordq.work.tasks.rewind.calls import OTHERS_MAX, rewind_task
 from coordq.work.tasks.rewind.model import (
@@ -39,8 +40,8 @@ from coordq.work.tasks.rewind.model import (
     awaited_tasks,
     cannot_rewind,
     find_step,
+    name_wait,
     rewind_advice,
-    wait_name,
 )
 from coordq.work.tasks.shards._sync.api import find_room
 
@@ -65,23 +66,19 @@ def plan_rewind(client: Client, task_id: str, name: str) -> RewindPlan:
     """Reads what a rewind would do. Raises TaskNotFound, InvalidOption, Conflict."""
     engine = client.engine
     check_is_text("from_step", name)
-    details = engine.run(get_task(check_task_id(task_id)))
+    details = read_between_tries(engine, check_task_id(task_id))
     task = details.task
-    if not task.state.ended:
-        raise cannot_rewind(task, f"it is {task.state}", "Cancel it, or wait until it has ended")
-    if details.retention.outcome_only:
-        raise cannot_rewind(task, "it was purged or has expired, and only its outcome is left")
-    (answer,) = engine.run(check_requeue([task_id], states=TERMINAL))
-    if answer.status != "no-room":  # that can change at any moment, so only `rewind` decides it
-        raise_if_refused(engine, task_id, answer)
+    _check_state(engine, details)
     history = get_history(engine, task_id)
     if (engine.run(get_task(task_id))).task.version != task.version:
         raise _has_changed(task)  # another rewind may have dropped the step
     step = find_step(task_id, history, name)
-    versions = check_unused(client, details)
+    versions = {} if task.held else check_unused(client, details)  # it has no outcome yet
+    open_waits = get_open_waits(engine, task_id)
     with reading_journal(task_id):
         dropped = history.rewind(step.id, step.number)
         child_ids = spawned_ids(dropped) - spawned_ids(history.outcomes.values())
+        withdrawn_waits = tuple(map(name_wait, open_waits))
     children = _with_descendants(engine, task_id, child_ids)
     preview = RewindPreview(
         id=task_id,
@@ -89,14 +86,33 @@ def plan_rewind(client: Client, task_id: str, name: str) -> RewindPlan:
         from_step=step_name(step.id),
         steps=tuple(step_name(entry.id) for entry in dropped if entry.kind == STEP),
         kept_steps=tuple(step_name(entry.id) for entry in history.last_attempts()),
-        waits=tuple(wait_name(entry) for entry in dropped if entry.kind == WAIT),
+        waits=tuple(name_wait(entry) for entry in dropped if entry.kind == WAIT),
         children=tuple(entry.id for entry in dropped if entry.kind == SPAWN),
         cancels=tuple(child.id for child in children if not child.state.ended),
         drops_checkpoint=_entries_at_checkpoint(engine, task_id) >= step.number,
+        withdrawn_waits=withdrawn_waits,
     )
     nodes = _unsuccessful_nodes(task, children)
     needed = _needed_again(engine, task, history, dropped)
-    return RewindPlan(task, step, preview, children, nodes, needed, versions)
+    return RewindPlan(task, step, preview, children, nodes, needed, versions, history.length)
+
+
+def _check_state(engine: Engine, details: TaskDetails) -> None:
+    """Raises if a task is not held, and could not run again either."""
+    task = details.task
+    if task.held:
+        if details.cleans_up:
+            raise cannot_rewind(task, "it has to stop, and to clean up", "Wait until it has ended")
+        if task.state is TaskState.RUNNING:
+            raise cannot_rewind(task, "a worker is trying it", "Try again when that run has ended")
+        return  # it still has its room and its keys
+    if not task.state.ended:
+        raise cannot_rewind(task, f"it is {task.state}", "Cancel it, or wait until it has ended")
+    if details.retention.outcome_only:
+        raise cannot_rewind(task, "it was purged or has expired, and only its outcome is left")
+    (answer,) = engine.run(check_requeue([task.id], states=TERMINAL))
+    if answer.status != "no-room":  # that can change at any moment, so only `rewind` decides it
+        raise_if_refused(engine, task.id, answer)
 
 
 def rewind(
@@ -123,7 +139,7 @@ def rewind(
         dropped = {child.id for child in plan.dropped_children}
         set_budget(engine, plan.task, budget, leave=dropped)
     call = rewind_task(
-        plan.task,
+        _after_tries(engine, plan),
         plan.step,
         emitters=_read_emitters(engine, task_id),
         versions=plan.versions,
@@ -143,6 +159,19 @@ def rewind(
         raise _has_changed(plan.task)
     if answer.detail:
         warn_about_flow(engine, answer.detail)
+
+
+def _after_tries(engine: Engine, plan: RewindPlan) -> Task:
+    """Returns the task with the version that the script has to find.
+
+    A worker may have tried a held task while its children stopped. If that has changed nothing
+    else, the rewind has to go on, since those children are cancelled.
+    """
+    if not plan.task.held:
+        return plan.task
+    task = (read_between_tries(engine, plan.task.id)).task
+    history = get_history(engine, task.id)
+    return task if task.held and history.length == plan.journal_length else plan.task
 
 
 def _has_changed(task: Task) -> Conflict:

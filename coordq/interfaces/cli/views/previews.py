@@ -1,0 +1,45 @@
+"""Says what a resume or a rewind would do to one task or to many."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Final
+
+from coordq.base.wording import pluralize
+
+if TYPE_CHECKING:
+    from coordq.work.tasks.resume.model import ResumePreview
+    from coordq.work.tasks.rewind.model import RewindPreview
+
+NAMED_MAX: Final = 20
+IDS_MAX: Final = 3
+"""The ids of so few tasks are shown, since the unusual ones deserve a look."""
+
+
+def preview_lines(previews: Sequence[ResumePreview | RewindPreview]) -> Iterator[str]:
+    """Yields the sentences of one preview, or for each item of several how many tasks have it."""
+    if len(previews) == 1:
+        yield from str(previews[0]).splitlines()
+        return
+    tasks: dict[str, dict[str, set[str]]] = defaultdict(lambda: defaultdict(set))
+    for preview in previews:
+        for title, names in preview.lists().items():
+            ids_by_name = tasks[title]  # also for an empty list, to keep the order of the titles
+            for name in names:
+                ids_by_name[name].add(preview.id)
+    for title, ids_by_name in tasks.items():
+        if ids_by_name:
+            yield f"{title}:"
+            yield from _counted_lines(ids_by_name)
+    if amount := sum(getattr(preview, "drops_checkpoint", False) for preview in previews):
+        yield f"The checkpoint is dropped in {pluralize(amount, 'task')}."
+
+
+def _counted_lines(ids_by_name: dict[str, set[str]]) -> Iterator[str]:
+    most_frequent = sorted(ids_by_name.items(), key=lambda pair: -len(pair[1]))
+    for name, ids in most_frequent[:NAMED_MAX]:
+        named = f" ({', '.join(sorted(ids))})" if len(ids) <= IDS_MAX else ""
+        yield f"  {pluralize(len(ids), 'task')}: {name}{named}"
+    if rest := most_frequent[NAMED_MAX:]:
+        yield f"  and {len(rest):,} more, which --dry-run --json lists"

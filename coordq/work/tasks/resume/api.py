@@ -1,0 +1,76 @@
+"""Works out what a resume of a held task would pass over, and does it."""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+from typing import Final
+
+from coordq.base.clock import monotonic
+from coordq.engine.async_concurrency import sleep
+from coordq.engine.async_engine import AsyncEngine
+from coordq.work.tasks.calls.approvals_and_signals import check_person
+from coordq.work.tasks.calls.queries import TaskDetails, get_task
+from coordq.work.tasks.journal.api import get_history, get_open_waits
+from coordq.work.tasks.journal.calls import reading_journal
+from coordq.work.tasks.model import Task, TaskState
+from coordq.work.tasks.resume.calls import resume_task
+from coordq.work.tasks.resume.model import (
+    ResumePlan,
+    ResumeRecord,
+    cannot_resume,
+    make_plan,
+    read_resume,
+)
+
+TRY_S: Final = 10.0
+"""How long a change of a held task waits for a worker that is trying it."""
+_POLL_S: Final = 0.05
+_RACES_MAX: Final = 10
+"""How often a worker may claim the task between the plan and its script."""
+
+
+async def read_between_tries(engine: AsyncEngine, task_id: str) -> TaskDetails:
+    """Reads a task. If it is held and a worker is trying it, this first waits for the outcome."""
+    give_up_at = monotonic() + TRY_S
+    while True:
+        details = await engine.run(get_task(task_id))
+        is_being_tried = details.task.held and details.task.state is TaskState.RUNNING
+        if not is_being_tried or monotonic() >= give_up_at:
+            return details
+        await sleep(_POLL_S)
+
+
+async def plan_resume(engine: AsyncEngine, task: Task) -> ResumePlan:
+    """Reads what a resume would do. Raises TaskNotFound, Conflict, UnrecognizedData."""
+    if not task.held:
+        raise cannot_resume(
+            task, f"it is {task.state}, and not held", f"See `coordq why {task.id}`"
+        )
+    history = await get_history(engine, task.id)
+    open_waits = await get_open_waits(engine, task.id)
+    with reading_journal(task.id):
+        return make_plan(task, history, open_waits)
+
+
+async def resume(engine: AsyncEngine, task_id: str, *, by: str, digest: str | None) -> None:
+    """Lets a held task go on. Raises as `plan_resume` does, and InvalidInput."""
+    by = check_person(by)
+    for _ in range(_RACES_MAX):
+        task = (await read_between_tries(engine, task_id)).task
+        plan = await plan_resume(engine, task)
+        if digest is not None and digest != plan.preview.digest:
+            reason = "it would pass over something else than its preview has shown"
+            raise cannot_resume(task, reason, f"See `coordq resume {task_id} --dry-run`")
+        if task.state is TaskState.RUNNING:
+            break  # only a run may write to the journal now
+        if await engine.run(resume_task(task, plan.pass_over, by=by, summary=str(plan.preview))):
+            return
+    raise cannot_resume(task, "a worker is trying it", "Try again when that run has ended")
+
+
+async def get_resumes(engine: AsyncEngine, task_id: str) -> list[ResumeRecord]:
+    """Reads who has resumed a task. Raises TaskNotFound, UnrecognizedData."""
+    history = await get_history(engine, task_id)
+    with reading_journal(task_id):
+        return [read_resume(entry) for entry in history.resumes]

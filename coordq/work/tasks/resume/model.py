@@ -1,0 +1,140 @@
+"""What a resume does, and how that is put into words."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from coordq.base.content_hash import digest
+from coordq.base.json_fields import JSONFields, read_json
+from coordq.base.wording import titled_lists
+from coordq.errors import Conflict
+from coordq.work.tasks.journal.history import JournalHistory
+from coordq.work.tasks.journal.model import (
+    SPAWN,
+    WAIT,
+    Entry,
+    describe_answer,
+    describe_call,
+    read_wait_id,
+)
+from coordq.work.tasks.model import Task
+
+NAMED_MAX: Final = 20
+
+
+@dataclass(frozen=True, slots=True)
+class ResumePreview(JSONFields):
+    """What a resume of a held task would do. `str()` puts it into sentences.
+
+    The new code still gets each stored outcome that it asks for. The others are passed over.
+    """
+
+    id: str
+    digest: str
+    """Stands for what would be passed over, for `expected_digest`."""
+    problem: str
+    """What the journal has, and what the code asked for instead."""
+    rejections: tuple[str, ...]
+    """The rejected approvals that may be passed over."""
+    answers: tuple[str, ...]
+    """The granted approvals, the signals and the timeouts that may be passed over."""
+    outcomes: tuple[str, ...]
+    """The steps, children and other waits that may be passed over."""
+    repeated_steps: tuple[str, ...]
+    """The steps that run again, because their results do not fit their types."""
+    kept_children: tuple[str, ...]
+    """The children that stay as they were spawned, although the code now asks for others."""
+    open_waits: tuple[str, ...]
+    """The waits without an answer. They are withdrawn unless the code asks for them."""
+
+    def lists(self) -> dict[str, tuple[str, ...]]:
+        """Returns the problem and the lists by their titles, the most important first."""
+        return {
+            "Held because": (self.problem,),
+            "REJECTIONS that may be passed over": self.rejections,
+            "Answers that may be passed over": self.answers,
+            "Outcomes that may be passed over": self.outcomes,
+            "Steps that run again": self.repeated_steps,
+            "Children that are kept as they were spawned": self.kept_children,
+            "Open waits that may be withdrawn": self.open_waits,
+        }
+
+    def __str__(self) -> str:
+        return "\n".join(titled_lists(self.lists(), NAMED_MAX))
+
+
+@dataclass(frozen=True, slots=True)
+class ResumeRecord(JSONFields):
+    """Says that somebody has let a held task go on."""
+
+    by: str
+    at_ms: int
+    """In milliseconds since 1970, by Redis's clock."""
+    summary: str
+    """The sentences of its preview."""
+
+
+@dataclass(frozen=True, slots=True)
+class ResumePlan:
+    """All that was read for a resume."""
+
+    task: Task
+    pass_over: dict[str, Any]
+    """The body of the entry, see `JournalHistory.pass_over`."""
+    preview: ResumePreview
+
+
+def cannot_resume(task: Task, reason: str, advice: str) -> Conflict:
+    """Returns the error for a resume that is refused."""
+    message = f"Task {task.id} cannot be resumed: {reason}. {advice}."
+    return Conflict(message, id=task.id, state=task.state.value)
+
+
+def make_plan(task: Task, history: JournalHistory, open_waits: Sequence[Entry]) -> ResumePlan:
+    """Works out what a resume does. It changes `history`, and raises one of READ_ERRORS."""
+    error = task.error or {}
+    pass_over = dict(error["pass_over"])
+    kept_answers = [wait for wait in open_waits if wait.status]
+    if "from" in pass_over:
+        # An answer that has come since the task was held would only hold it again.
+        named = {*pass_over.get("calls", ()), *(answer.call for answer in kept_answers)}
+        pass_over["calls"] = sorted(named)
+
+    required = [one for one in history.calls() if one.call not in history.passed_over]
+    history.pass_over(pass_over)
+    repeated = [one for one in required if one.call == pass_over.get("repeats")]
+    listed = pass_over.get("calls", ())
+    children = [one for one in required if one.kind == SPAWN and one.call in listed]
+    passed = [
+        one
+        for one in (*required, *kept_answers)
+        if one.call in history.passed_over and one not in repeated + children
+    ]
+    lists = {
+        "rejections": _describe(one for one in passed if one.is_rejection),
+        "answers": _describe(
+            one for one in passed if describe_answer(one) and not one.is_rejection
+        ),
+        "outcomes": _describe(one for one in passed if not describe_answer(one)),
+        "repeated_steps": _describe(repeated),
+        "kept_children": _describe(children),
+        "open_waits": _describe(wait for wait in open_waits if not wait.status),
+    }
+    # The problem is left out, since each try may quote another error in it.
+    preview_digest = digest(task.id, pass_over, lists)
+    preview = ResumePreview(task.id, preview_digest, str(error["problem"]), **lists)
+    return ResumePlan(task, pass_over, preview)
+
+
+def _describe(entries: Iterable[Entry]) -> tuple[str, ...]:
+    """Names calls, without the waits that coordq makes by itself, see `Suspension.before_step`."""
+    own = (one for one in entries if one.kind != WAIT or read_wait_id(one.id).kind != "look")
+    return tuple(describe_call(one.call) + describe_answer(one) for one in own)
+
+
+def read_resume(entry: Entry) -> ResumeRecord:
+    """Reads a `pass-over` entry. Raises one of READ_ERRORS."""
+    body = read_json(entry.body)
+    return ResumeRecord(str(body.get("by", "")), int(entry.ended_ms), str(body.get("summary", "")))
