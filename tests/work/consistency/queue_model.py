@@ -28,6 +28,7 @@ class TaskModel:
     asked: str = ""
     """x: it is to be cancelled, k: over its total timeout."""
     version: int = 1
+    is_held: bool = False
 
     @property
     def queue(self) -> str:
@@ -82,6 +83,7 @@ class ModelMachine(RuleBasedStateMachine):
     def end(self, model: TaskModel, state: TaskState) -> None:
         """A task ends, and its unique key is free."""
         model.set_state(state)
+        model.is_held = False
         if self.holders.get(model.unique) == model.order.id:
             del self.holders[model.unique]
 
@@ -126,7 +128,7 @@ class ModelMachine(RuleBasedStateMachine):
             task = self.shard.task(task_id)
             assert (task.state, task.version) == (model.state, model.version)
             assert (task.attempt, task.crashes) == (model.attempt, model.crashes)
-            assert task.fence == model.fence
+            assert (task.fence, task.held) == (model.fence, model.is_held)
 
     @invariant()
     def unique_keys_agree_with_the_model(self) -> None:

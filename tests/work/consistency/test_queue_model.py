@@ -28,6 +28,7 @@ from coordq.work.tasks.calls.enqueue import EnqueueResult
 from coordq.work.tasks.calls.finish import LETTERS, TaskOutcome
 from coordq.work.tasks.calls.task_data import start_suspect
 from coordq.work.tasks.model import TERMINAL, TaskState
+from coordq.work.tasks.resume.calls import resume_task
 from tests.forms import by_form
 from tests.servers import Server
 from tests.work.consistency.queue_model import QUEUES, ModelMachine, TaskModel
@@ -42,7 +43,7 @@ AFTER = {
     "set-limits": TaskState.READY,
     "suspend": TaskState.SUSPENDED,
 }
-REFUNDED = {"snooze", "reroute", "rate-limited", "release", "set-limits", "suspend"}
+REFUNDED = {"snooze", "reroute", "rate-limited", "release", "set-limits", "suspend", "hold"}
 BODIES = {
     "suspend": b'{"kind":"approval","key":"k"}',
     "rate-limited": b"remote",
@@ -178,6 +179,8 @@ class QueueMachine(ModelMachine):
         """Apply an outcome to the model."""
         if kind in REFUNDED:
             model.attempt -= 1
+        if kind not in {"release", "set-limits"}:  # these say nothing about the code
+            model.is_held = kind == "hold"
         if kind == "continue":
             model.attempt = 0
             model.crashes = 0
@@ -266,6 +269,10 @@ class QueueMachine(ModelMachine):
         if model is None:
             return
         (answer,) = self.shard.requeue(model.order.id)
+        if model.is_held:
+            assert answer == "ok"
+            self.end_delay(model)
+            return
         if model.state not in {TaskState.FAILED, TaskState.CANCELLED, TaskState.SCHEDULED}:
             assert answer == model.state.value
             return
@@ -280,6 +287,24 @@ class QueueMachine(ModelMachine):
         model.attempt, model.crashes, model.fence, model.asked = 0, 0, 0, ""
         if model.unique:
             self.holders[model.unique] = model.order.id
+
+    @rule(number=any_of)
+    def resume(self, number: int) -> None:
+        """Let a held task go on, unless a worker is trying it."""
+        model = self.pick(number, *TaskState)
+        if model is None:
+            return
+        call = resume_task(self.shard.task(model.order.id), {}, by="ann", summary="")
+        can_resume = model.is_held and model.state is not TaskState.RUNNING
+        assert self.shard.run(call) == can_resume
+        if can_resume:
+            model.is_held = False
+            self.end_delay(model)
+
+    def end_delay(self, model: TaskModel) -> None:
+        """A held task becomes ready, and keeps its attempts."""
+        if model.state is TaskState.SCHEDULED:
+            model.set_state(TaskState.READY)
 
     @rule(number=any_of)
     def forget(self, number: int) -> None:
@@ -395,6 +420,7 @@ def random_operations(queues: QueueMachine, dice: random.Random, steps: int) -> 
         ("lose", {"number": numbers, "crash": ("reclaim", "crash", "shutdown")}),
         ("cancel", {"number": numbers}),
         ("requeue", {"number": numbers}),
+        ("resume", {"number": numbers}),
         ("promote", {"number": numbers}),
         ("time_out", {"number": numbers, "what": ("x", "y", "xy", "yx")}),
     ]

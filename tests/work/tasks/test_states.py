@@ -162,6 +162,9 @@ class EventMaker:
     def retry(self, task_id: str) -> None:
         assert self._shard.finish_one(self._held(task_id), "retry", delay_ms=60_000) == "ok"
 
+    def hold(self, task_id: str) -> None:
+        assert self._shard.finish_one(self._held(task_id), "hold") == "ok"
+
     def snooze(self, task_id: str) -> None:
         assert self._shard.finish_one(self._held(task_id), "snooze", delay_ms=60_000) == "ok"
 

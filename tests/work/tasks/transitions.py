@@ -39,6 +39,7 @@ NEXT: Final[dict[TaskState, dict[str, TaskState]]] = {
         "succeed": TaskState.SUCCEEDED,
         "retry": TaskState.SCHEDULED,
         "snooze": TaskState.SCHEDULED,
+        "hold": TaskState.SCHEDULED,
         "release": TaskState.READY,
         "crash": TaskState.READY,
         "reclaim": TaskState.READY,

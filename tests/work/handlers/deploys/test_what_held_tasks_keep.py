@@ -1,0 +1,115 @@
+"""A held task has not failed, so it keeps all that an unfinished task has."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+import coordq
+from coordq import Agent, Client, Context
+from coordq.base.ids import shard_of
+from coordq.testing import run_burst
+from coordq.work.tasks.audit._sync.api import Audit
+from tests.work.handlers.deploys.refunds import asking, held_refund, hold_all, paying
+from tests.work.handlers.deploys.releases import release, run
+from tests.work.manual_worker import claim_task, finish_task
+from tests.work.shard_client import ShardClient
+
+
+@pytest.fixture(params=[1, 3])
+def client(request: pytest.FixtureRequest, redis_url: str, namespace: str) -> Iterator[Client]:
+    """A client with one shard or several."""
+    with coordq.connect(f"{redis_url}?shards={request.param}", namespace=namespace) as made:
+        yield made
+
+
+def assert_audit_finds_nothing(client: Client) -> None:
+    """Runs the audit of `coordq queue audit` on each shard."""
+    for shard in range(client.engine.shards):
+        assert Audit(client.engine, shard, dry_run=True).run().findings == []
+
+
+def test_it_keeps_its_unique_key(client: Client) -> None:
+    """No later call replaces its arguments, and one with keep-last waits for it."""
+    modes = ("return", "replace", "debounce", "keep-last")
+    held = {mode: client.tasks.enqueue("job", unique=mode) for mode in modes}
+    hold_all(client, approved=len(modes))
+
+    later = {}
+    for mode in modes:
+        delay = "1h" if mode == "debounce" else 0
+        options = {"unique": mode, "on_duplicate": mode, "delay": delay}
+        later[mode] = client.tasks.enqueue("job", {"later": True}, **options)  # type: ignore[arg-type]
+    run_burst(client, release(paying))
+
+    assert [mode for mode in modes if later[mode].id == held[mode].id] == ["return", "replace"]
+    assert [(one.get().held, one.get().args) for one in held.values()] == [(True, {})] * len(modes)
+    assert later["keep-last"].get().state == "ready"
+    assert_audit_finds_nothing(client)
+    run_burst(client, release(asking))
+    assert {one.get().result for one in held.values()} == {"paid"}
+
+
+def test_it_keeps_its_ordered_key(client: Client) -> None:
+    """The next task starts only when it has ended, and `why` names the cause."""
+    client.limits.set("account", ordered=True)
+    first = held_refund(client, limits=["account:7"])
+    second = client.tasks.enqueue("job", limits=["account:7"])
+
+    assert run(client, second, paying).state == "ready"
+    assert "About that task: It is held" in client.tasks.why(second.id)
+    assert_audit_finds_nothing(client)
+    client.tasks.resume(first.id)
+
+    assert run(client, second, paying).state == first.get().state == "succeeded"
+    assert first.get().since_ms <= second.get().since_ms
+
+
+def test_it_keeps_its_children_and_its_parent_goes_on_waiting(client: Client) -> None:
+    """After the rollback, the parent gets the result of the child that was spawned before."""
+    family = Agent("family")
+
+    @family.task
+    async def parent(ctx: Context) -> object:
+        return await ctx.wait_for(await ctx.spawn("job"))
+
+    async def old(ctx: Context) -> object:
+        child = await ctx.spawn("child")
+        await ctx.wait_approval("refund")
+        return await ctx.wait_for(child)
+
+    top = client.tasks.enqueue("parent")
+    run_burst(client, family, release(old))
+    client.tasks.approve(client.tasks.approvals()[0].task_id)
+    run_burst(client, family, release(paying))
+
+    (child,) = client.tasks.list(name="child")
+    assert (top.get().state, client.stats().held, child.state) == ("suspended", 1, "ready")
+    assert_audit_finds_nothing(client)
+    finish_task(client, claim_task(client, "child", shard=shard_of(child.id)), "succeeded", 42)
+    run_burst(client, family, release(old))
+    assert top.get().result == 42
+
+
+def test_it_keeps_its_attempts_and_timers_through_a_retry_and_a_resume(client: Client) -> None:
+    """A retry is not refused while the task is ready, or its queue is full."""
+    handle = client.tasks.enqueue("job", expires="1h", total_timeout="2h")
+    shard = ShardClient(client.engine, shard_of(handle.id))
+    finish_task(client, claim_task(client, shard=shard.shard), "retry", {"type": "Boom"})
+    hold_all(client)
+    client.queues.set("default", max_backlog=1)
+    timers = ("ZMSCORE", shard.key("due"), f"x{handle.id}", f"y{handle.id}")
+    before = shard.execute(*timers)
+    error = handle.get().error
+
+    for _ in range(2):
+        task = client.tasks.retry(handle.id)
+        assert (task.state, task.held, task.attempt, task.error) == ("ready", True, 1, error)
+    assert "It is being tried again" in client.tasks.why(handle.id)
+    assert run(client, handle, paying).format_state() == "held"
+
+    assert client.tasks.resume(handle.id).attempt == 1
+    assert shard.execute(*timers) == before
+    assert before[0] is None, "a task that has started cannot expire in its queue"
+    assert_audit_finds_nothing(client)
