@@ -477,6 +477,9 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         "forked-transaction": (
             "A task cannot wait for a transaction of Django that its process inherited in a fork."
         ),
+        "dry-run": (
+            "A handler tried to write outside steps while its replay was checked. Use a step."
+        ),
         "journal-mismatch": (
             "A handler has left the path of its earlier runs, so its task is held. Bring back code "
             "that fits, or use `coordq resume`."
@@ -494,6 +497,9 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         ),
         "no-durable-context": (
             "Steps and waits are not available here, such as in a batch or a listener. Facts: what."
+        ),
+        "not-checked": (
+            "`check_replay` could not complete the replay, so the journal may or may not fit."
         ),
         "not-committed": (
             "The task is enqueued when its transaction commits. Use its handle after that."

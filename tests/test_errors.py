@@ -136,6 +136,8 @@ EXPECTED = {
     "inside-step": ("InvalidInput", 2),
     "not-awaited": ("InvalidInput", 2),
     "cleaned-up": ("Refused", 5),
+    "dry-run": ("Refused", 5),
+    "not-checked": ("Refused", 5),
     "journal-mismatch": ("Refused", 5),
     "unsupported-wait": ("InvalidInput", 2),
     "spawn-key-reused": ("InvalidInput", 2),

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final, TypeGuard
 
+from coordq.engine import dry_run
 from coordq.engine.acl import access_denied
 from coordq.engine.redis_url import RedisURL
 from coordq.errors import (
@@ -197,7 +198,14 @@ def _translate_reply(text: str, script: str, namespace: str) -> Exception:
     if text.startswith(NOT_READY):
         return ConnectionLost(text, moved=False)
     refusal = _read_only_error(text) or _order_error(text) or _write_error(text)
-    return refusal or _call_error(text, script, namespace)
+    return refusal or _dry_run_error(text, script) or _call_error(text, script, namespace)
+
+
+def _dry_run_error(text: str, script: str) -> Exception | None:
+    """Returns the error for a script that has tried to write during a dry run."""
+    if dry_run.REFUSAL not in text or dry_run.current() is None:
+        return None
+    return dry_run.refusal(f"A write to Redis ({script})")
 
 
 def _order_error(text: str) -> InvalidInput | None:

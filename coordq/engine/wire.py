@@ -14,7 +14,7 @@ from typing import Any, Final
 from hiredis import pack_command
 
 from coordq.base.untrusted_data import READ_ERRORS
-from coordq.engine import keys, scripts
+from coordq.engine import dry_run, keys, scripts
 from coordq.engine.call import Argument, Call, T
 from coordq.errors import CoordqError, InvalidArguments, UnrecognizedData
 
@@ -83,6 +83,8 @@ def _arguments(call: Call[Any]) -> tuple[Argument, ...]:
 
 def pack(command: tuple[Argument, ...]) -> bytes:
     """Returns a command as bytes. Raises InvalidArguments for text that is not Unicode."""
+    if run := dry_run.current():
+        command = dry_run.read_only(run, command)
     # hiredis crashes the process if a signal handler raises while it formats a number, as on Ctrl-C
     words = [repr(word) if type(word) in _NUMBER_TYPES else word for word in command]
     try:

@@ -13,8 +13,9 @@ from coordq.base import tracing
 from coordq.base.blocking_waits import blocking_call_hook, waiting
 from coordq.base.clock import monotonic
 from coordq.base.durations import Duration
-from coordq.base.ids import is_id, shard_of
+from coordq.base.ids import is_id, new_id, shard_of
 from coordq.base.number_validation import whole
+from coordq.engine import dry_run
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_batcher import AsyncBatcher
 from coordq.engine.async_concurrency import per_loop, sleep
@@ -129,6 +130,8 @@ class AsyncBusAPI(AsyncAPIBase):
             RedisUnreachable: Redis cannot be reached.
             Refused: `sender` is an agent that may not send to the receiver (`topology-denied`).
         """
+        if dry_run.current():  # handlers may publish in each run, and have to get past that
+            return PublishResult(envelope.get("id") or new_id(), receivers=1)
         policy = publishing.overflow_policy(on_full, timeout)
         if once is not False:
             policy = publishing.publish_once(policy, once, envelope.get("id"))
@@ -401,6 +404,7 @@ class AsyncBusAPI(AsyncAPIBase):
         self, to: str, body: Any, timeout: Duration, options: dict[str, Any], *, parts: bool
     ) -> AsyncIterator[Reply]:
         """Publishes a question and yields its replies: all parts, or only the last one."""
+        dry_run.refuse("A question to another agent")
         limit_s = request_reply.limit(timeout)
         channel = request_reply.channel_of(to)
         options.setdefault("id", publishing.new_message_id(channel, self._shards))

@@ -27,6 +27,7 @@ from coordq.coordination.consensus.model import (
     outcome_unknown,
 )
 from coordq.coordination.consensus.store_url import StoreURL
+from coordq.engine import dry_run
 from coordq.errors import CoordqError, NoMajority, StoreAccessDenied, StoreFull
 
 PREFIX: Final = b"coordq/"
@@ -129,6 +130,7 @@ class EtcdStore:
         self, key: str, write: RegisterWrite, *, timeout_s: float
     ) -> WriteResult:
         check_value_size(key, write)
+        dry_run.refuse("A write to etcd")
         sent: list[str] = []
         try:
             attempt = partial(self._write, key, write, sent)

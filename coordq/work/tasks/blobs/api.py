@@ -16,7 +16,7 @@ from coordq.base import features
 from coordq.base.clock import monotonic
 from coordq.base.ids import shard_of
 from coordq.base.json_fields import read_json
-from coordq.engine import keys
+from coordq.engine import dry_run, keys
 from coordq.engine.async_concurrency import run_in_thread, sleep
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call, chunks
@@ -83,6 +83,7 @@ async def store(
     if len(body) <= INLINE_MAX:
         return body
     check_size(engine.address, body, what)
+    dry_run.refuse("A write to the blob store")
     name = f"{task_id}.{uuid4().hex}"
     shard = shard_of(task_id)
     with suppress(BlobStoreUnavailable):  # there may be no worker that does it
@@ -223,6 +224,7 @@ async def sweep(engine: AsyncEngine, shard: int, *, limit: int = SWEEP_PAGE) -> 
 
 
 async def _delete(engine: AsyncEngine, path: str) -> None:
+    dry_run.refuse("A write to the blob store")
     await _use_store(engine, lambda blobs: blobs.delete(path), patient=False)
 
 

@@ -14,7 +14,7 @@ from weakref import WeakKeyDictionary
 from coordq.base.clock import monotonic
 from coordq.base.names import check_name
 from coordq.base.wording import warn_once
-from coordq.engine import keys
+from coordq.engine import dry_run, keys
 from coordq.engine.async_concurrency import AsyncSingleFlight
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.deadline import Deadline
@@ -67,6 +67,8 @@ class AsyncCatalogCache:
         """Returns the options of a call together with those that its task declares."""
         entry = self._entries.get(name) if type(name) is str else None
         if entry is None or entry.fresh_until < monotonic():
+            if dry_run.current():
+                return options  # nothing will be enqueued, and there may be no Redis to ask
             await self.warn_if_undeclared(name)
             if not is_by_name(name):
                 return options

@@ -15,7 +15,7 @@ from coordq.base import features
 from coordq.base.clock import monotonic
 from coordq.base.ids import shard_of
 from coordq.base.json_fields import read_json
-from coordq.engine import keys
+from coordq.engine import dry_run, keys
 from coordq.engine.call import Call, chunks
 from coordq.engine.codes import STATE
 from coordq.engine.sync_concurrency import run_in_thread, sleep
@@ -80,6 +80,7 @@ def store(engine: Engine, task_id: str, body: bytes, what: str, *, wait_s: float
     if len(body) <= INLINE_MAX:
         return body
     check_size(engine.address, body, what)
+    dry_run.refuse("A write to the blob store")
     name = f"{task_id}.{uuid4().hex}"
     shard = shard_of(task_id)
     with suppress(BlobStoreUnavailable):  # there may be no worker that does it
@@ -214,6 +215,7 @@ def sweep(engine: Engine, shard: int, *, limit: int = SWEEP_PAGE) -> bool:
 
 
 def _delete(engine: Engine, path: str) -> None:
+    dry_run.refuse("A write to the blob store")
     _use_store(engine, lambda blobs: blobs.delete(path), patient=False)
 
 

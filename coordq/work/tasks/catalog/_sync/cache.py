@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 from coordq.base.clock import monotonic
 from coordq.base.names import check_name
 from coordq.base.wording import warn_once
-from coordq.engine import keys
+from coordq.engine import dry_run, keys
 from coordq.engine.deadline import Deadline
 from coordq.engine.durability import skip_replica_wait
 from coordq.engine.sync_concurrency import SingleFlight
@@ -66,6 +66,8 @@ class CatalogCache:
         """Returns the options of a call together with those that its task declares."""
         entry = self._entries.get(name) if type(name) is str else None
         if entry is None or entry.fresh_until < monotonic():
+            if dry_run.current():
+                return options  # nothing will be enqueued, and there may be no Redis to ask
             self.warn_if_undeclared(name)
             if not is_by_name(name):
                 return options
