@@ -18,7 +18,7 @@ from coordq.base.durations import Duration
 from coordq.base.ids import Id, as_id, id_to_uuid, new_id, shard_of
 from coordq.base.names import check_is_text
 from coordq.base.number_validation import whole
-from coordq.engine import keys
+from coordq.engine import dry_run, keys
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.durability import with_ids
 from coordq.engine.sync_batcher import Batcher
@@ -70,6 +70,7 @@ if TYPE_CHECKING:
     from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest
     from coordq.work.tasks.calls.budgets import Budget
     from coordq.work.tasks.journal.model import StepRecord
+    from coordq.work.tasks.journal.saved_journal import SavedJournal
     from coordq.work.tasks.listing._sync.search import TaskSearch
     from coordq.work.tasks.output._sync.streams import OutputStreams
     from coordq.work.tasks.output.model import OutputItem
@@ -249,6 +250,9 @@ class TasksAPI(APIBase):
         return results
 
     def _enqueue(self, request: TaskRequest) -> EnqueueResult:
+        if run := dry_run.current():  # handlers may enqueue in each run, and have to get past that
+            run.skipped_tasks.add(request.id)
+            return EnqueueResult(request.id)
         try:
             if len(request.args) > PAYLOAD_MAX:
                 request = blobs.store_args(self._engine, request)
@@ -327,6 +331,8 @@ class TasksAPI(APIBase):
     def _enqueue_in_batches(
         self, requests: builtins.list[TaskRequest]
     ) -> builtins.list[EnqueueResult]:
+        if dry_run.current():
+            return [self._enqueue(request) for request in requests]
         for index, request in enumerate(requests):
             if len(request.args) > PAYLOAD_MAX:
                 requests[index] = blobs.store_args(self._engine, request)
@@ -444,6 +450,25 @@ class TasksAPI(APIBase):
             from coordq.work.tasks.journal._sync.api import get_steps
 
         return get_steps(self._engine, task_id, load_blobs=load_blobs)
+
+    def journal(self, task_id: Id, *, show_secrets: bool = False) -> SavedJournal:
+        """Returns all that a replay of a task needs, for `coordq.testing.check_replay`.
+
+        The task may be unfinished, or have ended. Values from the blob store are included.
+
+        Args:
+            show_secrets: Otherwise secret arguments are masked, also where steps have returned
+                them. Any other secret in a step's result is not.
+
+        Raises:
+            Conflict: The task kept changing its state while it was read.
+            CoordqError: Any error of `get`.
+        """
+        with features.loading:
+            from coordq.work.tasks.journal._sync.export import export_journal
+
+        journal = export_journal(self._engine, queries.check_task_id(task_id))
+        return journal if show_secrets else journal._masked()  # noqa: SLF001 - it is ours
 
     def children(self, task_id: Id) -> dict[str, str]:
         """Returns the ids of the tasks that a task has spawned, by key. Raises TaskNotFound."""

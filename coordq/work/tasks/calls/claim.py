@@ -18,6 +18,7 @@ from coordq.work.tasks.record import StatusWord, status_words
 from coordq.work.tasks.spec import TaskSpec, read_spec
 
 if TYPE_CHECKING:
+    from coordq.engine.dry_run import DryRun
     from coordq.work.tasks.journal.history import JournalHistory
     from coordq.work.tasks.journal.saved_state import SavedState
 
@@ -63,6 +64,8 @@ class Claim:
     """If this run is only for the task's clean-up steps, why: cancelled or deadline."""
     is_held: bool = field(default=False, compare=False)
     """Whether the code of the last worker that had it did not fit its journal."""
+    dry_replay: DryRun | None = field(default=None, compare=False)
+    """Set if Redis has not granted it, and the run only checks that the code fits its journal."""
     secret_names: frozenset[str] = field(default=frozenset(), compare=False)
     """The fields that its handler declares as secrets."""
     secret_defaults: dict[str, Any] | None = field(default=None, compare=False, repr=False)

@@ -17,13 +17,19 @@ from coordq.work.tasks.journal.model import Entry, StepRecord
 from coordq.work.tasks.model import task_not_found
 
 
-async def get_history(engine: AsyncEngine, task_id: str) -> JournalHistory:
+async def get_entries(engine: AsyncEngine, task_id: str) -> list[Entry]:
     """Reads the whole journal of a task. Raises TaskNotFound, UnrecognizedData."""
     entries: list[Entry] = []
     more = True
     while more:
         page, more = await engine.run(read_page(task_id, len(entries)))
         entries += page
+    return entries
+
+
+async def get_history(engine: AsyncEngine, task_id: str) -> JournalHistory:
+    """Reads what the journal of a task means. Raises TaskNotFound, UnrecognizedData."""
+    entries = await get_entries(engine, task_id)
     with reading_journal(task_id):
         return JournalHistory(entries)
 

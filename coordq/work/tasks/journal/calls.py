@@ -11,8 +11,10 @@ from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.call import Call
 from coordq.errors import UnrecognizedData
 from coordq.work.tasks.calls.budgets import Budget
+from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.journal.model import Entry, WriteLabel, WritesLost, read_entries
-from coordq.work.tasks.model import task_not_found
+from coordq.work.tasks.model import Task, task_not_found
+from coordq.work.tasks.record import split_record
 
 
 def was_written(status: int) -> bool:
@@ -57,6 +59,18 @@ def read_page(task_id: str, skip: int = 0) -> Call[tuple[list[Entry], bool]]:
         return entries, more == 1 and bool(entries)
 
     return Call("journal/read", shard_of(task_id), (task_id, skip), read)
+
+
+def get_task_and_args(task_id: str) -> Call[tuple[Task, bytes]]:
+    """Reads a task, and its arguments as they are stored. The reply raises as `get_task`."""
+    call = get_task(task_id)
+
+    def read(reply: Any) -> tuple[Task, bytes]:
+        task = call.read(reply).task
+        record, args_stored_apart, *_ = reply
+        return task, args_stored_apart or split_record(record).args
+
+    return Call(call.script, call.shard, call.args, read)
 
 
 @contextmanager

@@ -1,0 +1,88 @@
+# Generated from ../export.py by scripts/generate_sync_client.py: do not edit.
+"""Reads all that a replay of a task needs, with the values that are stored elsewhere."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Generator
+from dataclasses import replace
+from typing import Any, Final, TypeVar
+
+from coordq.base.ids import shard_of
+from coordq.base.json_fields import read_json
+from coordq.engine.sync_engine import Engine
+from coordq.errors import Conflict
+from coordq.work.tasks.blobs._sync import api as blobs
+from coordq.work.tasks.calls.task_data import get_checkpoints
+from coordq.work.tasks.journal._sync.api import get_entries
+from coordq.work.tasks.journal.calls import get_task_and_args, reading_journal
+from coordq.work.tasks.journal.model import WAIT, Entry
+from coordq.work.tasks.journal.saved_journal import SavedJournal, dump_value, read_open_waits
+from coordq.work.tasks.journal.saved_state import read_saved_state
+
+T = TypeVar("T")
+READS_MAX: Final = 10
+"""How often a task is read that keeps changing its state in between."""
+
+
+def export_journal(engine: Engine, task_id: str) -> SavedJournal:
+    """Returns the journal of a task, with its secrets. Raises as `client.tasks.journal`."""
+    from coordq.work.flows.resolve_inputs import resolve
+
+    task, args = engine.run(get_task_and_args(task_id))
+    for _ in range(READS_MAX):
+        # The checkpoint comes first, so that a running task's journal has all entries before it.
+        fields = _get_checkpoint(engine, task_id)
+        entries = get_entries(engine, task_id)
+        version_before = task.version
+        task, args = engine.run(get_task_and_args(task_id))
+        if task.version == version_before:
+            break
+    else:
+        message = f"Task {task_id} kept changing while its journal was read. Try again."
+        raise Conflict(message, id=task_id, state=task.state.value, version=task.version)
+    args = _with_records(engine, resolve(blobs.load(engine, args)))
+    with reading_journal(task_id):
+        saved = read_saved_state(fields)
+        pending_result = blobs.load(engine, saved.pending_result.encode())
+        return SavedJournal(
+            id=task_id,
+            state=task.state,
+            _attempt=task.attempt,
+            _spec=task.spec,
+            _args=read_json(args),
+            _checkpoint=replace(saved, pending_result=pending_result.decode()),
+            _entries=[_with_whole_body(engine, entry) for entry in entries],
+            _open_waits=read_open_waits(fields.get("wait")),
+        )
+
+
+def _get_checkpoint(engine: Engine, task_id: str) -> dict[str, bytes]:
+    fields = {"cursor": b"0"}
+    while cursor := fields.pop("cursor", None):
+        (page,) = engine.run(get_checkpoints(shard_of(task_id), [task_id], cursor))
+        fields |= page
+    return fields
+
+
+def _with_whole_body(engine: Engine, entry: Entry) -> Entry:
+    """Returns an entry with its blob, or with the results that a wait found too large to copy."""
+    from coordq.work.flows.resolve_inputs import resolve_outcomes
+
+    if entry.kind != WAIT or not entry.body.startswith(b'{"large"'):
+        return replace(entry, body=blobs.load(engine, entry.body))
+    tasks = read_json(entry.body)["tasks"]
+    succeeded = [task_id for task_id, task in tasks.items() if "digest" in task]
+    for task_id, outcome in (_with_records(engine, resolve_outcomes(succeeded))).items():
+        tasks[task_id]["result"] = outcome.result
+    return replace(entry, body=dump_value({"tasks": tasks}))
+
+
+def _with_records(engine: Engine, resolver: Generator[Collection[str], Any, T]) -> T:
+    """Sends a resolver the records that it asks for, and returns its result."""
+    try:
+        wanted = next(resolver)
+        while True:
+            wanted = resolver.send(blobs.read_with_results(engine, wanted))
+    except StopIteration as end:
+        result: T = end.value
+        return result

@@ -1,0 +1,89 @@
+"""Reads all that a replay of a task needs, with the values that are stored elsewhere."""
+
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
+from __future__ import annotations
+
+from collections.abc import Collection, Generator
+from dataclasses import replace
+from typing import Any, Final, TypeVar
+
+from coordq.base.ids import shard_of
+from coordq.base.json_fields import read_json
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import Conflict
+from coordq.work.tasks.blobs import api as blobs
+from coordq.work.tasks.calls.task_data import get_checkpoints
+from coordq.work.tasks.journal.api import get_entries
+from coordq.work.tasks.journal.calls import get_task_and_args, reading_journal
+from coordq.work.tasks.journal.model import WAIT, Entry
+from coordq.work.tasks.journal.saved_journal import SavedJournal, dump_value, read_open_waits
+from coordq.work.tasks.journal.saved_state import read_saved_state
+
+T = TypeVar("T")
+READS_MAX: Final = 10
+"""How often a task is read that keeps changing its state in between."""
+
+
+async def export_journal(engine: AsyncEngine, task_id: str) -> SavedJournal:
+    """Returns the journal of a task, with its secrets. Raises as `client.tasks.journal`."""
+    from coordq.work.flows.resolve_inputs import resolve
+
+    task, args = await engine.run(get_task_and_args(task_id))
+    for _ in range(READS_MAX):
+        # The checkpoint comes first, so that a running task's journal has all entries before it.
+        fields = await _get_checkpoint(engine, task_id)
+        entries = await get_entries(engine, task_id)
+        version_before = task.version
+        task, args = await engine.run(get_task_and_args(task_id))
+        if task.version == version_before:
+            break
+    else:
+        message = f"Task {task_id} kept changing while its journal was read. Try again."
+        raise Conflict(message, id=task_id, state=task.state.value, version=task.version)
+    args = await _with_records(engine, resolve(await blobs.load(engine, args)))
+    with reading_journal(task_id):
+        saved = read_saved_state(fields)
+        pending_result = await blobs.load(engine, saved.pending_result.encode())
+        return SavedJournal(
+            id=task_id,
+            state=task.state,
+            _attempt=task.attempt,
+            _spec=task.spec,
+            _args=read_json(args),
+            _checkpoint=replace(saved, pending_result=pending_result.decode()),
+            _entries=[await _with_whole_body(engine, entry) for entry in entries],
+            _open_waits=read_open_waits(fields.get("wait")),
+        )
+
+
+async def _get_checkpoint(engine: AsyncEngine, task_id: str) -> dict[str, bytes]:
+    fields = {"cursor": b"0"}
+    while cursor := fields.pop("cursor", None):
+        (page,) = await engine.run(get_checkpoints(shard_of(task_id), [task_id], cursor))
+        fields |= page
+    return fields
+
+
+async def _with_whole_body(engine: AsyncEngine, entry: Entry) -> Entry:
+    """Returns an entry with its blob, or with the results that a wait found too large to copy."""
+    from coordq.work.flows.resolve_inputs import resolve_outcomes
+
+    if entry.kind != WAIT or not entry.body.startswith(b'{"large"'):
+        return replace(entry, body=await blobs.load(engine, entry.body))
+    tasks = read_json(entry.body)["tasks"]
+    succeeded = [task_id for task_id, task in tasks.items() if "digest" in task]
+    for task_id, outcome in (await _with_records(engine, resolve_outcomes(succeeded))).items():
+        tasks[task_id]["result"] = outcome.result
+    return replace(entry, body=dump_value({"tasks": tasks}))
+
+
+async def _with_records(engine: AsyncEngine, resolver: Generator[Collection[str], Any, T]) -> T:
+    """Sends a resolver the records that it asks for, and returns its result."""
+    try:
+        wanted = next(resolver)
+        while True:
+            wanted = resolver.send(await blobs.read_with_results(engine, wanted))
+    except StopIteration as end:
+        result: T = end.value
+        return result
