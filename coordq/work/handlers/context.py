@@ -455,6 +455,8 @@ class Context(Generic[ClientT]):
         """The last `checkpoint`, of this run or an earlier one, as JSON; None: there is none."""
         checkpoints = self._checkpoints()
         checkpoints.state_was_read = True
+        if getattr(self._claim, "dry_replay", None) and (replay := self._create_run().dry_replay):
+            replay.after_checkpoint_was_read()
         return checkpoints.state
 
     @property

@@ -71,6 +71,9 @@ class HandlerOrder(OutcomeOrder):
         for wait_id in self._run.checkpoints.saved.answered_waits:
             answer = Entry(WAIT, wait_id, parallel=True, number=history.length + 1)
             expected.setdefault(answer.call, answer)
+        for wait in self._run.dry_replay.open_waits if self._run.dry_replay else ():
+            if wait.parallel or self._is_required(wait):
+                expected.setdefault(wait.call, wait)
         left_out = history.passed_over
         return [
             entry
@@ -113,6 +116,8 @@ class HandlerOrder(OutcomeOrder):
             is_unread_approval = entry.call.startswith(_APPROVAL) and self._is_unread(entry)
             if is_unread_approval and _approval_key(entry.call) == _approval_key(approval.name):
                 self._asked.add(entry.call)
+                if self._run.dry_replay is not None:
+                    self._run.dry_replay.new_proposal = describe_call(approval.name)
                 return entry
         return None
 
@@ -207,12 +212,19 @@ class HandlerOrder(OutcomeOrder):
     # -- stopping --------------------------------------------------------------------------------
 
     def _stop_at(self, unread: Entry, instead: str, call: DurableCall | None = None) -> None:
-        problem = f"The journal has {describe_entry(unread)} next, but the handler {instead}"
+        dry_replay = self._run.dry_replay
+        is_open_wait = dry_replay is not None and unread in dry_replay.open_waits
+        if is_open_wait:
+            problem = f"The task waits at {describe_entry(unread)}, but the handler {instead}"
+        else:
+            problem = f"The journal has {describe_entry(unread)} next, but the handler {instead}"
         error = call.outside_error if call else None
         if error is not None:
             problem += f" while it handled {error!r:.200}"
         elif unread.parallel:
             problem += ", and no branch came to it"
+        if dry_replay is not None:
+            dry_replay.note_mismatch(problem, is_of_open_wait=is_open_wait)
         self._stop(problem, self._all_unread(), may_pass=error is not None)
 
     async def stop_at_misfit(self, call: DurableCall, stored: Entry) -> BaseException:
@@ -224,6 +236,8 @@ class HandlerOrder(OutcomeOrder):
         else:
             problem = f"The journal has {name} with another task or other arguments"
             pass_over = {"calls": [call.name]}
+        if self._run.dry_replay is not None:
+            self._run.dry_replay.note_mismatch(problem)
         return await call.scope.end_with(self._stop(problem, pass_over))
 
     def _all_unread(self) -> dict[str, object]:

@@ -33,6 +33,7 @@ from coordq.work.tasks.journal.model import ENTRIES_MAX, PATCH, STEP, Entry
 if TYPE_CHECKING:
     from coordq.work.handlers.context_protocols import ContextBackendProtocol
     from coordq.work.handlers.replay.checkpoints import Checkpoints
+    from coordq.work.handlers.replay.dry_replay import DryReplay
 
 IGNORED_ENDS_MAX: Final = 2
 """One call after the end is no loop yet, and its exception usually ends the handler."""
@@ -85,6 +86,9 @@ class DurableRun:
         self._patches = {name: read_json(one.body) for name, one in self.history.patches.items()}
         self._replayed_checkpoint: tuple[bytes, int] | None = None
         """The last checkpoint that the handler has made during the replay, and its position."""
+        self.dry_replay: DryReplay | None = getattr(claim, "dry_replay", None)
+        if self.dry_replay is not None:
+            self.dry_replay.run = self
         self.order = HandlerOrder(self)
         self.scope = Scope(self, "", main_task or main_thread, self.order)
         """The calls outside steps."""
@@ -121,6 +125,8 @@ class DurableRun:
 
     async def before_new_call(self, call: DurableCall) -> None:
         """Completes the replay. It closes the run if the code does not fit the journal."""
+        if self.dry_replay is not None:
+            await self.dry_replay.end_at(call)
         if call.is_after_stop or call.scope.is_closed:
             return
         if not self.order.is_caught_up:

@@ -74,6 +74,8 @@ class Spawns:
             if not scope.step_id:
                 self._run.checkpoints.completed(f"spawn {name}")
         scope.close(call)
+        if self._run.dry_replay is not None:
+            await self._run.dry_replay.after_outcome()
         return task_id
 
     def _is_changed(self, call: DurableCall, child: SpawnRequest) -> bool:

@@ -192,6 +192,9 @@ class Steps:
                 return _replay(step, outcome)
             except Misfit:
                 raise await self._run.order.stop_at_misfit(step, outcome) from None
+            finally:
+                if self._run.dry_replay is not None:
+                    await self._run.dry_replay.after_outcome()
         result: bytes | BaseException
         try:
             with set_temporarily(_current, step):
@@ -211,6 +214,9 @@ class Steps:
                 return _replay(step, outcome)
             except Misfit:
                 raise on_loop(self._run.order.stop_at_misfit(step, outcome)) from None
+            finally:
+                if self._run.dry_replay is not None:
+                    on_loop(self._run.dry_replay.after_outcome())
         result: bytes | BaseException
         try:
             with set_temporarily(_current, step):

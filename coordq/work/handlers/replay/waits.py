@@ -120,6 +120,8 @@ class Waits:
         # A duration may be computed from the clock, so an earlier run may have slept here.
         if is_zero_sleep and call.name not in self._run.history.outcomes:
             call.scope.order.note_call(call)
+            if self._run.dry_replay is not None:
+                await self._run.dry_replay.after_outcome()
             return None
         outcome = await self._outcome(call)
         if call.wait.kind == "approval":
@@ -158,6 +160,8 @@ class Waits:
         finally:
             self._run.checkpoints.completed(call.wait.subject)
         scope.close(call)
+        if self._run.dry_replay is not None:
+            await self._run.dry_replay.after_outcome()
         self.outcome_count += 1
         outcome: dict[str, Any] = read_json(entry.body)
         if "error" in outcome:

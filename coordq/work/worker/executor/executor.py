@@ -142,6 +142,8 @@ class Executor:
         chance: Returns random numbers from 0 to 1, for jitter.
     """
 
+    _is_traced = True
+
     def __init__(
         self,
         agents: Iterable[Agent] | Mapping[str, Handler],
@@ -279,7 +281,7 @@ class Executor:
             with features.loading:
                 from coordq.integrations.django.database import with_own_thread
             run = partial(with_own_thread, run)
-        if tracing.tracer is None or (mode := self._mode_of(claim)) is None:
+        if tracing.tracer is None or not self._is_traced or (mode := self._mode_of(claim)) is None:
             return run(claim)
         return tracing.tracer.process(claim, mode.handler.agent.name, run)
 

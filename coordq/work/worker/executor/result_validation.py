@@ -10,12 +10,14 @@ result is validated once, however often the run is interrupted.
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base.json_fields import read_json
 from coordq.errors import CoordqError
 from coordq.work.handlers import run_control
+from coordq.work.tasks.journal.model import SPAWN, Entry
 from coordq.work.tasks.secret_arguments import with_header
 
 if TYPE_CHECKING:
@@ -31,6 +33,11 @@ def saved_result(claim: Claim) -> bytes | None:
     """Returns the JSON of an earlier run's result that awaits its validation, or None."""
     saved = claim.saved_state
     return saved.pending_result.encode() if saved and saved.pending_result else None
+
+
+def is_validation(entry: Entry) -> bool:
+    """Returns whether an entry of a journal is the spawn with which a validation begins."""
+    return entry.kind == SPAWN and re.match(rf"{TASK}-[0-9a-f]{{16}}\b", entry.id) is not None
 
 
 async def validate(ctx: Context, claim: Claim, body: bytes, *, role: str) -> None:

@@ -1,0 +1,267 @@
+"""Finds out whether the loaded code fits the journals of tasks, without changing anything.
+
+Each task gets a dry replay (`handlers/replay/dry_replay.py`) on a real executor. This module makes
+its claim, and says what the end of that replay means.
+"""
+
+# ruff: noqa: SLF001 - users need only the file of a SavedJournal, and this is its other reader
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Collection, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, replace
+from itertools import takewhile
+from typing import TYPE_CHECKING, Final, Literal
+from weakref import WeakSet
+
+from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
+from coordq.base.durations import format_duration
+from coordq.base.masking import mask_texts
+from coordq.engine import dry_run
+from coordq.engine.codes import FLAG
+from coordq.errors import CoordqError, RedisAccessDenied, RedisUnreachable, TaskNotFound
+from coordq.work.handlers import default_client
+from coordq.work.handlers.replay.checkpoints import Checkpoints
+from coordq.work.handlers.replay.dry_replay import DryReplay
+from coordq.work.handlers.replay.run import DurableRun
+from coordq.work.tasks.blobs.api import read_records
+from coordq.work.tasks.builtin_names import DJANGO_TASK, RESERVED
+from coordq.work.tasks.calls.claim import Claim, can_serve
+from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.tasks.journal.export import export_journal
+from coordq.work.tasks.journal.history import JournalHistory
+from coordq.work.tasks.journal.model import STOPPED, Entry, describe_call
+from coordq.work.tasks.journal.saved_journal import SavedJournal, dump_value
+from coordq.work.tasks.listing.model import ScanRow, select
+from coordq.work.tasks.listing.search import AsyncTaskSearch
+from coordq.work.tasks.model import TaskState
+from coordq.work.tasks.record import StatusWord, status_word, status_words
+from coordq.work.tasks.secret_arguments import secrets_of
+from coordq.work.tasks.stored_error import message_of
+from coordq.work.worker.executor.context_clients import ContextClients
+from coordq.work.worker.executor.dry_executor import DryExecutor
+from coordq.work.worker.executor.result_validation import is_validation
+from coordq.work.worker.executor.stop_reasons import LOST
+
+if TYPE_CHECKING:
+    from coordq.engine.async_engine import AsyncEngine
+    from coordq.work.handlers.agent import Agent
+
+ReplayStatus = Literal["fits", "held", "wait-changed", "invalid-arguments", "unchecked", "unknown"]
+TIMEOUT_S: Final = 30.0
+STOP_S: Final = 1.0
+"""How long the check waits for a handler that it has stopped."""
+ERROR_MAX: Final = 200
+
+
+@dataclass(frozen=True, slots=True)
+class ReplayResult:
+    """What the check has found out about one task."""
+
+    id: str
+    name: str
+    status: ReplayStatus
+    problem: str = ""
+    """A sentence without its full stop. A task that fits may have one too, as a remark."""
+
+
+class ReplayChecker:
+    """Replays journals with the handlers of some agents. `open_checker` makes it."""
+
+    def __init__(
+        self, agents: Sequence[Agent], clients: ContextClients, *, timeout_s: float, has_redis: bool
+    ) -> None:
+        self._agents = agents
+        self._timeout_s = timeout_s
+        self._has_redis = has_redis
+        self.executor = DryExecutor(agents, clients.get)
+        self.executor.on_failure = self._note_error
+        self._errors: dict[str, BaseException] = {}
+        self.runs = BackgroundTasks()
+        self.has_timed_out = False
+        """Whether a handler took too long. Its threads and asyncio tasks may never end."""
+
+    async def check(self, journal: SavedJournal) -> ReplayResult:
+        """Replays one journal."""
+        return ReplayResult(journal.id, journal.name, *await self._check(journal))
+
+    async def _check(self, journal: SavedJournal) -> tuple[ReplayStatus, str]:
+        route = journal._spec.route
+        if journal._spec.role == DJANGO_TASK:
+            return "fits", ""  # its journal has only notes, which its handler never asks for
+        if not any(can_serve(route, a.handlers, a.role, a.capabilities) for a in self._agents):
+            return "unknown", "The code has no handler for it"
+        if self.executor.handlers[journal.name].batch:
+            return "unchecked", "Its handler takes batches, which have no journal"
+        claim = _make_claim(journal, has_redis=self._has_redis)
+        status, problem = await self._replay(claim)
+        return status, mask_texts(problem, secrets_of(claim))
+
+    async def _replay(self, claim: Claim) -> tuple[ReplayStatus, str]:
+        replay = claim.dry_replay
+        assert isinstance(replay, DryReplay)
+        # The handler's context replaces this run, but the handler may end before it makes one.
+        before_start = DurableRun(
+            claim,
+            self.executor.backend,
+            Checkpoints(claim.saved_state),
+            main_task=None,
+            main_thread=None,
+            branches=WeakSet(),
+        )
+        if before_start.order.first_unread() is None:
+            return "fits", ""  # so none of its code has to run
+        with dry_run.in_context(replay):
+            run = self.runs.start(self.executor.run(claim))
+        await asyncio.wait([run], timeout=self._timeout_s)
+        if not run.done():
+            self.has_timed_out = True
+            result = _conclude(replay, f"ran for {format_duration(self._timeout_s * 1000)}")
+            self.executor.cancel(claim.key, LOST)
+            await asyncio.wait([run], timeout=STOP_S)
+            return result
+        error = self._errors.pop(claim.key, None)
+        run.result()  # raises only for a fault of the executor
+        if error is None:
+            return _conclude(replay, "")
+        text = mask_texts(message_of(error), secrets_of(claim))[:ERROR_MAX].rstrip(".")
+        if replay.run is before_start and getattr(error, "code", "") == "invalid-arguments":
+            return "invalid-arguments", text
+        return _conclude(replay, f"raised {type(error).__name__} ({text})")
+
+    def _note_error(self, claim: Claim, _outcome: TaskOutcome, error: BaseException) -> None:
+        self._errors[claim.key] = error
+
+
+def _conclude(replay: DryReplay, interruption: str) -> tuple[ReplayStatus, str]:
+    """Returns what a replay has shown. `interruption` is what the handler did instead of ending."""
+    if replay.obstacle:
+        return "unchecked", replay.obstacle
+    if replay.mismatch:
+        return "wait-changed" if replay.misses_open_wait else "held", replay.mismatch
+    if interruption and not replay.is_complete:
+        unread = replay.run.order.first_unread()
+        goal = describe_call(unread.call) if unread else "the end of its journal"
+        return "unchecked", f"The handler {interruption} before it came to {goal}"
+    if replay.unfinished_step:
+        step = replay.unfinished_step
+        return "unchecked", f"The calls inside {step} cannot be replayed until that step has ended"
+    if replay.new_proposal:
+        return "fits", f"It would ask for {replay.new_proposal} again, with another proposal"
+    return "fits", ""
+
+
+def _make_claim(journal: SavedJournal, *, has_redis: bool) -> Claim:
+    """Returns the claim that the task's next run would have."""
+
+    def is_of_handler(entry: Entry) -> bool:
+        is_accepted_result = journal.state is TaskState.SUCCEEDED and is_validation(entry)
+        return entry.kind != STOPPED and not is_accepted_result
+
+    entries = journal._entries
+    started_over_at = JournalHistory(entries).started_over_at
+    # A clean-up follows from a stop, and a validation from a result. Neither occurs here.
+    entries = [*entries[:started_over_at], *takewhile(is_of_handler, entries[started_over_at:])]
+    open_waits = [replace(wait, number=len(entries) + 1) for wait in journal._open_waits]
+    has_begun_attempt = journal.state is TaskState.RUNNING or journal.state.ended
+    return Claim(
+        id=journal.id,
+        fence=0,
+        version=0,
+        attempt=journal._attempt if has_begun_attempt else journal._attempt + 1,
+        crashes=0,
+        spec=journal._spec,
+        args=dump_value(journal._args),
+        key=f"{journal.id}|0",
+        saved_state=journal._checkpoint,
+        history=JournalHistory(entries),
+        dry_replay=DryReplay(open_waits, has_redis=has_redis),
+    )
+
+
+@asynccontextmanager
+async def open_checker(
+    agents: Sequence[Agent], clients: ContextClients, *, timeout_s: float, has_redis: bool = True
+) -> AsyncIterator[ReplayChecker]:
+    """Boots the agents as a worker does. Nothing in the block can write to Redis.
+
+    Args:
+        clients: For the handlers. They are closed with the block.
+        timeout_s: How long one replay may take.
+        has_redis: Whether handlers may read from Redis.
+    """
+    checker = ReplayChecker(agents, clients, timeout_s=timeout_s, has_redis=has_redis)
+    token = default_client.worker_clients.set(clients.get)
+    with dry_run.in_context(dry_run.DryRun(has_redis=has_redis)):
+        try:
+            await checker.executor.boot()
+            yield checker
+        finally:
+            checker.executor.threads.stop_waiting()
+            await checker.runs.wait(STOP_S)
+            await checker.executor.close()
+            await clients.close()
+            default_client.worker_clients.reset(token)
+
+
+async def check_namespace(
+    engine: AsyncEngine, checker: ReplayChecker, *, names: Collection[str] = (), concurrency: int
+) -> list[ReplayResult]:
+    """Checks the unfinished tasks that have a journal or an open wait. `names` selects some."""
+    results: list[ReplayResult] = []
+    pending: asyncio.Queue[ScanRow | None] = asyncio.Queue(concurrency)
+
+    async def find() -> None:
+        async for row in _find_begun_tasks(engine, names):
+            await pending.put(row)
+        for _ in range(concurrency):
+            await pending.put(None)
+
+    async def check() -> None:
+        while row := await pending.get():
+            if result := await _check_task(engine, checker, row):
+                results.append(result)
+
+    jobs = [find(), *(check() for _ in range(concurrency))]
+    running = [BackgroundTasks.start_awaited(job) for job in jobs]
+    try:
+        await asyncio.gather(*running)
+    finally:
+        await cancel_and_wait(*running)
+    return sorted(results, key=lambda result: result.id)
+
+
+async def _find_begun_tasks(engine: AsyncEngine, names: Collection[str]) -> AsyncIterator[ScanRow]:
+    """Yields each unfinished task that has stored something, a page at a time."""
+    seen: set[str] = set()
+    for name in names or [""]:
+        search = AsyncTaskSearch(engine, select(name=name), ended=False)
+        while search.positions:
+            rows = {row.id: row for row in await search.next_rows()}
+            for task_id, record in (await read_records(engine, rows.keys() - seen)).items():
+                flags = status_word(status_words(record or b""), StatusWord.FLAGS)
+                has_stored = FLAG.HAS_JOURNAL in flags or FLAG.HAS_CHECKPOINT in flags
+                if has_stored and not rows[task_id].name.startswith(RESERVED):
+                    seen.add(task_id)
+                    yield rows[task_id]
+
+
+async def _check_task(
+    engine: AsyncEngine, checker: ReplayChecker, row: ScanRow
+) -> ReplayResult | None:
+    """Returns None for a task that has ended meanwhile, or has nothing to replay."""
+    try:
+        journal = await export_journal(engine, row.id)
+    except (RedisUnreachable, RedisAccessDenied):
+        raise
+    except CoordqError as error:
+        if isinstance(error, TaskNotFound) and error.facts.get("id") == row.id:
+            return None
+        problem = f"Its journal cannot be read: {error.message.rstrip('.')}"
+        return ReplayResult(row.id, row.name, "unchecked", problem)
+    has_calls = journal._entries or journal._checkpoint.has_open_waits
+    if journal.state.ended or not has_calls:
+        return None
+    return await checker.check(journal)
