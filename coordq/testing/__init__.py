@@ -3,5 +3,15 @@
 from coordq.testing.fake_context import FakeContext
 from coordq.testing.in_process_worker import InProcessWorker, run_burst
 from coordq.testing.inline_runner import InlineRunner
+from coordq.testing.replay import check_replay, check_replay_async
+from coordq.work.tasks.journal.saved_journal import SavedJournal
 
-__all__ = ["FakeContext", "InProcessWorker", "InlineRunner", "run_burst"]
+__all__ = [
+    "FakeContext",
+    "InProcessWorker",
+    "InlineRunner",
+    "SavedJournal",
+    "check_replay",
+    "check_replay_async",
+    "run_burst",
+]

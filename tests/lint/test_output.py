@@ -17,6 +17,7 @@ UNESCAPED = re.compile(
 STREAM = re.compile(r"sys\._*std(out|err)_*")
 STREAM_USES = re.compile(r"\.(isatty|flush|encoding|fileno|reconfigure)$|^write_lines\(")
 ALLOWED = {
+    "interfaces/cli/work/check_replay.py": {"sys.stderr"},  # for what handlers print
     "interfaces/cli/views/console.py": {"rich.text.Text.assemble"},
     "interfaces/cli/shared_options.py": {"click.confirm"},  # with an escaped question
     "work/worker/executor/containment/process_exit.py": {

@@ -100,6 +100,9 @@ SECTIONS: Final[Sections] = {
         "doctor": CommandSpec(
             "doctor.command", "Check the settings and the state of Redis and the fleet."
         ),
+        "check-replay": CommandSpec(
+            "work.check_replay", "Check before a deploy that new code fits the tasks in progress."
+        ),
         "durability": CommandSpec(
             "fleet.durability", "Show or set whether calls wait for the replicas of Redis."
         ),

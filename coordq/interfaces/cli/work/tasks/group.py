@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from coordq.interfaces.cli.click_base import CLIGroup
+from coordq.interfaces.cli.work.check_replay import journal_command
 from coordq.interfaces.cli.work.claims import beat_command, claim_command, finish_command
 from coordq.interfaces.cli.work.tasks.approvals_and_signals import approvals_command
 from coordq.interfaces.cli.work.tasks.events import events_command
@@ -19,6 +20,7 @@ task_command = CLIGroup(
         progress_command,
         events_command,
         approvals_command,
+        journal_command,
         claim_command,
         beat_command,
         finish_command,

@@ -1,0 +1,207 @@
+"""`coordq check-replay` and `coordq task journal`."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, redirect_stdout
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from coordq.base.wording import pluralize
+from coordq.errors import NotFound, Refused
+from coordq.interfaces.cli.click_base import CLICommand, option
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.param_types import DURATION, ID
+from coordq.interfaces.cli.shared_options import worker_targets
+from coordq.interfaces.cli.views.table import print_text
+from coordq.interfaces.text_format import json_text
+
+if TYPE_CHECKING:
+    from coordq.engine.async_engine import AsyncEngine
+    from coordq.work.handlers.agent import Agent
+    from coordq.work.worker.replay_check import ReplayResult
+
+IDS_SHOWN: Final = 3
+PROBLEMS_SHOWN: Final = 20
+"""Under each heading. With --json, all problems and ids are printed."""
+_HEADINGS: Final = {
+    "held": "Would be held",
+    "wait-changed": "Waiting for something that this code does not ask for at that point",
+    "invalid-arguments": "Arguments no longer fit",
+    "unchecked": "Could not be checked",
+    "unknown": "Not in this code",
+    "fits": "Will go on, with a difference",
+}
+_ADVICE: Final = {
+    "held": "Keep the old path with ctx.patched, or deploy when these tasks have ended.",
+    "wait-changed": "Keep the old path with ctx.patched, or deploy when these tasks have ended.",
+    "invalid-arguments": "Accept the old arguments until these tasks have ended.",
+    "unknown": "If they belong to another application, add --ignore-unknown.",
+}
+_EXAMPLES: Final = """\b
+Examples:
+  coordq check-replay ./workers
+  coordq check-replay app.tasks --name refund --json
+"""
+
+
+@click.command("check-replay", cls=CLICommand, epilog=_EXAMPLES)
+@click.argument("targets", nargs=-1)
+@option("--name -n NAME", "Only tasks with this name.", multiple=True)
+@option("--ignore-unknown", "Skip tasks that TARGETS have no handler for.", is_flag=True)
+@option("--timeout", "How long the replay of one task may take.", type=DURATION, default="30s")
+@option(
+    "--concurrency N", "How many tasks are replayed at once.", type=click.IntRange(1), default=16
+)
+def check_replay_command(
+    cli: GlobalOptions, *, targets: tuple[str, ...], ignore_unknown: bool, **options: Any
+) -> None:
+    """Check before a deploy that new code fits the tasks in progress.
+
+    It loads TARGETS as `coordq worker` does, and replays each unfinished task that has a journal or
+    an open wait, up to the point that the task has reached. The exit code is 0 if all of them fit,
+    and 1 if some do not or could not be checked.
+
+    No step runs, and nothing is written to Redis or the blob store, so a read-only user will do.
+    Messages, output and enqueued tasks are dropped, and other writes are refused.
+
+    All other code outside steps does run, with its dependencies and middleware, as in any replay.
+    If it sends mail or writes to your database, it does so here too.
+    """
+    from coordq.work.worker.executor.containment.process_exit import exit_now
+    from coordq.work.worker.executor.loader import load
+
+    with _as_dry_worker(cli), asyncio.Runner() as runner:
+        with redirect_stdout(sys.stderr):  # what handlers print is no part of the report
+            agents = load(worker_targets(targets))
+            results, has_timed_out = runner.run(_check(cli, agents, **options))
+        if ignore_unknown:
+            results = [result for result in results if result.status != "unknown"]
+        report = _report(results)
+        cli.print(report, *_lines(report))
+        code = 0 if report["ok"] else 1
+        if has_timed_out:
+            exit_now(code)  # closing the event loop would wait for a handler that hangs
+    raise click.exceptions.Exit(code)
+
+
+@contextmanager
+def _as_dry_worker(cli: GlobalOptions) -> Iterator[None]:
+    """Gives the whole process the Redis of the command, but only to read."""
+    from coordq.engine import dry_run
+    from coordq.work.handlers.default_client import forget_clients, worker_options
+    from coordq.work.process.logs import set_last_resort
+
+    set_last_resort()
+    worker_options.update(url=cli.address.url, namespace=cli.address.namespace, consensus=None)
+    try:
+        with dry_run.in_process():
+            yield
+    finally:  # Django's `call_command` goes on afterwards
+        worker_options.clear()
+        forget_clients()
+
+
+async def _check(
+    cli: GlobalOptions,
+    agents: Sequence[Agent],
+    *,
+    name: tuple[str, ...],
+    timeout: float,
+    concurrency: int,
+) -> tuple[list[ReplayResult], bool]:
+    """Returns the result for each task, and whether any handler took too long."""
+    from coordq.work.worker.executor.context_clients import ContextClients
+    from coordq.work.worker.replay_check import check_namespace, open_checker
+
+    async with await _connect(cli) as engine:
+        clients = ContextClients(engine.address, engine.shards)
+        async with open_checker(agents, clients, timeout_s=timeout) as checker:
+            results = await check_namespace(engine, checker, names=name, concurrency=concurrency)
+            return results, checker.has_timed_out
+
+
+async def _connect(cli: GlobalOptions) -> AsyncEngine:
+    from coordq.engine.async_engine import open_async_engine
+    from coordq.work.handlers.default_client import worker_options
+
+    url = worker_options["url"]
+    namespace = worker_options["namespace"]
+    try:
+        engine = await open_async_engine(url, namespace=namespace, redis_timeout_s=cli.timeout_s)
+    except Refused as error:
+        if error.code != "dry-run":
+            raise
+        # A wrong address must not look like a namespace in which everything fits.
+        raise NotFound(
+            f"The namespace {namespace!r} has never been used, so there is nothing to check. Give "
+            "the Redis and the namespace of your workers, with --url and --namespace."
+        ) from None
+    cli.extend_timeout(engine)
+    return engine
+
+
+def _report(results: Sequence[ReplayResult]) -> dict[str, Any]:
+    """Groups the results by task name and problem, the largest groups first."""
+    groups: dict[tuple[str, str, str], list[str]] = defaultdict(list)
+    for result in results:
+        if result.problem:
+            groups[result.status, result.name, result.problem].append(result.id)
+    problems = [
+        {"status": status, "name": name, "problem": problem, "count": len(ids), "ids": ids}
+        for (status, name, problem), ids in sorted(groups.items(), key=lambda one: -len(one[1]))
+    ]
+    counts = Counter[str](result.status for result in results)
+    return {
+        "ok": counts["fits"] == len(results),
+        "tasks": len(results),
+        "counts": {status: counts[status] for status in _HEADINGS},
+        "problems": problems,
+    }
+
+
+def _lines(report: dict[str, Any]) -> Iterator[str]:
+    for status, heading in _HEADINGS.items():
+        groups = [group for group in report["problems"] if group["status"] == status]
+        if not groups:
+            continue
+        yield f"{heading}:"
+        for group in groups[:PROBLEMS_SHOWN]:
+            yield f"  {group['name']} ({pluralize(group['count'], 'task')}): {group['problem']}."
+            more = group["count"] - IDS_SHOWN
+            ids = " ".join(group["ids"][:IDS_SHOWN])
+            yield f"    {ids} and {more:,} more" if more > 0 else f"    {ids}"
+        if len(groups) > PROBLEMS_SHOWN:
+            yield f"  Add --json to see {pluralize(len(groups) - PROBLEMS_SHOWN, 'more problem')}."
+        if status in _ADVICE:
+            yield f"  {_ADVICE[status]}"
+        yield ""
+    yield _summary(report["tasks"], report["counts"])
+
+
+def _summary(total: int, counts: dict[str, int]) -> str:
+    if not total:
+        return "No unfinished task has a journal or an open wait."
+    unchecked = counts["unchecked"] + counts["unknown"]
+    misfits = total - counts["fits"] - unchecked
+    return (
+        f"{pluralize(total, 'task')} in progress. Fitting: {counts['fits']:,}. "
+        f"Not fitting: {misfits:,}. Not checked: {unchecked:,}."
+    )
+
+
+@click.command("journal", cls=CLICommand, epilog="Example: coordq task journal ID > refund.json")
+@click.argument("task_id", type=ID, metavar="ID")
+@option("--show-secrets", "Do not mask secret arguments.", is_flag=True)
+def journal_command(cli: GlobalOptions, *, task_id: str, show_secrets: bool) -> None:
+    """Print the journal of a task as JSON, for a test that replays it.
+
+    It has the task's arguments, its checkpoint, its open waits and the results of its steps. Give
+    the file to coordq.testing.check_replay.
+    """
+    journal = cli.client.tasks.journal(task_id, show_secrets=show_secrets)
+    print_text(*json_text(journal, indent=2).split("\n"))
