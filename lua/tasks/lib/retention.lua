@@ -329,11 +329,27 @@ local function get_retention()
       and redis.pcall('HEXISTS', key('journal:', task.id), 'has_steps') == 1
   end
 
+  -- Whether a cancel could find something to do among the children of a task, or below them.
+  local function may_have_unfinished_descendants(task)
+    local LOOKED_AT_MAX = 20
+    local ids = redis.pcall('LRANGE', key('needs:', task.id), 0, LOOKED_AT_MAX)
+    if #ids > LOOKED_AT_MAX then return true end
+    spend_work(#ids)
+    for _, id in ipairs(ids) do
+      local needed_as = tonumber(redis.pcall('ZSCORE', key('needed-by:', id), task.id))
+      local child = needed_as == NEEDED_AS.CHILD and load_record(id)
+      if child and (not has_ended(child) or has_flag(child, FLAG.NEEDS_OTHERS)) then return true end
+    end
+    return false
+  end
+
   -- Whether a task may release others as soon as it has ended. A release makes other shards forget
-  -- its children and messages, which a rewind would then repeat.
+  -- its children and messages, which a rewind would then repeat. And a cancel after the rewind would
+  -- not find its descendants.
   local function releases_at_once(task)
     if task.state ~= STATE.SUCCEEDED then return false end
-    return not (has_flag(task, FLAG.HAS_REMOTE_KEYS) and can_rewind_success(task))
+    if not can_rewind_success(task) then return true end
+    return not has_flag(task, FLAG.HAS_REMOTE_KEYS) and not may_have_unfinished_descendants(task)
   end
 
   -- Releases a page of the tasks that `holder` needed. `task` is its record, if this shard has one.
