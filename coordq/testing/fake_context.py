@@ -22,6 +22,7 @@ from coordq.work.handlers import run_control
 from coordq.work.handlers.context import Context, sending_method
 from coordq.work.handlers.handler import Handler
 from coordq.work.handlers.replay.identity import running_task
+from coordq.work.handlers.replay.loop_watch import LoopWatch
 from coordq.work.handlers.replay.run import DurableRun
 from coordq.work.handlers.replay.steps import StepCall, Steps, set_temporarily
 from coordq.work.handlers.replay.waits import Approval, Winner
@@ -169,7 +170,8 @@ class FakeContext(Context[Any]):
     async def _run_and_check(self, call: Callable[[], Any]) -> Any:
         _claim_of_caller.set(self._claim)  # type: ignore[arg-type]
         try:
-            result = await call()
+            with LoopWatch():
+                result = await call()
         except (ContinuedAsNew, BaseExceptionGroup) as error:
             await run_control.on_continue(self, error)
             return None
@@ -219,13 +221,13 @@ class FakeContext(Context[Any]):
         is_of_earlier_run = claim.id == self.task_id and claim.fence < self.fence
         return is_of_earlier_run or super().cancelled
 
-    def _durable_run(self, method: str) -> DurableRun:
+    def _durable_run(self, method: str, *, is_clean_up: bool = False) -> DurableRun:
         if self._has_ended and _claim_of_caller.get() is None:
             raise CoordqError("This FakeContext's task has ended. Use a new one for each call.")
         is_first_call = self._run is None
         if is_first_call and self._handler is None:
             self._main_task = running_task()
-        run = super()._durable_run(method)
+        run = super()._durable_run(method, is_clean_up=is_clean_up)
         if is_first_call and self._handler is None:
             run.steps = _StepsRetriedInPlace(run, self._recorder)
         return run

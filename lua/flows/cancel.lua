@@ -7,6 +7,7 @@ ARGV[1]  flow      its id
 ARGV[2]  offset    how many of its tasks have been looked at, 0 in the first call
 ARGV[3]  limit     how many to look at, 1 to 1000
 ARGV[4]  reason    why, for their records
+ARGV[5]  force     as in tasks/cancel_task
 
 Returns  {"more", offset}  the call should be repeated with that offset
          {"done", left}    all have been looked at; so many still run, until their workers stop them
@@ -35,7 +36,7 @@ if not cancelled_at then
   redis.call('HSET', key, 'cancel', now_text, 'state', 'running', 'name', name or '-')
 end
 set_work_left(work_left / 2) -- for their edges; the page itself takes the other half
-local more = get_flows().cancel_page(flow, offset, limit, ARG.reason, CALLER_MS)
+local more = get_flows().cancel_page(flow, offset, limit, ARG.reason, CALLER_MS, ARG.force)
 flush_changes()
 if more then return { 'more', offset + limit } end
 local left = tonumber(redis.call('HGET', key, 'left') or 0) or 0

@@ -163,12 +163,7 @@ handlers['give-way'] = function(id, slot)
     return cancel_task(task, 'limit ' .. slot .. ' gave its slot to another task')
   end
   remove_from_backlog(task)
-  end_task(
-    task,
-    STATE.CANCELLED,
-    reason_json('gave-way', 'limit ' .. slot .. ' had no slot for it'),
-    'gave-way'
-  )
+  drop_task(task, STATE.CANCELLED, 'gave-way', 'limit ' .. slot .. ' had no slot for it')
 end
 
 local function apply(text)

@@ -6,8 +6,9 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  id        the task
 ARGV[2]  reason    why, for its record
 ARGV[3]  state     "" or the letter of a state: an unfinished task in another one counts as missing
+ARGV[4]  force     "1": end it now, even if it runs or has to clean up | ""
 
-Returns  {"cancelled"}          it was not running, and has ended
+Returns  {"cancelled"}          it has ended now
          {"requested", worker}  it is running: its worker was told, and is reminded by each
                                 tasks/heartbeat
          {"cleans-up", state}   it ends after another run, see tasks/lib/clean_up_run
@@ -28,7 +29,7 @@ if not task then
 end
 if has_ended(task) then return { 'ended', task.state } end
 if ARG.state ~= '' and ARG.state ~= task.state then return { 'missing' } end
-local answer = cancel_task(task, ARG.reason)
+local answer = cancel_task(task, ARG.reason, ARG.force == '1')
 flush_changes()
 if work_left <= 0 then answer[#answer + 1] = 'more' end
 return answer

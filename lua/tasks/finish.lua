@@ -166,9 +166,8 @@ local function finish()
     if has_clean_up == '1' then
       redis.pcall('HSET', KEYS[1] .. 'journal:' .. task.id, 'has_clean_up', '1')
       add_flag(task, FLAG.HAS_JOURNAL)
-    elseif has_clean_up == '0' then
-      redis.pcall('HDEL', KEYS[1] .. 'journal:' .. task.id, 'has_clean_up')
     end
+    task.has_clean_up = has_clean_up
     return kind, tonumber(units), body
   end
 
@@ -234,7 +233,7 @@ local function finish()
       body = 'the keys of its limits had to be filled from its arguments'
     end
     if has_any_flag(task, FLAG.CANCEL_REQUESTED .. FLAG.TOTAL_TIMEOUT_PASSED) then
-      local next_kind = get_clean_up_run().after_run(task, kind)
+      local next_kind = get_clean_up_run().after_run(task, kind, task.has_clean_up)
       if not next_kind then return 'ok' end
       if next_kind ~= kind then body = 'it has clean-up steps left' end
       kind = next_kind

@@ -23,8 +23,9 @@ def test_only_background_tasks_starts_tasks_and_threads() -> None:
         r"|\((threading\.)?Thread\):|\bstart_new_thread\b"
     )
     imports_no_coordq = {"engine/embedded/watchdog.py"}
+    only_watches = {"work/handlers/replay/loop_watch.py"}
 
-    assert files_with(starts) - imports_no_coordq == {"base/background_tasks.py"}
+    assert files_with(starts) - imports_no_coordq - only_watches == {"base/background_tasks.py"}
 
 
 def test_no_connection_or_id_relies_on_a_fork_hook() -> None:

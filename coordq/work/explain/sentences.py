@@ -54,7 +54,7 @@ def explain_task(
         advice: What to do about a failed task, if a plain retry would not help.
     """
     state = _explain_state(details, workers, claimants, stopped, advice)
-    return state + _explain_put_backs(details)
+    return _explain_clean_up(details) + state + _explain_put_backs(details)
 
 
 def explain_step_retries(task: Task, steps: Sequence[StepRecord]) -> str:
@@ -94,6 +94,17 @@ def explain_kept_key(place: OrderedPlace) -> str:
         return ""
     others = "1 task is" if place.behind == 1 else f"{place.behind} tasks are"
     return f" It keeps the ordered key {place.key!r} until it has ended, and {others} behind it."
+
+
+def _explain_clean_up(details: TaskDetails) -> str:
+    task = details.task
+    if not details.cleans_up or task.state.ended:
+        return ""
+    cause = "It was cancelled" if task.cancel_requested else "Its total timeout has passed"
+    return (
+        f"{cause}, and it ends when a worker has replayed it for its clean-up steps. "
+        f"`coordq cancel --force {task.id}` ends it without them. "
+    )
 
 
 def _explain_put_backs(details: TaskDetails) -> str:
@@ -516,7 +527,13 @@ def explain_suspended(task: Task, fields: Mapping[str, bytes], *, now_ms: int) -
         left_ms = max(0, until_ms - now_ms)
         timeout = f", and waits for another {format_duration(left_ms)} at most"
     cause = _describe_wait(task, wait)
-    return f"It is suspended and holds no slot; it has waited {duration} {cause}{timeout}."
+    sentence = f"It is suspended and holds no slot; it has waited {duration} {cause}{timeout}."
+    if work := wait.get("interrupted"):
+        sentence += (
+            f" Its suspension has interrupted work outside steps ({one_line(str(work))}), which "
+            "cannot end the wait."
+        )
+    return sentence
 
 
 def read_wait(task: Task, fields: Mapping[str, bytes]) -> dict[str, Any]:

@@ -106,9 +106,11 @@ class AsyncFlowHandle:
         """Returns the flow without its tasks, which costs the same for flows of any size."""
         return await self._flows.get(self.id, nodes=False)
 
-    async def cancel(self, reason: str = "cancelled by request") -> FlowView:
-        """Cancels all tasks that have not ended."""
-        return await self._flows.cancel(self.id, reason=reason)
+    async def cancel(
+        self, reason: str = "cancelled by request", *, force: bool = False
+    ) -> FlowView:
+        """Cancels all tasks that have not ended. `force` ends them without their clean-up."""
+        return await self._flows.cancel(self.id, reason=reason, force=force)
 
     async def retry(self) -> FlowView:
         """Runs again what failed, was cancelled or never ran. What succeeded stays."""
@@ -331,8 +333,15 @@ class AsyncFlowsAPI(AsyncAPIBase):
             await self._engine.run(call)
         return {node.key: node.id for node in nodes}
 
-    async def cancel(self, flow_id: Id, *, reason: str = "cancelled by request") -> FlowView:
+    async def cancel(
+        self, flow_id: Id, *, reason: str = "cancelled by request", force: bool = False
+    ) -> FlowView:
         """Cancels all tasks of a flow that have not ended. Workers are asked to stop running ones.
+
+        Args:
+            flow_id: The flow.
+            reason: Why, for the errors of its tasks.
+            force: End them now, without their clean-up steps, as in `tasks.cancel`.
 
         Raises:
             FlowNotFound: There is no such flow, or it has expired.
@@ -340,9 +349,10 @@ class AsyncFlowsAPI(AsyncAPIBase):
         """
         reason = check_is_text("reason", reason)
         flow_id = check_id(flow_id)
-        done = await self._engine.run(calls.cancel(flow_id, reason=reason))
+        done = await self._engine.run(calls.cancel(flow_id, reason=reason, force=force))
         while done.more:
-            done = await self._engine.run(calls.cancel(flow_id, offset=done.offset, reason=reason))
+            page = calls.cancel(flow_id, offset=done.offset, reason=reason, force=force)
+            done = await self._engine.run(page)
         return await get_flow_view(self._engine, flow_id, nodes=False)
 
     async def retry(self, flow_id: Id) -> FlowView:

@@ -341,6 +341,7 @@ def cancel(
     offset: int = 0,
     limit: int = SMALL_PAGE // 2,
     reason: str = "its flow was cancelled",
+    force: bool = False,
 ) -> Call[PageResult]:
     """Cancels a page of the tasks of a flow; repeat it until there are no more.
 
@@ -363,7 +364,7 @@ def cancel(
                 )
         raise not_found(flow_id)
 
-    args = (flow_id, offset, limit, reason[:200])
+    args = (flow_id, offset, limit, reason[:200], "1" if force else "")
     return Call("flows/cancel", shard_of(flow_id), args, read)
 
 

@@ -482,11 +482,11 @@ class Context(Generic[ClientT]):
         if len(key) > KEY_MAX:  # as with a URL or a question in it
             key = f"{key[: KEY_MAX - 25]}…{value_digest(key)}"
         is_awaited = self._is_awaited()
-        run = self._durable_run("step")
+        run = self._durable_run("step", is_clean_up=options.cleanup)
         self._warn_in_transaction("step")
         steps = run.steps
         call = steps.identify(key, partial(fn, *args, **kwargs), options)
-        call.is_after_stop = run.cancellation.admits_caller()
+        run.cancellation.note_step(call)
         if is_awaited:
             return self._must_be_awaited("step", steps.run(call))
         return steps.run_blocking(call)
@@ -1138,7 +1138,7 @@ class Context(Generic[ClientT]):
         """Returns whether the caller awaits. An async handler does, except in a step's thread."""
         return self._asynchronous and (self._step is None or running_task() is not None)
 
-    def _durable_run(self, method: str) -> DurableRun:
+    def _durable_run(self, method: str, *, is_clean_up: bool = False) -> DurableRun:
         """Returns what stores the calls of the run, unless it has no backend, or is over."""
         if self._backend is None:
             reason = self._unavailable or "the task is not running in a worker"
@@ -1149,14 +1149,14 @@ class Context(Generic[ClientT]):
             )
         self._checkpoints()
         run = self._run or self._create_run()
-        self._raise_if_suspended()
+        self._raise_if_suspended(method, is_clean_up=is_clean_up)
         if self._cancelled or self.cancelled or self._over:
             if method not in {"step", "emit"} or self._over:
                 run.cancellation.warn_if_cleaning_up(method)
                 raise asyncio.CancelledError
-            if not run.cancellation.admits_caller():
-                if self._cancelled:
-                    run.cancellation.note_refusal()
+            if not run.cancellation.admits_caller(is_declared=is_clean_up):
+                if self._cancelled and method == "step":
+                    run.cancellation.note_refusal(is_declared=is_clean_up)
                 raise asyncio.CancelledError
         return run
 
@@ -1177,7 +1177,7 @@ class Context(Generic[ClientT]):
                 )
         return self._run
 
-    def _raise_if_suspended(self) -> None:
+    def _raise_if_suspended(self, method: str = "", *, is_clean_up: bool = False) -> None:
         """Raises the wait or retry that has ended the run, for a handler that goes on."""
         if self._run is None:
             return
@@ -1185,7 +1185,8 @@ class Context(Generic[ClientT]):
         scope = step.inner_scope if step and step.has_inner_calls else self._run.scope
         # While steps run, a TaskGroup would answer the exception by cancelling them.
         if scope.ended_by is not None and not scope.running:
-            self._run.cancellation.note_refusal()
+            if method == "step":
+                self._run.cancellation.note_refusal(is_declared=is_clean_up)
             self._run.note_call_after_end()
             raise scope.ended_by
 

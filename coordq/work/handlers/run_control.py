@@ -51,18 +51,9 @@ def cancellation(ctx: Context) -> RunCancellation | None:
     return None if ctx._backend is None else ctx._create_run().cancellation
 
 
-def has_clean_up(ctx: Context) -> bool | None:
-    """Returns whether the ended run has left clean-up steps, or None if it cannot tell."""
-    return None if ctx._run is None else ctx._run.cancellation.has_clean_up()
-
-
-def note_exit(ctx: Context, error: BaseException) -> None:
-    """Notes if a handler that runs again has been left past an `except CancelledError`."""
-    if ctx._run is not None:
-        from coordq.work.handlers.replay.call_sites import may_catch_cancel
-
-        if may_catch_cancel(error, ctx):
-            ctx._run.cancellation.has_steps_left = True
+def has_steps_left(ctx: Context) -> bool:
+    """Returns whether the end of the run has kept clean-up steps from finishing."""
+    return ctx._run is not None and ctx._run.cancellation.has_steps_left()
 
 
 async def on_continue(ctx: Context, error: BaseException) -> None:
@@ -72,7 +63,6 @@ async def on_continue(ctx: Context, error: BaseException) -> None:
         request = request.exceptions[0]  # from a TaskGroup
     if not isinstance(request, ContinuedAsNew) or ctx._run is None:
         raise error
-    note_exit(ctx, error)
     ctx._run.next_arguments = request.arguments
     await check_all_awaited(ctx)
 

@@ -136,9 +136,9 @@ class TypedHandle(_Typed["TaskHandle[Any]"], Generic[R]):
         """Reads the task. Raises TaskNotFound."""
         return self._raw.get()
 
-    def cancel(self, reason: str = "cancelled by request") -> Cancellation:
-        """Cancels the task, or asks its worker to stop it."""
-        return self._raw.cancel(reason)
+    def cancel(self, reason: str = "cancelled by request", *, force: bool = False) -> Cancellation:
+        """Cancels the task, or asks its worker to stop it. `force` ends it without its clean-up."""
+        return self._raw.cancel(reason, force=force)
 
 
 class AsyncTypedHandle(_Typed["AsyncTaskHandle[Any]"], Generic[R]):
@@ -168,9 +168,11 @@ class AsyncTypedHandle(_Typed["AsyncTaskHandle[Any]"], Generic[R]):
         """Reads the task. Raises TaskNotFound."""
         return await self._raw.get()
 
-    async def cancel(self, reason: str = "cancelled by request") -> Cancellation:
-        """Cancels the task, or asks its worker to stop it."""
-        return await self._raw.cancel(reason)
+    async def cancel(
+        self, reason: str = "cancelled by request", *, force: bool = False
+    ) -> Cancellation:
+        """Cancels the task, or asks its worker to stop it. `force` ends it without its clean-up."""
+        return await self._raw.cancel(reason, force=force)
 
 
 class TaskFunction(Generic[P, R]):

@@ -127,9 +127,11 @@ class AsyncTaskHandle(Generic[R]):
         """Returns the task as it is now. Raises TaskNotFound."""
         return await self._tasks.get(self.id)
 
-    async def cancel(self, reason: str = "cancelled by request") -> Cancellation:
-        """Cancels the task, or asks its worker to stop it."""
-        return await self._tasks.cancel(self.id, reason=reason)
+    async def cancel(
+        self, reason: str = "cancelled by request", *, force: bool = False
+    ) -> Cancellation:
+        """Cancels the task, or asks its worker to stop it. `force` ends it without its clean-up."""
+        return await self._tasks.cancel(self.id, reason=reason, force=force)
 
     def __repr__(self) -> str:
         return f"AsyncTaskHandle({self.id!r})"
@@ -597,6 +599,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         *,
         state: TaskState | str | None = None,
         reason: str = "cancelled by request",
+        force: bool = False,
         **filters: Unpack[Filters],
     ) -> int:
         """Cancels all unfinished tasks that match the filters of `list`, as `cancel` does.
@@ -615,29 +618,38 @@ class AsyncTasksAPI(AsyncAPIBase):
             for row in await search.rows():
                 with suppress(TaskNotFound, UnrecognizedData):
                     if row.id not in done:
-                        result = await self._cancel(row.id, reason, wanted.state)
+                        result = await self._cancel(row.id, reason, wanted.state, force=force)
                         if result.requested or result.state is TaskState.CANCELLED:
                             done.add(row.id)
             if len(done) == before:
                 break
         return len(done)
 
-    async def cancel(self, task_id: Id, *, reason: str = "cancelled by request") -> Cancellation:
+    async def cancel(
+        self, task_id: Id, *, reason: str = "cancelled by request", force: bool = False
+    ) -> Cancellation:
         """Cancels a waiting task, or asks the worker of a running one to stop it.
 
         What it has spawned is cancelled too, at any depth, unless it was spawned as detached.
+        A task with stored steps ends only when a worker has replayed it for its clean-up steps.
+
+        Args:
+            task_id: The task.
+            reason: Why, for its error.
+            force: End it now, without its clean-up steps, and without waiting for a running handler
+                to stop. Its children still clean up.
 
         Raises:
             TaskNotFound: There is no such task, or it has expired.
         """
         task_id = queries.check_task_id(task_id)
-        return await self._cancel(task_id, check_is_text("reason", reason))
+        return await self._cancel(task_id, check_is_text("reason", reason), force=force)
 
     async def _cancel(
-        self, task_id: str, reason: str, state: TaskState | None = None
+        self, task_id: str, reason: str, state: TaskState | None = None, *, force: bool
     ) -> Cancellation:
-        first = await self._engine.run(cancel_first_page(task_id, reason=reason, state=state))
-        cancellation, more = first
+        first_page = cancel_first_page(task_id, reason=reason, state=state, force=force)
+        cancellation, more = await self._engine.run(first_page)
         for _ in range(CANCEL_PAGES_MAX if more else 0):
             page = await self._engine.run(promote_due(shard_of(task_id)))
             if page.due_in_ms != 0:

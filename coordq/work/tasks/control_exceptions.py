@@ -123,6 +123,8 @@ class Suspended(BaseException):
         """Of `ctx.wait_first`: a wait for each thing that would end it."""
         self.open_waits: list[Suspended] = []
         """All waits of the run, unless this is its only one and has no alternatives."""
+        self.interrupted = ""
+        """The work outside steps that was still going on, for people."""
         self.name = name
         """Of a signal."""
         self.timeout_s = None if timeout is None else _to_seconds(f"the wait {key!r}", timeout)

@@ -37,15 +37,16 @@ def dump_wait(wait: Suspended, task_id: str, history: JournalHistory | None) -> 
             fields["proposal"] = condition.proposal
         return fields
 
+    remarks = {"interrupted": wait.interrupted} if wait.interrupted else {}
     if not wait.open_waits:
-        return dump_json({"ids": wait.ids, **describe(wait, wait)})
+        return dump_json({"ids": wait.ids, **describe(wait, wait), **remarks})
     conditions = [
         describe(condition, call) | _as_condition(condition, call)
         for call in wait.open_waits
         for condition in call.alternatives or [call]
     ]
     ids = sorted({fields["name"] for fields in conditions if fields["kind"] == "tasks"})
-    body = {"kind": "first", "key": wait.key, "conditions": conditions}
+    body = {"kind": "first", "key": wait.key, "conditions": conditions, **remarks}
     return dump_json(body | {"ids": ids} if ids else body)
 
 

@@ -527,34 +527,50 @@ local function make_flows()
   end
 
   -- Cancels a page of the tasks of a flow. Returns whether there may be more: then DUE.FLOW_CANCEL
-  -- is due after pause_ms.
-  function flows.cancel_page(flow, offset, limit, reason, pause_ms)
+  -- is due after pause_ms. `force` is as in tasks/cancel_task.
+  function flows.cancel_page(flow, offset, limit, reason, pause_ms, force)
     local key = KEYS[1] .. 'flow:' .. flow
     local ids = redis.call('LRANGE', key .. ':ids', offset, offset + limit - 1)
     for _, id in ipairs(ids) do
       local task = load_record(id)
-      if task and not has_ended(task) then cancel_task(task, reason) end
+      if task and not has_ended(task) then cancel_task(task, reason, force == '1') end
     end
     if #ids < limit then
-      redis.call('HDEL', key, 'cancel_at', 'cancel_reason')
+      redis.call('HDEL', key, 'cancel_at', 'cancel_reason', 'cancel_force')
       redis.call('ZREM', KEYS[1] .. 'due', DUE.FLOW_CANCEL .. flow)
       return false
     end
-    redis.call('HSET', key, 'cancel_at', offset + limit, 'cancel_reason', reason)
+    redis.call(
+      'HSET',
+      key,
+      'cancel_at',
+      offset + limit,
+      'cancel_reason',
+      reason,
+      'cancel_force',
+      force
+    )
     redis.call('ZADD', KEYS[1] .. 'due', now + pause_ms, DUE.FLOW_CANCEL .. flow)
     return true
   end
 
   -- DUE.FLOW_CANCEL was reached: the caller of flows/cancel has stopped half-way.
   function flows.continue_cancel(flow)
-    local cancel, cancel_at, reason = unpack(
-      redis.pcall('HMGET', KEYS[1] .. 'flow:' .. flow, 'cancel', 'cancel_at', 'cancel_reason')
+    local cancel, cancel_at, reason, force = unpack(
+      redis.pcall(
+        'HMGET',
+        KEYS[1] .. 'flow:' .. flow,
+        'cancel',
+        'cancel_at',
+        'cancel_reason',
+        'cancel_force'
+      )
     )
     local offset = cancel and tonumber(cancel_at)
     local limit = math.ceil(work_left / WORK.PER_TRANSITION / 2)
     if not offset then return end
     spend_work(WORK.PER_TRANSITION * limit) -- the rest is for their edges
-    flows.cancel_page(flow, offset, limit, reason or '', 0)
+    flows.cancel_page(flow, offset, limit, reason or '', 0, force or '')
   end
 
   -- The first tasks of a flow are children of the flow itself.

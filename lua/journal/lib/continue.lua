@@ -28,13 +28,15 @@ end
 
 local function begin_round(task, args)
   local key = KEYS[1] .. 'journal:' .. task.id
-  local old = redis.pcall('HMGET', key, 'chunks_before', 'n:""', 'has_clean_up', 'has_steps')
+  local old =
+    redis.pcall('HMGET', key, 'chunks_before', 'n:""', 'has_clean_up', 'has_steps', 'cancel_reason')
   local chunks_before = old[1] or redis.pcall('HMGET', KEYS[1] .. 'output:' .. task.id, 'n:""')[1]
   local chunks = (tonumber(chunks_before) or 0) + (tonumber(old[2]) or 0)
   restart_journal(task)
   redis.call('HSET', key, 'continued', task.version, 'chunks_before', chunks)
   if old[3] then redis.call('HSET', key, 'has_clean_up', 1) end
   if old[4] then redis.call('HSET', key, 'has_steps', 1) end
+  if old[5] then redis.call('HSET', key, 'cancel_reason', old[5]) end
   local blob = string.match(args, '^{ "$blob":"([^"]+)"')
   if blob then redis.call('HSET', key, 'b:' .. blob, 1) end
 end

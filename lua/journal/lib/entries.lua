@@ -5,7 +5,7 @@ HASH journal:<id> lives as long as the record, and exists only if that has FLAG.
   <n>         entry n, from 1: two lines of JSON, see coordq/work/tasks/journal/README.md
   length      how many entries there are
   largest     the bytes of the largest entry, by which journal/read sizes its pages
-  has_steps   1 if a step is among them; the task's result is then kept longer
+  has_steps   1 if a step is among them; the result is then kept longer, and a cancel replays it
   last_write  see journal/lib/writes
   signals     that field of the checkpoint, which is deleted when the task succeeds
 For further fields, see tasks/lib/clean_up_run and journal/lib/continue.

@@ -9,9 +9,9 @@ which defines end_task and remove_from_backlog.
 --- @include tasks/lib/record
 --- @include tasks/lib/retention
 -- Tells the worker of a running task through its inbox. Heartbeats also read SET cancels.
-local function request_cancel(task, reason)
+local function request_cancel(task, reason, is_ended)
   local member = task.id .. '|' .. task.fence
-  redis.call('SADD', KEYS[1] .. 'cancels', task.id)
+  if not is_ended then redis.call('SADD', KEYS[1] .. 'cancels', task.id) end
   local worker = string.match(task.worker, '^[^/]+')
   local key = KEYS[1] .. 'inbox:' .. worker
   redis.call('RPUSH', key, cjson.encode({ ['do'] = 'cancel', member = member, reason = reason }))
@@ -19,8 +19,22 @@ local function request_cancel(task, reason)
 end
 
 -- Cancels an unfinished task. Returns what tasks/cancel_task returns; the caller writes counters
--- and events.
-local function cancel_task(task, reason)
+-- and events. With `is_forced` it ends now, without its clean-up.
+local function cancel_task(task, reason, is_forced)
+  -- A worker of RQ takes the loss of a claim for a fault, and runs the job again.
+  if is_forced and not (task.state == STATE.RUNNING and task.name == 'rq.job') then
+    if task.state == STATE.RUNNING then
+      redis.call('ZREM', KEYS[1] .. 'lease', task.id .. '|' .. task.fence)
+      change_counter(task.queue, 'running', -1)
+      get_task_runs().note_run(task, get_task_runs().release_of(task.worker))
+      request_cancel(task, 'lost', true)
+      task.fence = '0' -- so that the outcome of that run is stale, and no duplicate
+    else
+      remove_from_backlog(task)
+    end
+    drop_task(task, STATE.CANCELLED, 'cancelled', reason, reason)
+    return { 'cancelled' }
+  end
   if has_flag(task, FLAG.CLEANS_UP) then return { 'cleans-up', task.state } end
   local has_journal = has_flag(task, FLAG.HAS_JOURNAL)
   if has_journal then

@@ -267,7 +267,7 @@ local function get_clean_up_run()
   return clean_up_run
 end
 
--- Ends a task that has lost its place in a queue or a limit, so that it gets no clean-up run either.
+-- Ends a task without a clean-up run, as when it has lost its place in a queue or a limit.
 local function drop_task(task, state, reason, message, detail)
   if has_flag(task, FLAG.HAS_JOURNAL) then
     message = message .. get_clean_up_run().skipped_remark(task)

@@ -46,12 +46,7 @@ local function run_due()
       return
     end
     remove_from_backlog(task)
-    end_task(
-      task,
-      STATE.FAILED,
-      reason_json('expired', 'no worker started it within its queue timeout'),
-      'expired'
-    )
+    drop_task(task, STATE.FAILED, 'expired', 'no worker started it within its queue timeout')
   end
 
   -- A handler that waits is resumed with a timeout; a flow's node that only waits fails.

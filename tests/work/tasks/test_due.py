@@ -276,7 +276,7 @@ def test_a_clean_up_gets_no_further_run_after_its_time(
         shard.finish_one(held, "retry")
     task = shard.task(task_id)
     assert task.state == "cancelled"
-    assert "clean-up steps did not finish in time" in str(task.error)
+    assert "it has not cleaned up" in str(task.error)
 
 
 def test_a_clean_up_is_retried_within_its_time(shard: ShardClient) -> None:

@@ -105,9 +105,9 @@ class FlowHandle:
         """Returns the flow without its tasks, which costs the same for flows of any size."""
         return self._flows.get(self.id, nodes=False)
 
-    def cancel(self, reason: str = "cancelled by request") -> FlowView:
-        """Cancels all tasks that have not ended."""
-        return self._flows.cancel(self.id, reason=reason)
+    def cancel(self, reason: str = "cancelled by request", *, force: bool = False) -> FlowView:
+        """Cancels all tasks that have not ended. `force` ends them without their clean-up."""
+        return self._flows.cancel(self.id, reason=reason, force=force)
 
     def retry(self) -> FlowView:
         """Runs again what failed, was cancelled or never ran. What succeeded stays."""
@@ -326,8 +326,15 @@ class FlowsAPI(APIBase):
             self._engine.run(call)
         return {node.key: node.id for node in nodes}
 
-    def cancel(self, flow_id: Id, *, reason: str = "cancelled by request") -> FlowView:
+    def cancel(
+        self, flow_id: Id, *, reason: str = "cancelled by request", force: bool = False
+    ) -> FlowView:
         """Cancels all tasks of a flow that have not ended. Workers are asked to stop running ones.
+
+        Args:
+            flow_id: The flow.
+            reason: Why, for the errors of its tasks.
+            force: End them now, without their clean-up steps, as in `tasks.cancel`.
 
         Raises:
             FlowNotFound: There is no such flow, or it has expired.
@@ -335,9 +342,10 @@ class FlowsAPI(APIBase):
         """
         reason = check_is_text("reason", reason)
         flow_id = check_id(flow_id)
-        done = self._engine.run(calls.cancel(flow_id, reason=reason))
+        done = self._engine.run(calls.cancel(flow_id, reason=reason, force=force))
         while done.more:
-            done = self._engine.run(calls.cancel(flow_id, offset=done.offset, reason=reason))
+            page = calls.cancel(flow_id, offset=done.offset, reason=reason, force=force)
+            done = self._engine.run(page)
         return get_flow_view(self._engine, flow_id, nodes=False)
 
     def retry(self, flow_id: Id) -> FlowView:

@@ -2,12 +2,13 @@
 
 A run's timers and unfinished work end with it, and Python has no public way to list those. So this
 module reads the handler's frames, and a few private attributes of asyncio. What it finds decides
-only whether and when a task is suspended, and never an outcome.
+only whether and when a task is suspended. Where it cannot tell, `suspension.py` reports that.
 """
 
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import gc
 import sys
 import threading
@@ -16,6 +17,8 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType, MethodType
 from typing import Any, Final
+
+from coordq.work.handlers.replay.loop_watch import ASYNC_LIBRARIES, LoopWatch, current_watch
 
 _CALLERS_OF_HANDLERS: Final = {
     "coordq.work.worker.executor.executor.Executor._outcome",
@@ -28,7 +31,8 @@ _WAIT: Final = "coordq.work.handlers.replay.waits."
 _SLEEP: Final = "asyncio.tasks.sleep"
 _SYNCHRONISATION: Final = ("asyncio.locks.", "asyncio.queues.")
 _BLOCKED_THREAD: Final = ("threading.", "queue.", "selectors.", "asyncio.")
-_ASYNC_LIBRARIES: Final = ("asyncio.", "anyio.", "async_timeout")
+_FRAMEWORKS: Final = ("pydantic_ai.", "pydantic_graph.", "langgraph.")
+"""They take their branches as these end, but wait for all of them."""
 _NESTED_MANAGERS_MAX: Final = 5
 
 
@@ -44,8 +48,16 @@ class Activity:
     has_timer_around_wait: bool = False
     races_work: bool = False
     """Whether it lets a wait race against work, which the wait could never win."""
+    sleeps: bool = False
+    """Whether it awaits a timer, and no wait or other work."""
+    races_timer: bool = False
+    """Whether a timer is about to end a wait, or to win against it."""
     function: str = ""
     """The full name of the function with which the branch began."""
+    timers: list[float] = field(default_factory=list)
+    """Of a handler: when its timers outside steps are due, by the clock of the event loop."""
+    other_work: list[str] = field(default_factory=list)
+    """Of a handler: the names of the functions outside steps that a suspension would interrupt."""
 
     def include(self, branch: Activity) -> None:
         """Adds what a branch is doing."""
@@ -54,10 +66,12 @@ class Activity:
         self.has_timer |= branch.has_timer
         self.has_timer_around_wait |= branch.has_timer_around_wait
         self.races_work |= branch.races_work
+        self.sleeps |= branch.sleeps
+        self.races_timer |= branch.races_timer
 
 
-def of_thread(thread: threading.Thread) -> Activity:
-    """Returns what a sync handler is doing while another of its threads waits."""
+def of_thread(thread: threading.Thread, waiting_count: int) -> Activity:
+    """Returns what a sync handler is doing while so many of its other threads wait."""
     innermost = sys._current_frames().get(thread.ident or 0)  # noqa: SLF001 - it is documented
     if innermost is None:
         return Activity()
@@ -73,6 +87,10 @@ def of_thread(thread: threading.Thread) -> Activity:
         activity.has_timer = call.f_locals.get("timeout") is not None
         # A thread that has lost cannot be cancelled, so its pool would wait for it forever.
         activity.races_work = call.f_locals.get("return_when") == asyncio.FIRST_COMPLETED
+        if call.f_code is concurrent.futures.as_completed.__code__:
+            # What the other threads do cannot be seen, and it may be a sleep.
+            running_count = sum(future.running() for future in call.f_locals.get("pending", ()))
+            activity.is_busy = activity.races_timer = running_count > waiting_count
     return activity
 
 
@@ -83,7 +101,7 @@ async def of_task(main_task: object, waiting: Collection[object]) -> Activity | 
         main_task: The asyncio task of the run. Middleware may have moved the handler to another.
         waiting: The asyncio tasks that are in a wait.
     """
-    search = _Search(waiting)
+    search = _Search(waiting, current_watch())
     # In a callback, because a coroutine does not show its `with` blocks while it runs.
     asyncio.get_running_loop().call_soon(search.run, main_task)
     await asyncio.sleep(0)
@@ -95,6 +113,7 @@ class _Search:
     """Follows the futures that a handler awaits."""
 
     waiting: Collection[object]
+    watch: LoopWatch
     handler: Activity | None = None
     _seen: dict[object, Activity] = field(default_factory=dict)
 
@@ -104,6 +123,32 @@ class _Search:
         is_timed = [self.visit(task).has_timer_around_wait for task in self.waiting]
         if self.handler is not None:
             self.handler.has_timer_around_wait |= any(is_timed)
+            self._add_branches(self.handler)
+            self._add_timers(self.handler)
+
+    def _add_branches(self, handler: Activity) -> None:
+        """Adds what all branches are doing, whether or not the handler awaits them."""
+        # Before Python 3.13, `next(as_completed(...))` leaves no other trace of its race.
+        races: dict[object, list[Activity]] = {}
+        for task in list(self.watch.branches):
+            branch = self.visit(task)
+            for callback, _ in getattr(task, "_callbacks", None) or ():
+                if getattr(callback, "__qualname__", "") == "as_completed.<locals>._on_completion":
+                    races.setdefault(callback, []).append(branch)
+            handler.races_timer |= branch.races_timer
+            is_at_work = (branch.is_busy or branch.sleeps) and not branch.awaits_wait
+            if is_at_work and not branch.function.startswith("coordq."):
+                handler.other_work.append(branch.function)
+        handler.races_timer |= any(map(_has_wait_and_sleep, races.values()))
+
+    def _add_timers(self, handler: Activity) -> None:
+        for due, callback, task in self.watch.pending_timers():
+            if task is None:
+                handler.timers.append(due)
+                handler.other_work.append(f"a timer for {getattr(callback, '__name__', 'a call')}")
+                handler.races_timer |= _wakes_somebody(callback)
+            elif (branch := self.visit(task)).sleeps and not branch.function.startswith("coordq."):
+                handler.timers.append(due)
 
     def visit(self, future: Any) -> Activity:
         if future in self._seen:
@@ -144,6 +189,7 @@ class _Search:
             has_timer |= self._visit_awaited(task, frames, helpers, activity)
         for member in _members_of_groups(helpers):
             activity.include(self.visit(member))
+        activity.sleeps |= has_timer and not activity.is_busy and not activity.awaits_wait
         activity.has_timer |= has_timer
         activity.has_timer_around_wait |= has_timer and activity.awaits_wait
 
@@ -172,12 +218,31 @@ class _Search:
         elif ".TaskGroup." not in names[-1]:
             awaited = [future]
 
+        activity.sleeps = names[-1] == _SLEEP
         branches = [self.visit(branch) for branch in awaited]
         for branch in branches:
             activity.include(branch)
         is_race = variables.get("return_when") == asyncio.FIRST_COMPLETED
         activity.races_work |= is_race and _is_unfair_race(branches)
+        takes_first = is_race or "todo" in variables
+        is_of_framework = any(name.startswith(_FRAMEWORKS) for name in names)
+        activity.races_timer |= (
+            takes_first and not is_of_framework and _has_wait_and_sleep(branches)
+        )
         return variables.get("timeout") is not None
+
+
+def _has_wait_and_sleep(branches: list[Activity]) -> bool:
+    has_sleep = any(branch.sleeps and not branch.awaits_wait for branch in branches)
+    return has_sleep and any(branch.awaits_wait for branch in branches)
+
+
+def _wakes_somebody(callback: object) -> bool:
+    """Returns whether the callback of a timer is a method such as `task.cancel` or `event.set`."""
+    owner = getattr(callback, "__self__", None)
+    if isinstance(owner, asyncio.Future):
+        return not owner.done()
+    return f"{type(owner).__module__}.".startswith((*_SYNCHRONISATION, "anyio."))
 
 
 def _is_unfair_race(branches: list[Activity]) -> bool:
@@ -221,7 +286,7 @@ def _helpers_of(coroutine: object, depth: int = 0) -> Iterator[Any]:
         # An open `with` block holds the method that will end it.
         owner = value.__self__ if type(value) is MethodType else value
         module = str(type(owner).__module__)
-        if module.startswith(_ASYNC_LIBRARIES) or type(owner) is GeneratorType:
+        if module.startswith(ASYNC_LIBRARIES) or type(owner) is GeneratorType:
             yield owner
         elif type(owner) is enumerate:
             yield from _helpers_of(owner, depth)

@@ -1,8 +1,8 @@
 """Lets a handler run clean-up steps after a stop that ends its task, such as a cancel.
 
 A running handler gets CancelledError, and cleans up in the same run. Any other end of a run refuses
-the clean-up steps, and only tells Redis that there are some. If the task is cancelled later, it
-gets a *clean-up run*: a replay in which the first call without an outcome raises CancelledError.
+the clean-up steps. If the task is cancelled later, it gets a *clean-up run*: a replay in which the
+first ordinary call without an outcome raises CancelledError.
 See lua/tasks/lib/clean_up_run.lua for the other side.
 """
 
@@ -11,19 +11,22 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
-from typing import TYPE_CHECKING, Any, Final
+import threading
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, Final, TypeGuard
 
 from coordq.base import clock
-from coordq.work.handlers.replay.call_sites import CallSites
+from coordq.work.handlers.replay import outer_errors
 from coordq.work.handlers.replay.clean_up import CLEAN_UP_S
-from coordq.work.handlers.replay.final_errors import causes
 from coordq.work.handlers.replay.identity import running_task
+from coordq.work.handlers.replay.loop_watch import current_watch
 from coordq.work.tasks.control_exceptions import Suspended
 from coordq.work.tasks.journal.model import CANCELLED, STEP, STOPPED, Entry
 
 if TYPE_CHECKING:
     from coordq.work.handlers.replay.run import DurableRun
     from coordq.work.handlers.replay.scope import DurableCall
+    from coordq.work.handlers.replay.steps import StepCall
 
 _POLL_S: Final = 0.01
 _THREADS_SHARE: Final = 1 / 3
@@ -44,8 +47,13 @@ class RunCancellation:
         """Whether the task can run again for a clean-up step that has failed."""
         self.deadline: float | None = None
         """When the clean-up has to end, in monotonic seconds; None until it has begun."""
-        self.has_steps_left = False
-        """Whether a clean-up step was refused or interrupted."""
+        self._spared_steps: set[StepCall] = set()
+        """The steps with the option `cleanup` that were running when the stop came."""
+        self._unfinished_steps: set[StepCall] = set()
+        """The clean-up steps that were called, and still run or were interrupted."""
+        self._has_refused_step = False
+        self._spared_tasks: set[asyncio.Task[Any]] = set()
+        """The asyncio tasks whose CancelledError such a step has held back."""
         self.replayed_until: float = 0
         """The number of the last stored outcome that the handler has got."""
         self._earlier_branches: set[asyncio.Task[Any]] = set()
@@ -56,16 +64,24 @@ class RunCancellation:
     def allow(self, *, may_retry: bool) -> None:
         """Lets clean-up steps start, because the task ends with this run."""
         # Half-way through a replay, the handler does not know all that it has to clean up.
-        needs_another_run = may_retry and not self.earlier_reason and self._is_replaying()
+        needs_another_run = may_retry and not self.earlier_reason and self.is_replaying()
         self._is_allowed = not needs_another_run
         self.may_retry = may_retry
         self._earlier_branches = set(self._run.branches)
+        if self._is_allowed:
+            self._spare_declared_steps()
 
-    def note_interrupted_steps(self) -> None:
-        """Notes if the stop that is about to reach an async handler interrupts a clean-up step."""
-        callers = {call.caller for call in self._run.scope.open_calls if call.kind == STEP}
-        if any(CallSites(caller).clean_up() for caller in callers):
-            self.has_steps_left = True
+    def _spare_declared_steps(self) -> None:
+        for step in self._unfinished_steps.copy():
+            if step.options.cleanup and step in step.scope.running and not step.is_after_stop:
+                self._spared_steps.add(step)
+                for call in (step, *_calls_inside(step)):
+                    call.is_after_stop = True
+        if self._spared_steps:
+            # Not now: once the clock runs, the executor would not cancel the rest of the handler.
+            asyncio.get_running_loop().call_soon(self._note_stop)
+            callers = (step.task for step in self._spared_steps)
+            self._cleaning_branches.update(filter(self._is_branch, callers))
 
     def forbid(self) -> None:
         """Refuses further clean-up steps, and tells the running ones to stop."""
@@ -78,10 +94,11 @@ class RunCancellation:
     @property
     def is_open(self) -> bool:
         """Whether clean-up steps may run now."""
-        return self._is_allowed and not self._is_overdue
+        return self._is_allowed and not self.is_overdue
 
     @property
-    def _is_overdue(self) -> bool:
+    def is_overdue(self) -> bool:
+        """Whether the time for the clean-up is over."""
         return self.deadline is not None and clock.monotonic() >= self.deadline
 
     def seconds_left(self) -> float:
@@ -90,21 +107,18 @@ class RunCancellation:
             return 0.0
         return max(0.0, self.deadline - clock.monotonic())
 
-    def has_clean_up(self) -> bool | None:
-        """Returns whether the ended run has left clean-up steps, or None if it cannot tell."""
-        if self._is_overdue:
-            return False
+    def has_steps_left(self) -> bool:
+        """Returns whether the end of the run has kept clean-up steps from finishing."""
         # A thread that is blocked in a step never comes to its `finally` block.
         is_blocked = self._run.main_task is None and bool(self._run.scope.running)
-        if self.has_steps_left or is_blocked:
-            return True
-        return None if self._is_replaying() else False
+        return self._has_refused_step or bool(self._unfinished_steps) or is_blocked
 
     def end_replay(self) -> None:
         """Notes that the handler has come as far as its earlier runs."""
         self.replayed_until = float("inf")
 
-    def _is_replaying(self) -> bool:
+    def is_replaying(self) -> bool:
+        """Returns whether the handler has yet to get some of its stored outcomes."""
         for entry in reversed(self._run.history.outcomes.values()):
             if not entry.parent and entry.status != CANCELLED:
                 return entry.number > max(self.replayed_until, self._run.skipped_until())
@@ -123,9 +137,19 @@ class RunCancellation:
 
     # -- in the handler's thread -----------------------------------------------------------------
 
-    def admits_caller(self) -> bool:
-        """Returns whether the caller cleans up after a stop, and may do so now."""
-        return self.is_open and self._is_called_to_clean_up()
+    def admits_caller(self, *, is_declared: bool = False) -> bool:
+        """Returns whether the caller cleans up after a stop, and may do so now.
+
+        Args:
+            is_declared: Whether it calls a step with the option `cleanup`.
+        """
+        return self.is_open and (is_declared or self._is_called_to_clean_up())
+
+    def note_step(self, step: StepCall) -> None:
+        """Notes that the handler has called a step."""
+        step.is_after_stop = self.admits_caller(is_declared=step.options.cleanup)
+        if step.cleans_up() and step.name not in self._run.history.outcomes:
+            self._unfinished_steps.add(step)
 
     def warn_if_cleaning_up(self, method: str) -> None:
         """Says why a clean-up ends at a call that is no step, which nothing else would show."""
@@ -137,23 +161,54 @@ class RunCancellation:
                 method,
             )
 
-    def note_refusal(self) -> None:
-        """Notes that a call is refused or interrupted, because the run is ending."""
-        self.has_steps_left = self.has_steps_left or self._is_called_to_clean_up()
+    def note_refusal(self, *, is_declared: bool) -> None:
+        """Notes that a step is refused, because the run is ending."""
+        self._has_refused_step |= is_declared or self._is_called_to_clean_up()
 
     def _is_called_to_clean_up(self) -> bool:
         step = self._run.steps.current
         if step is not None and step.is_after_stop:
             return not step.is_abandoned
-        # Before the stop, a CancelledError comes from a timeout in the handler.
-        stops = (asyncio.CancelledError, Suspended) if self._run.is_stopped else (Suspended,)
-        if any(isinstance(cause, stops) for cause in causes(sys.exception())):
+        if sys.exception() is not None:
             return True
-        task = running_task()
-        is_new_branch = task is not None and task not in self._earlier_branches
-        return CallSites(self._run.main_task if is_new_branch else None).clean_up()
+        main_thread = self._run.main_thread
+        if main_thread is not None and main_thread is not threading.current_thread():
+            return bool(outer_errors.around_thread(main_thread).errors)
+        # Being awaited by a clean-up is not enough, or a branch would go on with its work.
+        return bool(outer_errors.inherited_by(running_task() or threading.current_thread()))
 
     # -- on the event loop -----------------------------------------------------------------------
+
+    def holds_back_cancel(self, step: StepCall) -> bool:
+        """Returns whether a step goes on, whose caller has just got a CancelledError."""
+        task = running_task()
+        if task is None or step not in self._spared_steps or not self.is_open:
+            return False
+        self._spared_tasks.add(task)
+        return True
+
+    def _pass_on_cancel(self) -> None:
+        """Cancels the callers of spared steps again, unless further clean-up steps follow."""
+        if any(step.is_after_stop and not step.is_abandoned for step in self._unfinished_steps):
+            return
+        for task in self._spared_tasks:
+            if self._is_branch(task) or current_watch().is_handler_running:
+                task.uncancel()  # it is the same request
+                task.cancel()
+        self._spared_tasks.clear()
+
+    def note_end(self, step: StepCall, outcome: Entry | BaseException) -> None:
+        """Notes how a step has ended. It stays unfinished if the end of the run has caused that."""
+        if step.is_after_stop and step not in self._spared_steps:
+            is_stopped = not self.is_open
+        else:
+            is_stopped = self._run.is_stopped
+        # Otherwise the handler has cancelled the step, as with a timeout around it.
+        is_ending = is_stopped or step.scope.is_closed
+        if not (is_ending and isinstance(outcome, asyncio.CancelledError | Suspended)):
+            self._unfinished_steps.discard(step)
+        if self._spared_tasks and not isinstance(outcome, GeneratorExit):
+            asyncio.get_running_loop().call_later(_POLL_S, self._pass_on_cancel)
 
     async def before_start(self, call: DurableCall) -> None:
         """Prepares for a call that has no outcome. In a clean-up run, this may be the cancel."""
@@ -167,15 +222,19 @@ class RunCancellation:
             await self._cancel_at(call)
 
     async def _begin_clean_up(self) -> None:
-        run = self._run
-        task = running_task()
-        if task is not None and run.main_task is not None and task is not run.main_task:
-            self._cleaning_branches.add(task)
+        self._cleaning_branches.update(filter(self._is_branch, [running_task()]))
+        self._note_stop()
+        await self._run.writer.flush()
+
+    def _is_branch(self, task: object) -> TypeGuard[asyncio.Task[Any]]:
+        main_task = self._run.main_task
+        return task is not None and main_task is not None and task is not main_task
+
+    def _note_stop(self) -> None:
         if self.deadline is None:
             self.start_clock()
-            if not run.history.stopped_at:
-                run.writer.add(Entry(STOPPED))
-        await run.writer.flush()
+            if not self._run.history.stopped_at:
+                self._run.writer.add(Entry(STOPPED))
 
     async def _wait_for_threads(self, call: DurableCall) -> None:
         """Lets interrupted steps return, or a booking could be made after it was released."""
@@ -208,3 +267,11 @@ class RunCancellation:
         # That cancels the handler's asyncio task, which must arrive here and not in the clean-up.
         await order.settle()
         raise asyncio.CancelledError
+
+
+def _calls_inside(step: Any) -> Iterator[DurableCall]:
+    """Yields the open calls inside a step, at any depth."""
+    if step.kind == STEP and step.has_inner_calls:
+        for call in step.inner_scope.open_calls:
+            yield call
+            yield from _calls_inside(call)

@@ -9,8 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from contextvars import ContextVar
+from typing import Any, Final
 
 from coordq.errors import InvalidInput
+
+current_step: Final[ContextVar[Any]] = ContextVar("coordq_step", default=None)
+"""The `StepCall` inside which the caller runs, or None."""
 
 
 class Occurrences:

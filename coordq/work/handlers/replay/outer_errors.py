@@ -1,8 +1,9 @@
 """Finds the errors that are being handled by the code which awaits a branch.
 
 In `finally: await asyncio.gather(close(a), close(b))`, the steps inside `close` clean up after an
-error. But they run in asyncio tasks of their own, where `sys.exception()` is None. Like
-`activity.py`, this module has to read a few private attributes.
+error. But they run in asyncio tasks of their own, where `sys.exception()` is None. A branch has
+the errors during which it was started, and those of whoever awaits it. To find the latter, this
+module has to read a few private attributes.
 """
 
 # ruff: noqa: SLF001
@@ -21,6 +22,7 @@ from types import FunctionType
 from typing import Any
 
 from coordq.work.handlers.replay.activity import stack_of
+from coordq.work.handlers.replay.loop_watch import InheritedError, current_watch
 
 
 @dataclass(slots=True)
@@ -34,7 +36,34 @@ class OuterErrors:
     """The one of the errors that is being handled there."""
 
 
+def inherited_by(branch: object) -> list[InheritedError]:
+    """Returns the errors during which a branch was started, and which are still being handled."""
+    return [
+        inherited
+        for inherited in current_watch().inherited.get(branch, ())
+        # A cancelled task often leaves its clean-up to a shielded branch, and ends before it.
+        if isinstance(inherited.error, asyncio.CancelledError)
+        or inherited.error in _handled_by(inherited.handled_by)
+    ]
+
+
+def inside_step(branch: object) -> OuterErrors:
+    """Returns what is being handled around a branch that a step has started."""
+    return OuterErrors([inherited.error for inherited in inherited_by(branch)])
+
+
 def around_task(branch: object, main_task: object) -> OuterErrors:
+    """Returns what is being handled around a branch of an async handler."""
+    outer = _of_waiters(branch, main_task)
+    for error, task in inherited_by(branch):
+        outer.errors.append(error)
+        if task is main_task:
+            outer.reaches_handler = True
+            outer.of_handler = outer.of_handler or error
+    return outer
+
+
+def _of_waiters(branch: object, main_task: object) -> OuterErrors:
     """Follows the futures from a branch up to the handler."""
     outer = OuterErrors()
     seen = {branch}
@@ -45,12 +74,11 @@ def around_task(branch: object, main_task: object) -> OuterErrors:
                 outer.errors.append(waiter)
             elif isinstance(waiter, asyncio.Future) and waiter not in seen:
                 seen.add(waiter)
-                error = _handled_by(waiter) if isinstance(waiter, asyncio.Task) else None
-                if error is not None:
-                    outer.errors.append(error)
+                errors = _handled_by(waiter) if isinstance(waiter, asyncio.Task) else []
+                outer.errors += errors[-1:]
                 if waiter is main_task:
                     outer.reaches_handler = True
-                    outer.of_handler = error
+                    outer.of_handler = errors[-1] if errors else None
                 else:
                     pending.append(waiter)
     return outer
@@ -86,12 +114,8 @@ def _waiters_of(future: object) -> Iterator[object]:
             yield owner
 
 
-def _handled_by(task: asyncio.Task[Any]) -> BaseException | None:
-    """Returns what `sys.exception()` would return in a task that does not run now."""
-    error = None
-    for coroutine, _ in stack_of(task):
-        # A coroutine lists the error that it handles last, after the object that it awaits.
-        last = gc.get_referents(coroutine)[-1]
-        if isinstance(last, BaseException):
-            error = last
-    return error
+def _handled_by(task: asyncio.Task[Any]) -> list[BaseException]:
+    """Returns the errors that a task handles while it does not run, the innermost last."""
+    # A coroutine lists the error that it handles last, after the object that it awaits.
+    last_values = [gc.get_referents(coroutine)[-1] for coroutine, _ in stack_of(task)]
+    return [value for value in last_values if isinstance(value, BaseException)]

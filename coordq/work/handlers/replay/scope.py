@@ -63,7 +63,9 @@ class DurableCall:
 
     def _find_outer_errors(self) -> outer_errors.OuterErrors:
         run = self.scope.run
-        if self.scope.step_id or self.caller in (run.main_task, run.main_thread):
+        if self.scope.step_id:
+            return outer_errors.inside_step(self.caller)
+        if self.caller in (run.main_task, run.main_thread):
             return outer_errors.OuterErrors()
         if run.main_thread is not None:
             return outer_errors.around_thread(run.main_thread)

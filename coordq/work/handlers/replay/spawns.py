@@ -58,6 +58,8 @@ class Spawns:
         scope.open(call)
         try:
             is_unconfirmed = call.name in self._run.history.unconfirmed_spawns
+            # Redis refuses the spawns of a cancelled task, which would cut its replay short.
+            is_unconfirmed &= not self._run.cancellation.earlier_reason
             confirm = partial(self._confirm, child) if is_unconfirmed else None
             entry = await scope.replay(call, confirm)
             if entry is None:

@@ -30,6 +30,7 @@ class StepOptions(NamedTuple):
     retry_on: tuple[type[BaseException], ...] = (BaseException,)
     no_retry_on: tuple[type[Exception], ...] = ()
     timeout_s: float | None = None
+    cleanup: bool = False
 
     def retry_delay(self, attempt: int, error: Exception) -> float | None:
         """Returns the seconds until the attempt after a failed one, or None if there is none."""
@@ -105,10 +106,11 @@ class StepCaller(Generic[ClientT]):
         retry_on: ErrorClasses | None = None,
         no_retry_on: ErrorClasses | None = None,
         timeout: Duration | None = None,
+        cleanup: bool | None = None,
     ) -> StepCaller[ClientT]:
         """Returns a `step` with other options: `ctx.step.options(max_attempts=1)("card", charge)`.
 
-        All options but `timeout` default to those of the task.
+        All options but `timeout` and `cleanup` default to those of the task.
 
         Args:
             max_attempts: How often the function is called before the handler gets its error. The
@@ -116,9 +118,11 @@ class StepCaller(Generic[ClientT]):
             backoff: The delays between the attempts.
             retry_on: Only these exceptions are retried. With `()`, only `coordq.Retry` is.
             no_retry_on: These exceptions reach the handler at once.
-            timeout: The time after which an attempt fails with TimeoutError. A
-                plain function then runs in another thread. That cannot be interrupted, so the
-                function should check `ctx.cancelled`.
+            timeout: The time after which an attempt fails with TimeoutError, counted from the start
+                of the function. A plain function then runs in another thread. That cannot be
+                interrupted, so the function should check `ctx.cancelled`.
+            cleanup: Whether the step cleans up. A cancel does not interrupt such a step, and it
+                may start after a cancel, or when a budget is used up. Use it in `finally` blocks.
 
         Raises:
             InvalidOption: A value is not valid.
@@ -134,6 +138,8 @@ class StepCaller(Generic[ClientT]):
             changes["no_retry_on"] = _check_error_classes("no_retry_on", no_retry_on)
         if timeout is not None:
             changes["timeout_s"] = to_seconds("timeout", timeout) or None
+        if cleanup is not None:
+            changes["cleanup"] = bool(cleanup)
         return StepCaller(self._run_step, self._options._replace(**changes))
 
 

@@ -8,18 +8,18 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from coordq.base import clock
+from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
 from coordq.base.signatures import read_signature
 from coordq.errors import BudgetExceeded, CoordqError
-from coordq.work.handlers.replay.call_sites import CallSites
 from coordq.work.handlers.replay.final_errors import is_final, mark_final
-from coordq.work.handlers.replay.identity import Occurrences
+from coordq.work.handlers.replay.identity import Occurrences, current_step
 from coordq.work.handlers.replay.scope import DurableCall, Scope
 from coordq.work.handlers.replay.step_results import dump_result, load_result
 from coordq.work.handlers.replay.stored_exceptions import dump_exception, load_exception
@@ -30,7 +30,6 @@ from coordq.work.tasks.control_exceptions import (
     RateLimited,
     Snooze,
     StepRetry,
-    Suspended,
 )
 from coordq.work.tasks.journal.model import FAILED, RETRYING, STEP, SUCCEEDED, Entry
 from coordq.work.tasks.stored_error import error_body, own_frames
@@ -38,8 +37,6 @@ from coordq.work.tasks.stored_error import error_body, own_frames
 if TYPE_CHECKING:
     from coordq.work.handlers.replay.run import DurableRun
     from coordq.work.handlers.replay.step_options import StepOptions
-
-_current: Final[ContextVar[StepCall | None]] = ContextVar("coordq_step", default=None)
 
 
 class StepCall(DurableCall):
@@ -68,22 +65,21 @@ class StepCall(DurableCall):
         """Its id, or that of the failed step which it repeats."""
         self.attempt = 0
         """From 1, once it has started."""
+        self.task: object = None
+        """The asyncio task that awaits it."""
         self.began_at = 0.0
         self.cost = 0.0
         self.is_over_budget = False
         self.is_abandoned = False
         """Whether it has ended without a result. A thread that still runs it has to stop."""
-        may_be_refused = run.claim.spec.budget_owners(run.claim.id)
-        is_new = self.name not in run.history.outcomes
-        self._sites = CallSites(run.main_task) if may_be_refused and is_new else None
 
     def cleans_up(self) -> bool:
-        """Returns whether it, or a step around it, is in an `except` or `finally` block."""
-        if self.handling is not None or self.is_after_stop:
+        """Returns whether it, or a step around it, says so or is called while handling an error."""
+        if self.options.cleanup or self.is_after_stop:
             return True
-        if self.parent is not None and self.parent.cleans_up():
+        if self.handling is not None or self.outer.errors:
             return True
-        return self._sites is not None and self._sites.clean_up()
+        return self.parent is not None and self.parent.cleans_up()
 
     @property
     def effect_id(self) -> str:
@@ -142,7 +138,7 @@ class Steps:
     @property
     def current(self) -> StepCall | None:
         """The step inside which the caller runs."""
-        step = _current.get()
+        step: StepCall | None = current_step.get()
         if step is None or step.scope.run is not self._run:
             return None
         return step if step in step.scope.running or step.is_abandoned else None
@@ -158,39 +154,13 @@ class Steps:
 
     async def run(self, step: StepCall) -> Any:
         """Returns the result of a step of an async handler, or raises its error."""
-        try:
-            return await self._run_async(step)
-        except (asyncio.CancelledError, Suspended):
-            self._note_interruption(step)
-            raise
-
-    def run_blocking(self, step: StepCall) -> Any:
-        """Returns the result of a step of a sync handler, or raises its error."""
-        try:
-            return self._run_in_this_thread(step)
-        except (asyncio.CancelledError, Suspended):
-            self._note_interruption(step)
-            raise
-
-    def _note_interruption(self, step: StepCall) -> None:
-        """Notes if the end of the run has kept a clean-up step from finishing."""
-        run = self._run
-        if step.is_after_stop:
-            # Otherwise the handler has cancelled the step, as with a timeout around it.
-            is_left = step.scope.is_closed or not run.cancellation.is_open
-        else:
-            is_left = (run.is_stopped or step.scope.is_closed) and CallSites().clean_up()
-        if is_left:
-            run.cancellation.has_steps_left = True
-
-    async def _run_async(self, step: StepCall) -> Any:
         outcome = await self._begin(step)
         if outcome is not None:
             return self._replay(step, outcome)
         result: bytes | BaseException
         try:
-            with set_temporarily(_current, step):
-                value = await self._call_with_timeout(step)
+            with set_temporarily(current_step, step):
+                value = await self._call_to_its_end(step)
             result = dump_result(step, value)
         except GeneratorExit:
             raise
@@ -198,14 +168,15 @@ class Steps:
             result = error
         return _unwrap(step, await self._end(step, result), result)
 
-    def _run_in_this_thread(self, step: StepCall) -> Any:
+    def run_blocking(self, step: StepCall) -> Any:
+        """Returns the result of a step of a sync handler, or raises its error."""
         on_loop = self._run.backend.run_blocking
         outcome = on_loop(self._begin(step))
         if outcome is not None:
             return self._replay(step, outcome)
         result: bytes | BaseException
         try:
-            with set_temporarily(_current, step):
+            with set_temporarily(current_step, step):
                 if step.options.timeout_s is None:
                     value = step.function()
                 else:
@@ -254,6 +225,7 @@ class Steps:
         if step.scope.is_closed:
             raise await step.scope.unwind()
         step.scope.running.add(step)
+        step.task = asyncio.current_task()
         step.attempt = max(run.history.retries.get(step.name, [0])) + 1
         step.began_at = clock.monotonic()
 
@@ -268,25 +240,47 @@ class Steps:
 
     # -- the function ----------------------------------------------------------------------------
 
+    async def _call_to_its_end(self, step: StepCall) -> Any:
+        """Calls the function, and keeps the cancel of the task from a step with `cleanup`."""
+        if not step.options.cleanup or step.is_after_stop:
+            return await self._call_with_timeout(step)
+        call = BackgroundTasks.start_awaited(self._call_with_timeout(step))
+        try:
+            await asyncio.wait([call])
+        except asyncio.CancelledError:
+            if not self._run.cancellation.holds_back_cancel(step):
+                await cancel_and_wait(call)
+                raise
+        return await call
+
     async def _call_with_timeout(self, step: StepCall) -> Any:
         timeout_s = step.options.timeout_s
         if timeout_s is None:
-            return await self._call(step)
+            return await self._call(step, on_start=lambda: None)
+        loop = asyncio.get_running_loop()
+        timeout = asyncio.timeout(None)  # the wait for a free thread does not count
+
+        def start_timeout() -> None:
+            with suppress(RuntimeError):  # the step has ended meanwhile
+                timeout.reschedule(loop.time() + timeout_s)
+
         try:
-            async with asyncio.timeout(timeout_s) as timeout:
-                return await self._call(step)
+            async with timeout:
+                return await self._call(step, partial(loop.call_soon_threadsafe, start_timeout))
         except TimeoutError as error:
             if timeout.expired():
                 error.args = (f"Step {step.key!r} ran longer than its timeout of {timeout_s:g} s.",)
             raise
 
-    async def _call(self, step: StepCall) -> Any:
+    async def _call(self, step: StepCall, on_start: Callable[[], object]) -> Any:
         if inspect.iscoroutinefunction(step.function):
+            on_start()
             return await step.function()
-        value = await self._run.backend.run_in_thread(self._call_in_thread, step)
+        value = await self._run.backend.run_in_thread(self._call_in_thread, step, on_start)
         return await value if inspect.isawaitable(value) else value
 
-    def _call_in_thread(self, step: StepCall) -> Any:
+    def _call_in_thread(self, step: StepCall, on_start: Callable[[], object]) -> Any:
+        on_start()
         self.in_threads.add(step)
         try:
             return step.function()
@@ -379,6 +373,7 @@ class Steps:
         return retry
 
     def _close(self, step: StepCall, outcome: Entry | BaseException) -> None:
+        self._run.cancellation.note_end(step, outcome)
         if isinstance(outcome, Entry):
             step.scope.close(step)
             self._run.output.earlier_emitters.discard(step.id)  # each new step searches them

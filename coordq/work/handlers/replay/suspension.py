@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import threading
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from coordq.base import clock
+from coordq.base.wording import join_names
 from coordq.errors import InvalidInput
 from coordq.work.handlers.replay import activity
 from coordq.work.handlers.replay.activity import Activity
@@ -22,6 +24,8 @@ if TYPE_CHECKING:
 
 BUSY_MAX_S: Final = 2.0
 """How long work outside steps may hold up a wait. It may be a loop that never ends."""
+TIMER_MAX_S: Final = 10.0
+"""How long a timer may hold up a wait, if nothing shows whether it would end that wait."""
 POLL_S: Final = 0.05
 RACE_CHECK_S: Final = 1.0
 """How often a wait looks whether it races against one of the running steps."""
@@ -42,13 +46,16 @@ _TIMER: Final = (
     "suspended. Pass timeout= to the wait, or use ctx.wait_first(..., timeout=...)"
 )
 _RACE: Final = (
-    "races against a step, a thread or other work, but a task begins to wait only when its work is "
+    "races against a timer, a step or other work, but a task begins to wait only when its work is "
     "done. Use ctx.wait_first, with timeout= for a time, and with ctx.spawn and tasks= for work"
 )
 _IN_BACKGROUND: Final = (
     "runs in the background, where it cannot end while the handler is busy outside steps. Await "
     "the wait, move the other work into a step, or use ctx.wait_first"
 )
+_NAMES_MAX: Final = 3
+
+_log: Final = logging.getLogger("coordq.worker")
 
 
 class Suspension:
@@ -62,6 +69,9 @@ class Suspension:
         """One wait decides for all. If the handler cancels it, the next one takes over."""
         self._first_step_at: float | None = None
         self._steps_beside_waits = 0
+        self._timers_fired_at: float | None = None
+        self._interrupted = ""
+        """The work outside steps over which the run is suspended."""
 
     async def before_step(self, step: DurableCall) -> None:
         """Ends the run for a moment if steps have kept its waits from Redis for too long.
@@ -79,7 +89,7 @@ class Suspension:
         self._steps_beside_waits = 0
         handler = await self._activity(next(iter(self._blocked)))
         # A timeout around the steps would begin anew in each run, and so never fire.
-        if self._blocked and not handler.has_timer:
+        if self._blocked and not handler.has_timer and not handler.races_timer:
             number = run.writer.last_number
             moment = Suspended("time", "look", timeout=0, subject="look", occurrence=number)
             raise await step.scope.end_with(self._wait_for_all(moment))
@@ -108,13 +118,13 @@ class Suspension:
                     problem = _AFTER_CONTINUE
                 if problem:
                     return self._refuse(call, problem)
-                return await scope.end_with(self._wait_for_all())
+                return await scope.end_with(self._report_interruption(self._wait_for_all()))
         finally:
             del self._blocked[call]
             if scope.is_closed and call.is_in_branch and isinstance(call.task, asyncio.Task):
                 call.task.add_done_callback(_retrieve_exception)
 
-    async def _until_idle(self, call: WaitCall) -> str:  # noqa: C901 - one case for each reason
+    async def _until_idle(self, call: WaitCall) -> str:  # noqa: C901, PLR0911 - one case for each reason
         """Returns "" as soon as the run may end, or else why its waits are refused."""
         scope = call.scope
         busy_since = clock.monotonic()
@@ -138,14 +148,45 @@ class Suspension:
                 last_received = scope.last_received
                 busy_since = clock.monotonic()
             is_overdue = clock.monotonic() - busy_since > BUSY_MAX_S
-            if not handler.is_busy or (is_overdue and handler.awaits_wait):
-                # If the way to the wait is unknown, any timer may be meant for it.
-                may_be_timed = handler.has_timer and not handler.awaits_wait
-                return _TIMER if handler.has_timer_around_wait or may_be_timed else ""
-            if is_overdue and not all(map(self._run.waits.was_overtaken, self._blocked)):
+            is_idle = not handler.is_busy or (is_overdue and handler.awaits_wait)
+            # If the way to the wait is unknown, any timer may be meant for it.
+            may_be_timed = handler.has_timer and not handler.awaits_wait
+            if is_idle and (handler.has_timer_around_wait or may_be_timed):
+                return _TIMER
+            if handler.races_timer:
+                if is_overdue:  # a shorter sleep may be a part of a branch's work
+                    return _RACE
+            elif is_idle:
+                if self._have_timers_fired(handler):
+                    names = sorted(set(handler.other_work)) or ["its handler"] * handler.is_busy
+                    self._interrupted = join_names(names, _NAMES_MAX)
+                    return ""
+            elif is_overdue and not all(map(self._run.waits.was_overtaken, self._blocked)):
                 return _IN_BACKGROUND
             await asyncio.sleep(POLL_S)
         return ""
+
+    def _have_timers_fired(self, handler: Activity) -> bool:
+        """Returns False until the timers that are due soon have fired, since one may end a wait."""
+        now = asyncio.get_running_loop().time()
+        if self._timers_fired_at is None:  # once, or a heartbeat would hold up the waits for ever
+            soon = [due for due in handler.timers if due < now + TIMER_MAX_S]
+            if not soon:
+                return True
+            self._timers_fired_at = max(soon) + POLL_S
+        return now >= self._timers_fired_at
+
+    def _report_interruption(self, wait: Suspended) -> Suspended:
+        wait.interrupted = self._interrupted
+        if self._interrupted:
+            _log.warning(
+                "task %s is suspended, which interrupts work outside steps: %s. That work cannot "
+                "end the wait %r. Move it into a step, or give the wait a timeout",
+                self._run.claim.id,
+                self._interrupted,
+                wait.key,
+            )
+        return wait
 
     async def _wait_for_steps(self) -> None:
         scope = self._run.scope
@@ -173,7 +214,7 @@ class Suspension:
             if run.main_thread is None or run.main_thread in callers:
                 return Activity(awaits_wait=True)
             await asyncio.sleep(POLL_S)  # for the other threads of a pool to come to their waits
-            return activity.of_thread(run.main_thread)
+            return activity.of_thread(run.main_thread, len(call.scope.open_calls))
         waiting = {
             getattr(other, "task", None) for other in call.scope.open_calls if other.kind == WAIT
         }

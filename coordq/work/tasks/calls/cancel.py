@@ -26,7 +26,13 @@ class Cancellation:
         return not self.state.ended
 
 
-def cancel_task(task_id: str, *, reason: str = "cancelled by request") -> Call[Cancellation]:
+def cancel_task(
+    task_id: str,
+    *,
+    reason: str = "cancelled by request",
+    state: TaskState | None = None,
+    force: bool = False,
+) -> Call[Cancellation]:
     """Cancels a waiting task, or asks its worker to stop it. The reply raises TaskNotFound."""
 
     def read(reply: Any) -> Cancellation:
@@ -42,21 +48,21 @@ def cancel_task(task_id: str, *, reason: str = "cancelled by request") -> Call[C
             case _:
                 raise task_not_found(task_id)
 
-    return Call("tasks/cancel_task", shard_of(task_id), (task_id, reason[:200], ""), read)
+    args = (task_id, reason[:200], state.letter if state else "", "1" if force else "")
+    return Call("tasks/cancel_task", shard_of(task_id), args, read)
 
 
 def cancel_first_page(
-    task_id: str, *, reason: str, state: TaskState | None = None
+    task_id: str, *, reason: str, state: TaskState | None = None, force: bool = False
 ) -> Call[tuple[Cancellation, bool]]:
     """Cancels a task, and also replies whether descendants are left for `promote_due`.
 
     If `state` is given, an unfinished task in another state counts as not found.
     """
-    call = cancel_task(task_id, reason=reason)
-    args = (*call.args[:-1], state.letter) if state else call.args
+    call = cancel_task(task_id, reason=reason, state=state, force=force)
 
     def read(reply: Any) -> tuple[Cancellation, bool]:
         has_more_descendants = reply[-1] == b"more"
         return call.read(reply), has_more_descendants
 
-    return Call(call.script, call.shard, args, read)
+    return Call(call.script, call.shard, call.args, read)

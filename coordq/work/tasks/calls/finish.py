@@ -67,7 +67,7 @@ class TaskOutcome:
     is_of_step: bool = False
     """For retry: whether a step has failed, which uses none of the task's attempts."""
     has_clean_up: bool | None = None
-    """Whether the handler has clean-up steps left; None: as after its previous run."""
+    """Whether the handler has clean-up steps left; None: it may, if it has stored steps."""
 
 
 def with_filled_limits(claim: Claim) -> TaskOutcome:

@@ -87,6 +87,8 @@ class TaskDetails:
     """Whether a worker has had it, so that no agent outside workers gets it."""
     place: OrderedPlace | None = None
     """Only for an unfinished task with an ordered key."""
+    cleans_up: bool = False
+    """Whether it has to stop, and runs again only for its clean-up steps."""
 
 
 def check_task_id(task_id: object) -> str:
@@ -138,6 +140,7 @@ def get_task(task_id: Id) -> Call[TaskDetails]:
             put_back_reason=put_back_reason.decode(errors="replace"),
             is_begun=FLAG.BEGUN_BY_WORKER in flags,
             place=read_ordered_place(place),
+            cleans_up=FLAG.CLEANS_UP in flags,
         )
 
     return Call("tasks/get_task", shard_of(task_id), (task_id,), read)

@@ -19,7 +19,7 @@ EVENTS = {
     "succeeded": "A task returned its result.",
     "failed": "A task became a dead letter. The detail is the reason.",
     "cancelled": "A task ended as cancelled.",
-    "cancelling": "A task that runs, or has clean-up steps, was asked to stop.",
+    "cancelling": "A task that runs, or may have to clean up, was asked to stop.",
     "continued": "A task continued as new, and is ready with other arguments.",
     "retrying": "An attempt failed. The detail is the delay in milliseconds.",
     "snoozed": "A task postponed itself. The detail is the delay in milliseconds.",

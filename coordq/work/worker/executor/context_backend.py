@@ -43,6 +43,7 @@ from coordq.work.handlers.spawn import announce_spawn, as_spawn, keep_tasks, spa
 from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.tasks import operations
 from coordq.work.tasks.blobs import api as blobs
+from coordq.work.tasks.builtin_names import DJANGO_TASK
 from coordq.work.tasks.calls import task_data
 from coordq.work.tasks.calls.enqueue import EnqueueResult, MakeCall, TaskRequest, enqueue
 from coordq.work.tasks.calls.queries import by_shard
@@ -289,6 +290,14 @@ class ContextBackend:
     def cancel_branches(self, claim: Any, /) -> None:
         """Cancels what a suspended handler still awaits beside the caller."""
         self._stop(claim.key, SUSPENDED)
+
+    async def has_steps(self, claim: Any, /) -> bool:
+        """Returns whether the task has stored steps, by the rule of tasks/lib/clean_up_run.lua."""
+        if claim.handler_name == DJANGO_TASK:
+            return False
+        shard = shard_of(claim.id)
+        key = keys.journal(keys.root(self._engine.namespace, shard), claim.id)
+        return bool(await _outlast_outage(self._engine.execute, shard, "HEXISTS", key, "has_steps"))
 
     async def find_missing(self, ids: Sequence[str], /) -> list[str]:
         """Returns those of the ids for which there is no task."""

@@ -198,8 +198,6 @@ class Execution:
     def _tell_handler(self, reason: str, *, is_first_stop: bool) -> None:
         # First, because the thread of a sync handler may see `ctx.cancelled` at once.
         if cancellation := self.cancellation:
-            if is_first_stop:
-                cancellation.note_interrupted_steps()
             if reason in GIVEN_BACK:
                 cancellation.forbid()
             elif is_first_stop and self._ends_task(reason):

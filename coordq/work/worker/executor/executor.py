@@ -39,6 +39,7 @@ from coordq.work.handlers.context import (
     no_client,
 )
 from coordq.work.handlers.replay.clean_up import CLEAN_UP_S
+from coordq.work.handlers.replay.loop_watch import LoopWatch
 from coordq.work.process import logs, trace_export
 from coordq.work.process.logs import TASK_LOGGER, claim_fields
 from coordq.work.tasks import ambiguous_values
@@ -333,8 +334,8 @@ class Executor:
             outcome.units = ctx.spent
             # The outcome of an isolated handler has the last write of its process.
             outcome.last_write = run_control.last_write(ctx) or outcome.last_write
-            if run.handler.isolation == "none":
-                outcome.has_clean_up = run_control.has_clean_up(ctx)
+            if outcome.has_clean_up is None and run_control.has_steps_left(ctx):
+                outcome.has_clean_up = True
 
     async def refuse(self, claim: Claim, error: CoordqError) -> TaskOutcome:
         """Fails a claim whose arguments cannot be loaded, or whose result cannot be stored."""
@@ -387,7 +388,8 @@ class Executor:
         try:
             if mode.wants_context:
                 ctx = self._context(run)
-                value = await handler.call(ctx, **arguments)
+                with LoopWatch():
+                    value = await handler.call(ctx, **arguments)
                 await run_control.check_all_awaited(ctx)
             else:
                 value = await handler.call(**arguments)
@@ -586,10 +588,36 @@ class Executor:
                 outcome = outcomes.failed(run.claim, cause, "deadline")
             case reason:
                 why = "cancelled while it ran" if reason == stop_reasons.CANCELLED else reason
+                if run.cancellation is not None and run.cancellation.is_overdue:
+                    why += "; it has not cleaned up in time"
                 outcome = outcomes.cancelled(run.claim, why)
-        if run.is_newly_stopped and run.ctx is not None and run_control.has_clean_up(run.ctx):
+        if run.must_stop and run.reason not in {stop_reasons.TIMEOUT, stop_reasons.SUSPENDED}:
+            outcome.has_clean_up = await self._has_clean_up_left(run)
+        if run.is_newly_stopped and outcome.has_clean_up:
             return outcome  # the hooks are called after its clean-up run
         return await self._call_end_hooks(run, outcome, cause)
+
+    async def _has_clean_up_left(self, run: Execution) -> bool | None:
+        """Returns whether a stopped run may have left clean-up steps, or None if it has none."""
+        backend = self._context_backend
+        if backend is None or run.handler.handles_messages:
+            return None
+        cancellation = run.cancellation
+        if cancellation is None:  # it was stopped before it got its context
+            return await backend.has_steps(run.claim) if run.claim.has_journal else None
+        if cancellation.is_overdue:
+            return not run.is_newly_stopped  # it gets no more time, but its error has to say so
+        if cancellation.has_steps_left():
+            return True
+        is_in_thread = not run.handler.is_async and bool(self.threads.calls.get(run.claim.key))
+        # Otherwise it was given up, or its process was killed, or it has not come to its `try`.
+        has_unwound = (
+            run.is_current
+            and not is_in_thread
+            and run.handler.isolation == "none"
+            and not cancellation.is_replaying()
+        )
+        return not has_unwound and await backend.has_steps(run.claim)
 
     async def _suspended(self, run: Execution, error: BaseException | None) -> TaskOutcome:
         """Returns the outcome of a run that has to wait, whatever the handler did about it.
@@ -600,9 +628,6 @@ class Executor:
         wait = run.suspension
         assert wait is not None
         assert run.ctx is not None
-        run_control.note_exit(run.ctx, wait)
-        if error is not None and error is not wait:
-            run_control.note_exit(run.ctx, error)
         run.mark_ended()
         if isinstance(wait, WaitRefused):
             outcome = self._error_outcome(run, wait.error, "exception")

@@ -13,6 +13,7 @@ from coordq.base.durations import format_duration
 from coordq.work.handlers import run_control
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.injection import DependencyContainer
+from coordq.work.handlers.replay.loop_watch import LoopWatch
 from coordq.work.tasks.control_exceptions import ContinuedAsNew, ControlException
 from coordq.work.worker.executor.execution import Execution
 from coordq.work.worker.executor.run_threads import RunThreads
@@ -145,7 +146,8 @@ class MiddlewareChain:
         positional = (ctx,) if handler.signature.shape.wants_context else ()
         try:
             if handler.is_async:
-                return await handler.call(*positional, **arguments)
+                with LoopWatch():
+                    return await handler.call(*positional, **arguments)
             if positional:
                 value = await self._threads.call(
                     run_control.call_sync, ctx, handler.call, arguments

@@ -47,7 +47,7 @@ async def in_coroutine(ctx: coordq.Context, log: str, how: str, failures: int = 
         if how == "wait":
             await ctx.wait_signal("never")
     finally:
-        await ctx.step.options(backoff=AT_ONCE)("delete", delete, ctx, log, failures)
+        await ctx.step.options(backoff=AT_ONCE, cleanup=True)("delete", delete, ctx, log, failures)
     await ctx.step("publish", note, log, "publish")
 
 
@@ -58,7 +58,7 @@ def in_thread(ctx: coordq.SyncContext, log: str, how: str, failures: int = 0) ->
         if how == "wait":
             ctx.wait_signal("never")
     finally:
-        ctx.step.options(backoff=AT_ONCE)("delete", delete, ctx, log, failures)
+        ctx.step.options(backoff=AT_ONCE, cleanup=True)("delete", delete, ctx, log, failures)
     ctx.step("publish", note, log, "publish")
 
 
@@ -89,8 +89,8 @@ async def branches(ctx: coordq.Context, log: str, how: str) -> None:
         try:
             await ctx.step.options(backoff=LATE)(f"work {number}", work, ctx, log, how)
         finally:
-            await ctx.step(f"stop {number}", asyncio.sleep, 0.02 * number)
-            await ctx.step(f"delete {number}", note, log, "delete")
+            await ctx.step.options(cleanup=True)(f"stop {number}", asyncio.sleep, 0.02 * number)
+            await ctx.step.options(cleanup=True)(f"delete {number}", note, log, "delete")
 
     await asyncio.gather(*map(branch, range(3)))
 

@@ -175,26 +175,22 @@ def test_the_task_ends_if_no_worker_comes(client: Client, log: str) -> None:
     handle.cancel()
     assert not Audit(client.engine, dry_run=True).run().findings
     pass_time_limit(client, handle.id)
-    assert "did not finish" in reach(handle, "cancelled").error["message"]
+    assert "has not cleaned up" in reach(handle, "cancelled").error["message"]
 
 
-def test_a_task_that_has_left_its_try_is_cancelled_at_once(client: Client) -> None:
-    """Only a task with clean-up steps ahead needs a worker for its cancel."""
+def test_a_task_without_steps_is_cancelled_at_once(client: Client) -> None:
+    """It needs no worker, and is not said to have left anything behind."""
     own = coordq.Agent("own")
 
     @own.task
     async def run(ctx: coordq.Context) -> None:
-        try:
-            await ctx.sleep(0.001)
-        finally:
-            await ctx.step("delete", int)
         await ctx.wait_signal("never")
 
     with InProcessWorker(client, own):
         handle = run.enqueue(client)
-        wait_until(lambda: client.tasks.steps(handle.id))
         reach(handle, "suspended")
-    assert handle.cancel().state == "cancelled"
+    assert handle.cancel("not needed").state == "cancelled"
+    assert reach(handle, "cancelled").error["message"] == "not needed"
 
 
 def test_the_children_in_a_cancelled_flow_clean_up(client: Client, log: str) -> None:
@@ -213,16 +209,6 @@ def test_the_children_in_a_cancelled_flow_clean_up(client: Client, log: str) -> 
         handle.cancel()
         reach(handle, "cancelled")
     assert notes(log) == CLEANED
-
-
-def test_a_clean_up_step_that_the_cancel_interrupts_runs_again(client: Client, log: str) -> None:
-    """The cancel may arrive when the handler is already in its `finally` block."""
-    with InProcessWorker(client, agent):
-        handle = sandboxes.slow_delete.enqueue(client, log, wait=False)
-        wait_until(lambda: notes(log))
-        handle.cancel()
-        reach(handle, "cancelled")
-    assert notes(log) == ["delete", "delete"]
 
 
 @pytest.mark.long
@@ -251,7 +237,7 @@ def test_a_slow_clean_up_is_not_stuck(
         try:
             ctx.step("work", sandboxes.work, ctx, log, how)
         finally:
-            ctx.step("delete", time.sleep, run_threads.STUCK_AFTER_S + 0.3)
+            ctx.step.options(cleanup=True)("delete", time.sleep, run_threads.STUCK_AFTER_S + 0.3)
 
     with InProcessWorker(client, own):
         handle = start(client, "run", log, "step")
@@ -300,7 +286,9 @@ def test_clean_up_steps_run_when_the_budget_is_used_up(
             for _ in range(calls):
                 await ctx.step("ask", ctx.spend, 10)
         finally:
-            await ctx.step("clean up", lambda: ctx.step("delete", note, log, "delete"))
+            await ctx.step.options(cleanup=True)(
+                "clean up", lambda: ctx.step("delete", note, log, "delete")
+            )
 
     with InProcessWorker(client, own):
         reach(run.enqueue(client), state)
@@ -317,7 +305,7 @@ def test_a_clean_up_cannot_keep_spending(client: Client) -> None:
             ctx.step("ask", ctx.spend, 10)
         finally:
             for _ in range(5):
-                ctx.step("ask again", ctx.spend, 10)
+                ctx.step.options(cleanup=True)("ask again", ctx.spend, 10)
 
     with InProcessWorker(client, own):
         handle = run.enqueue(client)
@@ -389,7 +377,7 @@ def test_a_purged_task_says_that_it_has_not_cleaned_up(client: Client, log: str)
 
     client.queues.purge("default")
 
-    assert "its clean-up steps did not run" in handle.get().error["message"]
+    assert "it has not cleaned up" in handle.get().error["message"]
     assert reach(plain, "cancelled").error["message"] == "its queue was purged"
 
 
@@ -402,7 +390,7 @@ class Sandbox:
     async def __aenter__(self) -> None: ...
 
     async def __aexit__(self, *_: object) -> None:
-        await self.ctx.step("last", int)
+        await self.ctx.step.options(cleanup=True)("last", int)
 
 
 @asynccontextmanager

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -219,6 +220,24 @@ def test_a_timeout_ends_one_attempt(client: Client, *, is_sync: bool) -> None:
     assert "longer than its timeout of 0.02 s" in failure(handle)[2]
     (step,) = client.tasks.steps(handle.id)
     assert [error["type"] for error in step.errors] == ["TimeoutError"] * 2
+
+
+def test_a_timeout_does_not_count_the_wait_for_a_thread(client: Client) -> None:
+    """The step would fail without having been called."""
+    agent = Agent("crawler")
+    is_free = threading.Event()
+    called: list[int] = []
+
+    @agent.task
+    async def crawl(ctx: Context) -> None:
+        others = asyncio.gather(*(ctx.step(f"other {n}", is_free.wait, 60) for n in range(100)))
+        last = ctx.step.options(timeout=0.001, max_attempts=1)("last", called.append, 1)
+        asyncio.get_running_loop().call_later(0.2, is_free.set)
+        await asyncio.gather(others, last, return_exceptions=True)
+
+    with InProcessWorker(client, agent):
+        crawl.enqueue(client).result(60)
+    assert called == [1]
 
 
 def test_only_the_same_call_keeps_the_idempotency_key_of_a_failed_one(client: Client) -> None:

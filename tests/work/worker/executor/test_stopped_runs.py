@@ -124,7 +124,7 @@ async def test_a_shutdown_waits_for_the_thread_that_cleans_up(
         try:
             work(ctx, "work")
         finally:
-            ctx.step("delete", work, ctx, "delete")
+            ctx.step.options(cleanup=True)("delete", work, ctx, "delete")
 
     async with running(client, agent_of(handler)[0]) as run:
         await wait_until_async(lambda: events)
