@@ -35,6 +35,14 @@ def test_cancel_a_running_task(shell: Shell, client: Client) -> None:
     assert client.tasks.get(task_id).cancel_requested
 
 
+def test_cancel_with_force_does_not_wait(shell: Shell, client: Client) -> None:
+    """Whoever holds the task may never answer."""
+    task_id = client.tasks.enqueue("echo", {}).id
+    client.tasks.claim(task_id, me="hand")
+
+    assert shell.line("cancel", "--force", task_id) == f"{task_id}\tcancelled"
+
+
 def test_cancel_continues_after_an_unknown_id(shell: Shell, client: Client) -> None:
     """An expired task does not stop the command."""
     ids = [client.tasks.enqueue("echo", {}).id for _ in range(2)]

@@ -35,9 +35,10 @@ class EnqueueBody(RequestBody):
 
 
 class CancelBody(RequestBody):
-    """Why the task is cancelled."""
+    """Why the task is cancelled. With `force` it ends now, without its clean-up steps."""
 
     reason: str = Field("", max_length=NOTE_MAX)
+    force: bool = False
 
 
 class RejectBody(RequestBody):

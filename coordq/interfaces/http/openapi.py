@@ -166,7 +166,7 @@ def _writing_paths(caller: Caller) -> Schema:
             [_ID],
             {
                 "200": _response("The task is cancelled, or had ended before.", _TASK),
-                "202": _response("Its worker was asked to stop it.", _TASK),
+                "202": _response("A worker has yet to stop it, or to clean up.", _TASK),
             },
             model.CancelBody.model_json_schema(),
         ),

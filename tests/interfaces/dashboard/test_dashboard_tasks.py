@@ -120,6 +120,9 @@ def test_a_task_is_run_now_cancelled_and_retried(client: Client, tab: Tab) -> No
 
     expect(tab.content).to_contain_text("Its worker was asked to stop it.")
     assert handle.get().cancel_requested
+    tab.button("End now").click()
+    tab.button("Cancel without clean-up").click()
+    expect(state).to_have_text("cancelled")
 
 
 def test_any_id_is_found(client: Client, tab: Tab) -> None:

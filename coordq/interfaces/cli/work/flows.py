@@ -186,9 +186,10 @@ def flow_graph(
 @flow_command.command("cancel")
 @_id_argument
 @option("--reason TEXT", default="cancelled by request")
-def flow_cancel(cli: GlobalOptions, *, flow_id: str, reason: str) -> None:
+@option("--force", "End them now, without their clean-up steps.", is_flag=True)
+def flow_cancel(cli: GlobalOptions, *, flow_id: str, reason: str, force: bool) -> None:
     """Cancel all nodes of a flow that have not ended."""
-    _print_state(cli, cli.client.flows.cancel(flow_id, reason=reason))
+    _print_state(cli, cli.client.flows.cancel(flow_id, reason=reason, force=force))
 
 
 @flow_command.command("retry")

@@ -59,11 +59,15 @@ def _held_node(flow: FlowView) -> NodeView | None:
 def _ask_cancel(visit: Visit) -> Question:
     flow = visit.client.flows.get(visit.params["id"], nodes=False)
     text = f"The nodes that have not ended are cancelled. It has {flow.left:,} of them now."
+    if visit.params["force"]:
+        text += " They end now, without their clean-up steps."
     return Question(f"Cancel the flow {flow.name}?", text, "Cancel the flow")
 
 
 def _cancel(visit: Visit) -> str:
-    flow = visit.client.flows.cancel(visit.params["id"], reason=f"cancelled by {visit.user}")
+    reason = f"cancelled by {visit.user}"
+    force = bool(visit.params["force"])
+    flow = visit.client.flows.cancel(visit.params["id"], reason=reason, force=force)
     note = "" if flow.ended else " Its workers were asked to stop the running nodes."
     return f"Cancelled the flow {flow.name}.{note}"
 

@@ -182,13 +182,18 @@ def _task_id(visit: Visit, *, cancel: bool) -> str:
 
 
 def _ask_cancel(visit: Visit) -> Question:
+    if visit.params["force"]:
+        text = "It ends now, without its clean-up steps, and without waiting for its worker."
+        return Question(f"End the task {visit.params['id']} now?", text, "Cancel without clean-up")
     text = "It is interrupted if it runs. The tasks that it has spawned are cancelled too."
     return Question(f"Cancel the task {visit.params['id']}?", text, "Cancel the task")
 
 
 def _cancel(visit: Visit) -> str:
     done = visit.client.tasks.cancel(
-        _task_id(visit, cancel=True), reason=f"cancelled by {visit.user}"
+        _task_id(visit, cancel=True),
+        reason=f"cancelled by {visit.user}",
+        force=bool(visit.params["force"]),
     )
     if done.requested and done.worker is None:
         return "The task ends after its clean-up steps."

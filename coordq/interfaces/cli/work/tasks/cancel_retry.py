@@ -45,6 +45,7 @@ Outcome = tuple[str, dict[str, Any]]
 @state_option
 @filter_options
 @option("--reason TEXT", default="cancelled by request")
+@option("--force", "End them now, without their clean-up steps.", is_flag=True)
 @dry_run_option
 @yes_option
 def cancel_command(
@@ -52,6 +53,7 @@ def cancel_command(
     *,
     ids: tuple[str, ...],
     reason: str,
+    force: bool,
     yes: bool,
     dry_run: bool,
     **options: Any,
@@ -73,7 +75,7 @@ def cancel_command(
         ]
         total = sum(counted.count for counted in counts)
         ask(total, exact=all(counted.exact for counted in counts), yes=yes)
-        cancelled = cli.client.tasks.cancel_many(reason=reason, **filters)
+        cancelled = cli.client.tasks.cancel_many(reason=reason, force=force, **filters)
         cli.print({"cancelled": cancelled}, f"cancelled {pluralize(cancelled, 'task')}")
         return
     ask(len(set(ids)), yes=yes or len(set(ids)) == 1)
@@ -81,14 +83,14 @@ def cancel_command(
     def cancel(client: Client, task_id: str) -> Outcome:
         try:
             with explaining_missing_task(client, task_id, "cancel"):
-                result = client.tasks.cancel(task_id, reason=reason)
+                result = client.tasks.cancel(task_id, reason=reason, force=force)
         except TaskNotFound as error:
             from coordq.interfaces.rq_jobs import find_task_of_job
 
             running = find_task_of_job(client, task_id, error, cancel=True)
-            result = client.tasks.cancel(running, reason=reason)
+            result = client.tasks.cancel(running, reason=reason, force=force)
         if result.requested and result.worker is None:
-            text = "cancellation requested, it ends after its clean-up steps"
+            text = "cancellation requested, it ends after its clean-up steps, or now with --force"
         elif result.requested:
             text = f"running, cancellation requested from worker {result.worker}"
         elif result.state == "cancelled":
