@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final
 from coordq.errors import Refused
 from coordq.work.handlers.replay import activity
 from coordq.work.handlers.replay.final_errors import is_replayed
+from coordq.work.handlers.replay.loop_watch import current_watch
 from coordq.work.handlers.replay.order import OutcomeOrder, OutcomeTurn
 from coordq.work.tasks.control_exceptions import JournalMismatch
 from coordq.work.tasks.journal.model import (
@@ -202,7 +203,7 @@ class HandlerOrder(OutcomeOrder):
         if self._run.main_task is None:
             return activity.has_busy_thread(self._run.main_thread)
         waiting = {turn.task for turn in self._turns if not turn.is_over}
-        return activity.has_busy_task(self._run.claim, waiting)
+        return activity.has_busy_task(self._run.main_task, current_watch(), waiting)
 
     # -- stopping --------------------------------------------------------------------------------
 

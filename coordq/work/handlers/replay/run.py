@@ -121,7 +121,7 @@ class DurableRun:
 
     async def before_new_call(self, call: DurableCall) -> None:
         """Completes the replay. It closes the run if the code does not fit the journal."""
-        if call.is_after_stop or call.scope.is_closed:
+        if self.is_stopped or call.scope.is_closed:
             return
         if not self.order.is_caught_up:
             await self.order.catch_up(call)

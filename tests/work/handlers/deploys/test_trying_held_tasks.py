@@ -144,11 +144,14 @@ def test_a_cancel_waits_for_code_that_can_clean_up(client: Client) -> None:
     async def returns_early(ctx: Context) -> None:
         pass
 
+    async def deletes_another(ctx: Context) -> None:
+        await ctx.step.options(cleanup=True)("delete", deleted.append, "another")
+
     handle = begin(client, with_sandbox)
     handle.cancel()
 
-    assert run(client, handle, counting([])).held
-    assert run(client, handle, returns_early).held
+    for handler in (counting([]), returns_early, deletes_another):
+        assert run(client, handle, handler).held
     task = run(client, handle, with_sandbox)
     assert (task.state, task.held, deleted) == ("cancelled", False, ["box"])
 
