@@ -58,6 +58,11 @@ class DryReplay(DryRun):
             self.mismatch = problem
             self.misses_open_wait = is_of_open_wait
 
+    def note_new_proposal(self, approval: DurableCall) -> None:
+        """Notes that an approval replaces another one, unless an earlier run has asked for it."""
+        if all(wait.call != approval.name for wait in self.open_waits):
+            self.new_proposal = describe_call(approval.name)
+
     def _note_obstacle(self, obstacle: str) -> None:
         # What `finally` blocks and hooks do on the way out cannot change the path any more.
         if self.run.ended_by is None:

@@ -127,7 +127,7 @@ class DurableRun:
         """Completes the replay. It closes the run if the code does not fit the journal."""
         if self.dry_replay is not None:
             await self.dry_replay.end_at(call)
-        if call.is_after_stop or call.scope.is_closed:
+        if self.is_stopped or call.scope.is_closed:
             return
         if not self.order.is_caught_up:
             await self.order.catch_up(call)

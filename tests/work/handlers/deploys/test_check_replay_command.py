@@ -152,7 +152,7 @@ def test_problems_are_grouped_and_decide_the_exit_code(
     assert text.endswith("9 tasks in progress. Fitting: 1. Not fitting: 7. Not checked: 1.\n")
 
     for task_id in ids["refund"][1:]:
-        client.tasks.cancel(task_id)
+        client.tasks.cancel(task_id, force=True)
     chosen = ("check-replay", target, "--name", "refund", "--name", "other")
     assert shell(*chosen).exit_code == 1
     result = shell(*chosen, "--ignore-unknown")
