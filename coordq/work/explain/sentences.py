@@ -59,7 +59,7 @@ def explain_task(
     state = _explain_state(details, workers, claimants, stopped, advice)
     if task.held:
         return f"{_explain_held(details)} It is being tried again. {state}"
-    return state + _explain_put_backs(details)
+    return _explain_clean_up(details) + state + _explain_put_backs(details)
 
 
 def _explain_held(details: TaskDetails) -> str:
@@ -67,9 +67,8 @@ def _explain_held(details: TaskDetails) -> str:
     task = details.task
     release = (task.error or {}).get("release")
     code = f"release {release}" if release else "its worker"
-    subject = "Its clean-up" if details.cleans_up else "It"
     sentences = [
-        f"{subject} is held, because the code of {code} does not fit its journal.",
+        f"It is held, because the code of {code} does not fit its journal.",
         _message(task),
     ]
     if not details.cleans_up:
@@ -83,7 +82,7 @@ def _explain_held(details: TaskDetails) -> str:
         left = format_duration(max(0, details.total_left_ms))
         end = "It ends without its clean-up" if details.cleans_up else "Its total timeout passes"
         sentences.append(f"{end} in {left}.")
-    return " ".join(sentences)
+    return _explain_clean_up(details) + " ".join(sentences)
 
 
 def explain_awaited_held_task(first: TaskDetails, amount: int) -> str:
@@ -135,6 +134,17 @@ def explain_kept_key(place: OrderedPlace) -> str:
         return ""
     others = "1 task is" if place.behind == 1 else f"{place.behind} tasks are"
     return f" It keeps the ordered key {place.key!r} until it has ended, and {others} behind it."
+
+
+def _explain_clean_up(details: TaskDetails) -> str:
+    task = details.task
+    if not details.cleans_up or task.state.ended:
+        return ""
+    cause = "It was cancelled" if task.cancel_requested else "Its total timeout has passed"
+    return (
+        f"{cause}, and it ends when a worker has replayed it for its clean-up steps. "
+        f"`coordq cancel --force {task.id}` ends it without them. "
+    )
 
 
 def _explain_put_backs(details: TaskDetails) -> str:
@@ -557,7 +567,13 @@ def explain_suspended(task: Task, fields: Mapping[str, bytes], *, now_ms: int) -
         left_ms = max(0, until_ms - now_ms)
         timeout = f", and waits for another {format_duration(left_ms)} at most"
     cause = _describe_wait(task, wait)
-    return f"It is suspended and holds no slot; it has waited {duration} {cause}{timeout}."
+    sentence = f"It is suspended and holds no slot; it has waited {duration} {cause}{timeout}."
+    if work := wait.get("interrupted"):
+        sentence += (
+            f" Its suspension has interrupted work outside steps ({one_line(str(work))}), which "
+            "cannot end the wait."
+        )
+    return sentence
 
 
 def read_wait(task: Task, fields: Mapping[str, bytes]) -> dict[str, Any]:

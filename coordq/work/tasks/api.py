@@ -19,7 +19,7 @@ from coordq.base.durations import Duration
 from coordq.base.ids import Id, as_id, id_to_uuid, new_id, shard_of
 from coordq.base.names import check_is_text
 from coordq.base.number_validation import whole
-from coordq.engine import keys
+from coordq.engine import dry_run, keys
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_batcher import AsyncBatcher
 from coordq.engine.async_concurrency import per_loop
@@ -74,6 +74,7 @@ if TYPE_CHECKING:
     from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest
     from coordq.work.tasks.calls.budgets import Budget
     from coordq.work.tasks.journal.model import StepRecord
+    from coordq.work.tasks.journal.saved_journal import SavedJournal
     from coordq.work.tasks.listing.search import AsyncTaskSearch
     from coordq.work.tasks.output.model import OutputItem
     from coordq.work.tasks.output.streams import AsyncOutputStreams
@@ -133,9 +134,11 @@ class AsyncTaskHandle(Generic[R]):
         """Returns the task as it is now. Raises TaskNotFound."""
         return await self._tasks.get(self.id)
 
-    async def cancel(self, reason: str = "cancelled by request") -> Cancellation:
-        """Cancels the task, or asks its worker to stop it."""
-        return await self._tasks.cancel(self.id, reason=reason)
+    async def cancel(
+        self, reason: str = "cancelled by request", *, force: bool = False
+    ) -> Cancellation:
+        """Cancels the task, or asks its worker to stop it. `force` ends it without its clean-up."""
+        return await self._tasks.cancel(self.id, reason=reason, force=force)
 
     def __repr__(self) -> str:
         return f"AsyncTaskHandle({self.id!r})"
@@ -255,6 +258,9 @@ class AsyncTasksAPI(AsyncAPIBase):
         return results
 
     async def _enqueue(self, request: TaskRequest) -> EnqueueResult:
+        if run := dry_run.current():  # handlers may enqueue in each run, and have to get past that
+            run.skipped_tasks.add(request.id)
+            return EnqueueResult(request.id)
         try:
             if len(request.args) > PAYLOAD_MAX:
                 request = await blobs.store_args(self._engine, request)
@@ -333,6 +339,8 @@ class AsyncTasksAPI(AsyncAPIBase):
     async def _enqueue_in_batches(
         self, requests: builtins.list[TaskRequest]
     ) -> builtins.list[EnqueueResult]:
+        if dry_run.current():
+            return [await self._enqueue(request) for request in requests]
         for index, request in enumerate(requests):
             if len(request.args) > PAYLOAD_MAX:
                 requests[index] = await blobs.store_args(self._engine, request)
@@ -475,6 +483,25 @@ class AsyncTasksAPI(AsyncAPIBase):
             from coordq.work.tasks.resume.api import get_resumes
 
         return await get_resumes(self._engine, queries.check_task_id(task_id))
+
+    async def journal(self, task_id: Id, *, show_secrets: bool = False) -> SavedJournal:
+        """Returns all that a replay of a task needs, for `coordq.testing.check_replay`.
+
+        The task may be unfinished, or have ended. Values from the blob store are included.
+
+        Args:
+            show_secrets: Otherwise secret arguments are masked, also where steps have returned
+                them. Any other secret in a step's result is not.
+
+        Raises:
+            Conflict: The task kept changing its state while it was read.
+            CoordqError: Any error of `get`.
+        """
+        with features.loading:
+            from coordq.work.tasks.journal.export import export_journal
+
+        journal = await export_journal(self._engine, queries.check_task_id(task_id))
+        return journal if show_secrets else journal._masked()  # noqa: SLF001 - it is ours
 
     async def children(self, task_id: Id) -> dict[str, str]:
         """Returns the ids of the tasks that a task has spawned, by key. Raises TaskNotFound."""
@@ -629,6 +656,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         *,
         state: TaskState | str | None = None,
         reason: str = "cancelled by request",
+        force: bool = False,
         **filters: Unpack[Filters],
     ) -> int:
         """Cancels all unfinished tasks that match the filters of `list`, as `cancel` does.
@@ -647,29 +675,38 @@ class AsyncTasksAPI(AsyncAPIBase):
             for row in await search.rows():
                 with suppress(TaskNotFound, UnrecognizedData):
                     if row.id not in done:
-                        result = await self._cancel(row.id, reason, wanted.state)
+                        result = await self._cancel(row.id, reason, wanted.state, force=force)
                         if result.requested or result.state is TaskState.CANCELLED:
                             done.add(row.id)
             if len(done) == before:
                 break
         return len(done)
 
-    async def cancel(self, task_id: Id, *, reason: str = "cancelled by request") -> Cancellation:
+    async def cancel(
+        self, task_id: Id, *, reason: str = "cancelled by request", force: bool = False
+    ) -> Cancellation:
         """Cancels a waiting task, or asks the worker of a running one to stop it.
 
         What it has spawned is cancelled too, at any depth, unless it was spawned as detached.
+        A task with stored steps ends only when a worker has replayed it for its clean-up steps.
+
+        Args:
+            task_id: The task.
+            reason: Why, for its error.
+            force: End it now, without its clean-up steps, and without waiting for a running handler
+                to stop. Its children still clean up.
 
         Raises:
             TaskNotFound: There is no such task, or it has expired.
         """
         task_id = queries.check_task_id(task_id)
-        return await self._cancel(task_id, check_is_text("reason", reason))
+        return await self._cancel(task_id, check_is_text("reason", reason), force=force)
 
     async def _cancel(
-        self, task_id: str, reason: str, state: TaskState | None = None
+        self, task_id: str, reason: str, state: TaskState | None = None, *, force: bool
     ) -> Cancellation:
-        first = await self._engine.run(cancel_first_page(task_id, reason=reason, state=state))
-        cancellation, more = first
+        first_page = cancel_first_page(task_id, reason=reason, state=state, force=force)
+        cancellation, more = await self._engine.run(first_page)
         for _ in range(CANCEL_PAGES_MAX if more else 0):
             page = await self._engine.run(promote_due(shard_of(task_id)))
             if page.due_in_ms != 0:

@@ -2,13 +2,13 @@
 
 A run's timers and unfinished work end with it, and Python has no public way to list those. So this
 module reads the handler's frames, and a few private attributes of asyncio. What it finds decides
-only whether and when a task is suspended, and never an outcome.
+only whether and when a task is suspended. Where it cannot tell, `suspension.py` reports that.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextvars
+import concurrent.futures
 import gc
 import sys
 import threading
@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType, MethodType
 from typing import Any, Final
 
-from coordq.base.blocking_waits import current_claims
+from coordq.work.handlers.replay.loop_watch import ASYNC_LIBRARIES, LoopWatch, current_watch
 
 _CALLERS_OF_HANDLERS: Final = {
     "coordq.work.worker.executor.executor.Executor._outcome",
@@ -32,7 +32,8 @@ _SLEEP: Final = "asyncio.tasks.sleep"
 _SYNCHRONISATION: Final = ("asyncio.locks.", "asyncio.queues.")
 _BLOCKED_THREAD: Final = ("threading.", "queue.", "selectors.", "asyncio.")
 _IDLE_THREAD: Final = (*_BLOCKED_THREAD, "concurrent.futures.", "coordq.", "redis.")
-_ASYNC_LIBRARIES: Final = ("asyncio.", "anyio.", "async_timeout")
+_FRAMEWORKS: Final = ("pydantic_ai.", "pydantic_graph.", "langgraph.")
+"""They take their branches as these end, but wait for all of them."""
 _NESTED_MANAGERS_MAX: Final = 5
 
 
@@ -48,8 +49,16 @@ class Activity:
     has_timer_around_wait: bool = False
     races_work: bool = False
     """Whether it lets a wait race against work, which the wait could never win."""
+    sleeps: bool = False
+    """Whether it awaits a timer, and no wait or other work."""
+    races_timer: bool = False
+    """Whether a timer is about to end a wait, or to win against it."""
     function: str = ""
     """The full name of the function with which the branch began."""
+    timers: list[float] = field(default_factory=list)
+    """Of a handler: when its timers outside steps are due, by the clock of the event loop."""
+    other_work: list[str] = field(default_factory=list)
+    """Of a handler: the names of the functions outside steps that a suspension would interrupt."""
 
     def include(self, branch: Activity) -> None:
         """Adds what a branch is doing."""
@@ -58,10 +67,12 @@ class Activity:
         self.has_timer |= branch.has_timer
         self.has_timer_around_wait |= branch.has_timer_around_wait
         self.races_work |= branch.races_work
+        self.sleeps |= branch.sleeps
+        self.races_timer |= branch.races_timer
 
 
-def of_thread(thread: threading.Thread) -> Activity:
-    """Returns what a sync handler is doing while another of its threads waits."""
+def of_thread(thread: threading.Thread, waiting_count: int) -> Activity:
+    """Returns what a sync handler is doing while so many of its other threads wait."""
     innermost = sys._current_frames().get(thread.ident or 0)  # noqa: SLF001 - it is documented
     if innermost is None:
         return Activity()
@@ -77,6 +88,10 @@ def of_thread(thread: threading.Thread) -> Activity:
         activity.has_timer = call.f_locals.get("timeout") is not None
         # A thread that has lost cannot be cancelled, so its pool would wait for it forever.
         activity.races_work = call.f_locals.get("return_when") == asyncio.FIRST_COMPLETED
+        if call.f_code is concurrent.futures.as_completed.__code__:
+            # What the other threads do cannot be seen, and it may be a sleep.
+            running_count = sum(future.running() for future in call.f_locals.get("pending", ()))
+            activity.is_busy = activity.races_timer = running_count > waiting_count
     return activity
 
 
@@ -87,7 +102,7 @@ async def of_task(main_task: object, waiting: Collection[object]) -> Activity | 
         main_task: The asyncio task of the run. Middleware may have moved the handler to another.
         waiting: The asyncio tasks that are in a wait.
     """
-    search = _Search(waiting)
+    search = _Search(waiting, current_watch())
     # In a callback, because a coroutine does not show its `with` blocks while it runs.
     asyncio.get_running_loop().call_soon(search.run, main_task)
     await asyncio.sleep(0)
@@ -99,6 +114,7 @@ class _Search:
     """Follows the futures that a handler awaits."""
 
     waiting: Collection[object]
+    watch: LoopWatch
     handler: Activity | None = None
     _seen: dict[object, Activity] = field(default_factory=dict)
 
@@ -108,6 +124,32 @@ class _Search:
         is_timed = [self.visit(task).has_timer_around_wait for task in self.waiting]
         if self.handler is not None:
             self.handler.has_timer_around_wait |= any(is_timed)
+            self._add_branches(self.handler)
+            self._add_timers(self.handler)
+
+    def _add_branches(self, handler: Activity) -> None:
+        """Adds what all branches are doing, whether or not the handler awaits them."""
+        # Before Python 3.13, `next(as_completed(...))` leaves no other trace of its race.
+        races: dict[object, list[Activity]] = {}
+        for task in list(self.watch.branches):
+            branch = self.visit(task)
+            for callback, _ in getattr(task, "_callbacks", None) or ():
+                if getattr(callback, "__qualname__", "") == "as_completed.<locals>._on_completion":
+                    races.setdefault(callback, []).append(branch)
+            handler.races_timer |= branch.races_timer
+            is_at_work = (branch.is_busy or branch.sleeps) and not branch.awaits_wait
+            if is_at_work and not branch.function.startswith("coordq."):
+                handler.other_work.append(branch.function)
+        handler.races_timer |= any(map(_has_wait_and_sleep, races.values()))
+
+    def _add_timers(self, handler: Activity) -> None:
+        for due, callback, task in self.watch.pending_timers():
+            if task is None:
+                handler.timers.append(due)
+                handler.other_work.append(f"a timer for {getattr(callback, '__name__', 'a call')}")
+                handler.races_timer |= _wakes_somebody(callback)
+            elif (branch := self.visit(task)).sleeps and not branch.function.startswith("coordq."):
+                handler.timers.append(due)
 
     def visit(self, future: Any) -> Activity:
         if future in self._seen:
@@ -148,6 +190,7 @@ class _Search:
             has_timer |= self._visit_awaited(task, frames, helpers, activity)
         for member in _members_of_groups(helpers):
             activity.include(self.visit(member))
+        activity.sleeps |= has_timer and not activity.is_busy and not activity.awaits_wait
         activity.has_timer |= has_timer
         activity.has_timer_around_wait |= has_timer and activity.awaits_wait
 
@@ -176,12 +219,31 @@ class _Search:
         elif ".TaskGroup." not in names[-1]:
             awaited = [future]
 
+        activity.sleeps = names[-1] == _SLEEP
         branches = [self.visit(branch) for branch in awaited]
         for branch in branches:
             activity.include(branch)
         is_race = variables.get("return_when") == asyncio.FIRST_COMPLETED
         activity.races_work |= is_race and _is_unfair_race(branches)
+        takes_first = is_race or "todo" in variables
+        is_of_framework = any(name.startswith(_FRAMEWORKS) for name in names)
+        activity.races_timer |= (
+            takes_first and not is_of_framework and _has_wait_and_sleep(branches)
+        )
         return variables.get("timeout") is not None
+
+
+def _has_wait_and_sleep(branches: list[Activity]) -> bool:
+    has_sleep = any(branch.sleeps and not branch.awaits_wait for branch in branches)
+    return has_sleep and any(branch.awaits_wait for branch in branches)
+
+
+def _wakes_somebody(callback: object) -> bool:
+    """Returns whether the callback of a timer is a method such as `task.cancel` or `event.set`."""
+    owner = getattr(callback, "__self__", None)
+    if isinstance(owner, asyncio.Future):
+        return not owner.done()
+    return f"{type(owner).__module__}.".startswith((*_SYNCHRONISATION, "anyio."))
 
 
 def _is_unfair_race(branches: list[Activity]) -> bool:
@@ -225,7 +287,7 @@ def _helpers_of(coroutine: object, depth: int = 0) -> Iterator[Any]:
         # An open `with` block holds the method that will end it.
         owner = value.__self__ if type(value) is MethodType else value
         module = str(type(owner).__module__)
-        if module.startswith(_ASYNC_LIBRARIES) or type(owner) is GeneratorType:
+        if module.startswith(ASYNC_LIBRARIES) or type(owner) is GeneratorType:
             yield owner
         elif type(owner) is enumerate:
             yield from _helpers_of(owner, depth)
@@ -265,28 +327,19 @@ def _parts_of(future: object) -> list[Any]:
     return list(getattr(future, "_children", ()))
 
 
-def has_busy_task(claim: object, waiting: Collection[object]) -> bool:
-    """Returns whether an asyncio task of a run works outside steps. Call it from a callback.
+def has_busy_task(main_task: object, watch: LoopWatch, waiting: Collection[object]) -> bool:
+    """Returns whether an async handler or a branch works outside steps. Call it from a callback.
 
     Args:
-        claim: The claim of the run. It finds the tasks that the handler does not await yet, too.
+        main_task: The asyncio task of the run.
+        watch: Knows the branches, also those that the handler does not await yet.
         waiting: The asyncio tasks that are in a call of the context.
     """
-    search = _Search(waiting)
-    for task in asyncio.all_tasks():
-        frames = [_name(frame) for _, frame in stack_of(task)]
-        # The worker's own tasks inherit the context of the handler that has first needed them.
-        is_of_handler = any(not name.startswith("coordq.") for name in frames[:1])
-        is_of_handler |= not _CALLERS_OF_HANDLERS.isdisjoint(frames)
-        if is_of_handler and claim in _claims_of(task) and search.visit(task).is_busy:
-            return True
-    return False
-
-
-def _claims_of(task: asyncio.Task[Any]) -> Collection[object]:
-    # Before Python 3.12, a task has no `get_context`.
-    contexts = [value for value in gc.get_referents(task) if isinstance(value, contextvars.Context)]
-    return contexts[0].get(current_claims, ()) if contexts else ()
+    search = _Search(waiting, watch)
+    branches = map(search.visit, list(watch.branches))
+    # The worker's own tasks inherit the context of the handler that has first needed them.
+    own = [branch for branch in branches if not branch.function.startswith("coordq.")]
+    return any(branch.is_busy for branch in (search.visit(main_task), *own))
 
 
 def has_busy_thread(main_thread: threading.Thread | None) -> bool:

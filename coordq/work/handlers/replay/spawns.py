@@ -58,6 +58,8 @@ class Spawns:
         scope.open(call)
         try:
             is_unconfirmed = call.name in self._run.history.unconfirmed_spawns
+            # Redis refuses the spawns of a cancelled task, which would cut its replay short.
+            is_unconfirmed &= not self._run.cancellation.earlier_reason
             is_changed = self._is_changed(call, child)
             confirm = partial(self._confirm, child) if is_unconfirmed and not is_changed else None
             entry = await scope.replay(call, confirm)
@@ -74,6 +76,8 @@ class Spawns:
             if not scope.step_id:
                 self._run.checkpoints.completed(f"spawn {name}")
         scope.close(call)
+        if self._run.dry_replay is not None:
+            await self._run.dry_replay.after_outcome()
         return task_id
 
     def _is_changed(self, call: DurableCall, child: SpawnRequest) -> bool:

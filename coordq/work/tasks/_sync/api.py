@@ -18,7 +18,7 @@ from coordq.base.durations import Duration
 from coordq.base.ids import Id, as_id, id_to_uuid, new_id, shard_of
 from coordq.base.names import check_is_text
 from coordq.base.number_validation import whole
-from coordq.engine import keys
+from coordq.engine import dry_run, keys
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.deadline import Deadline
 from coordq.engine.durability import with_ids
@@ -74,6 +74,7 @@ if TYPE_CHECKING:
     from coordq.work.tasks.calls.approvals_and_signals import ApprovalRequest
     from coordq.work.tasks.calls.budgets import Budget
     from coordq.work.tasks.journal.model import StepRecord
+    from coordq.work.tasks.journal.saved_journal import SavedJournal
     from coordq.work.tasks.listing._sync.search import TaskSearch
     from coordq.work.tasks.output._sync.streams import OutputStreams
     from coordq.work.tasks.output.model import OutputItem
@@ -133,9 +134,9 @@ class TaskHandle(Generic[R]):
         """Returns the task as it is now. Raises TaskNotFound."""
         return self._tasks.get(self.id)
 
-    def cancel(self, reason: str = "cancelled by request") -> Cancellation:
-        """Cancels the task, or asks its worker to stop it."""
-        return self._tasks.cancel(self.id, reason=reason)
+    def cancel(self, reason: str = "cancelled by request", *, force: bool = False) -> Cancellation:
+        """Cancels the task, or asks its worker to stop it. `force` ends it without its clean-up."""
+        return self._tasks.cancel(self.id, reason=reason, force=force)
 
     def __repr__(self) -> str:
         return f"TaskHandle({self.id!r})"
@@ -255,6 +256,9 @@ class TasksAPI(APIBase):
         return results
 
     def _enqueue(self, request: TaskRequest) -> EnqueueResult:
+        if run := dry_run.current():  # handlers may enqueue in each run, and have to get past that
+            run.skipped_tasks.add(request.id)
+            return EnqueueResult(request.id)
         try:
             if len(request.args) > PAYLOAD_MAX:
                 request = blobs.store_args(self._engine, request)
@@ -333,6 +337,8 @@ class TasksAPI(APIBase):
     def _enqueue_in_batches(
         self, requests: builtins.list[TaskRequest]
     ) -> builtins.list[EnqueueResult]:
+        if dry_run.current():
+            return [self._enqueue(request) for request in requests]
         for index, request in enumerate(requests):
             if len(request.args) > PAYLOAD_MAX:
                 requests[index] = blobs.store_args(self._engine, request)
@@ -475,6 +481,25 @@ class TasksAPI(APIBase):
             from coordq.work.tasks.resume._sync.api import get_resumes
 
         return get_resumes(self._engine, queries.check_task_id(task_id))
+
+    def journal(self, task_id: Id, *, show_secrets: bool = False) -> SavedJournal:
+        """Returns all that a replay of a task needs, for `coordq.testing.check_replay`.
+
+        The task may be unfinished, or have ended. Values from the blob store are included.
+
+        Args:
+            show_secrets: Otherwise secret arguments are masked, also where steps have returned
+                them. Any other secret in a step's result is not.
+
+        Raises:
+            Conflict: The task kept changing its state while it was read.
+            CoordqError: Any error of `get`.
+        """
+        with features.loading:
+            from coordq.work.tasks.journal._sync.export import export_journal
+
+        journal = export_journal(self._engine, queries.check_task_id(task_id))
+        return journal if show_secrets else journal._masked()  # noqa: SLF001 - it is ours
 
     def children(self, task_id: Id) -> dict[str, str]:
         """Returns the ids of the tasks that a task has spawned, by key. Raises TaskNotFound."""
@@ -629,6 +654,7 @@ class TasksAPI(APIBase):
         *,
         state: TaskState | str | None = None,
         reason: str = "cancelled by request",
+        force: bool = False,
         **filters: Unpack[Filters],
     ) -> int:
         """Cancels all unfinished tasks that match the filters of `list`, as `cancel` does.
@@ -647,27 +673,38 @@ class TasksAPI(APIBase):
             for row in search.rows():
                 with suppress(TaskNotFound, UnrecognizedData):
                     if row.id not in done:
-                        result = self._cancel(row.id, reason, wanted.state)
+                        result = self._cancel(row.id, reason, wanted.state, force=force)
                         if result.requested or result.state is TaskState.CANCELLED:
                             done.add(row.id)
             if len(done) == before:
                 break
         return len(done)
 
-    def cancel(self, task_id: Id, *, reason: str = "cancelled by request") -> Cancellation:
+    def cancel(
+        self, task_id: Id, *, reason: str = "cancelled by request", force: bool = False
+    ) -> Cancellation:
         """Cancels a waiting task, or asks the worker of a running one to stop it.
 
         What it has spawned is cancelled too, at any depth, unless it was spawned as detached.
+        A task with stored steps ends only when a worker has replayed it for its clean-up steps.
+
+        Args:
+            task_id: The task.
+            reason: Why, for its error.
+            force: End it now, without its clean-up steps, and without waiting for a running handler
+                to stop. Its children still clean up.
 
         Raises:
             TaskNotFound: There is no such task, or it has expired.
         """
         task_id = queries.check_task_id(task_id)
-        return self._cancel(task_id, check_is_text("reason", reason))
+        return self._cancel(task_id, check_is_text("reason", reason), force=force)
 
-    def _cancel(self, task_id: str, reason: str, state: TaskState | None = None) -> Cancellation:
-        first = self._engine.run(cancel_first_page(task_id, reason=reason, state=state))
-        cancellation, more = first
+    def _cancel(
+        self, task_id: str, reason: str, state: TaskState | None = None, *, force: bool
+    ) -> Cancellation:
+        first_page = cancel_first_page(task_id, reason=reason, state=state, force=force)
+        cancellation, more = self._engine.run(first_page)
         for _ in range(CANCEL_PAGES_MAX if more else 0):
             page = self._engine.run(promote_due(shard_of(task_id)))
             if page.due_in_ms != 0:

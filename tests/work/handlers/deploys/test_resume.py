@@ -179,7 +179,7 @@ def test_a_held_clean_up_can_be_resumed(client: Client) -> None:
     handle = begin(client, old)
     handle.cancel()
     assert run(client, handle, new).held
-    assert "Its clean-up is held" in client.tasks.why(handle.id)
+    assert "ends it without them. It is held" in client.tasks.why(handle.id)
     with pytest.raises(Conflict, match="has to stop"):
         client.tasks.retry(handle.id, from_step="create")
     assert client.tasks.retry(handle.id).cancel_requested
