@@ -209,6 +209,14 @@ local function get_hold()
   return hold
 end
 
+-- Ends the hold of a task, and the waits that have stayed open while it was not suspended.
+local function stop_waiting(task)
+  if has_flag(task, FLAG.HELD) then get_hold().leave(task) end
+  local has_open_waits = has_checkpoint(task)
+    and redis.pcall('HEXISTS', KEYS[1] .. 'checkpoint:' .. task.id, 'wait') == 1
+  if has_open_waits then get_waits().withdraw(task) end
+end
+
 -- Ends a task as succeeded, failed or cancelled. `outcome` is the result or error as JSON, and
 -- `detail` goes into the event. The caller has removed the task from where it was (its lease, its
 -- ready list or ZSET due), and has changed nothing else.
@@ -219,15 +227,12 @@ local function end_task(task, state, outcome, detail)
   local is_skipped = false
   if not is_plain then
     if has_flag(task, FLAG.HAS_PLACE) then get_limits().order().leave(task) end
-    if has_flag(task, FLAG.HELD) then get_hold().leave(task) end
     mark_if_unstarted(task)
     -- These come before the change of state, since they measure how long the task ran.
     local is_first_end = note_for_dependents(task, outcome)
     is_skipped = is_first_end and has_flag(task, FLAG.SKIPPED)
     store_plan_outcome(option(task, OPTION.PLAN), task.id, state, task)
-    local has_open_waits = has_checkpoint(task)
-      and redis.pcall('HEXISTS', KEYS[1] .. 'checkpoint:' .. task.id, 'wait') == 1
-    if has_open_waits then get_waits().withdraw(task) end
+    stop_waiting(task)
   end
 
   local counter = 'succeeded'

@@ -60,7 +60,7 @@ class HandlerOrder(OutcomeOrder):
         history = self._run.history
         calls = history.calls()
         own = {entry.call: entry for entry in calls if not entry.parent}
-        expected = {}
+        expected: dict[str, Entry] = {}
         for entry in calls:
             if entry.parent:
                 unended = self._outer_step_of(entry, own)
@@ -221,7 +221,7 @@ class HandlerOrder(OutcomeOrder):
             problem = f"The journal has {describe_entry(unread)} next, but the handler {instead}"
         error = call.outside_error if call else None
         if error is not None:
-            problem += f" while it handled {error!r:.200}"
+            problem += f" while it handled {type(error).__name__}"
         elif unread.parallel:
             problem += ", and no branch came to it"
         if dry_replay is not None:
@@ -262,7 +262,7 @@ class HandlerOrder(OutcomeOrder):
             f"go on with this code instead, run `coordq resume {run.claim.id}`.",
             code="journal-mismatch",
         )
-        facts = {"problem": problem, "pass_over": pass_over}
+        facts: dict[str, object] = {"problem": problem, "pass_over": pass_over}
         mismatch = JournalMismatch(error, facts, may_pass=may_pass)
         run.scope.close_for(mismatch)
         self._expected.clear()  # the calls that wait for their turns now raise it
