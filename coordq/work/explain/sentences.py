@@ -77,7 +77,7 @@ def _explain_held(details: TaskDetails) -> str:
         )
     if task.due_in_ms is not None:
         delay = format_duration(max(0, task.due_in_ms))
-        sentences.append(f"It is tried again in {delay}, since that error may be over by then.")
+        sentences.append(f"It is tried again in {delay}, since a replay has had an error.")
     if details.total_left_ms is not None:
         left = format_duration(max(0, details.total_left_ms))
         end = "It ends without its clean-up" if details.cleans_up else "Its total timeout passes"

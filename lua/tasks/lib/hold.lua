@@ -28,21 +28,27 @@ function hold.list(id)
 end
 
 -- Holds a task whose claim has ended, and returns after how many milliseconds it is due. With a
--- `retry_ms` above 0, any worker tries it again by then. The caller schedules it.
+-- `retry_ms` above 0, workers keep trying it from then on. The caller schedules it.
 function hold.begin(task, release, retry_ms)
   local YEAR_MS = 366 * 86400000
   local RETRY_MAX_MS = 3600000
   local key = KEYS[1] .. 'held'
+  local put_backs_key = KEYS[1] .. 'put-backs:' .. task.id
   local worker = string.match(task.worker, '^[^/]*')
   -- pcall, because an outcome must not depend on what somebody has stored at these keys
   redis.pcall('ZREM', KEYS[1] .. 'held-offers:' .. worker, task.id)
   local since_us = has_flag(task, FLAG.HELD) and tonumber(redis.pcall('ZSCORE', key, task.id) or '')
   if not since_us then
     since_us = hold.list(task.id)
-    redis.pcall('HSET', KEYS[1] .. 'put-backs:' .. task.id, 'held_by', worker .. ' ' .. release)
+    redis.pcall('HSET', put_backs_key, 'held_by', worker .. ' ' .. release, 'retry_ms', 0)
   end
   add_flag(task, FLAG.HELD)
+  -- A worker whose code does not fit must not end the retries for one that only had an error.
+  if retry_ms == 0 then
+    retry_ms = tonumber(redis.pcall('HMGET', put_backs_key, 'retry_ms')[1] or 0) or 0
+  end
   if retry_ms == 0 then return YEAR_MS end
+  redis.pcall('HSET', put_backs_key, 'retry_ms', retry_ms)
   -- It waits for as long as it has been held, so the delays double.
   return math.min(RETRY_MAX_MS, math.max(retry_ms, math.floor((now_us - since_us) / 1000)))
 end

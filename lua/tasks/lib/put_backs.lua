@@ -4,7 +4,8 @@ tasks/lib/put_backs: counts how often in a row a task was put back without using
 No limit ends such a loop, because each round may be right: a deploy, a snooze, an outage of the
 blob store. But `coordq why` has to show it. HASH put-backs:<id> has the fields count, reason and
 holder (who had it last), and exists while the task has FLAG.WAS_PUT_BACK. The count is reset when a
-run uses an attempt or is suspended, and when the task ends.
+run uses an attempt or is suspended, and when the task ends. tasks/lib/hold adds the fields held_by
+(the worker and release that held the task first) and retry_ms.
 ]]
 --- @include tasks/lib/record
 -- Counts a put-back. `reason` completes "It was put back, because". The caller writes the record.

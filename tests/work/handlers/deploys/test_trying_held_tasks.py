@@ -104,6 +104,26 @@ def test_a_worker_that_cannot_read_the_arguments_makes_no_dead_letter(client: Cl
     assert run(client, handle, old).result == "paid"
 
 
+def test_code_that_does_not_fit_leaves_the_retry_to_a_worker_that_had_an_error(
+    client: Client,
+) -> None:
+    """That worker has had its one try, so only the retry would bring the task back to it."""
+
+    async def unlucky(ctx: Context) -> None:
+        try:
+            raise ConnectionError
+        finally:
+            await ctx.step.options(cleanup=True)("report", str)
+
+    handle = hold_one(client)
+    assert run(client, handle, unlucky).due_in_ms is not None
+
+    task = run(client, handle, counting([]))
+
+    assert task.held
+    assert task.due_in_ms is not None or task.state == "ready"
+
+
 def test_a_paused_queue_keeps_its_held_tasks(client: Client) -> None:
     """A worker tries them when the queue is resumed."""
     handle = hold_one(client)
