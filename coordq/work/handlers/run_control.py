@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from pydantic_core import to_json
 
 from coordq.base import clock
-from coordq.work.handlers.replay.final_errors import is_final
+from coordq.work.handlers.replay.final_errors import is_final, is_replayed
 from coordq.work.handlers.replay.identity import running_task
 from coordq.work.tasks.control_exceptions import ContinuedAsNew
 from coordq.work.tasks.journal.model import START_OVER, STEP, SUCCEEDED, Entry
@@ -129,6 +129,14 @@ async def check_replay(ctx: Context) -> None:
     has_history = ctx._backend is not None and getattr(ctx._claim, "history", None) is not None
     if has_history:
         await ctx._create_run().order.catch_up(None)
+
+
+def has_failed_in_replay(ctx: Context, error: BaseException) -> bool:
+    """Returns whether an error from outside the steps has kept the handler from reading all."""
+    has_history = ctx._backend is not None and getattr(ctx._claim, "history", None) is not None
+    if not has_history or is_replayed(error):
+        return False
+    return ctx._create_run().order.first_unread() is not None
 
 
 async def on_return(ctx: Context) -> None:

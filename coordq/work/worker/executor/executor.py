@@ -563,7 +563,23 @@ class Executor:
             return await self._suspended(run, error)
         run.mark_ended()
         reason = error.reason if isinstance(error, outcomes.Crashed) else run.phase
-        return await self._call_end_hooks(run, self._error_outcome(run, error, reason), error)
+        outcome = self._error_outcome(run, error, reason)
+        if outcome.kind in ("retry", "failed") and self._stays_held(run, error):
+            fields = claim_fields(run.claim)
+            _log.warning("%s stays held: its replay has failed", run, exc_info=error, extra=fields)
+            return outcomes.still_held(run.claim, may_pass=True)
+        return await self._call_end_hooks(run, outcome, error)
+
+    def _stays_held(self, run: Execution, error: BaseException) -> bool:
+        """Returns whether the try of a held task has failed before the code was known to fit.
+
+        Every worker tries such a task, so a broken one would otherwise use up its attempts.
+        """
+        if run.handler.handles_messages or not run.claim.is_held:
+            return False
+        if isinstance(error, outcomes.Crashed):  # only its process knew how far the replay was
+            return False
+        return run_control.has_failed_in_replay(run.ctx or self._context(run), error)
 
     async def _stopped(
         self, run: Execution, error: asyncio.CancelledError | None = None

@@ -109,9 +109,13 @@ def held(claim: Claim, mismatch: JournalMismatch) -> TaskOutcome:
     return TaskOutcome("hold", claim.id, claim.fence, body, delay_ms)
 
 
-def still_held(claim: Claim) -> TaskOutcome:
-    """Returns the outcome of a held task that this worker cannot even start. Its error stays."""
-    return TaskOutcome("hold", claim.id, claim.fence)
+def still_held(claim: Claim, *, may_pass: bool = False) -> TaskOutcome:
+    """Returns the outcome of a held task that this worker could not replay. Its error stays.
+
+    Args:
+        may_pass: Whether the cause is an error that may not come again.
+    """
+    return TaskOutcome("hold", claim.id, claim.fence, delay_ms=HELD_RETRY_MS if may_pass else 0)
 
 
 def of_step_retry(claim: Claim, retry: StepRetry) -> TaskOutcome:

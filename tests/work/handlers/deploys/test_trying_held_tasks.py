@@ -124,6 +124,27 @@ def test_code_that_does_not_fit_leaves_the_retry_to_a_worker_that_had_an_error(
     assert task.due_in_ms is not None or task.state == "ready"
 
 
+@pytest.mark.parametrize("error", [KeyError("amount"), coordq.Reject("no such order")])
+def test_a_worker_whose_replay_fails_makes_no_dead_letter(client: Client, error: Exception) -> None:
+    """An error after the replay is the task's own, and counts as usual."""
+
+    async def fails_early(ctx: Context) -> None:
+        raise error
+
+    async def fails_late(ctx: Context) -> None:
+        await ctx.wait_approval("refund")
+        raise error
+
+    handle = begin(client, old, max_attempts=1)
+    client.tasks.approve(handle.id)
+    run(client, handle, counting([]))
+
+    task = run(client, handle, fails_early)
+    assert "the approval 'refund'" in problem_of(task)
+    assert task.attempt == 0
+    assert run(client, handle, fails_late).state == "failed"
+
+
 def test_a_paused_queue_keeps_its_held_tasks(client: Client) -> None:
     """A worker tries them when the queue is resumed."""
     handle = hold_one(client)
