@@ -84,6 +84,8 @@ class DurableRun:
         self._ignored_ends = 0
         self._is_held: bool = getattr(claim, "is_held", False)
         self._patches = {name: read_json(one.body) for name, one in self.history.patches.items()}
+        self._unconfirmed_patches = self.history.patches_without_calls()
+        """Those that this run has not asked for yet."""
         self._replayed_checkpoint: tuple[bytes, int] | None = None
         """The last checkpoint that the handler has made during the replay, and its position."""
         self.dry_replay: DryReplay | None = getattr(claim, "dry_replay", None)
@@ -133,6 +135,11 @@ class DurableRun:
             await self.order.catch_up(call)
         if self.scope.is_closed:
             return
+        while self._unconfirmed_patches:
+            # Code from before the patch goes on, so the new code must later follow the old path.
+            name = self._unconfirmed_patches.pop()
+            del self._patches[name]
+            self.writer.add(Entry(PATCH, name))
         if self._replayed_checkpoint is not None:
             body, entries = self._replayed_checkpoint
             await self.replace_checkpoint(body, entries=entries)
@@ -144,6 +151,7 @@ class DurableRun:
 
     async def patched(self, name: str) -> bool:
         """Returns whether the run takes the new path of a patch. See `Context.patched`."""
+        self._unconfirmed_patches.discard(name)
         if name not in self._patches:
             is_new_place = await self.order.is_at_end()
             if self.scope.is_closed:

@@ -140,7 +140,7 @@ class JournalHistory:
         elif entry.kind == STOPPED:
             self.stopped_at = self.stopped_at or entry.number
         elif entry.kind == PATCH:
-            self.patches.setdefault(entry.id, entry)
+            self._apply_patch(entry)
         elif entry.kind == PASS_OVER:
             self._apply_pass_over(entry)
         elif entry.kind == REQUEUE:
@@ -173,6 +173,12 @@ class JournalHistory:
             self.handled.add(call)
             if status != FAILED and call in self._tentative:
                 self.outcomes[call] = self._tentative.pop(call)
+
+    def _apply_patch(self, entry: Entry) -> None:
+        if entry.body == b"null":
+            self.patches.pop(entry.id, None)
+        else:
+            self.patches.setdefault(entry.id, entry)
 
     def _apply_pass_over(self, entry: Entry) -> None:
         self.resumes.append(entry)
@@ -265,6 +271,14 @@ class JournalHistory:
         attempts = {call: tries[min(tries)] for call, tries in self.retries.items()}
         by_call = attempts | self.reopened | self.outcomes
         return sorted(by_call.values(), key=lambda entry: entry.number)
+
+    def patches_without_calls(self) -> set[str]:
+        """Returns the patches that were true, but on whose new path nothing has been stored."""
+        if not self.patches:
+            return set()
+        last_call = max((call.number for call in self.calls()), default=0)
+        later = (patch for patch in self.patches.values() if patch.number > last_call)
+        return {patch.id for patch in later if read_json(patch.body)}
 
     def last_attempts(self) -> list[Entry]:
         """Returns the last entry of each step, in the order of the journal."""

@@ -472,6 +472,30 @@ def test_patched_keeps_the_old_path_for_tasks_that_have_passed_it(
     assert run(client, last, without_patch).state == "succeeded"
 
 
+@pytest.mark.parametrize("is_rolled_back", [False, True])
+def test_patched_follows_the_code_that_has_gone_on_from_it(
+    client: Client, *, is_rolled_back: bool
+) -> None:
+    """A rollback may interrupt the first step of the new path, which then has stored nothing."""
+    interruptions = [Snooze(3600)]
+
+    async def new(ctx: Context) -> bool:
+        if is_new := await ctx.patched("review"):
+            if interruptions:
+                raise interruptions.pop()
+            await ctx.step("review", str)
+        await following("step:draft approval:send", [])(ctx)
+        return is_new
+
+    handle = client.tasks.enqueue("job")
+    run(client, handle, new)
+    client.tasks.retry(handle.id)
+    run(client, handle, following("step:draft approval:send", []) if is_rolled_back else new)
+    client.tasks.approve(handle.id)
+
+    assert run(client, handle, new).result is (not is_rolled_back)
+
+
 @pytest.mark.parametrize(("keys", "expected"), [("", True), ("w", False)])
 def test_patched_looks_at_its_own_branch(client: Client, keys: str, *, expected: bool) -> None:
     """The entries of other branches are not this one's, but its open wait is."""
