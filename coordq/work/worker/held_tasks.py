@@ -43,7 +43,7 @@ class HeldTasks:
 
     Args:
         info: The worker's queues, agents and release.
-        started_ms: When the worker started, by Redis's clock.
+        started_ms: When the worker started or last reloaded its code, by Redis's clock.
         pause_s: How often it looks for new held tasks.
         on_offers: Called when the children should claim, and after each page of a backlog.
     """

@@ -98,8 +98,8 @@ class Worker:
         self._children_cpu_s = 0.0
         self._example = ""
         self._release = ""
-        self._joined_ms = 0
-        """When it joined the fleet, by Redis's clock."""
+        self._code_since_ms = 0
+        """When it joined the fleet or last reloaded its code, by Redis's clock."""
         self._held_tasks: HeldTasks | None = None
         self._held_loop: asyncio.Task[None] | None = None
         self._files: reload.Snapshot = {}
@@ -161,7 +161,7 @@ class Worker:
         self._schedules = ScheduleRegistrar(self._engine, worker=self._name)
         self._totals = TotalsReporter(self._engine, lambda: self._child_pool.totals().by_agent)
         await self._heartbeat.join()  # as patient as connecting: a Redis that just started may load
-        self._joined_ms = clock.redis_now_ms()
+        self._code_since_ms = clock.redis_now_ms()
         self._engine.limit_only_retries(REDIS_TIMEOUT_S)
         self._watch_signals()
         if settings.reload:
@@ -385,7 +385,7 @@ class Worker:
             self._engine,
             self._name,
             {"queues": child.queues, "agents": child.agents, "release": child.release},
-            started_ms=self._joined_ms,
+            started_ms=self._code_since_ms,
             pause_s=2 * self._settings.beat_s,
             on_offers=self._claim_held,
         )
@@ -459,7 +459,9 @@ class Worker:
         shown = ", ".join(map(os.path.basename, changed[:CHANGED_FILES_SHOWN]))
         others = " and others" if len(changed) > CHANGED_FILES_SHOWN else ""
         _log.info("reload: %s%s changed", shown, others)
-        self._release = ""  # the new code tries the held tasks, even if `--release` names both
+        # The new code tries the held tasks, even if `--release` gives it the name of the old.
+        self._release = ""
+        self._code_since_ms = clock.redis_now_ms()
         await self._child_pool.replace_all()
 
     def _ping_children(self, ping_id: str) -> None:

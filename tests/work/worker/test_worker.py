@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from coordq import Client
+from coordq import Client, Context
 from coordq.engine import keys
 from coordq.errors import InvalidOption, RedisUnreachable
 from coordq.work.worker.settings import WorkerSettings
@@ -21,6 +21,7 @@ from tests.fixtures.processes import NewWorker
 from tests.raising import raises_code
 from tests.servers import Server
 from tests.waiting import wait_until
+from tests.work.handlers.deploys.releases import begin
 from tests.work.worker.worker_process import WorkerProcess, started
 
 pytestmark = pytest.mark.integration
@@ -248,6 +249,33 @@ def test_changed_code_is_reloaded(new_worker: NewWorker, client: Client) -> None
     worker.wait_for("serves:", times=2)
 
     wait_until(lambda: client.tasks.run("echo", {"text": "new"}, timeout=10) == "NEW")
+
+
+def test_reloaded_code_tries_the_tasks_that_its_worker_has_held(
+    new_worker: NewWorker, client: Client, tmp_path: Path
+) -> None:
+    """With a fixed name for the release, only the time tells the two versions apart."""
+    code = """
+import coordq
+agent = coordq.Agent("shop")
+
+@agent.task
+async def job(ctx: coordq.Context) -> None:
+    await ctx.wait_approval(KEY)
+"""
+
+    async def job(ctx: Context) -> None:
+        await ctx.wait_approval("refund")
+
+    (tmp_path / "tester.py").write_text(code.replace("KEY", "'other'"))
+    handle = begin(client, job)
+    client.tasks.approve(handle.id)
+    worker = new_worker(reload=True, release="dev")
+    wait_until(lambda: handle.get().held)
+
+    worker.file.write_text(code.replace("KEY", "'refund'"))
+
+    handle.result(timeout=10)
 
 
 def test_broken_code_can_be_corrected_during_reload(new_worker: NewWorker, client: Client) -> None:
