@@ -27,7 +27,7 @@ from coordq.coordination.memory.tiers import calls
 from coordq.coordination.memory.tiers._sync.cold_tier import ColdTier
 from coordq.coordination.memory.tiers._sync.mover import TierMover
 from coordq.coordination.memory.tiers.retention import HALF_LIFE_MS, TierLimits, warm_room
-from coordq.engine import keys, scripts
+from coordq.engine import dry_run, keys, scripts
 from coordq.engine.call import Call
 from coordq.engine.sync_engine import Engine
 from coordq.fleet.supervisor.leader_service import LeadershipTerm
@@ -636,6 +636,15 @@ def test_a_vector_survives_the_way_to_the_store_and_back(tiers: Tiers) -> None:
     tiers.maintain()
 
     assert tiers.redis("HMGET", f"entry:{entry_id}", "embedder", "vector") == [b"e", vector]
+
+
+def test_a_check_of_replays_stores_no_vectors(tiers: Tiers) -> None:
+    """The checkout may have another embedder, and the store is not behind the guard of Redis."""
+    tiers.memory.add("fact")
+    tiers.maintain(warm=0)
+
+    with dry_run.in_context(dry_run.DryRun()), pytest.raises(errors.Refused, match="cold store"):
+        tiers.cold.embed_some(tiers.memory._embedder)
 
 
 def test_only_warm_entries_can_make_room() -> None:

@@ -317,6 +317,7 @@ class EtcdStore:
     async def change_voters(
         self, *, add: str | None = None, remove: Sequence[str] = (), timeout_s: float
     ) -> None:
+        dry_run.refuse("A change of the members of etcd")
         await self._members.change(add=add, remove=remove, timeout_s=timeout_s)
 
     async def close(self) -> None:

@@ -22,7 +22,7 @@ from coordq.coordination.memory.stores.model import MemoryRow, MemoryStoreProtoc
 from coordq.coordination.memory.tiers import calls as tier_calls
 from coordq.coordination.memory.tiers import retention
 from coordq.coordination.memory.tiers.calls import BATCH, IN_REDIS, TierStatus
-from coordq.engine import keys
+from coordq.engine import dry_run, keys
 from coordq.engine.async_concurrency import run_in_thread
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Argument
@@ -231,6 +231,7 @@ def _collect(store: MemoryStoreProtocol, search: MemorySearch, embedder: MemoryE
 
 
 def _embed(store: MemoryStoreProtocol, embedder: MemoryEmbedder) -> set[str]:
+    dry_run.refuse("A write to the cold store of the memory")
     vectors = embedder.embed_rows(store.unembedded(embedder.name, BATCH))
     if vectors:
         store.set_vectors(embedder.name, vectors)
