@@ -128,7 +128,7 @@ def test_code_that_does_not_fit_leaves_the_retry_to_a_worker_that_had_an_error(
 def test_a_worker_whose_replay_fails_makes_no_dead_letter(client: Client, error: Exception) -> None:
     """An error after the replay is the task's own, and counts as usual."""
 
-    async def fails_early(ctx: Context) -> None:
+    async def fails_early() -> None:
         raise error
 
     async def fails_late(ctx: Context) -> None:
