@@ -342,6 +342,21 @@ def has_busy_task(main_task: object, watch: LoopWatch, waiting: Collection[objec
     return any(branch.is_busy for branch in (search.visit(main_task), *own))
 
 
+def awaits_shared_lock(own_tasks: Collection[object]) -> bool:
+    """Returns whether a task of a run waits for a lock or semaphore that other runs use too."""
+    awaited: set[object] = set()
+    used_by_others: set[object] = set()
+    for task in asyncio.all_tasks():
+        for coroutine, frame in stack_of(task):
+            helpers = _helpers_of(coroutine)
+            locks = (one for one in helpers if isinstance(one, asyncio.Lock | asyncio.Semaphore))
+            if task not in own_tasks:
+                used_by_others.update(locks)
+            elif _name(frame).startswith(_SYNCHRONISATION):
+                awaited.update(locks)
+    return not awaited.isdisjoint(used_by_others)
+
+
 def has_busy_thread(main_thread: threading.Thread | None) -> bool:
     """Returns whether a thread works outside coordq. Nothing tells to which run it belongs."""
     frames = sys._current_frames()  # noqa: SLF001 - it is documented

@@ -49,18 +49,20 @@ class HandlerOrder(OutcomeOrder):
         """The number of a turn after all entries, and after the answers of open waits."""
         self._inside: dict[str, set[str]] = defaultdict(set)
         """For each step with stored calls inside: the entries that stand for those."""
-        self._open_waits = {f"{WAIT} {one}" for one in run.checkpoints.saved.unanswered_waits}
+        self._open_waits = _read_open_waits(run)
         super().__init__(self._read_expected(), run.is_skipped)
         self.is_caught_up = not self._expected and not self._open_waits
         """Whether the replay is complete, so that new calls may start."""
         self._asking_for_end: list[OutcomeTurn] = []
         self._busy_rounds: dict[str, int] = defaultdict(int)
+        self.replaced: dict[str, Entry] = {}
+        """For each approval with a changed proposal: the answer whose place it has taken."""
 
     def _read_expected(self) -> list[Entry]:
         history = self._run.history
         calls = history.calls()
         own = {entry.call: entry for entry in calls if not entry.parent}
-        expected = {}
+        expected: dict[str, Entry] = {}
         for entry in calls:
             if entry.parent:
                 unended = self._outer_step_of(entry, own)
@@ -102,7 +104,7 @@ class HandlerOrder(OutcomeOrder):
 
     def note_call(self, call: DurableCall) -> None:
         """Notes that the handler has come to a call, whether it is replayed or new."""
-        self._open_waits.discard(call.name)
+        self._open_waits.pop(call.name, None)
         if self._expected:
             self._asked.add(call.name)
             self._asked.update(self._inside.get(call.name, ()))
@@ -111,7 +113,7 @@ class HandlerOrder(OutcomeOrder):
         """Returns whether earlier runs have stored calls inside a step."""
         return step.name in self._inside
 
-    def take_other_proposal(self, approval: DurableCall) -> Entry | None:
+    def _take_other_proposal(self, approval: DurableCall) -> Entry | None:
         """Returns the unread answer whose place a new approval takes, since it has the same key."""
         for entry in self._expected:
             is_unread_approval = entry.call.startswith(_APPROVAL) and self._is_unread(entry)
@@ -155,19 +157,29 @@ class HandlerOrder(OutcomeOrder):
         """Returns whether the caller is past all calls of earlier runs."""
         if self.is_caught_up:
             return True
-        unread = self.first_unread()
-        if (unread and unread.parallel) or (not unread and self._open_waits):
-            # These may belong to other branches, which first go as far as they can.
+        unread = self.first_unread() or self._first_open_wait()
+        if unread is not None and unread.parallel:
+            # It may belong to another branch, which first goes as far as it can.
             turn = self.reserve(self._end)
             self._asking_for_end.append(turn)
             try:
                 await self.wait(turn)
             finally:
-                self._asking_for_end.remove(turn)
+                # Turns with one number are equal, so `remove` could take that of another branch.
+                self._asking_for_end = [one for one in self._asking_for_end if one is not turn]
                 self.release(turn)
-        may_skip = self._run.checkpoints.may_skip
-        subjects = (name.removeprefix(f"{WAIT} ").rpartition("#")[0] for name in self._open_waits)
-        return self.first_unread() is None and all(map(may_skip, subjects))
+        return self.first_unread() is None and self._first_open_wait() is None
+
+    def _first_open_wait(self) -> Entry | None:
+        """Returns an unanswered wait of an earlier run, to which this one has not come."""
+        return next((one for one in self._open_waits.values() if not self._is_skipped(one)), None)
+
+    def missing_before(self, turn: OutcomeTurn) -> Entry | None:
+        """Returns an earlier outcome whose call is missing, or for `is_at_end` an open wait."""
+        missing = super().missing_before(turn)
+        if missing is None and any(asking is turn for asking in self._asking_for_end):
+            return self._first_open_wait()
+        return missing
 
     def note_error(self, error: Exception) -> None:
         """Stops a handler that ends with a stored error, although an earlier run has gone on."""
@@ -179,10 +191,8 @@ class HandlerOrder(OutcomeOrder):
 
     def _wait_for_call(self, missing: Entry, turn: OutcomeTurn) -> None:
         is_of_handler = turn.call is None or not turn.call.is_in_branch
-        if self._asking_for_end:
-            for asking in self._asking_for_end:
-                if asking.has_come is not None and not asking.has_come.done():
-                    asking.has_come.set_result(None)
+        if self._asking_for_end and not self._may_branch_be_late():
+            self._stop_asking_for_end()
         elif self._run.is_stopped:
             self._expected.clear()  # the stop decides the outcome
             self._count_rounds()
@@ -198,17 +208,49 @@ class HandlerOrder(OutcomeOrder):
         may_still_come = missing.parallel or (turn.call is not None and turn.call.is_in_branch)
         if may_still_come and self._busy_rounds[missing.call] < BUSY_ROUNDS_MAX and self._is_busy():
             self._busy_rounds[missing.call] += 1
+        elif self._asking_for_end:
+            self._stop_asking_for_end()
+        elif self._replace_proposals(missing):
+            self._count_rounds()
         elif turn.call is None:
             self._stop_at(missing, "returned")
         else:
             self._stop_at(missing, f"asked for {describe_call(turn.call.name)}", turn.call)
+
+    def _may_branch_be_late(self) -> bool:
+        """Returns whether a branch may come to further calls, although the event loop is idle."""
+        if self._run.is_stopped or self._run.scope.is_closed:
+            return False
+        # A thread that has yet to start, or is on its way into a call, does not look busy.
+        return self._run.main_task is None or self._is_busy()
+
+    def _stop_asking_for_end(self) -> None:
+        for asking in self._asking_for_end:
+            if asking.has_come is not None and not asking.has_come.done():
+                asking.has_come.set_result(None)
+
+    def _replace_proposals(self, missing: Entry) -> bool:
+        """Lets new approvals take the places of unread ones. Returns whether `missing` is one.
+
+        It must not happen sooner, since parallel approvals may differ only in their proposals.
+        """
+        for turn in self._turns:
+            call = turn.call
+            if call is None or turn.is_over or call.stored or call.name in self.replaced:
+                continue
+            if call.name.startswith(_APPROVAL) and (earlier := self._take_other_proposal(call)):
+                self.replaced[call.name] = earlier
+        return not self._is_unread(missing)
 
     def _is_busy(self) -> bool:
         """Returns whether a branch works outside steps, and so may still come to its call."""
         if self._run.main_task is None:
             return activity.has_busy_thread(self._run.main_thread)
         waiting = {turn.task for turn in self._turns if not turn.is_over}
-        return activity.has_busy_task(self._run.main_task, current_watch(), waiting)
+        watch = current_watch()
+        if activity.has_busy_task(self._run.main_task, watch, waiting):
+            return True
+        return activity.awaits_shared_lock({self._run.main_task, *watch.branches})
 
     # -- stopping --------------------------------------------------------------------------------
 
@@ -262,12 +304,20 @@ class HandlerOrder(OutcomeOrder):
             f"go on with this code instead, run `coordq resume {run.claim.id}`.",
             code="journal-mismatch",
         )
-        facts = {"problem": problem, "pass_over": pass_over}
+        facts: dict[str, object] = {"problem": problem, "pass_over": pass_over}
         mismatch = JournalMismatch(error, facts, may_pass=may_pass)
         run.scope.close_for(mismatch)
         self._expected.clear()  # the calls that wait for their turns now raise it
         self._count_rounds()
         return mismatch
+
+
+def _read_open_waits(run: DurableRun) -> dict[str, Entry]:
+    """Returns entries that stand for the handler's unanswered waits, by their calls."""
+    number = run.history.length + 1
+    wait_ids = run.checkpoints.saved.unanswered_waits
+    waits = (Entry(WAIT, wait_id, parallel=True, number=number) for wait_id in wait_ids)
+    return {wait.call: wait for wait in waits if not wait.call.startswith(_LOOK)}
 
 
 def _approval_key(call: str) -> str:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -210,11 +211,22 @@ class Steps:
             if outcome is None:
                 await self._start(step)
                 return None
+            is_in_thread = isinstance(step.caller, threading.Thread)
+            if is_in_thread and outcome.parallel and outcome.status == SUCCEEDED:
+                await self._check_type(step, outcome)
         except BaseException as error:
             self._close(step, error)
             raise
         self._close(step, outcome)
         return outcome
+
+    async def _check_type(self, step: StepCall, outcome: Entry) -> None:
+        """Stops at a misfit during the outcome's turn. After it, other threads may start steps."""
+        try:
+            with suppress(Exception):  # the step's own thread raises it
+                load_result(step, outcome.body, check=not outcome.untyped)
+        except Misfit:
+            raise await self._run.order.stop_at_misfit(step, outcome) from None
 
     async def _load_body(self, outcome: Entry) -> bytes:
         if not outcome.body.startswith(MARK):

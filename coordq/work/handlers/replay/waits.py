@@ -171,10 +171,8 @@ class Waits:
         return outcome
 
     async def _start(self, call: WaitCall) -> Entry:
-        is_approval = call.wait.kind == "approval"
-        earlier = self._run.order.take_other_proposal(call) if is_approval else None
         await call.scope.start(call)
-        if earlier is not None:
+        if earlier := self._run.order.replaced.get(call.name):
             self._replace_question(call, earlier)
         await self._run.spawns.replace_lost_children()
         if call.task_ids:
