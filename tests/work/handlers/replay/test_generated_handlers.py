@@ -43,8 +43,12 @@ def violations(client: Client, seeds: range) -> list[str]:
             answer: Any = random.choice([client.tasks.approve, client.tasks.reject])
             with suppress(Conflict):  # something else has won
                 answer(request.task_id, request=request.id, note=coordq.new_id())
-        for seed in [seed for seed, handle in running.items() if handle.get().state.ended]:
-            check_end(worlds[seed], running.pop(seed))
+        for seed, handle in list(running.items()):
+            task = handle.get()
+            if task.held:
+                worlds[seed].violations.append(f"its unchanged code was held: {task.error}")
+            elif task.state.ended:
+                check_end(worlds[seed], running.pop(seed))
         return not running or any(worlds[seed].violations for seed in seeds)
 
     wait_until(is_over, what=f"the programs {seeds}")
