@@ -13,6 +13,7 @@ PROGRAMS: Final = {
     "soak": "chaos.soak",
     "stutter": "chaos.stutter",
     "calm": "chaos.drills.calm",
+    "deploys": "chaos.drills.deploys",
     "drill": "chaos.drills.drill",
     "failover": "chaos.drills.failover",
     "failover-loss": "chaos.drills.failover_loss",
