@@ -46,7 +46,6 @@ each atomically, by the record of its task.
 --- @include tasks/lib/repair_waits
 --- @include tasks/lib/repair_flow
 --- @include tasks/lib/repair_task
---- @include tasks/lib/repair_indexes
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 -- first, as Redis allows it at maxmemory: what is wrong when Redis is full can be put right as well
@@ -55,15 +54,6 @@ begin_audit(ARG.epoch, ARG.mode)
 local repairs = {
   task = repair_task,
   standing = repair_missing_entry,
-  line = repair_ready_list,
-  lease = repair_lease,
-  due = repair_due,
-  dead = repair_dead,
-  held = repair_held_entry,
-  cancel = repair_cancel,
-  payload = repair_payload,
-  unique = repair_unique,
-  queue = repair_queue,
   slot = repair_limit_slots,
   park = repair_limit_waiting,
   order = repair_limit_order,
@@ -82,6 +72,19 @@ local repairs = {
   needs = repair_needs,
   children = repair_leftover('children:', 'edges from a missing task'),
 }
+-- In a block, because Lua allows only 200 locals at a time.
+do
+  --- @include tasks/lib/repair_indexes
+  repairs.line = repair_ready_list
+  repairs.lease = repair_lease
+  repairs.due = repair_due
+  repairs.dead = repair_dead
+  repairs.held = repair_held_entry
+  repairs.cancel = repair_cancel
+  repairs.payload = repair_payload
+  repairs.unique = repair_unique
+  repairs.queue = repair_queue
+end
 for at = ARG_INDEX.suspects, #ARGV, 2 do
   local kind, subject = ARGV[at], ARGV[at + 1]
   repairs[kind](subject)

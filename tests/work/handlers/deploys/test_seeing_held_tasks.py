@@ -114,7 +114,7 @@ def test_held_tasks_are_listed_and_cancelled_without_reading_others(
 
 
 def test_the_problem_has_no_secret_of_the_task(client: Client) -> None:
-    """It quotes the error that the handler was handling, and `why` prints it."""
+    """It names the call that the handler has made, and `why` prints it."""
 
     async def asking(ctx: Context, api_key: str) -> None:
         await ctx.wait_approval("refund", proposal=len(api_key))
@@ -123,7 +123,7 @@ def test_the_problem_has_no_secret_of_the_task(client: Client) -> None:
         try:
             int(api_key)
         except ValueError:
-            await ctx.step("report", str, "failed")
+            await ctx.step(f"report {api_key}", str, "failed")
 
     handle = client.tasks.enqueue("job", {"api_key": "sk-0123456789"})
     run(client, handle, asking)
