@@ -24,6 +24,7 @@ from coordq.work.tasks.secret_arguments import (
     unmask,
     with_header,
 )
+from tests.claims import end_of, error_of
 from tests.fixtures.commands import Shell
 
 agent = Agent("bank")
@@ -250,6 +251,15 @@ def test_a_secret_default_is_masked(client: Client, caplog: pytest.LogCaptureFix
 
     assert_masked(str([handle.get().error for handle in handles]))
     assert_masked(caplog.text)
+
+
+def test_an_argument_that_only_the_handler_knows_as_secret_is_masked() -> None:
+    """The producer has not marked it, and its name does not give it away."""
+
+    async def pay(digits: SecretStr) -> None:
+        raise Reject(digits.get_secret_value())
+
+    assert error_of(end_of(pay, digits=VALUES[1]))["message"] == MASK
 
 
 def refuse(text: str) -> str:

@@ -89,6 +89,7 @@ def test_epochs_cannot_be_used_up(server: Server, number: int) -> None:
         may_write(server, number)
     with pytest.raises(InvalidOption, match="is no epoch"):
         elect(server, above=number)
+    elect(server)
     server.ask("SET", EPOCH_KEY, number)
 
     first = elect(server)

@@ -129,6 +129,19 @@ def test_what_a_leader_sets_expires(shard: ShardClient) -> None:
     assert shard.execute("PTTL", shard.key("read-only")) == -1
 
 
+@pytest.mark.parametrize(("epoch", "is_forced"), [(None, True), (7, False)])
+def test_only_an_operator_keeps_a_shard_writable_without_a_majority(
+    shard: ShardClient, epoch: int | None, *, is_forced: bool
+) -> None:
+    """After a leader has ended the mode, the next loss of the majority must begin it again."""
+    make_read_only(shard, epoch=7)
+    shard.execute("HSET", shard.key("store-binding"), "id", "store")
+
+    shard.run(end_read_only(0, epoch=epoch))
+
+    assert shard.execute("HEXISTS", shard.key("store-binding"), "forced") == is_forced
+
+
 def test_a_leader_does_not_end_what_an_operator_set(shard: ShardClient) -> None:
     """Nor does it replace it by its own, which would expire."""
     make_read_only(shard)

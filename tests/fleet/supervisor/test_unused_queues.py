@@ -49,8 +49,17 @@ def test_only_an_unused_queue_is_removed(redis_url: str, client: Client) -> None
     left = clean_up(redis_url, client)
 
     assert set(before) - set(left) == {"old"}
+    assert set(left) == {"served", "again", "dead", "ready", "delayed", "paused", "weighted"}
     assert not [key for key in shard.keys_of_shard() if ":old" in key]
     assert shard.count_markers(queue="ready") == 1
+
+
+def test_a_queue_is_removed_once_its_dead_letters_are_gone(redis_url: str, client: Client) -> None:
+    """That a task has failed in it does not keep it for ever."""
+    shard = ShardClient(client.engine)
+    shard.delete(use(shard, "old", "failed"))
+
+    assert [clean_up(redis_url, client) for _ in range(2)] == [["old"], []]
 
 
 def test_a_requeued_task_brings_its_queue_back(redis_url: str, client: Client) -> None:

@@ -62,6 +62,21 @@ def test_the_task_gets_all_options_of_the_last_call(client: Client, mode: str) -
     assert (task.args, task.spec) == (expected.args, expected.spec)
 
 
+def test_the_task_reaches_an_agent_with_the_role_of_the_last_call(client: Client) -> None:
+    """No task has required that role before."""
+    clerk = Agent("clerk", role="clerk")
+
+    @clerk.task
+    async def job(price: int) -> int:
+        return price
+
+    task_id = call(client, 1, "replace")
+    call(client, 2, "replace", role="clerk")
+    run_burst(client, clerk)
+
+    assert client.tasks.get(task_id).result == 2
+
+
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("by_time", [False, True])
 def test_a_reminder_runs_at_the_time_of_the_last_call(
@@ -122,7 +137,7 @@ def test_a_task_changes_its_ordered_key_with_the_last_call(client: Client) -> No
     behind = client.tasks.enqueue("job", limits=["account:a"]).id
     ahead = client.tasks.enqueue("job", limits=["account:b"]).id
 
-    call(client, 2, "replace", limits=["account:b"])
+    call(client, 2, "replace", limits=["account:b"], priority="high")
 
     claims = {claim.id: claim for claim in claim_tasks(client, want=5)}
     assert claims.keys() == {behind, ahead}

@@ -99,6 +99,21 @@ def test_a_task_with_very_many_parents_is_retried_if_they_had_let_it_go(client: 
         client.tasks.retry(early.id)
 
 
+def test_a_poisoned_task_is_retried_although_its_parent_is_gone(
+    client: Client, shard: ShardClient
+) -> None:
+    """An agent outside workers has started it, so the parent had succeeded."""
+    shard.audit_at_end = False
+    parent = shard.enqueue()
+    dependent = client.tasks.enqueue("job", depends_on=parent).id
+    shard.finish_one(shard.claim_only())
+    for _ in range(3):
+        shard.release(shard.claim_only(claimant="outside"), reason="crash")
+    shard.execute("DEL", shard.key(f"t:{parent}"))
+
+    assert client.tasks.retry(dependent).state == "ready"
+
+
 def test_work_that_was_accepted_needs_no_room(client: Client, shard: ShardClient) -> None:
     """That is an automatic retry, a wait that ends, and a retry by hand that skips a delay."""
     retried, waiting, skipping = (client.tasks.enqueue("job").id for _ in range(3))

@@ -247,6 +247,17 @@ def test_what_a_cancel_has_left_to_do_does_not_fail_the_retry(flows: FlowClient)
     assert flows.outcome(submitted) == "succeeded"
 
 
+def test_no_task_of_a_flow_is_deleted_between_two_pages_of_its_retry(flows: FlowClient) -> None:
+    """A later page is about to start it again."""
+    nodes = [node(name) for name in "abc"]
+    submitted = flows.start(*nodes)
+    flows.cancel(submitted)
+    assert continue_retry(flows, submitted, 1)
+
+    assert flows.shard.delete(*(one.id for one in nodes)) == 0
+    assert not continue_retry(flows, submitted)
+
+
 def test_nobody_outside_adds_tasks_during_the_first_pass(flows: FlowClient) -> None:
     """The flow is being counted anew."""
     submitted, _ = failed_join(flows)

@@ -183,9 +183,16 @@ def test_a_cancel_calls_its_hook() -> None:
 
 
 @pytest.mark.parametrize(
-    ("signal", "kind"), [(Snooze(3), "snooze"), (Reject("no"), "failed"), (Retry(1), "retry")]
+    ("signal", "kind", "last_hook"),
+    [
+        (Snooze(3), "snooze", "after_skip"),
+        (Reject("no"), "failed", "on_dead_letter"),
+        (Retry(1), "retry", "on_retry"),
+    ],
 )
-def test_before_run_may_prevent_the_run(signal: ControlException, kind: str) -> None:
+def test_before_run_may_prevent_the_run(
+    caplog: pytest.LogCaptureFixture, signal: ControlException, kind: str, last_hook: str
+) -> None:
     """A rate limit or policy belongs in one place, not in every handler."""
     log: list[str] = []
 
@@ -202,6 +209,8 @@ def test_before_run_may_prevent_the_run(signal: ControlException, kind: str) -> 
     assert outcome_of(agent, claim_of(never)).kind == kind
     assert "run" not in log
     assert f"m after_skip {signal!r}" in log
+    assert [line.split()[1] for line in log[-2:]] == [last_hook, "before_worker_shutdown"]
+    assert "on_dead_letter" not in caplog.text  # as it would be if it got no error
 
 
 def test_a_failing_before_run_fails_the_run() -> None:

@@ -53,6 +53,16 @@ def test_skip_cancels_tasks_that_find_no_slot(shard: ShardClient) -> None:
     assert shard.state(young) == "running"
 
 
+def test_skip_does_not_wait_for_a_holder_that_is_being_cancelled(shard: ShardClient) -> None:
+    """Its slot is taken until its handler has stopped."""
+    set_limit(shard, "task:job", concurrency=1, on_conflict="skip")
+    shard.cancel(shard.claim_by_id(shard.enqueue()).id)
+    late = shard.enqueue()
+
+    assert shard.claim(10).claims == ()
+    assert shard.task(late).reason == "skipped"
+
+
 def test_a_batch_leaves_as_many_tasks_as_slots(shard: ShardClient) -> None:
     """Tasks that start in the same call are cancelled, too."""
     set_limit(shard, "task:job", concurrency=2, on_conflict="cancel-oldest")

@@ -308,6 +308,31 @@ def test_a_limit_is_not_ordered_over_a_task_that_cannot_be(client: Client) -> No
     client.limits.set("chat", ordered=True)
 
 
+def test_the_check_before_a_limit_is_ordered_changes_no_task(
+    client: Client, shard: ShardClient
+) -> None:
+    """A later page may still refuse the limit."""
+    task_id = enqueue(client)
+    before = shard.dump()
+
+    assert shard.run(calls.find_order_refusal(0, "chat", [task_id])) is None
+    assert shard.dump() == before
+
+
+def test_a_task_that_cannot_be_ordered_keeps_no_other_from_its_place(
+    client: Client, shard: ShardClient
+) -> None:
+    """It was enqueued between the check and the change of the limit."""
+    older = enqueue(client, delay=600)
+    dependent = enqueue(client, depends_on=older)
+    shard.run(calls.set_limit(0, make_limit("chat", ordered=True), shards=1))
+
+    shard.run(calls.order_tasks("chat", [dependent, older]))
+    enqueue(client)
+
+    assert run_all(shard) == []
+
+
 def test_what_chooses_its_own_shard_is_refused(sharded: Client) -> None:
     """For each unique key, although some of them belong to shard 0."""
     for number in range(8):

@@ -338,11 +338,12 @@ def test_a_key_shows_no_start_while_its_first_task_is_not_due(shard: ShardClient
 
 
 def test_the_next_task_of_a_paused_key_stays_out_of_the_ready_list(shard: ShardClient) -> None:
-    """It is still shown as waiting for its limit."""
+    """It is still shown as waiting for its limit, until the end of the pause."""
     enqueue_limited(shard, 2, *KEY)
     held = shard.claim_only()
-    shard.execute("ZADD", shard.key("pauses"), 2**50, "chat")
+    shard.execute("ZADD", shard.key("pauses"), shard.now_ms() + 3_600_000, "chat")
 
     shard.finish_one(held)
 
     assert get_limit(shard, "chat:7").waiting == 1
+    assert get_limit(shard, "chat:7").next_start_ms

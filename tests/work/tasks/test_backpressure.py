@@ -157,6 +157,19 @@ def test_producers_are_woken_at_resume_at(shard: ShardClient) -> None:
     assert shard.execute("LLEN", shard.key("space:default")) == 2
 
 
+def test_producers_are_woken_below_max_bytes(shard: ShardClient) -> None:
+    """Until then they would find the queue full again."""
+    for _ in range(3):
+        shard.enqueue("job", {"text": "x" * 700})
+    shard.set_queue_options(max_bytes=1000)
+    shard.enqueue_request(task_request("job"))
+
+    shard.claim(1)
+    assert shard.execute("LLEN", shard.key("space:default")) == 0
+    shard.claim(1)
+    assert shard.execute("LLEN", shard.key("space:default")) > 0
+
+
 def test_producers_are_woken_again_while_some_wait(shard: ShardClient) -> None:
     """Ten producers wait, and two places become free twice: each time, some are woken."""
     shard.set_queue_options(max_backlog=2, resume_at=1)

@@ -79,13 +79,15 @@ def test_tenants_keep_their_turns(shard: ShardClient, *, in_order: bool) -> None
 
 
 def test_rerouted_tasks_are_claimed_a_few_at_a_time(shard: ShardClient) -> None:
-    """The others stay on offer."""
+    """The others stay on offer, and the worker is told to come again."""
     for _ in range(4):
         shard.enqueue("job", LARGE)
         shard.finish_one(shard.claim_only(), "reroute", b'{"rerouted_to":"bb"}', 60_000)
     calls = (claim.claim(0, replace(claim_request(9), served=" #bb job ")) for _ in range(2))
 
-    assert [len(shard.run(call).claims) for call in calls] == [3, 1]
+    results = [shard.run(call) for call in calls]
+
+    assert [(len(one.claims), one.more) for one in results] == [(3, True), (1, False)]
 
 
 def test_a_signal_is_copied_to_a_few_tasks_at_a_time(shard: ShardClient) -> None:

@@ -6,8 +6,10 @@ from typing import Any
 
 import pytest
 
+from coordq import Flow
 from coordq.engine.codes import DUE
-from tests.work.handlers.waits.wait_helpers import suspended_task, wait
+from tests.work.flows.flow_client import FlowClient
+from tests.work.handlers.waits.wait_helpers import send_signal_page, suspended_task, wait
 from tests.work.shard_client import CLAIMANT, ShardClient
 
 
@@ -232,6 +234,22 @@ def test_the_late_timeout_of_a_wait_does_not_restart_a_running_task(shard: Shard
     assert shard.finish_one(held) == "ok"
 
 
+def test_the_late_timeout_of_a_wait_does_not_fail_a_node_that_had_its_signal(
+    shard: ShardClient,
+) -> None:
+    """A task ends only once."""
+    flow = Flow("f")
+    flow.signal("go", timeout=600)
+    (node,) = flow.compile().nodes
+    FlowClient(shard).start(node)
+    send_signal_page(shard, "go")
+
+    shard.make_due(DUE.WAIT_TIMEOUT + node.id)
+    shard.promote()
+
+    assert shard.state(node.id) == "succeeded"
+
+
 def test_a_task_with_a_damaged_wait_is_resumed_by_its_timeout(shard: ShardClient) -> None:
     """Its handler waits again."""
     held = suspended_task(shard, wait("approval"), timeout_ms=60_000)
@@ -287,6 +305,7 @@ def test_a_clean_up_is_retried_within_its_time(shard: ShardClient) -> None:
 
     shard.finish_one(shard.claim_by_id(task_id), "cancelled")
     ended = shard.task(task_id)
+    assert shard.execute("ZSCORE", shard.key("due"), DUE.TOTAL_TIMEOUT + task_id) is None
     shard.make_due(DUE.TOTAL_TIMEOUT + task_id)
     shard.promote()
 

@@ -137,17 +137,23 @@ def test_a_repeated_outcome_is_a_duplicate(shard: ShardClient, kind: str) -> Non
     assert shard.dump() == before
 
 
-def test_an_outcome_twice_in_one_call_is_committed_once(shard: ShardClient) -> None:
+@pytest.mark.parametrize(
+    ("kind", "body"), [("failed", ERROR), ("succeeded", b"2")], ids=["failed", "succeeded"]
+)
+def test_an_outcome_twice_in_one_call_is_committed_once(
+    shard: ShardClient, kind: str, body: bytes
+) -> None:
     """A fence allows one outcome: the first."""
     shard.enqueue()
     claim = shard.claim_only()
     twice = [
         TaskOutcome("succeeded", claim.id, claim.fence, b"1"),
-        TaskOutcome("failed", claim.id, claim.fence, ERROR),
+        TaskOutcome(kind, claim.id, claim.fence, body),
     ]
 
     assert shard.finish(*twice).statuses == ("ok", "duplicate")
     assert shard.task(claim.id).result == 1
+    assert shard.queue().succeeded == 1
 
 
 @pytest.mark.parametrize("kind", LETTERS)

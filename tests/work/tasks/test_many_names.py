@@ -88,14 +88,17 @@ def test_a_claim_wakes_only_some_others(shard: ShardClient) -> None:
 
 
 def test_a_new_order_is_completed_by_any_later_call(shard: ShardClient) -> None:
-    """The client that changed it may have died after its first page."""
+    """The client that changed it may have died after its first page, or go on much later."""
     shard.enqueue_requests([task_request(tenant=f"t{n}") for n in range(400)])
 
-    assert has_more_pages(shard, set_queue_options(0, "default", fair=False))
+    pages = shard.pages(set_queue_options(0, "default", fair=False, max_backlog=500))
+    assert next(pages)[0]
     shard.set_queue_options(max_backlog=1000)
 
     assert shard.execute("ZCOUNT", shard.key("fair:default:2job~"), 1e12, "+inf") == 400
     assert not shard.execute("HEXISTS", shard.key("queue:default"), "reorder")
+    assert list(pages)
+    assert shard.queue().max_backlog == 1000
 
 
 def test_resuming_many_names_wakes_workers_by_queue(shard: ShardClient) -> None:

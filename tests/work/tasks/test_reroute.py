@@ -70,6 +70,14 @@ def test_a_rerouted_task_still_waits_for_its_limit(shard: ShardClient) -> None:
     assert attempts(shard, request_of("bb")) == [1]
 
 
+def test_a_rerouted_task_does_not_pay_for_its_start_again(shard: ShardClient) -> None:
+    """Its handler has not run."""
+    set_limit(shard, "x", rate="1/day")
+    reroute(shard, shard.claim_by_id(shard.enqueue(limits=["x"])))
+
+    assert attempts(shard, request_of("bb")) == [1]
+
+
 def test_an_offer_that_cannot_be_stored_leaves_the_task_scheduled(shard: ShardClient) -> None:
     """Somebody else's key is neither a reason to fail, nor given an expiry."""
     shard.execute("SET", shard.key("reroute:bb"), "junk")

@@ -145,7 +145,7 @@ async def test_a_child_gives_up_the_tasks_of_a_shard_that_does_not_answer_its_pa
         settings = settings_of(client, beat_s=0.05, lease_s=1)
         async with await open_async_engine(sharded_url) as engine:
             pool = child_pool_of(engine, settings, spawn=partial(ChildThread.start, [holder]))
-            for shard in (0, 1):
+            for shard in range(engine.shards):
                 pool.confirm(shard, far_future_ns)
             await pool.start()
             await wait_until_async(lambda: len(started) == 2)
@@ -160,7 +160,7 @@ async def test_a_child_gives_up_the_tasks_of_a_shard_that_does_not_answer_its_pa
             await pool.wait_until_released(60)
 
         assert (states, len(started), cut_off.get().attempt) == (["running", "ready"], 3, 0)
-        assert "no heartbeat was answered" in caplog.text
+        assert caplog.text.count("no heartbeat was answered") == 1
 
 
 async def test_the_schedules_that_a_child_has_loaded_are_stored(client: Client) -> None:

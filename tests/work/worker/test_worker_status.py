@@ -100,6 +100,7 @@ async def test_broken_code_ends_a_worker_unless_an_edit_may_repair_it(
         await worker.children[0].exit(1)
 
         assert worker._state() == ("running" if reload else "draining")
+        assert reload or await worker.exit_code == 1
 
 
 async def test_a_worker_that_has_served_recovers_from_broken_children(client: Client) -> None:

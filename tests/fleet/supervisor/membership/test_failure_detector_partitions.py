@@ -103,19 +103,22 @@ def fleet_in_minority(**options: object) -> SimulatedFleet:
     return fleet
 
 
-def test_a_minority_becomes_read_only_and_writable_again() -> None:
+@pytest.mark.parametrize(("on_minority", "replicas"), [("auto", 0), ("read-only", 1)])
+def test_a_minority_becomes_read_only_and_writable_again(on_minority: str, replicas: int) -> None:
     """Most of the fleet may be working elsewhere; the event has the numbers."""
-    fleet = fleet_in_minority(on_minority="auto")
+    fleet = fleet_in_minority(on_minority=on_minority)
 
     assert is_read_only(fleet)
     assert "2 of 5 known workers can be reached, fewer than the majority of 3" in fleet.detail(
         "read-only"
     )
 
+    fleet.replicas = (replicas,)
     fleet.resume(*(worker for worker in fleet.workers.values() if worker.zone == "b"))
     fleet.pass_time(5_000)
     assert not is_read_only(fleet)
     assert fleet.kinds("read-only", "writable") == ["read-only", "writable"]
+    assert fleet.detail("writable").endswith("of 5 known workers can be reached")
 
 
 @pytest.mark.integration

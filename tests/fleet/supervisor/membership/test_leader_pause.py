@@ -53,6 +53,17 @@ def test_heartbeats_during_the_gap_mean_that_the_leader_was_cut_off() -> None:
     assert (gap.kind, gap.resets_silence, gap.heard) == ("cut-off", True, 3)
 
 
+@pytest.mark.parametrize(
+    ("gap_ms", "ours", "kind"),
+    [(6499, True, "pause"), (6500, True, "cut-off"), (8000, False, "pause")],
+)
+def test_only_a_long_gap_of_its_own_means_that_the_leader_was_cut_off(
+    gap_ms: int, kind: str, *, ours: bool
+) -> None:
+    """After the look of another supervisor, there may just have been no leader."""
+    assert classify(gap_ms, 300, 1700, 1900, ours=ours).kind == kind
+
+
 def test_a_buffered_heartbeat_is_no_sign_of_life() -> None:
     """It was sent within one interval of the pause, and accepted at its end."""
     gap = classify(8000, 7900, 6700, 5100)

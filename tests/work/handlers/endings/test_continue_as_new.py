@@ -20,7 +20,7 @@ from coordq.work.tasks.calls.claim import Claim, claim_one
 from coordq.work.tasks.calls.finish import TaskOutcome, finish
 from tests.waiting import wait_until
 from tests.work.shard_client import ShardClient
-from tests.work.tasks.retention.spawn_helpers import spawn
+from tests.work.tasks.retention.spawn_helpers import run_due, spawn
 
 agent = coordq.Agent("endless")
 
@@ -222,11 +222,12 @@ def test_a_new_round_forgets_the_spending_of_runs_that_are_long_over(shard: Shar
     runs = {
         key: shard.claim_by_id(spawn(shard, owner, key)) for key in ("running", "recent", "old")
     }
-    for key, ended_ms in (("recent", shard.now_ms() + 60_000), ("old", 1)):
-        shard.finish_one(runs[key])
+    for key, since_ms in (("running", 1), ("recent", shard.now_ms() + 60_000), ("old", 1)):
+        if key != "running":
+            shard.finish_one(runs[key])
         record = shard.key(f"t:{runs[key].id}")
         words = shard.execute("GET", record).split(b" ", 5)
-        shard.execute("SET", record, b" ".join([*words[:4], b"%d" % ended_ms, words[5]]))
+        shard.execute("SET", record, b" ".join([*words[:4], b"%d" % since_ms, words[5]]))
     elsewhere = f"{coordq.new_id(1)}|1"
     totals = [*(run.key for run in runs.values()), f"{'0' * 22}|1", f"{owner.id}|1", elsewhere]
     budget = shard.key(f"budget:{owner.id}")
@@ -236,6 +237,20 @@ def test_a_new_round_forgets_the_spending_of_runs_that_are_long_over(shard: Shar
 
     kept = {field.decode() for field in shard.execute("HKEYS", budget)}.intersection(totals)
     assert kept == {runs["running"].key, runs["recent"].key, elsewhere}
+
+
+def test_a_new_round_lets_go_of_more_ended_children_than_one_call_can(shard: ShardClient) -> None:
+    """They would stay in Redis for as long as their parent goes on."""
+    owner = shard.claim_by_id(shard.enqueue())
+    for number in range(60):
+        spawn(shard, owner, str(number))
+    children = shard.claim_all(60, served=("child",))
+    shard.finish(*(TaskOutcome("succeeded", one.id, one.fence, b"1") for one in children))
+
+    continue_as_new(shard, owner)
+    run_due(shard)
+
+    assert not shard.execute("EXISTS", shard.key(f"needs:{owner.id}"))
 
 
 def test_a_new_round_still_cleans_up_if_it_is_cancelled_before_it_runs(shard: ShardClient) -> None:

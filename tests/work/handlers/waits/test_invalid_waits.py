@@ -17,6 +17,7 @@ from tests.work.handlers.waits.wait_helpers import (
     suspended_task,
     wait,
 )
+from tests.work.limits.limit_helpers import set_limit
 from tests.work.shard_client import ShardClient
 
 # -- cycles ------------------------------------------------------------------------------------
@@ -34,8 +35,11 @@ def test_a_task_cannot_wait_for_itself(shard: ShardClient) -> None:
     assert (task.error or {})["path"] == [task_id, task_id]
 
 
-def test_tasks_cannot_wait_for_each_other(shard: ShardClient) -> None:
+@pytest.mark.parametrize("has_ordered_limit", [False, True])
+def test_tasks_cannot_wait_for_each_other(shard: ShardClient, *, has_ordered_limit: bool) -> None:
     """The last one closes the cycle, and its error names it; the others continue."""
+    if has_ordered_limit:
+        set_limit(shard, "unrelated", ordered=True)
     ids = [shard.enqueue("waiter") for _ in range(4)]
     held = [shard.claim_by_id(one) for one in ids]
     for at in range(3):

@@ -187,6 +187,28 @@ def test_an_index_loses_what_does_not_exist(
     assert shard.execute("EXISTS", shard.key(index)) == 0
 
 
+def test_a_scheduled_task_loses_the_timeout_of_a_wait_but_not_its_due_time(
+    shard: ShardClient,
+) -> None:
+    """The timeout would end its next wait early."""
+    task_id = shard.enqueue(delay=600)
+    shard.execute("ZADD", shard.key("due"), shard.now_ms() + 600_000, DUE.WAIT_TIMEOUT + task_id)
+
+    shard.run(repair_inconsistency(0, [("due", DUE.WAIT_TIMEOUT + task_id), ("due", task_id)]))
+
+    assert shard.execute("ZRANGE", shard.key("due"), 0, -1) == [task_id.encode()]
+
+
+def test_a_waiting_task_listens_only_for_its_own_signals(shard: ShardClient) -> None:
+    """Also if it waits for the first of several."""
+    held = suspended_task(shard, first_of(condition("signal", "a"), condition("signal", "b")))
+    shard.execute("ZADD", shard.key("signal-waiters:other"), 1, held.id)
+
+    assert found_errors(run_audit(shard)) == [
+        (held.id, "it listened for a signal that it did not wait for")
+    ]
+
+
 @pytest.mark.parametrize("damage", [("DEL",), ("SET", "many")])
 def test_a_lost_counter_of_fences_is_restored(shard: ShardClient, damage: tuple[str, ...]) -> None:
     """Otherwise a clock that is set back could give a later claim a lower fence."""

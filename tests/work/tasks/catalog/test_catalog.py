@@ -148,6 +148,22 @@ def test_deleted_tasks_leave_the_catalog(client: Client) -> None:
     assert client.engine.execute(0, "KEYS", f"{keys.root(client.namespace, 0)}catalog*") == []
 
 
+def test_a_task_that_has_moved_to_another_module_leaves_the_catalog(client: Client) -> None:
+    """Its definition from the old module must not return when it is deleted."""
+    for module in ("reports", __name__):
+
+        def report() -> None: ...
+
+        report.__module__ = module
+        version = mailer()
+        version.task(report)
+        run_burst(client, version)
+
+    run_burst(client, mailer())
+
+    assert client.catalog.names() == ["send"]
+
+
 def test_a_map_over_a_result_runs_in_the_declared_queue(client: Client) -> None:
     """No worker serves the default queue, not even for the node that creates the tasks."""
     agent = mailer(queue="mail")

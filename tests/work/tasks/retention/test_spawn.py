@@ -308,6 +308,19 @@ def test_a_cancel_passes_over_a_child_that_is_gone(shard: ShardClient, parent: C
     assert shard.state(other) == "cancelled"
 
 
+def test_a_cancel_reaches_more_children_than_one_call_can(
+    shard: ShardClient, parent: Claim
+) -> None:
+    """They do not wait until the handler of their parent has stopped."""
+    for number in range(120):
+        spawn(shard, parent, str(number))
+
+    shard.cancel(parent.id)
+    run_due(shard)
+
+    assert shard.queue().ready == 0
+
+
 def test_children_are_cancelled_before_their_parent_cleans_up(
     shard: ShardClient, parent: Claim
 ) -> None:

@@ -359,6 +359,24 @@ def test_the_place_of_a_cancelled_task_goes_to_the_next_at_once(shards: ShardedN
     assert [claim.id for claim in shards.claim_all()] == [following]
 
 
+@pytest.mark.parametrize("where", [0, 2])
+def test_a_task_that_nobody_claims_holds_up_the_next_only_for_a_time(
+    shards: ShardedNamespace, where: int
+) -> None:
+    """No worker may serve the task whose turn it is."""
+    shards.client.limits.set("task:job", concurrency=1)
+    *_, following = enqueue_in_order(shards, 0, 1, where)
+    (holder,) = shards.claim_all()
+    shards.finish(holder)
+    shards.deliver()
+    assert shards.claim(where) == []
+
+    shards.skip_time()
+    shards.deliver()
+
+    assert [claim.id for claim in shards.claim(where)] == [following]
+
+
 def test_a_task_that_has_paid_its_rate_needs_no_second_permit(shards: ShardedNamespace) -> None:
     """It was given back at a shutdown. Nor does a crashed task, which keeps its slots."""
     shards.client.limits.set("task:job", rate="1/day", burst=1)
@@ -392,6 +410,31 @@ def test_a_policy_cancels_a_waiting_task_of_another_shard(shards: ShardedNamespa
     assert shards.claim_all() == []
     assert (shards.state(old), shards.state(new)) == ("cancelled", "ready")
     assert shards[old].task(old).reason == "gave-way"
+
+
+def test_a_policy_cancels_no_task_that_waits_only_for_a_rate(shards: ShardedNamespace) -> None:
+    """It decides who gets a slot, and one is free."""
+    shards.client.limits.set("task:job", concurrency=1, rate="1/day", on_conflict="skip")
+    shards[0].enqueue()
+    shards.finish(*shards.claim_all())
+    waiting = shards[1].enqueue()
+
+    assert shards.claim_all() + shards.claim_all() == []
+    assert shards.state(waiting) == "ready"
+
+
+def test_no_task_gives_way_to_a_cancelled_one_of_another_shard(shards: ShardedNamespace) -> None:
+    """Another tenant holds the slot, so one task may wait for it."""
+    shards.client.limits.set("task:job", concurrency=1, on_conflict="cancel-newest")
+    shards[0].enqueue(tenant="holds")
+    shards.claim_all()
+    (cancelled,) = enqueue_in_order(shards, 1)
+    shards.claim_all()
+    shards[1].cancel(cancelled)
+    following = shards[2].enqueue()
+
+    assert shards.claim_all() == []
+    assert shards.state(following) == "ready"
 
 
 def test_a_policy_leaves_a_task_of_another_shard_that_has_just_ended(

@@ -95,15 +95,16 @@ def test_incomplete_batch_is_called_after_its_delay() -> None:
     assert calls == [5]
 
 
-def test_batch_is_limited_in_bytes() -> None:
-    """A task that does not fit starts the next batch."""
+def test_batch_is_limited_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A task that does not fit starts the next batch, and a full one does not wait."""
+    monkeypatch.setattr("coordq.work.handlers.batch.DELAY_MAX_S", 3600)
     calls: list[list[int]] = []
 
     async def sizes(text: list[str]) -> list[int]:
         calls.append([len(one) for one in text])
         return calls[-1]
 
-    agent, task = batched(sizes, Batch(size=100, delay=0, bytes=100))
+    agent, task = batched(sizes, Batch(size=100, delay=3600, bytes=100))
     claims = [claim_of(task, text="x" * size) for size in (40, 10, 40, 300)]
 
     assert bodies(ends(agent, claims)) == [40, 10, 40, 300]

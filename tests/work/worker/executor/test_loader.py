@@ -254,12 +254,17 @@ def test_file_that_exits_does_not_end_the_worker(folder: Path) -> None:
     assert "SystemExit: 3" in str(refused(folder))
 
 
-def test_error_of_an_absolute_import_shows_the_relative_one(folder: Path) -> None:
+@pytest.mark.parametrize(
+    ("file", "has_hint"), [("shared.py", True), ("shared/__init__.py", True), ("other.py", False)]
+)
+def test_error_of_an_absolute_import_shows_the_relative_one(
+    folder: Path, file: str, *, has_hint: bool
+) -> None:
     """`import shared` cannot work, because the folder is not on `sys.path`."""
-    write(folder / "shared.py", "")
+    write(folder / file, "")
     write(folder / "a.py", "import shared\n")
 
-    assert "write: from . import shared" in str(refused(folder / "a.py"))
+    assert ("write: from . import shared" in str(refused(folder / "a.py"))) is has_hint
 
 
 def test_invalid_agent_is_reported_with_its_line(folder: Path) -> None:

@@ -53,9 +53,11 @@ async def test_only_queues_with_tasks_are_named_until_they_are_empty(
         await engine.dedicated(0) as connection,
     ):
         selected = await window.select(connection, request)
+        assert window.record_claim(selected, claimed) is claims_again
+        following = await window.select(connection, request)
 
     assert (selected.queues, selected.served) == ("q9 q10", request.served)
-    assert window.record_claim(selected, claimed) is claims_again
+    assert following.queues == ("" if claimed is NOTHING else "q9 q10")
 
 
 async def test_task_that_arrives_during_a_claim_is_not_missed(
