@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from coordq.base.addresses import parse_bind, parse_seeds
+from coordq.base.addresses import parse_bind, parse_seeds, resolve_seed
 from coordq.errors import InvalidOption
 
 
@@ -19,3 +19,9 @@ def test_seeds_are_one_text() -> None:
     """A list is an easy mistake."""
     with pytest.raises(InvalidOption, match="give the seeds as one text"):
         parse_seeds(["a:7946"])
+
+
+@pytest.mark.parametrize("seed", ["[::1]:7946", "[2001:db8:1:2:3:4:5:6]:7946", "127.0.0.1:7946"])
+def test_a_numeric_seed_resolves_to_itself(seed: str) -> None:
+    """An IPv6 address keeps its brackets, or its last part would look like the port."""
+    assert resolve_seed(seed) == [seed]

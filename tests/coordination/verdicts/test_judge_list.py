@@ -254,6 +254,16 @@ def test_bad_input_is_refused(words: str, code: str, message: str) -> None:
     assert read_judge_list("list") == list_of(4)
 
 
+def test_the_votes_of_two_phases_are_no_evidence() -> None:
+    """An honest judge signs both."""
+    listed = list_of(4)
+    decision = decision_of(4, "equal", judge_list=listed)
+    first, second = (vote_of(decision, phase, 0, b"1") for phase in list(Phase)[:2])
+
+    with pytest.raises(coordq.CoordqError, match="do not contradict"):
+        coordq.Evidence("j0", listed.version, decision.id, first, second).verify(listed)
+
+
 def test_a_change_that_was_made_already_makes_no_new_version() -> None:
     """Operators repeat a command whose reply was lost, and each version restarts open decisions."""
     listed = list_of(4)

@@ -93,12 +93,13 @@ def test_waiting_is_woken_by_the_end_of_the_flow(client: Client, url: str) -> No
     assert found == [{"a": 1}]
 
 
-def test_a_wait_times_out(client: Client) -> None:
+@pytest.mark.parametrize("timeout", [0, 0.01])
+def test_a_wait_times_out(client: Client, timeout: float) -> None:
     """The error names the command that shows the flow."""
     handle = client.flows.run(chain("a"))
 
     with pytest.raises(WaitTimeout, match=f"coordq flow show {handle.id}"):
-        handle.result(timeout=0.01)
+        client.flows.result(handle.id, timeout=timeout)
 
 
 def test_a_failed_flow_reports_its_failed_nodes(client: Client) -> None:

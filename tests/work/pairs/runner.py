@@ -275,7 +275,10 @@ class Runner:
             if trial.case.crashes_worker and not stuck:
                 stuck = self._drive_crash(trial)
         if stuck:
-            return [f"{trial.case}\n    It is stuck. {trial.explain()}" for trial in stuck]
+            self.worker.signal(signal.SIGUSR1)  # its log then has the stacks of its children
+            running = [task.name for task in self.client.tasks.list(state="running")]
+            explained = [f"{trial.case}\n    It is stuck. {trial.explain()}" for trial in stuck]
+            return [*explained, f"Running: {running}", f"Workers: {self.client.fleet.workers()}"]
         complaints = [
             f"{trial.case}\n    {complaint}"
             for trial in trials

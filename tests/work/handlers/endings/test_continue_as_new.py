@@ -12,8 +12,8 @@ import coordq
 from coordq import Client
 from coordq.base.ids import shard_of
 from coordq.engine import keys
-from coordq.errors import InvalidInput, TaskFailed
-from coordq.testing import FakeContext, InProcessWorker
+from coordq.errors import InvalidArguments, InvalidInput, TaskFailed
+from coordq.testing import FakeContext, InlineRunner, InProcessWorker
 from coordq.work.tasks.audit._sync.api import Audit
 from coordq.work.tasks.blobs._sync.api import sweep
 from coordq.work.tasks.calls.claim import Claim, claim_one
@@ -207,6 +207,17 @@ async def test_a_fake_context_records_the_next_arguments() -> None:
     ctx = FakeContext(attempt=2, state="tried")
     count_in_thread(ctx, [])
     assert ctx.continued_with is not None
+
+
+async def test_the_default_of_an_argument_must_not_change_the_key_of_a_limit() -> None:
+    """The task would go on under the limit of another account."""
+
+    @coordq.Agent("sync").task(limits=["account:{account}"])
+    async def sync_account(ctx: coordq.Context, account: str = "main") -> None:
+        await ctx.continue_as_new()
+
+    with InlineRunner(), pytest.raises(InvalidArguments, match="limit"):
+        await sync_account.delay_async("other")
 
 
 def continue_as_new(shard: ShardClient, held: Claim, **more: Any) -> None:

@@ -153,6 +153,9 @@ class OnCommitTests(TransactionTestCase):
         self.addCleanup(transaction.set_autocommit, True)  # noqa: FBT003 - as Django takes it
 
         self.assert_refused("manual-transaction", lambda: say.delay([]))
+        with transaction.atomic():  # its end commits nothing either
+            self.assert_refused("manual-transaction", lambda: say.delay([]))
+        transaction.rollback()
 
     def test_a_rollback_to_a_manual_savepoint_drops_the_later_tasks(self) -> None:
         with transaction.atomic():
