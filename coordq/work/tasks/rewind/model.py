@@ -121,10 +121,11 @@ def _as_listed(step_id: str) -> str:
     return key if occurrence == "1" else f"{key} #{occurrence}"
 
 
-def name_wait(wait: Entry) -> str:
+def name_wait(wait: Entry, *, is_held: bool) -> str:
     """Returns a wait as a preview lists it, such as `approval deploy (rejected by ann)`."""
     # Nobody expects a rewind to drop a rejection, or an answer that the task has not had yet.
-    has_news = wait.is_rejection or not wait.number
+    # A held task has usually been woken by such an answer.
+    has_news = wait.is_rejection or is_held or not wait.number
     return f"{read_wait_id(wait.id)}{describe_answer(wait) if has_news else ''}"
 
 

@@ -40,7 +40,7 @@ def test_its_open_waits_and_kept_answers_are_shown_and_withdrawn(client: Client)
     preview = client.tasks.preview_retry(handle.id, from_step="check")
     task = client.tasks.retry(handle.id, from_step="check", expected_version=preview.version)
 
-    assert preview.waits == ("approval legal",)
+    assert preview.waits == ("approval legal (approved by bob)",)
     assert preview.withdrawn_waits == ("approval risk", "approval money (rejected by ann)")
     assert (task.state, task.held, task.error) == ("ready", False, None)
     assert client.tasks.approvals() == []

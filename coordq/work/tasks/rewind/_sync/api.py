@@ -78,7 +78,7 @@ def plan_rewind(client: Client, task_id: str, name: str) -> RewindPlan:
     with reading_journal(task_id):
         dropped = history.rewind(step.id, step.number)
         child_ids = spawned_ids(dropped) - spawned_ids(history.outcomes.values())
-        withdrawn_waits = tuple(map(name_wait, open_waits))
+        withdrawn_waits = tuple(name_wait(wait, is_held=task.held) for wait in open_waits)
     children = _with_descendants(engine, task_id, child_ids)
     preview = RewindPreview(
         id=task_id,
@@ -86,7 +86,7 @@ def plan_rewind(client: Client, task_id: str, name: str) -> RewindPlan:
         from_step=step_name(step.id),
         steps=tuple(step_name(entry.id) for entry in dropped if entry.kind == STEP),
         kept_steps=tuple(step_name(entry.id) for entry in history.last_attempts()),
-        waits=tuple(name_wait(entry) for entry in dropped if entry.kind == WAIT),
+        waits=tuple(name_wait(entry, is_held=task.held) for entry in dropped if entry.kind == WAIT),
         children=tuple(entry.id for entry in dropped if entry.kind == SPAWN),
         cancels=tuple(child.id for child in children if not child.state.ended),
         drops_checkpoint=_entries_at_checkpoint(engine, task_id) >= step.number,
