@@ -882,6 +882,7 @@ class Context(Generic[ClientT]):
         self._refuse_inside_step("continue_as_new")
         run = self._durable_run("continue_as_new")
         if run.cancellation.earlier_reason:
+            run.cancellation.was_heard = True
             raise asyncio.CancelledError
         if self._handler is not None and isinstance(args, Mapping | None):
             args = self._handler.signature.bind((), args or {}, by_name=True)

@@ -91,6 +91,8 @@ function clean_up_run.after_run(task, kind, has_clean_up)
     .. OUTCOME.HOLD
     .. OUTCOME.RELEASE
   if string.find(UNFINISHED, kind, 1, true) then return kind end
+  -- The handler has returned before it got the stop, so all its work is done and none is undone.
+  if kind == OUTCOME.SUCCEEDED then return kind end
   -- Without a report, a failure means that the handler could not be called.
   local is_complete = has_clean_up == '0' or (has_clean_up ~= '1' and kind ~= OUTCOME.FAILED)
   clean_up_run.finish(task, is_complete)

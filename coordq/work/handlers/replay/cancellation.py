@@ -2,7 +2,8 @@
 
 A running handler gets CancelledError, and cleans up in the same run. Any other end of a run refuses
 the clean-up steps. If the task is cancelled later, it gets a *clean-up run*: a replay in which the
-first ordinary call without an outcome raises CancelledError.
+first ordinary call without an outcome raises CancelledError. A handler that returns before such a
+call keeps its result, since nothing has told it to undo its work.
 See lua/tasks/lib/clean_up_run.lua for the other side.
 """
 
@@ -43,6 +44,8 @@ class RunCancellation:
         self.earlier_reason: str = getattr(run.claim, "stop_reason", "")
         """In a clean-up run, why the task has to stop: cancelled or deadline."""
         self._is_allowed = bool(self.earlier_reason)
+        self.was_heard = bool(run.history.stopped_at)
+        """Whether the handler may have got that stop, although this run was never stopped."""
         self.may_retry = True
         """Whether the task can run again for a clean-up step that has failed."""
         self.deadline: float | None = None

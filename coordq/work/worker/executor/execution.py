@@ -228,6 +228,15 @@ class Execution:
         return self.reason is not None or bool(self.earlier_reason)
 
     @property
+    def has_outrun_stop(self) -> bool:
+        """Whether it is a clean-up run whose handler has returned without getting the stop."""
+        if self.reason is not None or self.suspension is not None:
+            return False
+        if self.handler.validate_by:  # its result would need a child, which cannot start now
+            return False
+        return self.cancellation is not None and not self.cancellation.was_heard
+
+    @property
     def is_newly_stopped(self) -> bool:
         """Whether it was stopped from outside, and is not yet the clean-up run of that stop."""
         return self.reason not in {None, TIMEOUT} and not self.earlier_reason

@@ -467,7 +467,7 @@ class Executor:
         """Returns the outcome of a handler that has returned."""
         if run.reason is None and getattr(run.claim, "history", None) is not None:
             await run_control.check_replay(run.ctx or self._context(run))
-        if run.must_stop:
+        if run.must_stop and not run.has_outrun_stop:
             return await self._stopped(run)
         if run.suspension is not None:
             return await self._suspended(run, None)

@@ -23,6 +23,7 @@ from tests.work.handlers.endings import sandboxes, test_clean_up_steps
 from tests.work.handlers.endings.sandboxes import notes
 from tests.work.handlers.endings.test_clean_up_steps import CLEANED, reach, start
 from tests.work.handlers.waits.test_parallel_waits import behind_event, in_group, in_order
+from tests.work.shard_client import ShardClient
 
 log = test_clean_up_steps.log
 STOPS = (Exception, asyncio.CancelledError)
@@ -96,6 +97,54 @@ def test_a_waiting_saga_is_compensated(client: Client, saga: Any) -> None:
 
     assert reach(handle, "cancelled").error["message"] == "not needed"
     assert (keys_of_steps(client, handle.id), counter.cancels) == (["book", "release"], 1)
+
+
+@pytest.mark.parametrize("stop", ["cancel", "total timeout"])
+def test_a_saga_whose_last_answer_came_before_the_stop_succeeds(client: Client, stop: str) -> None:
+    """Its replay leaves the `try` block, so it would end as cancelled while its booking stands."""
+    counter = CancelCounter()
+    agent = Agent("trips", middleware=[counter])
+
+    @agent.task(total_timeout="1h")
+    async def trip(ctx: Context) -> str:
+        async with with_generator(ctx):
+            await book(ctx)
+        return "booked"
+
+    handle = trip.enqueue(client)
+    run_burst(client, agent)
+    client.tasks.approve(handle.id)
+    if stop == "cancel":
+        assert handle.cancel().requested
+    else:
+        test_clean_up_steps.pass_time_limit(client, handle.id)
+    run_burst(client, agent)
+
+    assert (handle.get().state, handle.get().result) == ("succeeded", "booked")
+    assert (keys_of_steps(client, handle.id), counter.cancels) == (["book"], 0)
+    ShardClient(client.engine).audit()
+
+
+def test_a_replay_that_swallows_the_cancel_of_a_new_round_is_cancelled(client: Client) -> None:
+    """It has compensated, so its result must not count."""
+    agent = Agent("trips")
+
+    @agent.task
+    async def trip(ctx: Context) -> None:
+        try:
+            await book(ctx)
+            await ctx.continue_as_new()
+        except asyncio.CancelledError:
+            await release(ctx)
+
+    handle = trip.enqueue(client)
+    run_burst(client, agent)
+    client.tasks.approve(handle.id)
+    handle.cancel()
+    run_burst(client, agent)
+
+    assert handle.get().state == "cancelled"
+    assert keys_of_steps(client, handle.id) == ["book", "release"]
 
 
 async def in_anyio_group(call: Any) -> None:
