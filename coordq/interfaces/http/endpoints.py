@@ -116,7 +116,7 @@ async def stream(policy: CallerPolicy, request: APIRequest) -> ASGIApp:
 async def cancel(policy: CallerPolicy, request: APIRequest) -> ASGIApp:
     """`POST /tasks/ID/cancel`. The status is 202 while a worker has yet to stop the task."""
     body = await request.read_body(model.CancelBody)
-    cancellation = await policy.cancel(request.path_params["id"], body.reason, force=body.force)
+    cancellation = await policy.cancel(request.path_params["id"], body.reason)
     task = await policy.get_task(cancellation.id)
     return _json(await _describe(policy, task), 200 if task.state.ended else 202)
 

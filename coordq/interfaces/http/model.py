@@ -35,10 +35,9 @@ class EnqueueBody(RequestBody):
 
 
 class CancelBody(RequestBody):
-    """Why the task is cancelled. With `force` it ends now, without its clean-up steps."""
+    """Why the task is cancelled."""
 
     reason: str = Field("", max_length=NOTE_MAX)
-    force: bool = False
 
 
 class RejectBody(RequestBody):

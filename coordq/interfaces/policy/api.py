@@ -272,12 +272,12 @@ class CallerPolicy:
         """Returns whether a text is a possible id of a task or flow in this namespace."""
         return is_id(text) and shard_of(text) < self.client.engine.shards
 
-    async def cancel(self, task_id: str, reason: str = "", *, force: bool = False) -> Cancellation:
+    async def cancel(self, task_id: str, reason: str = "") -> Cancellation:
         """Cancels a task that the caller may see."""
         self.require("write")
         await self.get_task(task_id)
         reason = reason or f"cancelled by {self.caller.name}"
-        return await self.client.tasks.cancel(task_id, reason=reason, force=force)
+        return await self.client.tasks.cancel(task_id, reason=reason)
 
     async def answer_approval(self, task_id: str, *, approved: bool, **answer: Any) -> None:
         """Approves or rejects in the caller's name. `answer` is as for `client.tasks.approve`."""

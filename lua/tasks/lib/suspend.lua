@@ -223,6 +223,19 @@ local function make_waits()
     add_flag(task, FLAG.HAS_JOURNAL)
   end
 
+  -- Moves the rejections that are kept for parallel waits into the journal of a task that ends.
+  -- Otherwise a retry with code that does not ask would go on as if nobody had said no.
+  function waits.store_rejections(task)
+    local wait = waits.get(task)
+    for _, condition in ipairs(wait and wait.conditions or {}) do
+      local answer = condition.answered_us
+        and redis.call('HGET', KEYS[1] .. 'checkpoint:' .. task.id, 'answer:' .. condition.id)
+      if answer and string.find(answer, '^{"error":"rejected"') then
+        store_wait_outcome(task, condition, answer)
+      end
+    end
+  end
+
   -- Stores `outcome` as the result of a wait or of one of its conditions, and makes the task ready
   -- at the head of its list. Without an outcome, the next run looks for itself.
   function waits.resume(task, wait, outcome)

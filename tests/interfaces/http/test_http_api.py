@@ -59,17 +59,6 @@ async def test_a_task_is_found_by_its_uuid_only_by_who_may_see_it(url: str) -> N
         assert (await http.post(f"{path}/cancel", json={})).is_success
 
 
-async def test_a_forced_cancel_does_not_wait(url: str) -> None:
-    """An ordinary one leaves a running task to whoever holds it."""
-    async with served(url) as (http, client):
-        handle = await client.tasks.enqueue("chat")
-        await client.tasks.claim(handle.id, me="hand")
-        path = f"/tasks/{handle.id}/cancel"
-
-        assert (await http.post(path, json={})).status_code == 202
-        assert (await http.post(path, json={"force": True})).json()["state"] == "cancelled"
-
-
 async def test_only_a_deliberate_error_reaches_the_caller(
     url: str, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -46,6 +46,7 @@ class Shop:
         self.spawns: dict[str, tuple[Call, dict[str, Any]]] = {}
         self.callbacks: dict[str, Callable[[], str]] = {}
         """What the task `caller` does, by its label."""
+        self._with_step: set[str] = set()
         self._numbers = count()
         self.agent = self._make_agent()
 
@@ -54,8 +55,10 @@ class Shop:
 
         @agent.task(queue=QUEUE)
         async def job(ctx: Context, label: str) -> None:
-            if label in self.broken:
+            if label in self.broken or ctx.task_id in self._with_step:
+                self._with_step.add(ctx.task_id)  # its replays have to ask for the step too
                 await ctx.step("prepare", str, label)  # a rewind needs a step
+            if label in self.broken:
                 raise Reject("broken")
             self.runs.append(label)
             if event := self.held.get(label):

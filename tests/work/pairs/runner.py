@@ -278,7 +278,7 @@ class Runner:
             self.worker.signal(signal.SIGUSR1)  # its log then has the stacks of its children
             running = [task.name for task in self.client.tasks.list(state="running")]
             explained = [f"{trial.case}\n    It is stuck. {trial.explain()}" for trial in stuck]
-            return [*explained, f"Running: {running}", f"Workers: {self.client.fleet.workers()}"]
+            return [*explained, f"Running: {running}", f"Workers: {self.client.workers.list()}"]
         complaints = [
             f"{trial.case}\n    {complaint}"
             for trial in trials

@@ -2,8 +2,8 @@
 
 A running handler gets CancelledError, and cleans up in the same run. Any other end of a run refuses
 the clean-up steps. If the task is cancelled later, it gets a *clean-up run*: a replay in which the
-first ordinary call without an outcome raises CancelledError. A handler that returns before such a
-call keeps its result, since nothing has told it to undo its work.
+first ordinary call without an outcome raises CancelledError. A handler that returns right after
+its last answer keeps its result, since nothing has told it to undo its work.
 See lua/tasks/lib/clean_up_run.lua for the other side.
 """
 
@@ -22,7 +22,7 @@ from coordq.work.handlers.replay.clean_up import CLEAN_UP_S
 from coordq.work.handlers.replay.identity import running_task
 from coordq.work.handlers.replay.loop_watch import current_watch
 from coordq.work.tasks.control_exceptions import Suspended
-from coordq.work.tasks.journal.model import CANCELLED, STEP, STOPPED, Entry
+from coordq.work.tasks.journal.model import CANCELLED, STEP, STOPPED, WAIT, Entry
 
 if TYPE_CHECKING:
     from coordq.work.handlers.replay.run import DurableRun
@@ -85,6 +85,12 @@ class RunCancellation:
             asyncio.get_running_loop().call_soon(self._note_stop)
             callers = (step.task for step in self._spared_steps)
             self._cleaning_branches.update(filter(self._is_branch, callers))
+
+    @property
+    def may_keep_result(self) -> bool:
+        """Whether the task was about to go on from an answer, and has not got the stop since."""
+        calls = self._run.history.calls()
+        return not self.was_heard and bool(calls) and calls[-1].kind == WAIT
 
     def forbid(self) -> None:
         """Refuses further clean-up steps, and tells the running ones to stop."""

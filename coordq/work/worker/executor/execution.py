@@ -229,12 +229,15 @@ class Execution:
 
     @property
     def has_outrun_stop(self) -> bool:
-        """Whether it is a clean-up run whose handler has returned without getting the stop."""
+        """Whether it is a clean-up run whose handler has returned without getting the stop.
+
+        Only a task whose last wait was answered before the stop came keeps its result.
+        """
         if self.reason is not None or self.suspension is not None:
             return False
         if self.handler.validate_by:  # its result would need a child, which cannot start now
             return False
-        return self.cancellation is not None and not self.cancellation.was_heard
+        return self.cancellation is not None and self.cancellation.may_keep_result
 
     @property
     def is_newly_stopped(self) -> bool:

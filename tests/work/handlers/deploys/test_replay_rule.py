@@ -305,6 +305,23 @@ def test_parallel_approvals_keep_their_answers(client: Client, *, is_sync: bool)
     assert done == []
 
 
+@pytest.mark.usefixtures("impatient")
+def test_a_kept_rejection_outlasts_the_end_of_its_task(client: Client) -> None:
+    """The task is cancelled before a run has read the second answer."""
+    done: list[str] = []
+    handle = begin(client, asking_in_parallel("ab", done, is_sync=False))
+    client.tasks.approve(handle.id, key="a")
+    client.tasks.reject(handle.id, key="b")
+    handle.cancel()
+
+    client.tasks.retry(handle.id)
+
+    held = run(client, handle, asking_in_parallel("a", done, is_sync=False))
+    assert "the approval 'b' (rejected" in problem_of(held)
+    assert run(client, handle, asking_in_parallel("ab", done, is_sync=False)).state == "suspended"
+    assert done == []
+
+
 def test_a_wait_without_an_answer_may_be_removed(client: Client) -> None:
     """Nothing has come of it yet."""
     done: list[str] = []
