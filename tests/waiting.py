@@ -14,6 +14,7 @@ from typing import Any, NoReturn, TypeVar
 T = TypeVar("T")
 
 PAUSE_S = 0.01
+PAUSE_MAX_S = 0.05
 
 
 def wait_until(condition: Callable[[], T], *, within: float = 60, what: str = "") -> T:
@@ -21,11 +22,11 @@ def wait_until(condition: Callable[[], T], *, within: float = 60, what: str = ""
 
     Fails the test after `within` seconds, naming `what` was waited for.
     """
-    deadline = time.monotonic() + within
+    began = time.monotonic()
     while not (answer := condition()):
-        if time.monotonic() > deadline:
+        if time.monotonic() > began + within:
             _give_up(condition, within, what)
-        time.sleep(PAUSE_S)
+        time.sleep(_pause_s(began))
     return answer
 
 
@@ -33,12 +34,17 @@ async def wait_until_async(
     condition: Callable[[], Any], *, within: float = 60, what: str = ""
 ) -> Any:
     """Like `wait_until` on an event loop; `condition` may be a coroutine function."""
-    deadline = time.monotonic() + within
+    began = time.monotonic()
     while not (answer := await _awaited(condition())):
-        if time.monotonic() > deadline:
+        if time.monotonic() > began + within:
             _give_up(condition, within, what)
-        await asyncio.sleep(PAUSE_S)
+        await asyncio.sleep(_pause_s(began))
     return answer
+
+
+def _pause_s(began: float) -> float:
+    """A long wait asks less often, which leaves the processor to what it waits for."""
+    return min(PAUSE_MAX_S, PAUSE_S + (time.monotonic() - began) / 10)
 
 
 async def _awaited(answer: Any) -> Any:

@@ -134,6 +134,7 @@ def _resolve_arguments(name: str, body: str, arguments: list[str]) -> str:
     return _ARGUMENT_NAME.sub(replace, body)
 
 
+@cache  # many scripts include the same libraries
 def _resolve_codes(name: str, body: str) -> str:
     """Replaces the names from `codes.py`, so that `' ' .. OPTION.FLOW .. '='` becomes `' f='`."""
 

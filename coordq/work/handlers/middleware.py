@@ -215,9 +215,10 @@ def _check_middleware(middleware: object) -> None:
                 f"{type(middleware).__name__}.{name} is async, but sync producers "
                 f"call it too: use def."
             )
-    for name in dir(type(middleware)):
+    own_names = set(dir(type(middleware))) - set(dir(Middleware))
+    for name in sorted(own_names):
         meant = closest(name, HOOKS, cutoff=0.85)
-        if meant and name not in HOOKS and callable(getattr(middleware, name)):
+        if meant and callable(getattr(middleware, name)):
             raise invalid_agent(
                 f"{type(middleware).__name__}.{name} is not a hook: did you mean {meant}?"
             )

@@ -13,6 +13,7 @@ from coordq import Agent, Context, Flow, Reject
 from coordq.testing import run_burst
 from coordq.work.flows import calls
 from coordq.work.flows.model import CompiledFlow, CompiledNode
+from tests.forms import by_form
 from tests.raising import raises_code
 from tests.work.flows.flow_client import FlowClient, after, node
 from tests.work.handlers.waits.wait_helpers import suspend, wait
@@ -63,7 +64,8 @@ def run_randomly(
     return runs
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.has_long_form
+@pytest.mark.parametrize("seed", range(by_form(short=15, long=100)))
 def test_each_end_of_a_random_flow_runs_its_callback_once(flows: FlowClient, seed: int) -> None:
     """Whatever fails, is skipped, spawned, requeued or retried; nothing succeeds twice."""
     rng = random.Random(seed)

@@ -113,8 +113,9 @@ class Sample(NamedTuple):
 
 
 def samples(hint: Any, values: Any = None, *, must_arrive: bool = True) -> Any:
-    values = st.from_type(hint) if values is None else values
-    return values.map(lambda value: Sample(hint, value, must_arrive))
+    if values is None:  # deferred, or each process would build tables of Unicode at its import
+        values = st.deferred(lambda: st.from_type(hint))
+    return st.builds(Sample, st.just(hint), values, st.just(must_arrive))
 
 
 def wrap(inner: Sample, kind: Any) -> Sample:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 import sysconfig
 from collections.abc import Iterable
-from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from typing import Final
@@ -29,25 +28,26 @@ def hash_of_code(agents: Iterable[Agent]) -> str:
     digests: set[str] = set()
     for name, module in list(sys.modules.items()):
         package = name.partition(".")[0]
-        path = _file_of(module)
-        if not path or package in {"coordq", "__main__"}:
-            continue
-        if package in with_handlers or not _is_library(path):
-            file = Path(path)
-            if file.name == "__init__.py":
-                digests.update(_package_digests(file.parent))
-            else:
-                digests.add(_digest(file))
+        if package not in {"coordq", "__main__"} and (path := _file_of(module)):
+            digests.update(_module_digests(path, has_handlers=package in with_handlers))
     return short_hash(repr(sorted(digests)).encode())[:HASH_LENGTH]
 
 
 def _file_of(module: object) -> str:
     """Returns the source file of a module, or "". A lazy module is not loaded by that."""
-    with suppress(AttributeError):
+    try:
         path = object.__getattribute__(module, "__dict__").get("__file__")
-        if isinstance(path, str) and path.endswith(".py"):
-            return path
-    return ""
+    except AttributeError:
+        return ""
+    return path if isinstance(path, str) and path.endswith(".py") else ""
+
+
+@cache  # a test suite has thousands of modules, and may start a worker in each test
+def _module_digests(path: str, *, has_handlers: bool) -> tuple[str, ...]:
+    if _is_library(path) and not has_handlers:
+        return ()
+    file = Path(path)
+    return _package_digests(file.parent) if file.name == "__init__.py" else (_digest(file),)
 
 
 def _is_library(path: str) -> bool:

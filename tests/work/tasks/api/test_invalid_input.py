@@ -480,6 +480,7 @@ async def call_async(
         await answer
 
 
+@pytest.mark.integration  # the sync client is generated from this one
 @every_row
 async def test_async(seeded: SeededNamespace, redis_url: str, row: Case) -> None:
     """The async client refuses it with the same code and message."""
