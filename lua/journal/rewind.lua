@@ -20,7 +20,7 @@ Returns  "ok"         now or by an earlier call
          or an ENQUEUED status, as in tasks/requeue_tasks: nothing was changed
 
 The caller has checked that nothing has used the outcome, and has cancelled the dropped children.
-The open waits of a held task are withdrawn, with the answers that were kept for them.
+The task's open waits are withdrawn, with the answers that were kept for them.
 ]]
 --- @once
 --- @include journal/lib/entries
@@ -45,7 +45,7 @@ local function may_be_rewound(task)
 end
 
 local function rewind_checkpoint(task)
-  if has_flag(task, FLAG.HELD) then get_waits().withdraw(task) end
+  get_waits().withdraw(task)
   local entries = tonumber(redis.call('HGET', checkpoint_key, 'entries') or 0) or 0
   if entries >= tonumber(ARG.from) then redis.call('HDEL', checkpoint_key, 'state', 'entries') end
   local signals = redis.call('HGET', journal_key, 'signals')

@@ -210,13 +210,11 @@ local function get_hold()
 end
 
 -- Ends the hold of a task, and the waits that have stayed open while it was not suspended.
-local function stop_waiting(task, state)
+local function stop_waiting(task)
   if has_flag(task, FLAG.HELD) then get_hold().leave(task) end
   local has_open_waits = has_checkpoint(task)
     and redis.pcall('HEXISTS', KEYS[1] .. 'checkpoint:' .. task.id, 'wait') == 1
-  if not has_open_waits then return end
-  if state ~= STATE.SUCCEEDED then get_waits().store_rejections(task) end
-  get_waits().withdraw(task)
+  if has_open_waits then get_waits().withdraw_at_end(task) end
 end
 
 -- Ends a task as succeeded, failed or cancelled. `outcome` is the result or error as JSON, and
@@ -234,7 +232,7 @@ local function end_task(task, state, outcome, detail)
     local is_first_end = note_for_dependents(task, outcome)
     is_skipped = is_first_end and has_flag(task, FLAG.SKIPPED)
     store_plan_outcome(option(task, OPTION.PLAN), task.id, state, task)
-    stop_waiting(task, state)
+    stop_waiting(task)
   end
 
   local counter = 'succeeded'

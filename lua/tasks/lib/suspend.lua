@@ -176,6 +176,22 @@ local function make_waits()
     if wait and wait.conditions then replace_conditions(task, wait, {}) end
   end
 
+  -- The same for a task that ends. Rejections and signals stay, or a retry would go on as if nobody
+  -- had said no. A consent goes, since it could win a race that it had lost to a rejection.
+  function waits.withdraw_at_end(task)
+    local wait = waits.get(task)
+    if not wait or not wait.conditions then return end
+    local kept = {}
+    for _, condition in ipairs(wait.conditions) do
+      local answer = condition.answered_us
+        and redis.call('HGET', KEYS[1] .. 'checkpoint:' .. task.id, 'answer:' .. condition.id)
+      if answer and (condition.kind == 'signal' or string.find(answer, '^{"error":"rejected"')) then
+        kept[#kept + 1] = condition
+      end
+    end
+    replace_conditions(task, wait, kept)
+  end
+
   -- Removes all that would resume the task, except the conditions in `still_open`. Only if it ends
   -- may some of its edges go later.
   local function remove_wait(task, wait, goes_on, still_open)
@@ -221,19 +237,6 @@ local function make_waits()
     })
     append_entries(task.id, { header .. '\n' .. outcome }, 1)
     add_flag(task, FLAG.HAS_JOURNAL)
-  end
-
-  -- Moves the rejections that are kept for parallel waits into the journal of a task that ends.
-  -- Otherwise a retry with code that does not ask would go on as if nobody had said no.
-  function waits.store_rejections(task)
-    local wait = waits.get(task)
-    for _, condition in ipairs(wait and wait.conditions or {}) do
-      local answer = condition.answered_us
-        and redis.call('HGET', KEYS[1] .. 'checkpoint:' .. task.id, 'answer:' .. condition.id)
-      if answer and string.find(answer, '^{"error":"rejected"') then
-        store_wait_outcome(task, condition, answer)
-      end
-    end
   end
 
   -- Stores `outcome` as the result of a wait or of one of its conditions, and makes the task ready

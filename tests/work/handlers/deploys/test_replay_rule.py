@@ -317,9 +317,33 @@ def test_a_kept_rejection_outlasts_the_end_of_its_task(client: Client) -> None:
     client.tasks.retry(handle.id)
 
     held = run(client, handle, asking_in_parallel("a", done, is_sync=False))
-    assert "the approval 'b' (rejected" in problem_of(held)
-    assert run(client, handle, asking_in_parallel("ab", done, is_sync=False)).state == "suspended"
+    assert "the approval 'b'" in problem_of(held)
+    assert run(client, handle, asking_in_parallel("ab", done, is_sync=False)).state == "failed"
     assert done == []
+
+
+@pytest.mark.parametrize("from_step", [None, "check"])
+def test_a_kept_signal_is_there_for_a_retry_but_not_for_a_rewind(
+    client: Client, from_step: str | None
+) -> None:
+    """Nobody sends a veto twice, so the retry would pay once its wait had timed out."""
+
+    async def handler(ctx: Context) -> Any:
+        await ctx.step("check", str)
+        return (await asyncio.gather(ctx.wait_approval("refund"), ctx.wait_signal("veto")))[1]
+
+    handle = begin(client, handler)
+    client.tasks.approve(handle.id)
+    client.tasks.signal("veto", "fraud")
+    handle.cancel(force=True)
+    assert "veto" in str(client.tasks.preview_retry(handle.id, from_step="check"))
+
+    client.tasks.retry(handle.id, from_step=from_step)
+
+    if from_step:
+        run(client, handle, handler)
+        client.tasks.approve(handle.id)
+    assert run(client, handle, handler).result == (None if from_step else "fraud")
 
 
 def test_a_wait_without_an_answer_may_be_removed(client: Client) -> None:
