@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from typing import Any, Final
 
 from coordq.base.json_fields import read_json
@@ -118,7 +119,9 @@ class JournalHistory:
             self._tentative[call] = entry
         else:
             self.unconfirmed_spawns.discard(call)
-            self.reopened.pop(call, None)
+            rejection = self.reopened.pop(call, None)
+            if rejection is not None and entry.is_timeout:  # silence does not overrule a person
+                entry = replace(entry, status=FAILED, body=rejection.body)
             earlier = self.outcomes.get(call)
             # An entry is sent again if its first write was interrupted. It keeps its position.
             if earlier is None or earlier.status != entry.status:

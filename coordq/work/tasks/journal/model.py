@@ -90,6 +90,14 @@ class Entry:
         is_failed_wait = self.kind == WAIT and self.status == FAILED
         return is_failed_wait and from_json(self.body).get("error") == "rejected"
 
+    @property
+    def is_timeout(self) -> bool:
+        """Whether it is the outcome of a wait that nobody has answered in time."""
+        if self.kind != WAIT or self.status not in {SUCCEEDED, FAILED}:
+            return False
+        outcome = from_json(self.body)
+        return "timeout" in {outcome.get("error"), outcome.get("kind")}
+
     def header(self) -> bytes:
         """Returns the first line of the stored entry."""
         values = {name: getattr(self, name) for name in _HEADER_FIELDS}
@@ -163,7 +171,7 @@ def describe_answer(entry: Entry) -> str:
         return f" (rejected by {by})"
     if "by" in outcome:
         return f" (approved by {by})"
-    if "timeout" in {outcome.get("error"), outcome.get("kind")}:
+    if entry.is_timeout:
         return " (timed out)"
     is_signal = outcome.get("kind", read_wait_id(entry.id).kind) == "signal"
     return " (received)" if is_signal else ""

@@ -12,11 +12,13 @@ from typing import Any
 import pytest
 
 from coordq import Backoff, Client, Context, Snooze, SyncContext
-from coordq.errors import ApprovalRejected, InvalidInput
+from coordq.engine.codes import DUE
+from coordq.errors import ApprovalRejected, InvalidInput, WaitExpired
 from coordq.testing import FakeContext, InProcessWorker
 from tests.waiting import wait_until
 from tests.work.handlers.deploys.releases import begin, problem_of, release, run
 from tests.work.handlers.replay.generated_handlers import run_to_end
+from tests.work.shard_client import ShardClient
 
 
 def following(calls: str, done: list[str], *, is_sync: bool = False) -> Callable[..., Any]:
@@ -173,6 +175,33 @@ def test_a_retry_does_not_erase_a_rejection(client: Client, *, fails_first: bool
     assert "rejected" in problem_of(run(client, handle, without))
     assert run(client, handle, with_approval).state == ("suspended" if fails_first else "failed")
     assert done == []
+
+
+@pytest.mark.parametrize("is_first_of_several", [False, True])
+def test_a_rejection_stands_if_nobody_answers_after_a_retry(
+    client: Client, *, is_first_of_several: bool
+) -> None:
+    """The handler takes silence for consent, and the person has already said no."""
+
+    async def handler(ctx: Context) -> str:
+        if is_first_of_several:
+            await ctx.wait_first(approvals=["refund"], timeout="1h")
+        else:
+            with suppress(WaitExpired):
+                await ctx.wait_approval("refund", timeout="1h")
+        return "paid"
+
+    handle = begin(client, handler)
+    client.tasks.reject(handle.id, by="ann")
+    handle.cancel()
+    client.tasks.retry(handle.id)
+    assert run(client, handle, handler).state == "suspended"
+
+    ShardClient(client.engine, 0).make_due(DUE.WAIT_TIMEOUT + handle.id)
+
+    task = run(client, handle, handler)
+    assert task.state == "failed"
+    assert "ann rejected" in str(task.error)
 
 
 @dataclass
