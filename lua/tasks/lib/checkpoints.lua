@@ -14,6 +14,7 @@ HASH checkpoint:<id>, which exists while the record has FLAG.HAS_CHECKPOINT:
   unwatch   after that wait: the ids, in a row, whose edges are still to be removed
   signals   JSON: by name, the number of the last kept signal that it has had, see
             tasks/lib/signal_queue
+  stopped_wait  the wait that a stop has ended, until the task has cleaned up
   o:<step>  the step has emitted, see tasks/emit
 ]]
 --- @include tasks/lib/record

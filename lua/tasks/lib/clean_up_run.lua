@@ -13,6 +13,7 @@ This is a part of tasks/lib/finalize_task, and is made on first use.
 --- @include lib/clock
 --- @include lib/event
 --- @include tasks/lib/finalize_task
+--- @include tasks/lib/checkpoints
 --- @include tasks/lib/make_ready
 --- @include tasks/lib/record
 local clean_up_run = {}
@@ -47,6 +48,11 @@ end
 function clean_up_run.begin(task, flag, reason)
   if not clean_up_run.grant(task) then return false end
   add_flag(task, flag)
+  if task.state == STATE.SUSPENDED then
+    -- The wait leaves no entry, but the replay has to know that the handler had come to it.
+    local wait = redis.pcall('HMGET', KEYS[1] .. 'checkpoint:' .. task.id, 'wait')[1]
+    if wait then save_checkpoint(task, 'stopped_wait', wait) end
+  end
   if task.state ~= STATE.READY then
     remove_from_backlog(task)
     task.state = STATE.READY

@@ -212,9 +212,10 @@ end
 -- Ends the hold of a task, and the waits that have stayed open while it was not suspended.
 local function stop_waiting(task)
   if has_flag(task, FLAG.HELD) then get_hold().leave(task) end
-  local has_open_waits = has_checkpoint(task)
-    and redis.pcall('HEXISTS', KEYS[1] .. 'checkpoint:' .. task.id, 'wait') == 1
-  if has_open_waits then get_waits().withdraw_at_end(task) end
+  if not has_checkpoint(task) then return end
+  local key = KEYS[1] .. 'checkpoint:' .. task.id
+  if has_flag(task, FLAG.CLEANS_UP) then redis.pcall('HDEL', key, 'stopped_wait') end
+  if redis.pcall('HEXISTS', key, 'wait') == 1 then get_waits().withdraw_at_end(task) end
 end
 
 -- Ends a task as succeeded, failed or cancelled. `outcome` is the result or error as JSON, and

@@ -89,6 +89,8 @@ class RunCancellation:
     @property
     def may_keep_result(self) -> bool:
         """Whether the task was about to go on from an answer, and has not got the stop since."""
+        if self._run.order.first_open_wait() is not None:
+            return False  # it was still waiting, at a wait that this code does not have
         calls = self._run.history.calls()
         return not self.was_heard and bool(calls) and calls[-1].kind == WAIT
 

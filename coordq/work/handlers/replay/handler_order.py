@@ -157,7 +157,7 @@ class HandlerOrder(OutcomeOrder):
         """Returns whether the caller is past all calls of earlier runs."""
         if self.is_caught_up:
             return True
-        unread = self.first_unread() or self._first_open_wait()
+        unread = self.first_unread() or self.first_open_wait()
         if unread is not None and unread.parallel:
             # It may belong to another branch, which first goes as far as it can.
             turn = self.reserve(self._end)
@@ -168,9 +168,9 @@ class HandlerOrder(OutcomeOrder):
                 # Turns with one number are equal, so `remove` could take that of another branch.
                 self._asking_for_end = [one for one in self._asking_for_end if one is not turn]
                 self.release(turn)
-        return self.first_unread() is None and self._first_open_wait() is None
+        return self.first_unread() is None and self.first_open_wait() is None
 
-    def _first_open_wait(self) -> Entry | None:
+    def first_open_wait(self) -> Entry | None:
         """Returns an unanswered wait of an earlier run, to which this one has not come."""
         return next((one for one in self._open_waits.values() if not self._is_skipped(one)), None)
 
@@ -178,7 +178,7 @@ class HandlerOrder(OutcomeOrder):
         """Returns an earlier outcome whose call is missing, or for `is_at_end` an open wait."""
         missing = super().missing_before(turn)
         if missing is None and any(asking is turn for asking in self._asking_for_end):
-            return self._first_open_wait()
+            return self.first_open_wait()
         return missing
 
     def note_error(self, error: Exception) -> None:

@@ -32,7 +32,7 @@ class SavedState(JSONFields):
     has_open_waits: bool = False
     """Whether waits of an earlier run are still open, because a parallel one has ended first."""
     unanswered_waits: Sequence[str] = ()
-    """The ids of those that still wait."""
+    """The ids of those that still wait. In a clean-up run, of those that the stop has ended."""
     answered_waits: Sequence[str] = ()
     """The ids of those whose answer Redis keeps until the task waits for it again."""
 
@@ -42,6 +42,9 @@ def read_saved_state(fields: Mapping[str, bytes]) -> SavedState:
     lines = (fields.get("state", b"null") + b"\n\n\n").split(b"\n")  # empty ones are not stored
     state, hashes, chunks, pending_result = lines[:4]
     conditions = read_json(fields["wait"]).get("conditions", ()) if "wait" in fields else ()
+    if "stopped_wait" in fields:
+        stopped_wait = read_json(fields["stopped_wait"])
+        conditions = stopped_wait.get("conditions", [stopped_wait])
     answered = {one["id"] for one in conditions if "answered_us" in one}
     return SavedState(
         state=read_json(state),

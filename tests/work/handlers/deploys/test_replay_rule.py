@@ -599,3 +599,37 @@ async def test_patched_is_true_in_a_unit_test_and_refuses_mistakes() -> None:
         await ctx.patched("")
     with pytest.raises(InvalidInput, match="inside the step"):
         await ctx.step("outer", lambda: ctx.patched("review"))
+
+
+def test_patched_is_false_before_the_wait_at_which_a_task_was_cancelled(client: Client) -> None:
+    """The new step would get the cancel outside the `try`, and nothing would be cleaned up."""
+    done: list[str] = []
+
+    async def patched(ctx: Context) -> None:
+        await ctx.step("create", str)
+        if await ctx.patched("scan"):
+            await ctx.step("scan", str)
+        try:
+            await ctx.wait_approval("merge")
+        finally:
+            await ctx.step.options(cleanup=True)("delete", done.append, "deleted")
+
+    async def original(ctx: Context) -> None:
+        await ctx.step("create", str)
+        await ctx.wait_approval("merge")
+
+    handle = begin(client, original)
+    handle.cancel()
+
+    assert (run(client, handle, patched).state, done) == ("cancelled", ["deleted"])
+
+
+def test_a_cancelled_task_does_not_succeed_because_its_wait_was_removed(client: Client) -> None:
+    """Whatever depends on it would go on."""
+    original = following("step:draft approval:a approval:b", [])
+    handle = begin(client, original)
+    client.tasks.approve(handle.id)
+    run(client, handle, original)
+    handle.cancel()
+
+    assert run(client, handle, following("step:draft approval:a", [])).state == "cancelled"
