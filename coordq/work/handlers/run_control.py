@@ -131,12 +131,15 @@ async def check_replay(ctx: Context) -> None:
         await ctx._create_run().order.catch_up(None)
 
 
+def has_unread(ctx: Context) -> bool:
+    """Returns whether the handler has yet to ask for some entries of its journal."""
+    has_history = ctx._backend is not None and getattr(ctx._claim, "history", None) is not None
+    return has_history and ctx._create_run().order.first_unread() is not None
+
+
 def has_failed_in_replay(ctx: Context, error: BaseException) -> bool:
     """Returns whether an error from outside the steps has kept the handler from reading all."""
-    has_history = ctx._backend is not None and getattr(ctx._claim, "history", None) is not None
-    if not has_history or is_replayed(error):
-        return False
-    return ctx._create_run().order.first_unread() is not None
+    return not is_replayed(error) and has_unread(ctx)
 
 
 async def on_return(ctx: Context) -> None:

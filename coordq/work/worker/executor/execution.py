@@ -209,6 +209,8 @@ class Execution:
     def _ends_task(self, reason: str) -> bool:
         if reason != TIMEOUT:
             return reason != SUSPENDED
+        if self.is_trying_held_task:
+            return False
         has_attempts = self.claim.attempt < attempts_of(self.claim, self.handler)
         return not has_attempts or not self.handler.may_retry(TimedOut())
 
@@ -221,6 +223,14 @@ class Execution:
     def earlier_reason(self) -> str:
         """In a clean-up run, why the task has to stop; otherwise empty."""
         return "" if self.handler.handles_messages else self.claim.stop_reason
+
+    @property
+    def is_trying_held_task(self) -> bool:
+        """Whether the task is held, and its handler has yet to read some of the journal."""
+        # Of an isolated handler, only its own process knows that.
+        if self.handler.handles_messages or self.handler.isolation != "none":
+            return False
+        return self.claim.is_held and (self.ctx is None or run_control.has_unread(self.ctx))
 
     @property
     def must_stop(self) -> bool:

@@ -590,7 +590,7 @@ class Executor:
             return await self._suspended(run, run.suspension)
         return await self._outcome_of_stop(run, error)
 
-    async def _outcome_of_stop(  # noqa: C901 - one case for each reason
+    async def _outcome_of_stop(  # noqa: C901, PLR0911 - one case for each reason
         self, run: Execution, error: asyncio.CancelledError | None
     ) -> TaskOutcome | None:
         cause: Exception | None = None
@@ -607,6 +607,10 @@ class Executor:
             case None:
                 cause = RuntimeError("it raised CancelledError, but nobody had cancelled it")
                 outcome = self._error_outcome(run, cause, "exception")
+            case stop_reasons.TIMEOUT if run.is_trying_held_task:
+                fields = claim_fields(run.claim)
+                _log.warning("%s stays held: its replay has timed out", run, extra=fields)
+                return outcomes.still_held(run.claim, may_pass=True)
             case stop_reasons.TIMEOUT:
                 timeout = format_duration(run.timeout_ms)
                 cause = TimedOut(f"it ran longer than its timeout of {timeout}")

@@ -145,6 +145,24 @@ def test_a_worker_whose_replay_fails_makes_no_dead_letter(client: Client, error:
     assert run(client, handle, fails_late).state == "failed"
 
 
+def test_a_worker_whose_replay_times_out_makes_no_dead_letter(client: Client) -> None:
+    """Nor does it clean up, although that was the last attempt."""
+    deleted: list[str] = []
+
+    async def hangs(ctx: Context) -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await ctx.step.options(cleanup=True)("delete", deleted.append, "box")
+
+    handle = hold_one(client)
+
+    run_burst(client, release(hangs, timeout=0.01, max_attempts=1))
+
+    assert (handle.get().held, deleted) == (True, [])
+    assert run(client, handle, old).result == "paid"
+
+
 def test_a_paused_queue_keeps_its_held_tasks(client: Client) -> None:
     """A worker tries them when the queue is resumed."""
     handle = hold_one(client)
