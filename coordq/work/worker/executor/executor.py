@@ -72,6 +72,8 @@ if TYPE_CHECKING:
     from coordq.work.worker.executor.late_options import LateOptions
     from coordq.work.worker.executor.rerouter import Rerouter
 
+CLEAN_UP_SNOOZE_S: Final = 5.0
+"""The pause before a cancelled task is replayed again, if its replay has failed."""
 UNKNOWN_SNOOZE_S: Final = 5.0
 """For how long a task whose name is unknown here is left to other workers."""
 
@@ -555,6 +557,9 @@ class Executor:
 
     async def _raised(self, run: Execution, error: BaseException) -> TaskOutcome | None:
         """Returns the outcome of a handler that has raised an exception."""
+        is_before_stop = run.earlier_reason and run.reason is None and run.suspension is None
+        if is_before_stop and self._has_failed_in_replay(run, error):
+            return self._postpone_clean_up(run, error)
         if run.must_stop:
             if isinstance(error, Exception) and run.clean_up_left_s():
                 _log.error("%s: its clean-up has failed", run, exc_info=error)
@@ -577,6 +582,18 @@ class Executor:
         """
         if run.handler.handles_messages or not run.claim.is_held:
             return False
+        return self._has_failed_in_replay(run, error)
+
+    def _postpone_clean_up(self, run: Execution, error: BaseException) -> TaskOutcome:
+        """Leaves a clean-up to another worker or a later run. Redis limits how long that lasts."""
+        run.mark_ended()
+        fields = claim_fields(run.claim)
+        _log.warning("%s cleans up later: its replay has failed", run, exc_info=error, extra=fields)
+        if run.claim.is_held:
+            return outcomes.still_held(run.claim, may_pass=True)
+        return outcomes.snoozed(run.claim, CLEAN_UP_SNOOZE_S, because="its replay has failed")
+
+    def _has_failed_in_replay(self, run: Execution, error: BaseException) -> bool:
         if isinstance(error, outcomes.Crashed):  # only its process knew how far the replay was
             return False
         return run_control.has_failed_in_replay(run.ctx or self._context(run), error)

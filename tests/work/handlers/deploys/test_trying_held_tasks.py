@@ -15,7 +15,9 @@ from coordq.errors import Refused
 from coordq.testing import InlineRunner, InProcessWorker, run_burst
 from coordq.work.worker import held_tasks
 from tests.waiting import wait_until
+from tests.work.handlers.deploys.refunds import asking, held_refund
 from tests.work.handlers.deploys.releases import begin, problem_of, release, run
+from tests.work.shard_client import ShardClient
 
 
 async def old(ctx: Context) -> str:
@@ -213,6 +215,24 @@ def test_a_cancel_waits_for_code_that_can_clean_up(client: Client) -> None:
         assert run(client, handle, handler).held
     task = run(client, handle, with_sandbox)
     assert (task.state, task.held, deleted) == ("cancelled", False, ["box"])
+
+
+@pytest.mark.parametrize("is_held", [False, True])
+def test_a_failed_replay_does_not_cost_a_task_its_clean_up(
+    client: Client, *, is_held: bool
+) -> None:
+    """The cause may be one broken worker, or a database that is away for a moment."""
+
+    async def broken(_ctx: Context) -> None:
+        raise ConnectionError
+
+    handle = held_refund(client) if is_held else begin(client, asking)
+    handle.cancel("no longer needed")
+
+    assert not run(client, handle, broken).state.ended
+    ShardClient(client.engine, 0).make_due(handle.id)
+    task = run(client, handle, asking)
+    assert (task.state, (task.error or {})["message"]) == ("cancelled", "no longer needed")
 
 
 def test_a_test_with_an_inline_runner_gets_the_error() -> None:
