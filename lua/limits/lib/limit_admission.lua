@@ -167,12 +167,18 @@ local function get_admission()
     return left
   end
 
+  -- The try of a held task and a clean-up are no new work, so they only wait for a slot.
+  local function competes(task)
+    return not has_any_flag(task, FLAG.HELD .. FLAG.CLEANS_UP)
+  end
+
   local function add_waiting_competitors(competitors, slot, tenant)
     local waiting =
       redis.call('ZRANGE', KEYS[1] .. 'limit-waiting:' .. slot, 0, COMPETITORS_MAX - 1)
     for _, entry in ipairs(waiting) do
       local other = load_record(string.sub(entry, 1, LENGTH.ID))
-      if other and other.state == STATE.READY and option(other, OPTION.TENANT) == tenant then
+      local is_waiting = other and other.state == STATE.READY
+      if is_waiting and competes(other) and option(other, OPTION.TENANT) == tenant then
         competitors[#competitors + 1] = other
       end
     end
@@ -241,6 +247,7 @@ local function get_admission()
   -- Returns "gone" when the task itself was cancelled, "free" when a slot is free now.
   local function apply_policy(task, slot, limit)
     if limit.is_shared and limits.shared().checks_holders(task, slot) then return nil end
+    if not competes(task) then return nil end
     write_held_back()
     local competitors, is_held_by_others = competitors_of(task, slot)
     if limit.policy == LIMIT_POLICY.SKIP then

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
 import coordq
 from coordq import Agent, Client, Context
 from coordq.base.ids import shard_of
-from coordq.testing import run_burst
+from coordq.testing import InProcessWorker, run_burst
 from coordq.work.tasks.audit._sync.api import Audit
+from tests.waiting import wait_until
 from tests.work.handlers.deploys.refunds import asking, held_refund, hold_all, paying
-from tests.work.handlers.deploys.releases import release, run
+from tests.work.handlers.deploys.releases import begin, release, run
 from tests.work.manual_worker import claim_task, finish_task
 from tests.work.shard_client import ShardClient
 
@@ -113,3 +116,31 @@ def test_it_keeps_its_attempts_and_timers_through_a_retry_and_a_resume(client: C
     assert shard.execute(*timers) == before
     assert before[0] is None, "a task that has started cannot expire in its queue"
     assert_audit_finds_nothing(client)
+
+
+@pytest.mark.parametrize(("on_conflict", "is_held"), [("skip", False), ("cancel-oldest", True)])
+def test_a_try_and_a_clean_up_wait_for_a_slot(
+    client: Client, on_conflict: Any, *, is_held: bool
+) -> None:
+    """Otherwise the start of any worker could drop a held task."""
+    client.limits.set("account", concurrency=1, on_conflict=on_conflict)
+    other = Agent("other")
+
+    @other.task
+    async def occupy() -> None:
+        await asyncio.Event().wait()
+
+    limits = ["account"]
+    handle = held_refund(client, limits=limits) if is_held else begin(client, asking, limits=limits)
+    blocker = client.tasks.enqueue("occupy", limits=limits)
+    with InProcessWorker(client, other, drain_timeout=0):
+        wait_until(lambda: blocker.get().state == "running")
+        if not is_held:
+            handle.cancel()
+        assert run(client, handle, asking).state == "ready"
+
+        blocker.cancel()
+        with InProcessWorker(client, release(asking)):
+            wait_until(lambda: handle.get().state.ended)
+
+    assert "not cleaned up" not in str(handle.get().error)
