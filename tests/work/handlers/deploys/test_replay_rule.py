@@ -12,11 +12,13 @@ from typing import Any
 import pytest
 
 from coordq import Backoff, Client, Context, Snooze, SyncContext
-from coordq.errors import ApprovalRejected, InvalidInput
+from coordq.engine.codes import DUE
+from coordq.errors import ApprovalRejected, InvalidInput, WaitExpired
 from coordq.testing import FakeContext, InProcessWorker
 from tests.waiting import wait_until
 from tests.work.handlers.deploys.releases import begin, problem_of, release, run
 from tests.work.handlers.replay.generated_handlers import run_to_end
+from tests.work.shard_client import ShardClient
 
 
 def following(calls: str, done: list[str], *, is_sync: bool = False) -> Callable[..., Any]:
@@ -175,6 +177,33 @@ def test_a_retry_does_not_erase_a_rejection(client: Client, *, fails_first: bool
     assert done == []
 
 
+@pytest.mark.parametrize("is_first_of_several", [False, True])
+def test_a_rejection_stands_if_nobody_answers_after_a_retry(
+    client: Client, *, is_first_of_several: bool
+) -> None:
+    """The handler takes silence for consent, and the person has already said no."""
+
+    async def handler(ctx: Context) -> str:
+        if is_first_of_several:
+            await ctx.wait_first(approvals=["refund"], timeout="1h")
+        else:
+            with suppress(WaitExpired):
+                await ctx.wait_approval("refund", timeout="1h")
+        return "paid"
+
+    handle = begin(client, handler)
+    client.tasks.reject(handle.id, by="ann")
+    handle.cancel()
+    client.tasks.retry(handle.id)
+    assert run(client, handle, handler).state == "suspended"
+
+    ShardClient(client.engine, 0).make_due(DUE.WAIT_TIMEOUT + handle.id)
+
+    task = run(client, handle, handler)
+    assert task.state == "failed"
+    assert "ann rejected" in str(task.error)
+
+
 @dataclass
 class Verdict:
     """A result that is more than plain JSON."""
@@ -317,9 +346,33 @@ def test_a_kept_rejection_outlasts_the_end_of_its_task(client: Client) -> None:
     client.tasks.retry(handle.id)
 
     held = run(client, handle, asking_in_parallel("a", done, is_sync=False))
-    assert "the approval 'b' (rejected" in problem_of(held)
-    assert run(client, handle, asking_in_parallel("ab", done, is_sync=False)).state == "suspended"
+    assert "the approval 'b'" in problem_of(held)
+    assert run(client, handle, asking_in_parallel("ab", done, is_sync=False)).state == "failed"
     assert done == []
+
+
+@pytest.mark.parametrize("from_step", [None, "check"])
+def test_a_kept_signal_is_there_for_a_retry_but_not_for_a_rewind(
+    client: Client, from_step: str | None
+) -> None:
+    """Nobody sends a veto twice, so the retry would pay once its wait had timed out."""
+
+    async def handler(ctx: Context) -> Any:
+        await ctx.step("check", str)
+        return (await asyncio.gather(ctx.wait_approval("refund"), ctx.wait_signal("veto")))[1]
+
+    handle = begin(client, handler)
+    client.tasks.approve(handle.id)
+    client.tasks.signal("veto", "fraud")
+    handle.cancel(force=True)
+    assert "veto" in str(client.tasks.preview_retry(handle.id, from_step="check"))
+
+    client.tasks.retry(handle.id, from_step=from_step)
+
+    if from_step:
+        run(client, handle, handler)
+        client.tasks.approve(handle.id)
+    assert run(client, handle, handler).result == (None if from_step else "fraud")
 
 
 def test_a_wait_without_an_answer_may_be_removed(client: Client) -> None:
@@ -546,3 +599,37 @@ async def test_patched_is_true_in_a_unit_test_and_refuses_mistakes() -> None:
         await ctx.patched("")
     with pytest.raises(InvalidInput, match="inside the step"):
         await ctx.step("outer", lambda: ctx.patched("review"))
+
+
+def test_patched_is_false_before_the_wait_at_which_a_task_was_cancelled(client: Client) -> None:
+    """The new step would get the cancel outside the `try`, and nothing would be cleaned up."""
+    done: list[str] = []
+
+    async def patched(ctx: Context) -> None:
+        await ctx.step("create", str)
+        if await ctx.patched("scan"):
+            await ctx.step("scan", str)
+        try:
+            await ctx.wait_approval("merge")
+        finally:
+            await ctx.step.options(cleanup=True)("delete", done.append, "deleted")
+
+    async def original(ctx: Context) -> None:
+        await ctx.step("create", str)
+        await ctx.wait_approval("merge")
+
+    handle = begin(client, original)
+    handle.cancel()
+
+    assert (run(client, handle, patched).state, done) == ("cancelled", ["deleted"])
+
+
+def test_a_cancelled_task_does_not_succeed_because_its_wait_was_removed(client: Client) -> None:
+    """Whatever depends on it would go on."""
+    original = following("step:draft approval:a approval:b", [])
+    handle = begin(client, original)
+    client.tasks.approve(handle.id)
+    run(client, handle, original)
+    handle.cancel()
+
+    assert run(client, handle, following("step:draft approval:a", [])).state == "cancelled"
