@@ -214,6 +214,7 @@ async def test_the_default_of_an_argument_must_not_change_the_key_of_a_limit() -
 
     @coordq.Agent("sync").task(limits=["account:{account}"])
     async def sync_account(ctx: coordq.Context, account: str = "main") -> None:
+        del account  # it only fills the key
         await ctx.continue_as_new()
 
     with InlineRunner(), pytest.raises(InvalidArguments, match="limit"):
