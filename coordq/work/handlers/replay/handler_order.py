@@ -301,7 +301,8 @@ class HandlerOrder(OutcomeOrder):
             f"{problem}. The task continues as soon as a worker's code fits: roll the deploy back, "
             "or keep the old path with ctx.patched. If the code has not changed, it depends on "
             "something outside its steps, such as the time or the order of a set. To let the task "
-            f"go on with this code instead, run `coordq resume {run.claim.id}`.",
+            f"go on with this code instead, run `coordq resume {run.claim.id}`. The code then "
+            "still gets each stored result and answer that it asks for.",
             code="journal-mismatch",
         )
         facts: dict[str, object] = {"problem": problem, "pass_over": pass_over}
