@@ -137,6 +137,11 @@ def has_unread(ctx: Context) -> bool:
     return has_history and ctx._create_run().order.first_unread() is not None
 
 
+def idle_wait_s(ctx: Context) -> float:
+    """Returns the length of an idle replay's wait for a missing call; 0 if it is in none."""
+    return 0.0 if ctx._run is None else ctx._run.order.idle_wait_s()
+
+
 def has_failed_in_replay(ctx: Context, error: BaseException) -> bool:
     """Returns whether an error from outside the steps has kept the handler from reading all."""
     return not is_replayed(error) and has_unread(ctx)

@@ -189,6 +189,13 @@ class HandlerOrder(OutcomeOrder):
 
     # -- when an entry holds up a turn -----------------------------------------------------------
 
+    def idle_wait_s(self) -> float:
+        """Returns the length of the present wait for a missing call; 0 if a branch is at work."""
+        wait_s = self.patience_s()
+        # A busy thread may belong to any task of the worker, so it must not make this one fail.
+        is_async = self._run.main_task is not None
+        return 0.0 if wait_s and is_async and self._is_busy() else wait_s
+
     def _wait_for_call(self, missing: Entry, turn: OutcomeTurn) -> None:
         is_of_handler = turn.call is None or not turn.call.is_in_branch
         if self._asking_for_end and not self._may_branch_be_late():

@@ -147,6 +147,10 @@ class OutcomeOrder:
             loop = asyncio.get_running_loop()
             self._patience = loop.call_later(PATIENCE_S, self._end_patience, missing, turn)
 
+    def patience_s(self) -> float:
+        """Returns the whole length of the present wait for a missing call; 0 if there is none."""
+        return 0.0 if self._patience is None else PATIENCE_S
+
     def _end_patience(self, missing: Entry, turn: OutcomeTurn) -> None:
         self._patience = None
         if not turn.is_over and self.missing_before(turn) is missing:

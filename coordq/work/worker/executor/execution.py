@@ -50,9 +50,9 @@ class Execution:
         "_cancellations",
         "_grace_s",
         "_queued_at",
-        "_queued_s",
         "_timer",
         "_total_deadline",
+        "_uncounted_s",
         "claim",
         "ctx",
         "ended",
@@ -80,8 +80,8 @@ class Execution:
         self._grace_s = grace_s
         self._queued_at: float | None = None
         """Since when it waits for a free thread, in monotonic seconds."""
-        self._queued_s = 0.0
-        """How long its earlier waits for a thread took."""
+        self._uncounted_s = 0.0
+        """How long its earlier waits took, for a thread or for a missing call of its replay."""
         self._total_deadline = math.inf
 
     @property
@@ -136,9 +136,11 @@ class Execution:
 
     def resume_timeout(self) -> None:
         """Counts the time again. It is called in the thread that the run has waited for."""
-        waited_s = self._current_wait_s()
-        self._queued_s += waited_s
+        self._extend_timeout(self._current_wait_s())
         self._queued_at = None
+
+    def _extend_timeout(self, waited_s: float) -> None:
+        self._uncounted_s += waited_s
         if self.ctx is not None and self.ctx.deadline is not None:
             self.ctx.deadline = min(self.ctx.deadline + waited_s, self._total_deadline)
 
@@ -149,10 +151,17 @@ class Execution:
     def _on_timeout(self, added_s: float) -> None:
         """Stops the run, or extends its timeout by the time that it has waited for threads.
 
+        A replay may also finish its wait for a missing call, which decides if the task is held.
+
         Args:
             added_s: How much of that time was added by earlier extensions.
         """
-        waited_s = self._current_wait_s() + self._queued_s
+        if isinstance(self.suspension, JournalMismatch):
+            self.stop(SUSPENDED)
+            return
+        if self.ctx is not None:
+            self._extend_timeout(run_control.idle_wait_s(self.ctx))
+        waited_s = self._current_wait_s() + self._uncounted_s
         if waited_s <= added_s:
             self.stop(TIMEOUT)
             return

@@ -12,8 +12,8 @@ import pytest
 from pydantic import AfterValidator
 
 from coordq import Client, Context, Snooze, SyncContext
-from coordq.testing import InProcessWorker
-from coordq.work.handlers.replay import handler_order, suspension
+from coordq.testing import InProcessWorker, run_burst
+from coordq.work.handlers.replay import handler_order, order, suspension
 from tests.waiting import wait_until
 from tests.work.handlers.deploys.releases import begin, problem_of, release, run
 
@@ -196,3 +196,33 @@ def test_no_thread_starts_a_step_while_a_result_may_not_fit(client: Client) -> N
 
     assert "does not fit" in problem_of(run(client, handle, new))
     assert done == []
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+def test_the_wait_for_a_removed_branch_outlasts_the_timeout(
+    client: Client, monkeypatch: pytest.MonkeyPatch, *, hangs: bool
+) -> None:
+    """Otherwise code that does not fit would end the task. A branch that hangs still times out."""
+    monkeypatch.setattr(order, "PATIENCE_S", 0.4)
+
+    async def old(ctx: Context) -> None:
+        await asyncio.gather(ctx.step("hotel", str), ctx.step("flight", str))
+        await ctx.wait_approval("pay")
+
+    async def new(ctx: Context) -> None:
+        try:
+            await asyncio.gather(asyncio.sleep(60 if hangs else 0), ctx.step("flight", str))
+            await ctx.wait_approval("pay")
+        finally:
+            await ctx.step.options(cleanup=True)("release", released.append, "flight")
+
+    released: list[str] = []
+    handle = begin(client, old)
+    client.tasks.approve(handle.id)
+    run_burst(client, release(new, timeout=0.3, max_attempts=1))
+
+    if hangs:
+        assert handle.get().reason == "timeout"
+    else:
+        assert "the step 'hotel' next" in problem_of(handle.get())
+        assert not released
