@@ -12,16 +12,10 @@ from itertools import count
 import pytest
 
 import coordq
+from coordq.interfaces.dashboard.cache import PENDING_MAX, ReadCache
 from tests.interfaces.dashboard.conftest import NewDashboard
 from tests.servers import Server
 from tests.waiting import wait_until
-
-pytest.importorskip("jinja2")
-pytest.importorskip("uvicorn")
-
-from coordq.interfaces.dashboard.cache import PENDING_MAX, ReadCache
-
-pytestmark = pytest.mark.integration
 
 HOUR_S = 3600
 UPDATE_S = 2
