@@ -41,6 +41,11 @@ def test_the_system_check_explains_wrong_settings(tmp_path: Path) -> None:
         assert text in line
 
 
+def test_django_reaches_its_checks_with_a_setting_that_is_no_dict(tmp_path: Path) -> None:
+    """The app reads the setting before they run, and a traceback would hide their advice."""
+    assert "(coordq.E001)" in Project(tmp_path, COORDQ="redis://").manage("check", code=1)
+
+
 def test_commands_use_the_settings_and_keep_their_exit_codes(
     tmp_path: Path, client: Client, redis_url: str
 ) -> None:

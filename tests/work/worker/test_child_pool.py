@@ -18,6 +18,7 @@ from coordq.work.worker import child_pool
 from coordq.work.worker.child_pool import EARLY_DEATHS_MAX, STABLE_S
 from coordq.work.worker.child_process import ChildPhase, ChildProcess
 from coordq.work.worker.settings import WorkerSettings
+from coordq.work.worker.shared_claim_table import CounterField
 from tests.waiting import wait_until_async
 from tests.work.manual_worker import claim_task
 from tests.work.worker.child_pools import SilentChild, child_pool_of, settings_of
@@ -69,7 +70,7 @@ async def silent_pool(client: Client, *, processes: int = 1) -> AsyncIterator[An
 
 
 async def end(pool: Any, child: SilentChild, code: int) -> None:
-    """Ends the pool's only child, and waits for all that the pool does about it."""
+    """Ends a child, and waits for all that the pool does about it."""
     is_released = asyncio.Event()
     pool._on_change = is_released.set
     await child.exit(code)
@@ -212,3 +213,27 @@ async def test_only_a_serving_child_is_asked_for_its_stacks(
 
         assert await wait_until_async(serving.heard) == ["dump"]
         assert (starting.heard(), starting.alive) == ([], True)
+
+
+async def test_a_successor_takes_over_the_messages_only_of_a_child_that_has_exited(
+    client: Client,
+) -> None:
+    """Messages belong to an index and a number, so the numbers of other children do not count."""
+    async with silent_pool(client, processes=2) as pool:
+        crashed, draining = pool.children
+        await end(pool, crashed, 1)
+        await pool.replace(draining)
+
+        names = [(one.index, one.claim_table.get(CounterField.CONSUMER)) for one in pool.children]
+        assert names == [(1, 0), (0, 0), (1, 1)]
+
+
+async def test_a_child_that_dies_is_replaced_while_its_predecessor_still_drains(
+    client: Client,
+) -> None:
+    """Neither that one nor a neighbour takes new tasks in its place."""
+    async with silent_pool(client, processes=2) as pool:
+        await pool.replace(pool.children[0])
+        await end(pool, pool.children[-1], 1)
+
+        assert [child.index for child in pool.children if child.alive] == [1, 0]

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import json
 from itertools import pairwise
+from typing import Any
 
 import pytest
 
 from coordq import Flow
 from coordq.base.ids import child_id, new_id
-from coordq.errors import CoordqError, StaleClaim, TaskCancelled
+from coordq.errors import CoordqError, StaleClaim, TaskCancelled, TaskNotFound
 from coordq.work.flows.calls import add_dependent_task
 from coordq.work.flows.model import Edge
 from coordq.work.handlers.context_protocols import SpawnRequest
@@ -281,3 +282,32 @@ def test_a_dependency_that_has_succeeded_on_another_shard_counts_at_once(
 
     assert [shards[2].state(one.id) for one in (free, held)] == ["ready", "waiting"]
     shards.deliver()
+
+
+def enqueue_batch(shards: ShardedNamespace, where: tuple[int, ...], parent: str) -> list[str]:
+    items: list[Any] = [("job", {}, {"id": new_id(shard)}) for shard in where]
+    return [one.id for one in shards.client.tasks.enqueue_many(items, depends_on=parent)]
+
+
+@pytest.mark.parametrize("where", [(1, 1), (1, 2), (2, 3)], ids=["near", "mixed", "remote"])
+def test_no_task_of_a_batch_is_enqueued_if_its_dependency_is_missing(
+    shards: ShardedNamespace, where: tuple[int, ...]
+) -> None:
+    """Only the shard of the dependency can see that, and the others would accept their part."""
+    with pytest.raises(TaskNotFound):
+        enqueue_batch(shards, where, new_id(1))
+
+    assert shards.keys("t:") == []
+
+
+def test_a_batch_on_several_shards_starts_when_its_dependency_has_succeeded(
+    shards: ShardedNamespace,
+) -> None:
+    """Each shard tells that of the dependency at once, which may otherwise let it expire."""
+    (parent,) = start(shards, 1)
+    ids = enqueue_batch(shards, (1, 2, 3), parent.id)
+    assert shards.keys("outbox:") == []
+    assert [shards.state(task_id) for task_id in ids] == ["waiting"] * 3
+
+    shards.finish(parent)
+    assert [shards.state(task_id) for task_id in ids] == ["ready"] * 3
