@@ -12,38 +12,17 @@ from coordq.coordination.consensus.model import VoterStatus
 from coordq.coordination.plans.model import PlanConflict
 from coordq.coordination.plans.progress import PlanMilestone
 from coordq.fleet.agents.calls import StandIn
-from coordq.fleet.supervisor.calls import Leader, SupervisorInfo
+from coordq.fleet.supervisor.calls import Leader
 from coordq.fleet.supervisor.membership.member_list import WorkerHealth
 from coordq.fleet.supervisor.membership.quorum import QuorumStatus
-from coordq.fleet.supervisor.membership.status import FleetStatus, WorkerStatus
+from coordq.fleet.supervisor.membership.status import WorkerStatus
 from coordq.interfaces.cli.coordination.consensus import members
 from coordq.interfaces.cli.views import agents, fleet, plans, rates, tasks
 from coordq.interfaces.cli.views.progress import task_bars
-from coordq.interfaces.cli.views.table import Cell, Column, Fields, fitting_columns
-from coordq.work.tasks.calls.read_only import ReadOnlyMode
+from coordq.interfaces.cli.views.table import Cell, Column, fitting_columns
 from coordq.work.tasks.journal.model import StepRecord
 from coordq.work.tasks.model import TaskState
-
-STATUS = FleetStatus(
-    now_ms=1000,
-    leader=None,
-    supervisors=(),
-    workers=(),
-    quorum=QuorumStatus(3, 3),
-    read_only=None,
-    kept_writable=False,
-    partitions=(),
-)
-BY_LEADER = ReadOnlyMode(by_operator=False, who="s1", since_ms=0, reason="")
-SUPERVISORS = (SupervisorInfo("s1", 0, {}), SupervisorInfo("s2", 0, {}))
-
-
-def texts(fields: Fields) -> dict[str, str]:
-    return {name: value.text if isinstance(value, Cell) else value for name, value in fields}
-
-
-def with_groups(groups: object) -> dict[str, Any]:
-    return {"groups": ({"name": "shop", "groups": groups},)}
+from tests.interfaces.view_helpers import BY_LEADER, STATUS, SUPERVISORS, texts, with_groups
 
 
 @pytest.mark.parametrize(
