@@ -109,7 +109,7 @@ class Refund:
         return ["quote", "check", "pay" if is_approved else "nothing yet"]
 
 
-class Drill:
+class DeployDrill:
     """The workers of two releases, and the refunds that they have been given."""
 
     def __init__(
@@ -322,7 +322,7 @@ def main() -> int:
     ):
         if options.plant_bug:
             processes.env = copy_code(NO_CHECK, processes.folder / "planted")
-        drill = Drill(client, server.url, processes, wave=options.wave)
+        drill = DeployDrill(client, server.url, processes, wave=options.wave)
         try:
             drill.run(options.rounds)
         except TimeoutError as error:
