@@ -84,6 +84,8 @@ class FLAG:
     """It has to stop, and runs again only for its clean-up steps."""
     HELD: Final = "H"
     """It waits for code that fits its journal, see `tasks/lib/hold`."""
+    CACHED: Final = "M"
+    """Its last run may still be in a worker's memory; see run_cache/lib/reservation."""
     HAS_CHECKPOINT: Final = "s"
     """`checkpoint:<id>` exists."""
     HAS_JOURNAL: Final = "t"

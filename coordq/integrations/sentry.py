@@ -52,6 +52,8 @@ class SentryMiddleware(Middleware):
             handler raised `Retry`.
     """
 
+    may_span_waits = True
+
     def __init__(self, *, report_retries: bool = False) -> None:
         self._report_retries = report_retries
 

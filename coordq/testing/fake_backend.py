@@ -125,6 +125,12 @@ class FakeBackend:
     def stop(self, claim: Any, reason: str, /) -> None:
         """Does nothing, since nobody cancels the task of a unit test."""
 
+    def may_cache(self, claim: Any, wait_s: float, /) -> bool:
+        return False
+
+    async def wait_in_cache(self, claim: Any, /) -> bool:
+        return False
+
     def cancel_branches(self, claim: Any, /) -> None:
         if self.main_task is not None and self.main_task is not running_task():
             self.main_task.cancel()

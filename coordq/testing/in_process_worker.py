@@ -40,6 +40,8 @@ class InProcessWorker:
     that ignores its timeout or a cancel cannot be killed. It keeps its slot until it returns, and
     the worker logs a warning. At the end of the block, its thread is left behind.
 
+    Unlike a real worker, it replays a task after each wait, so that a mistake shows in the test.
+
     It does not change the environment either, so set COORDQ_URL and COORDQ_NAMESPACE if handlers
     start threads or subprocesses that connect by themselves.
 
@@ -83,6 +85,7 @@ class InProcessWorker:
             lease_s=LEASE_S,
             stall_after_s=LEASE_S,
             may_restart=False,
+            max_cached_runs=0,
         )
         self._settings.check(needs_targets=False)
 

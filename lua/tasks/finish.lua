@@ -14,7 +14,8 @@ ARGV[8...] outcomes  of about 256 KiB with their records, each:
          kind      an OUTCOME, or "<OUTCOME> <units> <last_write>". The units are all that the run
                    has spent, or "-". If Redis lacks the last write of the run, the task is released
                    instead; see journal/lib/writes. A further " 1" or " 0" says whether the handler
-                   has clean-up steps left, see tasks/lib/clean_up_run
+                   has clean-up steps left, see tasks/lib/clean_up_run. With " c" instead, its run
+                   stays in memory, see run_cache/lib/reservation
          member    "id|fence": the claim
          delay_ms  until the next run. For SUSPEND and HOLD, 0 means no limit. For SUCCEEDED it is 0,
                    or the values of the conditions on the result, see flows/lib/resolve_edges
@@ -171,13 +172,15 @@ local function finish()
 
   -- Returns the OUTCOME, the units and the body that count for a run which has written or spent.
   local function read_long_kind(task, text, body)
-    local kind, units, serial, has_clean_up = string.match(text, '^(.) (%S+) (%d+) ?(%d?)$')
+    local kind, units, serial, has_clean_up = string.match(text, '^(.) (%S+) (%d+) ?([01c]?)$')
     -- After a failover the journal may lack steps that the outcome relies on, so the task runs
     -- again.
     if serial ~= '0' and last_write_of(task.id .. '|' .. task.fence) < tonumber(serial) then
       return OUTCOME.RELEASE, tonumber(units), 'Redis had lost writes of its run'
     end
-    if has_clean_up == '1' then
+    if has_clean_up == 'c' then
+      get_reroute().reserve(task)
+    elseif has_clean_up == '1' then
       redis.pcall('HSET', KEYS[1] .. 'journal:' .. task.id, 'has_clean_up', '1')
       add_flag(task, FLAG.HAS_JOURNAL)
     end

@@ -87,9 +87,18 @@ async def with_own_thread(run: Callable[..., Awaitable[T]], *args: Any) -> T:
     try:
         return await run(*args)
     finally:
-        if thread := SyncToAsync.context_to_thread_executor.pop(context, None):
-            thread.submit(connections.close_all)
-            thread.shutdown(wait=False)
+        _end_thread(context)
+
+
+def end_own_thread() -> None:
+    """Closes the connections of a run that begins to wait. It gets a new thread if it needs one."""
+    _end_thread(SyncToAsync.thread_sensitive_context.get(None))
+
+
+def _end_thread(context: Any) -> None:
+    if context and (thread := SyncToAsync.context_to_thread_executor.pop(context, None)):
+        thread.submit(connections.close_all)
+        thread.shutdown(wait=False)
 
 
 def _forget_connections() -> None:

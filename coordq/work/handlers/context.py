@@ -1056,7 +1056,7 @@ class Context(Generic[ClientT]):
         message = self.message
         correlation = claim.spec.flow if message is None else message.correlation_id
         # The bus takes the current span. That of a batch belongs to another task.
-        in_own_span = tracing.tracer is not None and current_claims.get() == (claim,)
+        in_own_span = tracing.tracer is not None and list(current_claims.get()) == [claim]
         trace, trace_headers = tracing.as_envelope({} if in_own_span else tracing.context_of(claim))
         return {
             "causation_id": claim.id,

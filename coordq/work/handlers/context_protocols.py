@@ -74,6 +74,12 @@ class ContextBackendProtocol(Protocol):
     def stop(self, claim: Any, reason: str, /) -> None:
         """Stops the run, as a cancel does."""
 
+    def may_cache(self, claim: Any, wait_s: float, /) -> bool:
+        """Returns whether the run may stay in memory for a wait of at least this length."""
+
+    async def wait_in_cache(self, claim: Any, /) -> bool:
+        """Ends the claim of a run that has to wait. Returns whether it has got a new one."""
+
     def cancel_branches(self, claim: Any, /) -> None:
         """Cancels what a suspended handler still awaits beside the caller."""
 

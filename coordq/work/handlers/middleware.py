@@ -47,6 +47,7 @@ ExcInfo = tuple[type[BaseException], BaseException, TracebackType | None]
 _log: Final = logging.getLogger("coordq.middleware")
 
 _ENQUEUE_HOOKS: Final = ("before_enqueue", "after_enqueue")
+_HOOKS_OF_EACH_RUN: Final = ("before_run", "wrap_run", "after_run", "on_suspend")
 
 
 @dataclass(slots=True)
@@ -81,6 +82,10 @@ class AttemptError(dict[str, Any]):
 
 class Middleware:
     """Base class of all middleware. Every hook is optional."""
+
+    may_span_waits = False
+    """Whether a run may wait in the worker's memory between this middleware's hooks. If not,
+    `before_run`, `wrap_run`, `after_run` and `on_suspend` make each wait end its run."""
 
     def before_enqueue(self, task: OutgoingTask) -> None:
         """Runs in the producer, before a typed task is sent."""
@@ -132,7 +137,7 @@ HOOKS: Final = tuple(name for name, value in vars(Middleware).items() if inspect
 class Hooks:
     """The hooks that the middleware of an agent overrides, by name, outermost first."""
 
-    __slots__ = ("_by_name", "has_run_hooks")
+    __slots__ = ("_by_name", "has_run_hooks", "may_span_waits")
 
     def __init__(self, middleware: Iterable[object] = ()) -> None:
         listed = list(middleware)
@@ -141,6 +146,8 @@ class Hooks:
         self._by_name = {name: hooks for name in HOOKS if (hooks := _overrides(listed, name))}
         self.has_run_hooks = any(name not in _ENQUEUE_HOOKS for name in self._by_name)
         """Whether there is any hook around runs."""
+        per_run = [one for one in listed if not getattr(one, "may_span_waits", False)]
+        self.may_span_waits = not any(_overrides(per_run, name) for name in _HOOKS_OF_EACH_RUN)
 
     def overrides(self, name: str) -> tuple[Hook, ...]:
         """Returns the overrides of a hook, in the order of calling."""

@@ -23,6 +23,7 @@ from coordq.work.tasks.journal.saved_state import dump_pending_result
 if TYPE_CHECKING:
     from coordq.work.handlers.context import Context
     from coordq.work.handlers.replay.cancellation import RunCancellation
+    from coordq.work.tasks.calls.run_cache import WaitAnswer
     from coordq.work.tasks.control_exceptions import Suspended
 
 
@@ -84,6 +85,15 @@ def close(ctx: Context) -> None:
         ctx._run.is_stopped = True
         ctx._run.scope.is_closed = True
         ctx._run.cancellation.forbid()
+
+
+def resume(ctx: Context, claim: Any, answer: WaitAnswer) -> bool:
+    """Lets a cached run go on with a new claim. Returns False if it cannot."""
+    if ctx._run is None or not ctx._run.caching.resume(claim, answer):
+        return False
+    ctx._claim = claim
+    ctx.spent = None  # Redis counts it for each claim
+    return True
 
 
 def stop_reason(ctx: Context) -> Suspended | None:

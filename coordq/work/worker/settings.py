@@ -16,6 +16,7 @@ from coordq.work.worker.rq_settings import RQSettings
 
 PROCESSES_MAX: Final = 256
 CONCURRENCY_MAX: Final = 4096
+CACHED_RUNS_MAX: Final = 10_000
 LEASE_BEATS: Final = 5
 RELEASE: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@+:/-]{0,63}\Z")
 CLAIMANTS: Final = "abc"
@@ -43,6 +44,8 @@ class WorkerSettings:
     """How many tasks a child holds at once; 1 or 2 for handlers that compute rather than wait."""
     threads: int = 0
     """How many sync handlers a child runs at once; 0 for as many as `concurrency`."""
+    max_cached_runs: int = 200
+    """How many waiting runs a child keeps in memory; with 0, each wait is followed by a replay."""
     queues: WeightedQueues = ()
     """If none has a weight, they are served strictly in this order. With equal weights they take
     turns. Otherwise a queue comes first in a share of the claims that is proportional to its
@@ -108,6 +111,7 @@ class WorkerSettings:
         check_range("processes", self.processes, 1, PROCESSES_MAX)
         check_range("concurrency", self.concurrency, 1, CONCURRENCY_MAX)
         check_range("threads", self.threads, 0, CONCURRENCY_MAX)
+        check_range("max_cached_runs", self.max_cached_runs, 0, CACHED_RUNS_MAX)
         check_range("beat_s", self.beat_s, 0.05, 3600)
         check_range("lease_s", self.lease_s, self.beat_s * 3, 86_400)
         check_range("drain_timeout_s", self.drain_timeout_s, 0, 86_400)

@@ -22,6 +22,8 @@ local function may_have_clean_up(task)
   if task.state == STATE.WAITING or not has_flag(task, FLAG.HAS_JOURNAL) then return false end
   -- The steps of a task of django.tasks are only notes, and a replay would call its function.
   if string.find(option(task, OPTION.REQUIREMENT) or '', '^django%.task') then return false end
+  -- Its run has not unwound, so nobody knows yet whether it has a `finally` block with a step.
+  if has_flag(task, FLAG.CACHED) then return true end
   local stored = redis.pcall('HMGET', KEYS[1] .. 'journal:' .. task.id, 'has_steps', 'has_clean_up')
   return stored[1] or stored[2]
 end

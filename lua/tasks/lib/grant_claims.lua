@@ -95,7 +95,10 @@ local function grant_claims(tasks, claimant, nonce, lease_ms)
     task.fence = string.format('%d', first + i - 1)
     task.since = now
     task.worker = worker
-    if task.flags ~= FLAG.NONE then remove_flag(task, FLAG.LEFT_TO_WORKERS) end
+    if task.flags ~= FLAG.NONE then
+      remove_flag(task, FLAG.LEFT_TO_WORKERS)
+      remove_flag(task, FLAG.CACHED)
+    end
     if task.crashes >= SUSPECT_CRASHES then mark_suspect(task, worker) end
     local text = format_record(task)
     records[2 * i - 1], records[2 * i] = KEYS[1] .. 't:' .. task.id, text
@@ -174,18 +177,30 @@ local function leave_to_workers(task, entry)
   wake_workers(task.queue, list, 1) -- also those that read events, since this makes none
 end
 
--- Adds a ready task to `tasks`, unless a limit makes it wait or ends it.
-local function take_task(task, entry, tasks, seen)
+local function get_reroute()
+  --- @include tasks/lib/reroute
+  return reroute
+end
+
+-- Adds a ready task to a choice, unless it is for another claimant, or a limit makes it wait or
+-- ends it.
+local function take_task(task, entry, choice)
   local AT_SIGN = 64
   bytes_left = bytes_left - #task.text
   if is_outside_claim and has_flag(task, FLAG.BEGUN_BY_WORKER) then
     return leave_to_workers(task, entry)
   end
+  local due_ms = has_flag(task, FLAG.CACHED) and get_reroute().hand_over(task, choice.process)
+  if due_ms then
+    choice.handed_over_until = due_ms
+    choice.seen[task.id] = true
+    return spend_checks(2)
+  end
   local has_large_args = string.byte(task.text, task.args_start) == AT_SIGN
   if has_large_args then bytes_left = bytes_left - task_bytes(task) end
   local decision = not limits_exist or get_admission().admit(task, entry)
-  if decision == true then tasks[#tasks + 1] = task end
-  seen[task.id] = decision ~= 'parked' -- this call may still let a parked task start
+  if decision == true then choice.tasks[#choice.tasks + 1] = task end
+  choice.seen[task.id] = decision ~= 'parked' -- this call may still let a parked task start
 end
 
 -- Counts an entry of a list that tenants share. `owner` is its tenant's turn, if they take turns.
@@ -196,10 +211,11 @@ local function count_turn(owner, was_used)
   if not was_used then get_fairness().note_unused_turn(owner) end
 end
 
--- Moves up to `amount` tasks from a list to `tasks`. Returns how many entries it has read, or
+-- Moves up to `amount` tasks from a list to a choice. Returns how many entries it has read, or
 -- math.huge if the grant has no bytes or checks left. `seen` has the ids that this call has taken:
 -- an id may be in a list twice, and its record says ready until the call grants it.
-local function take_tasks(queue, list, amount, tasks, seen)
+local function take_tasks(queue, list, amount, choice)
+  local tasks, seen = choice.tasks, choice.seen
   local entries, owners = pop_entries(queue, list, amount)
   if #entries == 0 then return 0 end
   local is_shared = string.sub(list, -1) == '~'
@@ -221,7 +237,7 @@ local function take_tasks(queue, list, amount, tasks, seen)
       add_unreadable_dead_letter(id, queue, route_of(list))
     elseif task.state == STATE.READY and not seen[id] then
       task.id = id
-      take_task(task, entries[i], tasks, seen)
+      take_task(task, entries[i], choice)
     end
     if is_shared then count_turn(owners and owners[i], #tasks > taken_before) end
   end
@@ -326,11 +342,6 @@ local function wake_others(queues, served)
   end
 end
 
-local function get_reroute()
-  --- @include tasks/lib/reroute
-  return reroute
-end
-
 local function get_preference(...)
   --- @include agents/lib/claim_preference
   return load_preference(...)
@@ -348,10 +359,12 @@ local function choose_offered(choice, tasks, has_more, room_bytes)
   return has_more
 end
 
--- Takes the tasks that were rerouted to the claimant's code. Returns whether there may be more.
+-- Takes the tasks that were passed to the claimant's code or process. Returns whether there may be
+-- more.
 local function take_rerouted(choice, key)
   if redis.call('EXISTS', key) == 0 then return false end
-  return choose_offered(choice, get_reroute().take(key, choice.want, bytes_left))
+  local amount = choice.want - #choice.tasks
+  return amount == 0 or choose_offered(choice, get_reroute().take(key, amount, bytes_left))
 end
 
 -- Takes the held tasks that the claimant's worker has yet to try. Returns whether there may be more.
@@ -380,7 +393,7 @@ local function take_from_queue(choice, queue, served, preference)
       -- Take no more than can be checked, because it is costly to give tenants their turns back.
       amount = math.min(amount, math.ceil(checks_left / checks_per_task))
     end
-    local entries_read = take_tasks(queue, list, amount, choice.tasks, choice.seen)
+    local entries_read = take_tasks(queue, list, amount, choice)
     choice.entries_left = choice.entries_left - math.max(1, entries_read)
     choice.lookups_left = choice.lookups_left - lookups_per_turn - lookups
     if not has_other_lists and entries_read < amount then return end
@@ -389,7 +402,7 @@ end
 
 -- Returns whether the shard is read-only, whether better agents get a head start, and whether there
 -- are limits, pauses or offered tasks. Usually one command tells that none of this is so.
-local function read_rare_keys(reroute_key, offers_key)
+local function read_rare_keys(reroute_key, offers_key, cached_key)
   local root = KEYS[1]
   local count = redis.call(
     'EXISTS',
@@ -398,6 +411,7 @@ local function read_rare_keys(reroute_key, offers_key)
     root .. 'pauses',
     reroute_key,
     offers_key,
+    cached_key,
     root .. 'claim-preference'
   )
   if count == 0 then return false, false, false end
@@ -412,9 +426,11 @@ local function choose_tasks(queues, served, want, claimant, next_due)
   local reroute_key = KEYS[1] .. 'reroute:' .. (string.match(served, '^ #(%x+)') or '')
   local worker = string.match(claimant, '^[^/:]*')
   local offers_key = KEYS[1] .. 'held-offers:' .. worker
+  local process = string.match(claimant, '^[^:]*')
+  local cached_key = KEYS[1] .. 'reroute:' .. process
   is_outside_claim = not is_worker_child(claimant)
   local is_read_only, has_preference
-  is_read_only, has_preference, limits_exist = read_rare_keys(reroute_key, offers_key)
+  is_read_only, has_preference, limits_exist = read_rare_keys(reroute_key, offers_key, cached_key)
   local due_or_never = next_due or math.huge
   -- The end of read-only mode wakes nobody, so the caller has to ask again every second.
   if is_read_only then return {}, -1, math.min(due_or_never, now + 1000) end
@@ -422,18 +438,21 @@ local function choose_tasks(queues, served, want, claimant, next_due)
 
   local choice = {
     want = want,
+    process = process,
     tasks = {},
     seen = {},
     entries_left = want + 25, -- some entries of ready lists are out of date, or have to wait
     lookups_left = 2000, -- the unit is reading one name from a queue's index of lists
   }
+  local has_more_cached = limits_exist and take_rerouted(choice, cached_key)
   local has_more_rerouted = limits_exist and take_rerouted(choice, reroute_key)
   local has_more_held = limits_exist and take_held(choice, offers_key)
   for queue in string.gmatch(queues, '[^ ]+') do
     take_from_queue(choice, queue, served, preference)
   end
   if fairness_module then fairness_module.return_unused_turns() end
-  local may_have_more = is_choice_full(choice) or has_more_rerouted or has_more_held
+  local has_more_offers = has_more_cached or has_more_rerouted or has_more_held
+  local may_have_more = is_choice_full(choice) or has_more_offers
   local tasks = choice.tasks
   if limits_exist then tasks = get_admission().remaining(tasks) end
 
@@ -444,6 +463,9 @@ local function choose_tasks(queues, served, want, claimant, next_due)
       next_due = math.min(preference.due, due_or_never)
       more = -1
     end
+  end
+  if choice.handed_over_until then
+    next_due = math.min(choice.handed_over_until, next_due or math.huge)
   end
   if may_have_more then more = 1 end
   return tasks, more, next_due

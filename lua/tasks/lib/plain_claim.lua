@@ -155,6 +155,7 @@ local function check_plain_claim(request)
     root .. 'limits',
     root .. 'pauses',
     root .. 'reroute:' .. code_version,
+    root .. 'reroute:' .. string.match(request.claimant, '^[^:]*'),
     root .. 'held-offers:' .. string.match(request.claimant, '^[^/:]*'),
     root .. 'claim-preference'
   )

@@ -37,7 +37,8 @@ local function run_due()
     redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
     change_counter(task.queue, 'scheduled', -1)
     change_counter(task.queue, 'bytes', -task_bytes(task))
-    make_ready(task, false, has_flag(task, FLAG.HAS_PLACE) and get_limits().order().hold_back)
+    local hold_back = has_flag(task, FLAG.HAS_PLACE) and get_limits().order().hold_back
+    make_ready(task, has_flag(task, FLAG.CACHED), hold_back)
     add_event(task.id, 'ready', task)
   end
 

@@ -6,24 +6,24 @@ ZSET due. Claimants of that version take it from there at once. If none does, it
 all when it is due. So the ZSET is only a hint: a member whose scores differ is out of date, and the
 key expires.
 
-A held task (tasks/lib/hold) is taken in the same way, from the offers to a single worker.
+A held task (tasks/lib/hold) is taken in the same way, from the offers to a single worker. So is a
+task whose run is cached (run_cache/lib/reservation), from ZSET reroute:<process>.
 ]]
 --- @include lib/clock
 --- @include lib/event
+--- @include run_cache/lib/reservation
 --- @include tasks/lib/make_ready
 --- @include tasks/lib/queue
 --- @include tasks/lib/ready_lists
 --- @include tasks/lib/record
 local reroute = {}
 
--- Offers a task that was just scheduled to the version of the code that its error `body` names.
-function reroute.offer(task, delay_ms, body)
+-- Offers a task that was just scheduled to a version of the code, or to one process.
+local function offer_to(task, delay_ms, taker)
   local KEPT_MS = 60000
   local MARKERS_MAX = 8
-  local code_version = string.match(body, '"rerouted_to":"(%x+)"')
-  if not code_version then return end
-  local key = KEYS[1] .. 'reroute:' .. code_version
-  local route = '#' .. code_version
+  local key = KEYS[1] .. 'reroute:' .. taker
+  local route = '#' .. taker
   -- an outcome must not depend on what somebody has stored at this key
   if type(redis.pcall('ZADD', key, string.format('%.0f', now + delay_ms), task.id)) ~= 'number' then
     return
@@ -31,6 +31,37 @@ function reroute.offer(task, delay_ms, body)
   redis.call('PEXPIRE', key, delay_ms + KEPT_MS)
   add_markers(task.queue, route, math.min(redis.call('ZCARD', key), MARKERS_MAX))
   redis.call('PEXPIRE', KEYS[1] .. 'marker:' .. task.queue .. ':' .. route, delay_ms + KEPT_MS)
+end
+
+-- Offers a task that was just scheduled to the version of the code that its error `body` names.
+function reroute.offer(task, delay_ms, body)
+  local code_version = string.match(body, '"rerouted_to":"(%x+)"')
+  if code_version then offer_to(task, delay_ms, code_version) end
+end
+
+-- Keeps a task for the process whose claim is ending. The caller writes the record.
+function reroute.reserve(task)
+  reservation.create(task)
+  add_flag(task, FLAG.CACHED)
+  add_flag(task, FLAG.HAS_JOURNAL) -- even an empty one is replayed for a cancel
+end
+
+-- Passes a ready task that has left its list to the process for which it is reserved, unless that
+-- is `process`. If so, it returns when the task is due again, in case that process has died.
+function reroute.hand_over(task, process)
+  local found = reservation.get(task.id)
+  if not found or found.process == process then return nil end
+  local due_ms = now + reservation.TTL_MS
+  task.state = STATE.SCHEDULED
+  task.version = task.version + 1
+  task.since = now
+  redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
+  redis.call('ZADD', KEYS[1] .. 'due', string.format('%.0f', due_ms), task.id)
+  change_counter(task.queue, 'ready', -1)
+  change_counter(task.queue, 'scheduled', 1)
+  add_event(task.id, 'handed-over', task, found.process)
+  offer_to(task, reservation.TTL_MS, found.process)
+  return due_ms
 end
 
 local function may_take(task)

@@ -26,7 +26,7 @@ from coordq.work.claims.calls import list_external_claims
 from coordq.work.tasks.audit import calls as audit
 from coordq.work.tasks.audit.api import Audit
 from coordq.work.tasks.blobs.api import SWEEP_PAGE
-from coordq.work.tasks.calls import heartbeat, held
+from coordq.work.tasks.calls import heartbeat, held, run_cache
 from coordq.work.tasks.calls.budgets import set_cap
 from coordq.work.tasks.calls.code_versions import (
     add_deploy,
@@ -226,6 +226,19 @@ async def held_tasks(run: ScenarioRun) -> None:
     await run.client.tasks.retry(claims[0].id)
     await run.client.tasks.resume(claims[-1].id)
     await run.client.queues.purge(run.name)
+
+
+@with_values
+async def cached_runs(run: ScenarioRun) -> None:
+    """Runs that wait in a worker's memory."""
+    claims = await run.claim(f"{run.name}/0.0:a")
+    wait = b'{"kind":"approval","key":"go"}'
+    for one in claims:
+        await run.call(finish(0, [TaskOutcome("suspend", one.id, one.fence, wait, is_cached=True)]))
+    await run.call(run_cache.renew([claim.key for claim in claims[-SMALL_PAGE:]]))
+    await run.call(run_cache.read_answer(claims[-1].key))
+    await run.call(run_cache.evict(claims[-1].key, has_clean_up=True))
+    await run.client.tasks.cancel_many(queue=run.name, force=True)
 
 
 @with_values

@@ -14,7 +14,7 @@ OUTCOMES: Final = frozenset({"succeeded", "retrying", "snoozed", "suspended", "r
 """Written by a finish, with the fence of the claim that it commits."""
 RELEASES: Final = frozenset({"released", "crashed", "lease-expired"})
 OTHER_TRANSITIONS: Final = frozenset(
-    {"waiting", "unblocked", "resumed", "ready", "scheduled", "running"}
+    {"waiting", "unblocked", "resumed", "ready", "scheduled", "handed-over", "running"}
 )
 TRANSITIONS: Final = ENDS | OUTCOMES | RELEASES | OTHER_TRANSITIONS | {"requeued"}
 """Each of these events raises the version of a task by one."""

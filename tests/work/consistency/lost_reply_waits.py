@@ -7,7 +7,7 @@ from typing import Any
 from coordq.engine.call import Call
 from coordq.work.flows.status import causes
 from coordq.work.flows.status.calls import cleanup
-from coordq.work.tasks.calls import approvals_and_signals, task_data
+from coordq.work.tasks.calls import approvals_and_signals, run_cache, task_data
 from coordq.work.tasks.calls import held as held_calls
 from coordq.work.tasks.calls.approvals_and_signals import SignalResult
 from coordq.work.tasks.calls.approvals_and_signals import resolve_approval as answering
@@ -22,6 +22,7 @@ from coordq.work.tasks.output import calls as output
 from tests.work.consistency.lost_reply_cases import Check, case
 from tests.work.flows.flow_client import FlowClient, node
 from tests.work.handlers.waits.wait_helpers import (
+    cached_run,
     suspend,
     suspend_outcome,
     suspended_task,
@@ -73,6 +74,39 @@ def end_hold(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert (has_claim, task.state, task.held, task.error) == (True, "running", False, None)
 
     return held_calls.end_hold(second.key), check
+
+
+@case
+def renew_cached_runs(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """A run without a reservation is named again."""
+    key = suspended_task(shard, wait("approval")).key
+
+    def check(leaving: Any) -> None:
+        assert leaving == [key]
+
+    return run_cache.renew([key]), check
+
+
+@case
+def read_answer_of_cached_run(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The run can still go on."""
+
+    def check(answer: Any) -> None:
+        assert answer.entry is None
+
+    return run_cache.read_answer(cached_run(shard).key), check
+
+
+@case
+def evict_cached_run(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The task waits on, for any worker."""
+    held = cached_run(shard)
+
+    def check(_: Any) -> None:
+        assert shard.run(run_cache.read_answer(held.key)) is None
+        assert shard.state(held.id) == "suspended"
+
+    return run_cache.evict(held.key, has_clean_up=False), check
 
 
 @case

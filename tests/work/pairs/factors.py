@@ -14,6 +14,7 @@ WORKER_OPTIONS: Factors = {
     "concurrency": (16, 1, 2),
     "threads": (0, 1),
     "queues": ("in turns", "in order", "by weight"),
+    "max_cached_runs": (200, 0),
     "max_tasks": (0, 5),
     "max_rss_mb": (0, 100),
     "burst": (False, True),

@@ -71,16 +71,14 @@ class Run:
         self.part = part
         self.is_async = is_async
         self.case = read_case(self.folder)
+        self.held = ExitStack()
 
     async def run(self) -> str:
-        with ExitStack() as held:
-            held.enter_context(alone(self.folder, self.ctx.task_id))
-            held.enter_context(alone(self.folder, "limit"))
-            held.enter_context(alone(self.folder, "name"))
+        with self.held:
+            self.take_locks()
             if self.part == "duplicate":
                 return self.part
-            _runs_in_process.append(self)
-            held.callback(self.leave_slot)
+            self.take_slot()
             self.note_start()
             self.leak_memory()
             await self.work()
@@ -88,6 +86,22 @@ class Run:
             await self.pause_until((self.folder / "go").exists)
             await self.end()
             return self.case.name + self.case.padding
+
+    def take_locks(self) -> None:
+        for what in (self.ctx.task_id, "limit", "name"):
+            self.held.enter_context(alone(self.folder, what))
+
+    def take_slot(self) -> None:
+        _runs_in_process.append(self)
+        self.held.callback(self.leave_slot)
+
+    async def wait(self, method: Callable[..., Any], *args: Any, **options: Any) -> Any:
+        """Holds nothing during a wait. If its run stays in memory, it must get everything back."""
+        self.held.close()
+        answer = await done(method(*args, **options))
+        self.take_locks()
+        self.take_slot()
+        return answer
 
     def leave_slot(self) -> None:
         with suppress(ValueError):
@@ -157,20 +171,20 @@ class Run:
                 await done(step("unreliable", self.fail_first_attempt))
             case "wait_first":
                 child = await done(ctx.spawn("echo", {"value": 1}))
-                await done(ctx.wait_first(signals="unsent", tasks=child, timeout=900))
+                await self.wait(ctx.wait_first, signals="unsent", tasks=child, timeout=900)
             case "is rate-limited" if self.is_first_time("limited"):
                 raise coordq.RateLimited(retry_after=0.1)
             case "sleep":
                 await self.step("before")
-                await done(ctx.sleep(0.05))
+                await self.wait(ctx.sleep, 0.05)
             case "signal":
-                assert await done(ctx.wait_signal(self.case.name)) == "value"
+                assert await self.wait(ctx.wait_signal, self.case.name) == "value"
             case "approval":
-                assert (await done(ctx.wait_approval("publish"))).value == "value"
+                assert (await self.wait(ctx.wait_approval, "publish")).value == "value"
             case "children":
                 children = [await done(ctx.spawn("echo", {"value": n})) for n in range(2)]
                 note(self.folder, "spawned", ids=children)
-                assert await done(ctx.wait_for(children)) == [0, 1]
+                assert await self.wait(ctx.wait_for, children) == [0, 1]
             case "continue_as_new" if self.part == "first":
                 await self.step("before")
                 await done(ctx.continue_as_new(arguments(self.folder, "continued")))
@@ -212,7 +226,7 @@ class Run:
                 hang()
             case "is cancelled while it waits":
                 try:
-                    await done(self.ctx.wait_signal("never"))
+                    await self.wait(self.ctx.wait_signal, "never")
                 finally:
                     await self.step("clean up")
 

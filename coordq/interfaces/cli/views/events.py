@@ -131,6 +131,7 @@ _SENTENCES: Final[dict[str, Callable[[Event], str]]] = {
     "cancelling": lambda event: _with_detail(event, "cancellation requested from its worker"),
     "retrying": lambda event: _after_delay(event, "failed, retried"),
     "snoozed": lambda event: _after_delay(event, "postponed by its handler, continues"),
+    "handed-over": lambda event: f"left to {event.detail}, which has its run in memory",
     "rerouted": lambda _: "its arguments do not fit: left to another version of the code",
     "held": lambda _: "the code does not fit its journal: held",
     "passed-over": lambda event: f"resumed by {event.detail}, with code that does not fit",

@@ -21,8 +21,8 @@ Examples:
 """
 WORKER_SECTIONS: Final = {
     "Stops and restarts": (
-        "--drain-timeout --max-tasks-per-child --max-rss --stall-after --stall-policy "
-        "--heartbeat-interval --lease"
+        "--drain-timeout --max-tasks-per-child --max-rss --max-cached-runs --stall-after "
+        "--stall-policy --heartbeat-interval --lease"
     ),
     **PROCESS_SECTIONS,
 }
@@ -121,6 +121,12 @@ class WorkerCommand(CLICommand):
     default=(),
 )
 @option("--reload", "Restart the child processes when a file changes.", is_flag=True)
+@option(
+    "--max-cached-runs N",
+    "Waiting tasks that a child process keeps in memory, so that they need no replay.",
+    type=int,
+    default=200,
+)
 @drain_option("30s")
 @worker_options
 def worker_command(cli: GlobalOptions, *, targets: tuple[str, ...], **options: Any) -> None:

@@ -53,12 +53,20 @@ class Activity:
     """Whether it awaits a timer, and no wait or other work."""
     races_timer: bool = False
     """Whether a timer is about to end a wait, or to win against it."""
+    holds_lock: bool = False
+    """Whether it is inside `async with` of a lock or a semaphore."""
     function: str = ""
     """The full name of the function with which the branch began."""
     timers: list[float] = field(default_factory=list)
     """Of a handler: when its timers outside steps are due, by the clock of the event loop."""
     other_work: list[str] = field(default_factory=list)
     """Of a handler: the names of the functions outside steps that a suspension would interrupt."""
+
+    @property
+    def only_waits(self) -> bool:
+        """Of a handler: whether it would neither do anything nor hold up others if it stayed."""
+        has_work = self.is_busy or self.has_timer or self.timers or self.other_work
+        return bool(self.function) and not has_work and not self.holds_lock
 
     def include(self, branch: Activity) -> None:
         """Adds what a branch is doing."""
@@ -126,6 +134,7 @@ class _Search:
             self.handler.has_timer_around_wait |= any(is_timed)
             self._add_branches(self.handler)
             self._add_timers(self.handler)
+            self.handler.holds_lock = any(one.holds_lock for one in self._seen.values())
 
     def _add_branches(self, handler: Activity) -> None:
         """Adds what all branches are doing, whether or not the handler awaits them."""
@@ -179,6 +188,7 @@ class _Search:
             if _name(frame).startswith((_STEP, _WAIT)):
                 break
             helpers += _helpers_of(coroutine)
+            activity.holds_lock |= _holds_lock(coroutine)
         activity.function = _name(frames[0]) if frames else ""
         has_timer = any(map(_is_running_timer, helpers))
 
@@ -294,6 +304,11 @@ def _helpers_of(coroutine: object, depth: int = 0) -> Iterator[Any]:
         elif module == "contextlib" and depth < _NESTED_MANAGERS_MAX:
             for inner in (getattr(owner, "gen", None), *getattr(owner, "_exit_callbacks", ())):
                 yield from _helpers_of(inner, depth + 1)
+
+
+def _holds_lock(coroutine: object) -> bool:
+    methods = (value for value in gc.get_referents(coroutine) if type(value) is MethodType)
+    return any(isinstance(one.__self__, asyncio.Lock | asyncio.Semaphore) for one in methods)
 
 
 def _members_of_groups(helpers: list[Any]) -> list[Any]:

@@ -15,6 +15,7 @@ from pydantic_core import to_json
 from coordq.base import clock
 from coordq.base.json_fields import read_json
 from coordq.errors import PayloadTooLarge
+from coordq.work.handlers.replay.caching import RunCaching
 from coordq.work.handlers.replay.cancellation import RunCancellation
 from coordq.work.handlers.replay.clean_up import CleanUp, InnerCleanUps
 from coordq.work.handlers.replay.handler_order import HandlerOrder
@@ -98,6 +99,7 @@ class DurableRun:
         self.steps = Steps(self)
         self.spawns = Spawns(self)
         self.waits = Waits(self)
+        self.caching = RunCaching(self)
 
     def new_scope(self, step_id: str, main: object = None) -> Scope:
         """Returns the scope for the calls inside a step, or for those that follow the handler."""
@@ -225,6 +227,7 @@ class DurableRun:
 
     def note_call_after_end(self) -> None:
         """Interrupts a handler that keeps catching the end of its run, as a retry loop may."""
+        self.caching.has_begun_to_unwind = True
         if sys.exception() is not None or self.ended_by is None:
             return  # it is on its way out
         self._ignored_ends += 1

@@ -249,6 +249,8 @@ class Scope:
             return  # the garbage collector closes an abandoned run, perhaps without an event loop
         if isinstance(error, asyncio.CancelledError) and not self._is_ending():
             self._note_cancellation(call, error)
+        if self.ended_by is not None:
+            self.run.caching.has_begun_to_unwind = True
         self.open_calls.discard(call)
         self.stop_running(call)
         self.release_turn(call)
@@ -357,6 +359,11 @@ class Scope:
             self.ended_by = reason
             self.is_closed = True
 
+    def reopen(self) -> None:
+        """Takes `close_for` back, since the run has waited in memory."""
+        self.ended_by = None
+        self.is_closed = False
+
     async def end_with(self, reason: Suspended) -> BaseException:
         """Ends the scope for a wait or a retry, and returns what the call has to raise."""
         self.close_for(reason)
@@ -364,6 +371,8 @@ class Scope:
 
     async def unwind(self) -> BaseException:
         """Returns what a call in a closed scope has to raise."""
+        if self.ended_by is not None:
+            self.run.caching.has_begun_to_unwind = True
         await self.finish()  # first, as a TaskGroup answers an exception by cancelling the others
         if self.ended_by is None:
             return asyncio.CancelledError()

@@ -1,12 +1,14 @@
 """Runs the steps of a handler, and decides what follows from each attempt.
 
-A step is never retried in place, since its arguments may be used up, like a stream that was read.
-The run ends instead, and the next one comes to the step with fresh arguments.
+The arguments of a failed attempt may be used up, like a stream that was read. So the run ends, and
+the next one comes to the step with fresh arguments. Only if they cannot have changed may the run
+wait in memory instead.
 """
 
 from __future__ import annotations
 
 import asyncio
+import copy
 import inspect
 import threading
 from collections.abc import Callable, Iterator
@@ -19,6 +21,8 @@ from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
 from coordq.base.signatures import read_signature
 from coordq.errors import BudgetExceeded, CoordqError
+from coordq.work.handlers.replay import activity
+from coordq.work.handlers.replay.caching import can_be_repeated
 from coordq.work.handlers.replay.final_errors import is_final, mark_final
 from coordq.work.handlers.replay.identity import Occurrences, current_step
 from coordq.work.handlers.replay.scope import DurableCall, Scope
@@ -39,6 +43,9 @@ from coordq.work.tasks.stored_error import error_body, own_frames
 if TYPE_CHECKING:
     from coordq.work.handlers.replay.run import DurableRun
     from coordq.work.handlers.replay.step_options import StepOptions
+
+Ending = Entry | BaseException
+"""The outcome of a step, or else what its call has to raise."""
 
 
 class StepCall(DurableCall):
@@ -67,6 +74,7 @@ class StepCall(DurableCall):
         """Its id, or that of the failed step which it repeats."""
         self.attempt = 0
         """From 1, once it has started."""
+        self.failed_attempts = max(run.history.retries.get(self.name, [0]))
         self.task: object = None
         """The asyncio task that awaits it."""
         self.began_at = 0.0
@@ -74,6 +82,16 @@ class StepCall(DurableCall):
         self.is_over_budget = False
         self.is_abandoned = False
         """Whether it has ended without a result. A thread that still runs it has to stop."""
+
+    def next_attempt(self) -> StepCall:
+        """Returns a copy that has not begun. Leftovers of the failed attempt still see this one."""
+        step = copy.copy(self)
+        vars(step).pop("published", None)
+        step.attempt = 0
+        step.cost = 0.0
+        step.is_over_budget = False
+        step.is_abandoned = False
+        return step
 
     def cleans_up(self) -> bool:
         """Returns whether it, or a step around it, says so or is called while handling an error."""
@@ -166,6 +184,14 @@ class Steps:
             finally:
                 if self._run.dry_replay is not None:
                     await self._run.dry_replay.after_outcome()
+        while True:
+            ending, result = await self._attempt(step)
+            if ending is not None:
+                return _unwrap(step, ending, result)
+            step = step.next_attempt()
+            await self._begin(step)
+
+    async def _attempt(self, step: StepCall) -> tuple[Ending | None, bytes | BaseException]:
         result: bytes | BaseException
         try:
             with set_temporarily(current_step, step):
@@ -175,7 +201,7 @@ class Steps:
             raise
         except BaseException as error:  # noqa: BLE001 - `_end` decides about it
             result = error
-        return _unwrap(step, await self._end(step, result), result)
+        return await self._end(step, result), result
 
     def run_blocking(self, step: StepCall) -> Any:
         """Returns the result of a step of a sync handler, or raises its error."""
@@ -199,7 +225,9 @@ class Steps:
             result = dump_result(step, value)
         except BaseException as error:  # noqa: BLE001 - `_end` decides about it
             result = error
-        return _unwrap(step, on_loop(self._end(step, result)), result)
+        ending = on_loop(self._end(step, result))
+        assert ending is not None  # a thread never waits in memory
+        return _unwrap(step, ending, result)
 
     # -- before the function ---------------------------------------------------------------------
 
@@ -243,7 +271,7 @@ class Steps:
             raise await step.scope.unwind()
         step.scope.running.add(step)
         step.task = asyncio.current_task()
-        step.attempt = max(run.history.retries.get(step.name, [0])) + 1
+        step.attempt = step.failed_attempts + 1
         step.began_at = clock.monotonic()
 
     async def _check_budget(self, step: StepCall) -> None:
@@ -306,8 +334,8 @@ class Steps:
 
     # -- after the function ----------------------------------------------------------------------
 
-    async def _end(self, step: StepCall, result: bytes | BaseException) -> Entry | BaseException:
-        """Ends an attempt. Returns the step's outcome, or else what its call has to raise."""
+    async def _end(self, step: StepCall, result: bytes | BaseException) -> Ending | None:
+        """Ends an attempt. Returns None if the next one is due in this run."""
         if step.is_over_budget and step.cost:
             self._run.clean_up.has_overspent = True
         try:
@@ -315,12 +343,32 @@ class Steps:
             if isinstance(outcome, StepRetry | JournalMismatch):
                 step.is_abandoned = True
                 step.scope.stop_running(step)
+                if isinstance(outcome, StepRetry) and await self._wait_for_retry(step, outcome):
+                    step.scope.close(step)
+                    return None
                 outcome = await step.scope.end_with(outcome)
         except BaseException as error:
             self._close(step, error)
             raise
         self._close(step, outcome)
         return outcome
+
+    async def _wait_for_retry(self, step: StepCall, retry: StepRetry) -> bool:
+        """Waits in memory for a step's next attempt. Returns False if the run has to end."""
+        run = self._run
+        is_simple = step.parent is None and not step.has_inner_calls and not step.cleans_up()
+        if not is_simple or not step.scope.is_alone(step) or not can_be_repeated(step.function):
+            return False
+        if not run.caching.is_possible(retry.delay_s):
+            return False
+        handler = await activity.of_task(run.main_task, {step.task})
+        if handler is None or not handler.only_waits or not step.scope.is_alone(step):
+            return False
+        if not await run.caching.wait(retry, lambda entry: entry is None):
+            return False
+        self.latest_retry = None
+        await run.output.withdraw(step.id)
+        return True
 
     async def _decide(self, step: StepCall, result: bytes | BaseException) -> Entry | BaseException:
         if step.has_inner_calls:
@@ -372,6 +420,7 @@ class Steps:
             delay_s = step.options.retry_delay(step.attempt, request or error)
             if delay_s is not None:
                 run.writer.add(step.entry(RETRYING, error_body(error, "exception")))
+                step.failed_attempts = step.attempt
                 await run.writer.flush()
                 return self._retry(step, error, delay_s)
         with suppress(CoordqError):  # it must not hide the step's own error

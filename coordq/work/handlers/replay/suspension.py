@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import threading
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
@@ -14,7 +15,7 @@ from coordq.errors import InvalidInput
 from coordq.work.handlers.replay import activity
 from coordq.work.handlers.replay.activity import Activity
 from coordq.work.tasks.control_exceptions import Suspended, WaitRefused
-from coordq.work.tasks.journal.model import WAIT
+from coordq.work.tasks.journal.model import WAIT, Entry
 from coordq.work.tasks.stored_waits import CONDITIONS_MAX, PROPOSAL_MAX
 
 if TYPE_CHECKING:
@@ -72,6 +73,8 @@ class Suspension:
         self._timers_fired_at: float | None = None
         self._interrupted = ""
         """The work outside steps over which the run is suspended."""
+        self._may_stay_in_memory = False
+        self._resumes = 0
 
     async def before_step(self, step: DurableCall) -> None:
         """Ends the run for a moment if steps have kept its waits from Redis for too long.
@@ -103,26 +106,59 @@ class Suspension:
         replay_s = first_step_at - run.began_at
         return clock.monotonic() - first_step_at > max(interval_s, WORK_PER_REPLAY * replay_s)
 
-    async def block(self, call: WaitCall) -> BaseException:
-        """Holds a wait until the run ends, and returns what the wait has to raise."""
+    async def block(self, call: WaitCall) -> None:
+        """Holds a wait until the run ends, and raises `Suspended` then.
+
+        It returns if the run has waited in memory instead. Then this wait may have its outcome.
+        """
         scope = call.scope
         self._blocked[call] = None
         scope.stop_running(call)
+        resumes = self._resumes
         try:
             async with self._deciding:
-                problem = "" if scope.is_closed else await self._until_idle(call)
-                if scope.is_closed:
-                    return await scope.unwind()
-                is_leaving = any(other.handling or other.outer.errors for other in self._blocked)
-                if self._run.requested_arguments and not is_leaving:
-                    problem = _AFTER_CONTINUE
-                if problem:
-                    return self._refuse(call, problem)
-                return await scope.end_with(self._report_interruption(self._wait_for_all()))
+                if resumes == self._resumes:
+                    await self._decide(call)
         finally:
             del self._blocked[call]
             if scope.is_closed and call.is_in_branch and isinstance(call.task, asyncio.Task):
                 call.task.add_done_callback(_retrieve_exception)
+
+    async def _decide(self, call: WaitCall) -> None:
+        scope = call.scope
+        problem = "" if scope.is_closed else await self._until_idle(call)
+        if scope.is_closed:
+            raise await scope.unwind()
+        is_leaving = any(other.handling or other.outer.errors for other in self._blocked)
+        if self._run.requested_arguments and not is_leaving:
+            problem = _AFTER_CONTINUE
+        if problem:
+            raise self._refuse(call, problem)
+        wait = self._report_interruption(self._wait_for_all())
+        caching = self._run.caching
+        wait_s = min(_least_duration_s(other.wait) for other in self._blocked)
+        is_cached = self._may_stay_in_memory and caching.is_possible(wait_s)
+        if not is_cached or not await caching.wait(wait, self._take_answer):
+            raise await scope.end_with(wait)
+
+    def _take_answer(self, entry: Entry | None) -> bool:
+        """Lets all waits of a cached run look again. Returns False if the entry is for none."""
+        run = self._run
+        if entry is not None:
+            call = next((one for one in self._blocked if one.name == entry.call), None)
+            if call is None:
+                return False
+            entry.number = run.writer.next_number()
+            call.stored = run.history.add_answer(entry)
+            # Now, since it comes before the outcomes that the other waits are about to store.
+            call.turn = call.scope.order.reserve(entry.number, call)
+        for call in self._blocked:
+            call.wait.open_waits = []
+        self._resumes += 1
+        self._first_step_at = None
+        self._steps_beside_waits = 0
+        self._timers_fired_at = None
+        return True
 
     async def _until_idle(self, call: WaitCall) -> str:  # noqa: C901, PLR0911 - one case for each reason
         """Returns "" as soon as the run may end, or else why its waits are refused."""
@@ -160,6 +196,7 @@ class Suspension:
                 if self._have_timers_fired(handler):
                     names = sorted(set(handler.other_work)) or ["its handler"] * handler.is_busy
                     self._interrupted = join_names(names, _NAMES_MAX)
+                    self._may_stay_in_memory = handler.only_waits
                     return ""
             elif is_overdue and not all(map(self._run.waits.was_overtaken, self._blocked)):
                 return _IN_BACKGROUND
@@ -256,6 +293,13 @@ class Suspension:
             for_others = _first_page([wait for wait in waits if wait.kind != "tasks"])
             first.open_waits = for_others + for_tasks
         return first
+
+
+def _least_duration_s(wait: Suspended) -> float:
+    """Returns how long a wait is likely to take at least. People take long to approve."""
+    if wait.kind not in {"time", "approval"}:
+        return 0.0
+    return math.inf if wait.timeout_s is None else wait.timeout_s
 
 
 def _retrieve_exception(branch: asyncio.Task[object]) -> None:

@@ -6,7 +6,6 @@ task. The outcomes of other tasks are read by the run, which then stores them.
 
 from __future__ import annotations
 
-import asyncio
 import json
 import logging
 from collections.abc import Coroutine, Sequence
@@ -30,11 +29,6 @@ if TYPE_CHECKING:
 COPIED_MAX: Final = 256 * 1024
 """Bytes up to which the outcomes of awaited tasks are copied into the journal. Of larger ones it
 has a digest of each result and the beginning of each error."""
-REPLAY_S_PER_ENTRY: Final = 0.000_05
-"""About what each entry of the journal adds to the time of a replay."""
-LINGER_MAX_S: Final = 0.05
-"""How long a run keeps its slot at most, in case the tasks that it waits for are about to end."""
-_LINGER_TASKS_MAX: Final = 5
 _SHORT_ERROR_MAX: Final = 200
 _ENDED: Final = ("succeeded", "failed", "cancelled")
 _log: Final = logging.getLogger("coordq.worker")
@@ -174,12 +168,13 @@ class Waits:
         await call.scope.start(call)
         if earlier := self._run.order.replaced.get(call.name):
             self._replace_question(call, earlier)
-        await self._run.spawns.replace_lost_children()
-        if call.task_ids:
-            entry = await self._read_tasks(call) or await self._linger(call)
-            if entry is not None:
+        while call.stored is None:
+            await self._run.spawns.replace_lost_children()
+            if call.task_ids and (entry := await self._read_tasks(call)):
                 return entry
-        raise await self.suspension.block(call)
+            await self.suspension.block(call)
+        await call.scope.deliver(call, call.stored)
+        return call.stored
 
     def _replace_question(self, call: WaitCall, earlier: Entry) -> None:
         """Notes that an approval takes the place of one whose proposal was another."""
@@ -192,26 +187,6 @@ class Waits:
         )
 
     # -- other tasks -----------------------------------------------------------------------------
-
-    async def _linger(self, call: WaitCall) -> Entry | None:
-        """Looks at the awaited tasks again, for about as long as a replay would take.
-
-        A long run then does not replay its journal for each quick child, and loses at most the time
-        of one replay to a slow one. It is the rule by which locks spin before they block.
-        """
-        has_other_ends = call.wait.timeout_s is not None or call.wait.alternatives
-        if has_other_ends or len(call.task_ids) > _LINGER_TASKS_MAX:
-            return None
-        left_s = min(LINGER_MAX_S, self._run.writer.last_number * REPLAY_S_PER_ENTRY)
-        pause_s = 0.001
-        while pause_s <= left_s and call.scope.is_alone(call):
-            await asyncio.sleep(pause_s)
-            entry = await self._read_tasks(call)
-            if entry is not None:
-                return entry
-            left_s -= pause_s
-            pause_s *= 2
-        return None
 
     async def _read_tasks(self, call: WaitCall) -> Entry | None:
         """Stores and returns the outcomes of the awaited tasks; None if it has to wait."""

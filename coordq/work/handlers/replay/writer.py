@@ -39,6 +39,12 @@ class RunWriter:
         self.confirmed = max(self.confirmed, serial)
         self._serial = max(self._serial, serial + 1)  # it may have given up one more
 
+    def continue_with(self, claim: Any) -> None:
+        """Goes on under a new claim, whose writes count from 1 again."""
+        self._claim = claim
+        self._serial = 0
+        self.confirmed = 0
+
     def next_number(self) -> int:
         """Returns a number after those of all entries so far."""
         self.last_number += 1

@@ -60,6 +60,8 @@ class Claim:
     has_journal: bool = field(default=False, compare=False)
     history: JournalHistory | None = field(default=None, compare=False)
     """What its journal says, once that was read."""
+    stored_args: bytes = field(default=b"", compare=False, repr=False)
+    """What `args` was before its inputs were loaded, if they were."""
     stop_reason: str = field(default="", compare=False)
     """If this run is only for the task's clean-up steps, why: cancelled or deadline."""
     is_held: bool = field(default=False, compare=False)

@@ -70,6 +70,8 @@ class TaskOutcome:
     """For retry: whether a step has failed, which uses none of the task's attempts."""
     has_clean_up: bool | None = None
     """Whether the handler has clean-up steps left; None: it may, if it has stored steps."""
+    is_cached: bool = False
+    """Whether the run stays in the worker's memory, and would like to get the next claim."""
 
 
 def with_filled_limits(claim: Claim) -> TaskOutcome:
@@ -109,11 +111,12 @@ def finish(
     for outcome in outcomes:
         kind = OUTCOME.RETRY_STEP if outcome.is_of_step else LETTERS[outcome.kind]
         # Most outcomes have none of these, and stay one letter, which the short path requires.
-        if outcome.units is not None or outcome.last_write or outcome.has_clean_up is not None:
+        has_remark = outcome.has_clean_up is not None or outcome.is_cached
+        if outcome.units is not None or outcome.last_write or has_remark:
             units = "-" if outcome.units is None else format_decimal(outcome.units)
             kind = f"{kind} {units} {outcome.last_write}"
-            if outcome.has_clean_up is not None:
-                kind += f" {outcome.has_clean_up:d}"
+            if has_remark:
+                kind += " c" if outcome.is_cached else f" {outcome.has_clean_up:d}"
         args += (
             kind,
             f"{outcome.id}|{outcome.fence}",

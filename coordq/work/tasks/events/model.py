@@ -23,6 +23,7 @@ EVENTS = {
     "continued": "A task continued as new, and is ready with other arguments.",
     "retrying": "An attempt failed. The detail is the delay in milliseconds.",
     "snoozed": "A task postponed itself. The detail is the delay in milliseconds.",
+    "handed-over": "A task was left to the process that still has its run in memory.",
     "rerouted": "A task was offered to workers with another version of the code.",
     "held": "A worker's code did not fit the journal of a task. The detail is its release.",
     "passed-over": "Somebody let a held task go on with new code. The detail names them.",

@@ -103,6 +103,11 @@ class JournalHistory:
             else:
                 self._apply(entry)
 
+    def add_answer(self, entry: Entry) -> Entry:
+        """Adds the entry of a wait that has ended while its run was cached. Returns its outcome."""
+        self._add_call(entry)
+        return self.outcomes[entry.call]
+
     def _add_call(self, entry: Entry) -> None:
         call = entry.call
         self._note_what_is_optional(entry)

@@ -260,10 +260,13 @@ class ChildMain:
             },
             times=times,
             on_failure=self._on_failure,
+            max_cached_runs=settings.max_cached_runs,
             agent_counters=AgentCounterTable(
                 [(agent.name, agent.handlers) for agent in self._agents]
             ),
         )
+        self._executor.cache = self._runner.cache
+        self._background.keep_running(self._runner.cache.maintain)
         shared = TaskConsumerContext(
             engine=engine,
             claim_table=self._claim_table,
@@ -336,7 +339,11 @@ class ChildMain:
         ]
         for shard in range(engine.shards):
             claim_filter = ClaimFilter(
-                capabilities, self._queues, rng=random.Random(), code_version=self._code_version
+                capabilities,
+                self._queues,
+                rng=random.Random(),
+                code_version=self._code_version,
+                process=self._name,
             )
             self._consumers.append(TaskConsumer(shard, context=shared, claim_filter=claim_filter))
 
@@ -547,6 +554,7 @@ class ChildMain:
         """Stops claiming, lets handlers finish or cancels them, and gives back the rest."""
         for consumer in self._consumers:
             consumer.drain()
+        self._runner.cache.drain()
         if self._messages:
             self._messages.drain()
         # Otherwise its successor could give the same task back, and so on for ever.
@@ -616,6 +624,7 @@ class ChildMain:
         """Waits until nothing is held; false if a claim may have been granted without a reply."""
         closed = [await consumer.wait_until_drained() for consumer in self._consumers]
         await self._slots.wait_until_empty()
+        await self._runner.cache.wait_until_empty()
         if self._messages:
             await self._messages.wait_until_empty()
         return all(closed)

@@ -42,6 +42,7 @@ class ClaimFilter:
         queues: See `WorkerSettings.queues` for how their weights decide the order.
         rng: Draws the order of queues that have weights.
         code_version: It also takes the tasks that are rerouted to this version.
+        process: It is also woken for the tasks that are handed over to the child with this name.
     """
 
     def __init__(
@@ -51,7 +52,9 @@ class ClaimFilter:
         *,
         rng: random.Random,
         code_version: str = "",
+        process: str = "",
     ) -> None:
+        self._other_wakeups = [ANY_ROUTE, f"#{process}"] if process else [ANY_ROUTE]
         self._agents = tuple(agents)
         self.weights = {name: weight or 1 for name, weight in queues}
         is_strict = len(queues) == 1 or all(weight is None for _, weight in queues)
@@ -120,7 +123,7 @@ class ClaimFilter:
         """Returns the keys to block on while nothing is ready. With `is_large` there are none."""
         if self.is_large:
             return []
-        routes = [*self._routes_without(without), ANY_ROUTE]
+        routes = [*self._routes_without(without), *self._other_wakeups]
         return [keys.marker(root, queue, route) for queue in self.weights for route in routes]
 
 

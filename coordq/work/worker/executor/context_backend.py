@@ -93,7 +93,11 @@ class ContextBackend:
         *,
         stop: Callable[[str, str], Any],
         is_running: Callable[[str], bool],
+        may_cache: Callable[[Any, float], bool],
+        wait_in_cache: Callable[[Any], Coroutine[Any, Any, bool]],
     ) -> None:
+        self.may_cache = may_cache
+        self.wait_in_cache = wait_in_cache
         self._get = engine
         self._stop = stop
         self.run_in_thread = threads.call

@@ -4,6 +4,7 @@ A run goes through these states, and only the methods of `Execution` move it on:
 
     running  -- stop() ---------->  stopping  -- finish_stop() -->  ended
     running  -- mark_ended() ---->  ended     -- reopen() ------->  running
+    running  -- pause() --------->  ended     -- resume(), evict() -->  running
 
 A run is stopped by cancelling its asyncio task. The first of the `stop_reasons` counts, except that
 "lost" overrides: when another worker has the claim, there is nothing to report. A handler that goes
@@ -54,9 +55,11 @@ class Execution:
         "_total_deadline",
         "_uncounted_s",
         "claim",
+        "claims",
         "ctx",
         "ended",
         "handler",
+        "is_paused",
         "phase",
         "reason",
         "task",
@@ -66,6 +69,10 @@ class Execution:
         task = asyncio.current_task()
         assert task is not None
         self.claim = claim
+        self.claims = [claim]
+        """The value of `current_claims`. It is a list, so that all branches see a new claim."""
+        self.is_paused = False
+        """Whether it has set out to wait in memory, and has not resumed."""
         self.handler = handler
         self.ctx: Context | None = None
         self.reason: str | None = None
@@ -179,6 +186,28 @@ class Execution:
     def reopen(self) -> None:
         """Lets the run be stopped again, because more of its work follows the handler."""
         self.ended = False
+
+    def pause(self) -> None:
+        """Notes that the run begins to wait in memory. Redis handles stops from now on."""
+        self.is_paused = True
+        self.ended = True
+        self._stop_timer()
+
+    def resume(self, claim: Claim) -> None:
+        """Goes on with a new claim. The timeout begins anew, as it would for a replay."""
+        assert self.ctx is not None
+        self.claim = self.claims[0] = claim
+        self.is_paused = False
+        self.ended = False
+        self._uncounted_s = 0.0
+        self.ctx.deadline = self.deadline()
+        if timeout_ms := self.timeout_ms:
+            self.set_timeout(timeout_ms)
+
+    def evict(self) -> None:
+        """Limits the time in which a paused handler unwinds, since its next run waits for that."""
+        self.ended = False
+        self._timer = self.task.get_loop().call_later(self._grace_s, self.stop, SUSPENDED)
 
     def stop_remaining_threads(self) -> None:
         """Makes the outcome final, and asks the threads that outlive the handler to stop."""

@@ -61,7 +61,9 @@ from coordq.work.worker.executor.execution import Execution
 from coordq.work.worker.executor.isolated_process import Isolation, run_isolated
 from coordq.work.worker.executor.middleware_chain import MiddlewareChain
 from coordq.work.worker.executor.outcomes import Chance
+from coordq.work.worker.executor.run_cache import CachedRun, RunCache
 from coordq.work.worker.executor.run_threads import RunThreads
+from coordq.work.worker.executor.suspect_lock import SUSPECT_CRASHES
 from coordq.work.worker.executor.thread_pool import ThreadPool
 
 if TYPE_CHECKING:
@@ -69,6 +71,7 @@ if TYPE_CHECKING:
     from coordq.work.handlers.handler import Handler
     from coordq.work.handlers.middleware import AttemptError, Hooks
     from coordq.work.tasks.calls.claim import Claim
+    from coordq.work.tasks.calls.run_cache import WaitAnswer
     from coordq.work.worker.executor.late_options import LateOptions
     from coordq.work.worker.executor.rerouter import Rerouter
 
@@ -112,7 +115,7 @@ def current_context() -> Context | None:
 class _ExecutionMode:
     """How a handler is run, determined once."""
 
-    __slots__ = ("handler", "is_simple", "wants_context")
+    __slots__ = ("handler", "is_simple", "may_be_cached", "wants_context")
 
     def __init__(self, handler: Handler) -> None:
         handler.prepare()
@@ -126,6 +129,13 @@ class _ExecutionMode:
             and not handler.validate_by
         )
         """Whether the handler can be awaited directly, with nothing around it."""
+        dependencies = handler.signature.dependency_graph.calls
+        self.may_be_cached = (
+            handler.is_async
+            and handler.hooks.may_span_waits
+            and not any(one.is_context_manager and one.scope == "task" for one in dependencies)
+        )
+        """False if a waiting run would keep a thread or a resource that its children may need."""
 
 
 class Executor:
@@ -170,6 +180,8 @@ class Executor:
         """The same for messages; it returns None if no other version may read one."""
         self.late_options: LateOptions | None = None
         """Gives back the tasks that lack their declared options; None: they run as they are."""
+        self.cache: RunCache | None = None
+        """Keeps waiting runs in memory; None: each wait ends its run."""
         self.on_failure: Callable[[Claim, TaskOutcome, BaseException], None] | None = None
         """Gets the exception of each failed attempt, for tests."""
         self._provider = provider
@@ -183,7 +195,12 @@ class Executor:
         self._context_backend: ContextBackend | None = None
         if engine is not None:
             self._context_backend = ContextBackend(
-                engine, self.threads, stop=self.cancel, is_running=self.is_running
+                engine,
+                self.threads,
+                stop=self.cancel,
+                is_running=self.is_running,
+                may_cache=self._may_cache,
+                wait_in_cache=self._wait_in_cache,
             )
         self._batcher = TaskBatcher(
             self._middleware,
@@ -298,7 +315,7 @@ class Executor:
         if claim.spec.limit_templates:
             return await self._fill_limits(claim)
         run = self._running[claim.key] = Execution(claim, mode.handler, grace_s=self.grace_s)
-        token = current_claims.set((claim,))
+        token = current_claims.set(run.claims)
         try:
             try:
                 outcome = await self._outcome(run, mode)
@@ -308,10 +325,11 @@ class Executor:
                 outcome = await self._raised_or_cancelled(run, error)
             # A thread cannot be interrupted. The claim is held until it returns, or the next
             # attempt could run beside it.
-            if self.threads.calls.get(claim.key):
+            if self.threads.calls.get(run.claim.key):
                 run.stop_remaining_threads()
                 await self.threads.wait(run)
         finally:
+            claim = run.claim  # a run that has waited in memory has a later one
             del self._running[claim.key]
             self.threads.calls.pop(claim.key, None)
             run.close()
@@ -546,6 +564,55 @@ class Executor:
             ctx.spend(outcome.units)  # in case the process could not reach Redis
         return outcome
 
+    # Waiting in memory
+
+    def _may_cache(self, claim: Claim, wait_s: float) -> bool:
+        cache = self.cache
+        if cache is None or not cache.admits(wait_s) or cache.has(claim.id):
+            return False
+        # A task that may have crashed its worker runs alone, and a clean-up has to end.
+        if claim.crashes >= SUSPECT_CRASHES or claim.stop_reason:
+            return False
+        if self.threads.calls.get(claim.key) or claim.key in working_directory.changed_by:
+            return False
+        return self._modes[claim.handler_name].may_be_cached
+
+    async def _wait_in_cache(self, claim: Claim) -> bool:
+        """Reports the wait or retry of a run, and returns whether it has got the next claim."""
+        run = self._running.get(claim.key)
+        if run is None or run.must_stop or run.ctx is None or run.suspension is None:
+            return False
+        assert self.cache is not None
+        wait = run.suspension
+        outcome = outcomes.of_wait(claim, wait)
+        run.pause()
+        try:
+            if isinstance(wait, StepRetry):
+                await self._call_end_hooks(run, outcome, wait.error)
+            await self._add_writes_and_spending(run, run.ctx, outcome)
+            if not self.is_running(claim.key) or not self._may_cache(claim, 0):  # by now
+                return False
+            if "django.db" in sys.modules:
+                with features.loading:
+                    from coordq.integrations.django.database import end_own_thread
+                end_own_thread()
+            cached = CachedRun(claim, run.task, partial(self._resume, run))
+            return await self.cache.keep(cached, outcome)
+        finally:
+            if run.is_paused and self.is_running(claim.key):
+                run.evict()
+
+    def _resume(self, run: Execution, claim: Claim, answer: WaitAnswer) -> bool:
+        assert run.ctx is not None
+        old_key = run.claim.key
+        is_unchanged = self.is_running(old_key) and not self.threads.calls.get(old_key)
+        if not is_unchanged or not run_control.resume(run.ctx, claim, answer):
+            return False
+        self._running[claim.key] = self._running.pop(old_key)
+        self.threads.calls.pop(old_key, None)
+        run.resume(claim)
+        return True
+
     # Outcomes
 
     async def _raised_or_cancelled(
@@ -693,12 +760,13 @@ class Executor:
             _log.warning(
                 "%s: it caught the exception that suspends it, so its result is ignored", run
             )
+        outcome = outcomes.of_wait(run.claim, wait)
         if isinstance(wait, StepRetry):
-            outcome = outcomes.of_step_retry(run.claim, wait)
-            return await self._call_end_hooks(run, outcome, wait.error)
+            was_reported = run.is_paused
+            return outcome if was_reported else await self._call_end_hooks(run, outcome, wait.error)
         if run.handler.hooks.has_run_hooks:
             await self._middleware.notify(run.handler.hooks, "on_suspend", run.ctx, wait=wait)
-        return outcomes.suspended(run.claim, wait)
+        return outcome
 
     def _error_outcome(self, run: Execution, error: BaseException, reason: str) -> TaskOutcome:
         return outcomes.of_error(run.claim, run.handler, error, reason=reason, chance=self._chance)

@@ -127,6 +127,11 @@ def of_step_retry(claim: Claim, retry: StepRetry) -> TaskOutcome:
     return TaskOutcome("retry", claim.id, claim.fence, body, _ms(retry.delay_s), is_of_step=True)
 
 
+def of_wait(claim: Claim, wait: Suspended) -> TaskOutcome:
+    """Returns the outcome of a run that has to wait, perhaps for the retry of a step."""
+    return of_step_retry(claim, wait) if isinstance(wait, StepRetry) else suspended(claim, wait)
+
+
 def released(claim: Claim, *, because: str = "its worker process was shutting down") -> TaskOutcome:
     """Returns an outcome that puts the task first in its queue, and refunds its attempt."""
     return TaskOutcome("release", claim.id, claim.fence, because.encode())

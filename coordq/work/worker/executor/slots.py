@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Any
 
 from coordq.work.tasks.calls.claim import Claim
@@ -24,7 +24,19 @@ from coordq.work.worker.shared_claim_table import ClaimPhase, SharedClaimTable
 class ActiveClaim:
     """A claim in a slot."""
 
-    __slots__ = ("claim", "outcome", "reason", "slot", "started_at", "task", "took_s", "waiting")
+    __slots__ = (
+        "claim",
+        "commit",
+        "is_cached",
+        "outcome",
+        "reason",
+        "slot",
+        "started_at",
+        "task",
+        "took_s",
+        "waiting",
+        "watcher",
+    )
 
     def __init__(self, slot: int, claim: Claim, *, waiting: bool) -> None:
         self.slot = slot
@@ -40,6 +52,12 @@ class ActiveClaim:
         self.outcome: TaskOutcome | None = None
         self.reason = ""
         """Why the handler was told to stop, if it was."""
+        self.commit: Callable[[ActiveClaim, TaskOutcome], None]
+        """Sends its outcome to its shard. It is set when the handler starts."""
+        self.watcher: asyncio.Task[None] | None = None
+        """Waits for the total timeout."""
+        self.is_cached = False
+        """Whether the claim has ended at a wait, and its run has stayed in memory."""
 
     @property
     def ended(self) -> bool:

@@ -10,6 +10,8 @@ import asyncio
 import fcntl
 from typing import Final, Literal
 
+SUSPECT_CRASHES: Final = 2
+"""After so many crashes a task runs alone among such tasks, so that the next crash is its own."""
 POLL_S: Final = 0.01
 
 

@@ -5,7 +5,8 @@ released. If another worker has the task by now, Redis refuses the release and r
 
 `TaskConsumer` passes each claim to `TaskRunner.start`, with a function that commits its outcome.
 The runner loads its inputs, awaits its turn if it is a suspect (see `suspect_lock.py`), has the
-executor run it, and stores a large result.
+executor run it, and stores a large result. A run that waits in memory (see `run_cache.py`) has one
+claim after the other.
 """
 
 from __future__ import annotations
@@ -33,15 +34,14 @@ from coordq.work.worker.agent_counters import AgentCounterTable
 from coordq.work.worker.executor.input_loader import InputLoader, needs_inputs
 from coordq.work.worker.executor.outcomes import failed, released, snoozed
 from coordq.work.worker.executor.progress_reporter import ProgressReporter
+from coordq.work.worker.executor.run_cache import RunCache
 from coordq.work.worker.executor.slots import ActiveClaim, Slots
 from coordq.work.worker.executor.stop_reasons import LOST
-from coordq.work.worker.executor.suspect_lock import POLL_S, SuspectLock
+from coordq.work.worker.executor.suspect_lock import POLL_S, SUSPECT_CRASHES, SuspectLock
 from coordq.work.worker.executor.time_accounting import TimeAccounting
 from coordq.work.worker.executor.unset_limits import UnsetLimitCheck
 from coordq.work.worker.shared_claim_table import ClaimPhase, CounterField, SharedClaimTable
 
-SUSPECT_CRASHES: Final = 2
-"""After so many crashes a task runs alone among such tasks, so that the next crash is its own."""
 INPUTS_RETRY_S: Final = 5.0
 """For how long a task is put off whose inputs cannot be loaded."""
 OVERDUE_POLL_S: Final = 0.5
@@ -87,6 +87,7 @@ class TaskRunner:
         times: TimeAccounting,
         agent_counters: AgentCounterTable,
         on_failure: Callable[[BaseException], None],
+        max_cached_runs: int = 0,
     ) -> None:
         self._tasks = BackgroundTasks(on_failure)
         self._main_task = asyncio.current_task()
@@ -104,6 +105,11 @@ class TaskRunner:
         self._agent_counters = agent_counters
         self.suspect_lock = SuspectLock(claim_table.get(CounterField.SUSPECT_LOCK))
         """Held by the task or message that runs as a suspect."""
+        self.cache = RunCache(
+            engine, max_cached_runs, held_claims=slots.active, end_claim=self._end_cached_claim
+        )
+        self._resumed: dict[object, ActiveClaim] = {}
+        """The latest claim of each run that has resumed, by its asyncio task."""
         self._pacer = StartPacer()
         self.started = 0
         self.withholds_outcomes = False
@@ -164,6 +170,13 @@ class TaskRunner:
         commit(active, active.outcome)
 
     async def _load_and_start(self, active: ActiveClaim, commit: Commit) -> None:
+        if run := await self.cache.resume(active.claim):
+            active.claim = run.claim
+            active.task = run.task
+            self._resumed[run.task] = active
+            self._mark_running(active)
+            self._begin(active, commit)
+            return
         await self._load_inputs(active, commit)
         if not active.ended:
             self._pacer.start(lambda: self._start_handler(active, commit))
@@ -173,6 +186,7 @@ class TaskRunner:
         claim = active.claim
         try:
             active.claim = await self._input_loader.load(claim)
+            active.claim.stored_args = claim.args
         except Exception as error:  # noqa: BLE001 - the task must not be held for ever
             if isinstance(error, CoordqError) and is_error(error, InvalidInput, "blob-lost"):
                 self._finish(active, await self._executor.refuse(claim, error), commit)
@@ -187,10 +201,13 @@ class TaskRunner:
     def _start_handler(self, active: ActiveClaim, commit: Commit) -> None:
         """Marks the claim as running, and starts the asyncio task of its handler."""
         if active.waiting:
-            active.waiting = False
-            deadline_ns = self._deadline_ns(active.claim)
-            self._slots.set_phase(active, ClaimPhase.RUNNING, deadline_ns=deadline_ns)
+            self._mark_running(active)
         active.task = self._tasks.start(self._run(active, commit))
+
+    def _mark_running(self, active: ActiveClaim) -> None:
+        active.waiting = False
+        deadline_ns = self._deadline_ns(active.claim)
+        self._slots.set_phase(active, ClaimPhase.RUNNING, deadline_ns=deadline_ns)
 
     def release_immediately(self, claim: Claim, commit: Commit) -> None:
         """Gives a claim back without running it, because it came while the child was draining."""
@@ -269,29 +286,28 @@ class TaskRunner:
 
     async def _run(self, active: ActiveClaim, commit: Commit) -> None:  # noqa: C901 - calls would cost time
         """Runs the handler, sends its remaining output, and commits its outcome."""
-        claim = active.claim
         outcome = None
         if active.reason:  # told to stop before it started
             self._finish(active, None, commit)
             return
-        began = active.started_at = clock.monotonic()
-        if claim.total_left_ms is not None:
-            self._watch_total_timeout(active, claim.total_left_ms)
+        self._begin(active, commit)
+        failure: BaseException | None = None
         try:
-            outcome = await self._executor.run(claim)
-        except (asyncio.CancelledError, GeneratorExit) as error:
+            outcome = await self._executor.run(active.claim)
+        except (asyncio.CancelledError, GeneratorExit, Exception) as error:
             if isinstance(error, GeneratorExit) and running_task() is not active.task:
                 raise  # nobody awaits this run any more
-            # Without a reason, the handler has cancelled or closed the asyncio task of its run.
-            if not active.reason:
-                _log.error("task %s (%s) ended with %r, no retry", claim.id, claim.name, error)
-                outcome = failed(claim, error, "exception")
-        except Exception as error:  # noqa: BLE001 - a bug of ours must not hold the task for ever
-            _log.exception("task %s (%s): the executor failed", claim.id, claim.name)
-            outcome = failed(claim, error, "executor")
-        active.started_at = 0.0
-        active.took_s = clock.monotonic() - began
-        self._times.add_run(active.took_s)
+            failure = error
+        if active.is_cached:
+            active = self._resumed.pop(active.task, active)
+        claim = active.claim
+        if failure is not None:
+            outcome = _outcome_of_failure(active, failure)
+        if active.is_cached:  # it was evicted, and its claim has ended before
+            has_clean_up = outcome is None or bool(outcome.has_clean_up)
+            await self.cache.remove(claim, has_clean_up=has_clean_up)
+            return
+        self._end(active)
         # Output is sent first, so that Redis has it before anybody sees the task end.
         if self._reporter.pending(claim.key):
             await self._reporter.flush(claim.key)
@@ -301,19 +317,38 @@ class TaskRunner:
             outcome = await self._store_result(active, outcome)
         self._finish(active, outcome, commit)
 
-    def _watch_total_timeout(self, active: ActiveClaim, left_ms: int) -> None:
+    def _begin(self, active: ActiveClaim, commit: Commit) -> None:
+        active.commit = commit
+        active.started_at = clock.monotonic()
+        if active.claim.total_left_ms is not None:
+            watch = self._watch_total_timeout(active, active.claim.total_left_ms)
+            active.watcher = self._tasks.start(watch)
+
+    def _end(self, active: ActiveClaim) -> None:
+        active.took_s = clock.monotonic() - active.started_at
+        active.started_at = 0.0
+        self._times.add_run(active.took_s)
+
+    def _end_cached_claim(self, claim: Claim, outcome: TaskOutcome) -> None:
+        """Commits the wait of a run that stays in memory."""
+        active = self._slots.active[claim.key]
+        active.is_cached = True
+        self._end(active)
+
+        async def report() -> None:
+            if self._reporter.pending(claim.key):
+                await self._reporter.flush(claim.key)
+            self._finish(active, outcome, active.commit)
+
+        self._tasks.start(report())
+
+    async def _watch_total_timeout(self, active: ActiveClaim, left_ms: int) -> None:
         """Lets Redis notice when it has passed. Claims do that, but a full child makes none."""
-
-        async def watch() -> None:
-            await asyncio.sleep(left_ms / 1000)
-            while not active.reason:  # a heartbeat brings the request to stop
-                with suppress(CoordqError):  # an outage is reported elsewhere
-                    await self._engine.run(promote_due(shard_of(active.claim.id)))
-                await asyncio.sleep(OVERDUE_POLL_S)
-
-        watcher = self._tasks.start(watch())
-        assert active.task is not None
-        active.task.add_done_callback(lambda _: watcher.cancel())
+        await asyncio.sleep(left_ms / 1000)
+        while not active.reason:  # a heartbeat brings the request to stop
+            with suppress(CoordqError):  # an outage is reported elsewhere
+                await self._engine.run(promote_due(shard_of(active.claim.id)))
+            await asyncio.sleep(OVERDUE_POLL_S)
 
     async def _store_result(self, active: ActiveClaim, outcome: TaskOutcome) -> TaskOutcome:
         """Prepares a large result. During an outage of the blob store it waits, with no timeout."""
@@ -331,7 +366,7 @@ class TaskRunner:
             put_off = snoozed(active.claim, INPUTS_RETRY_S, because=reason)
             return replace(put_off, units=outcome.units)
 
-    def _finish(self, active: ActiveClaim, outcome: TaskOutcome | None, commit: Commit) -> None:
+    def _finish(self, active: ActiveClaim, outcome: TaskOutcome | None, commit: Commit) -> None:  # noqa: C901 - calls would cost time
         """Counts an outcome and commits it. Without an outcome, the task is given back."""
         # Redis still accepts a success if nobody has taken the claim back. Any other outcome may be
         # a result of the stop, and must not use up an attempt.
@@ -353,6 +388,8 @@ class TaskRunner:
             metrics.pending_runs[active.claim.spec.name, outcome.kind].append(active.took_s)
         if metrics.records_runs and outcome.units:
             metrics.TASK_SPENT.add(outcome.units, active.claim.spec.name)
+        if active.watcher is not None:
+            active.watcher.cancel()
         active.outcome = outcome
         if not self.withholds_outcomes:
             commit(active, outcome)
@@ -364,6 +401,19 @@ class TaskRunner:
             return 0
         late_s = self._delays_s.get(claim.name, 0.0) + KILL_GRACE_S
         return int((clock.monotonic() + timeout_ms / 1000 + late_s) * 1e9)
+
+
+def _outcome_of_failure(active: ActiveClaim, error: BaseException) -> TaskOutcome | None:
+    """Returns the outcome of a run for which the executor has raised an exception."""
+    claim = active.claim
+    if isinstance(error, Exception):  # a bug of ours must not hold the task for ever
+        _log.error("task %s (%s): the executor failed", claim.id, claim.name, exc_info=error)
+        return failed(claim, error, "executor")
+    if active.reason or active.is_cached:
+        return None
+    # Without a reason, the handler has cancelled or closed the asyncio task of its run.
+    _log.error("task %s (%s) ended with %r, no retry", claim.id, claim.name, error)
+    return failed(claim, error, "exception")
 
 
 class StartPacer:

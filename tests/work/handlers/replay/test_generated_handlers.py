@@ -18,8 +18,10 @@ from coordq.work.handlers.replay.output import OutputWriter
 from coordq.work.handlers.replay.scope import Scope
 from coordq.work.tasks.journal.history import JournalHistory
 from coordq.work.tasks.journal.model import Entry
+from tests.forms import by_form
 from tests.waiting import wait_until
 from tests.work.handlers.replay.generated_handlers import World, agent, worlds
+from tests.work.worker.caching_worker import caching_worker, evict_at_random
 
 
 @pytest.fixture
@@ -89,6 +91,25 @@ def test_generated_handlers_replay_exactly(
 
     assert len({kind for world in worlds.values() for kind in world.statements}) == 16
     assert "the replay goes on without" not in caplog.text
+
+
+@pytest.mark.integration
+@pytest.mark.has_long_form
+@pytest.mark.parametrize("mode", ["on", "evicting"])
+def test_cached_runs_see_what_their_replays_see(
+    url: str, mode: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each section is replayed after it has run in memory, on either of two workers."""
+    worlds.clear()
+    if mode == "evicting":
+        evict_at_random(monkeypatch)
+    with (
+        coordq.connect(url) as client,
+        caching_worker(client, agent),
+        caching_worker(client, agent),
+    ):
+        for first in range(0, by_form(short=20, long=300), 20):
+            assert violations(client, range(first, first + 20)) == []
 
 
 def forgetting(is_forgotten: Callable[[Entry], bool]) -> tuple[type, str, Any]:

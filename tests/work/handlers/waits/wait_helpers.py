@@ -56,6 +56,17 @@ def suspended_task(
     return held
 
 
+def cached_run(shard: ShardClient) -> Claim:
+    """Returns the ended claim of a new task, whose run waits in memory for an approval."""
+    while True:
+        held = shard.claim_by_id(shard.enqueue())
+        outcome = suspend_outcome(held, wait("approval"))
+        outcome.is_cached = True
+        shard.finish(outcome)
+        if shard.execute("EXPIRE", shard.key(f"cached:{held.id}"), 600):  # the machine may stall
+            return held
+
+
 def wait_result(shard: ShardClient, task_id: str, key: str = "k") -> Any:
     """The outcome of a wait in the journal, or None. That of tasks is stored by the next run."""
     entries, has_more = shard.run(read_page(task_id))

@@ -1,0 +1,51 @@
+"""Calls for runs that wait in a worker's memory. See lua/run_cache/lib/reservation.lua.
+
+Each takes the key of the claim that ended when the run was cached.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from coordq.base.ids import shard_of
+from coordq.engine.call import Call
+from coordq.work.tasks.journal.calls import reading_journal
+from coordq.work.tasks.journal.model import Entry, read_entries
+
+
+class WaitAnswer(NamedTuple):
+    """What has happened while a run waited."""
+
+    entry: Entry | None
+    """What Redis has added to the journal. It adds nothing when other tasks end."""
+    has_open_waits: bool
+    """Whether some of the run's parallel waits go on."""
+
+
+def renew(claim_keys: Sequence[str]) -> Call[list[str]]:
+    """Keeps up to 100 tasks of one shard reserved. The reply has the runs to evict."""
+
+    def read(reply: list[bytes]) -> list[str]:
+        return [key.decode() for key in reply]
+
+    return Call("run_cache/renew", shard_of(claim_keys[0]), tuple(claim_keys), read)
+
+
+def read_answer(claim_key: str) -> Call[WaitAnswer | None]:
+    """Reads what a run needs to go on; None if it cannot. The reply raises UnrecognizedData."""
+
+    def read(reply: Any) -> WaitAnswer | None:
+        if not reply:
+            return None
+        text, has_open_waits = reply
+        with reading_journal(claim_key.partition("|")[0]):
+            entry = read_entries(text, 1)[0] if text else None
+        return WaitAnswer(entry, has_open_waits == 1)
+
+    return Call("run_cache/read_answer", shard_of(claim_key), (claim_key,), read)
+
+
+def evict(claim_key: str, *, has_clean_up: bool) -> Call[bool]:
+    """Ends the reservation of a task whose handler has unwound."""
+    return Call("run_cache/evict", shard_of(claim_key), (claim_key, int(has_clean_up)), bool)

@@ -1,0 +1,201 @@
+"""Keeps waiting runs in memory for a while, so that they go on without a replay.
+
+A cached run gives up its claim as any waiting task does, and with it its slot and its limits. Only
+its handler stays where it is. If this process claims the task again in time, the run *resumes* with
+the new claim. Otherwise it is *evicted*: its wait raises `Suspended` after all, and the task is
+replayed later. The idea is that of Temporal's workflow cache.
+
+See lua/run_cache/lib/reservation.lua for how the task returns to this process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Container
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from typing import Any, Final, TypeVar
+
+from coordq.base import clock
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.ids import shard_of
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import SMALL_PAGE, Call, chunks
+from coordq.engine.durability import skip_replica_wait
+from coordq.errors import CoordqError
+from coordq.work.tasks.calls import run_cache as calls
+from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.tasks.calls.run_cache import WaitAnswer
+
+T = TypeVar("T")
+
+WAIT_MAX_S: Final = 10.0
+"""How long a run stays cached. It may hold something that the awaited task needs."""
+RENEW_S: Final = 0.5
+CALL_TIMEOUT_S: Final = 2.0
+"""After this time, the reservation that a call is about has expired anyway."""
+_POLL_S: Final = 0.01
+
+_log: Final = logging.getLogger("coordq.worker")
+
+
+@dataclass(slots=True)
+class CachedRun:
+    """A run from the end of its claim until it has resumed or unwound."""
+
+    claim: Claim
+    task: asyncio.Task[Any]
+    """The asyncio task in which the executor runs it."""
+    take_claim: Callable[[Claim, WaitAnswer], bool]
+    """Makes it go on with a new claim. Returns False if it cannot."""
+    resumes: asyncio.Future[bool] = field(default_factory=asyncio.Future)
+    since: float = field(default_factory=clock.monotonic)
+
+    def evict(self) -> None:
+        """Lets the handler unwind."""
+        if not self.resumes.done():
+            self.resumes.set_result(False)
+
+
+class RunCache:
+    """The cached runs of one child process.
+
+    Args:
+        size: How many runs it takes.
+        held_claims: The keys of the claims whose outcomes Redis does not have yet.
+        end_claim: Commits the outcome of a claim, although the executor has not returned.
+    """
+
+    def __init__(
+        self,
+        engine: AsyncEngine,
+        size: int,
+        *,
+        held_claims: Container[str],
+        end_claim: Callable[[Claim, TaskOutcome], None],
+    ) -> None:
+        self._engine = engine
+        self._size = size
+        self._held_claims = held_claims
+        self._end_claim = end_claim
+        self._runs: dict[str, CachedRun] = {}
+        """By the id of the task."""
+        self._has_runs = asyncio.Event()
+
+    def admits(self, wait_s: float) -> bool:
+        """Returns whether it would take a run that has to wait at least so long."""
+        # It evicts none for a new one: with too many runs, each would go just before its turn.
+        return len(self._runs) < self._size and wait_s < WAIT_MAX_S
+
+    async def keep(self, run: CachedRun, outcome: TaskOutcome) -> bool:
+        """Ends the claim of a run. Returns True when it has resumed, and False when evicted."""
+        self._runs[run.claim.id] = run
+        self._has_runs.set()
+        outcome.is_cached = True
+        self._end_claim(run.claim, outcome)
+        return await run.resumes
+
+    def has(self, task_id: str) -> bool:
+        """Returns whether a run of the task is cached, or has yet to unwind."""
+        return task_id in self._runs
+
+    async def resume(self, claim: Claim) -> CachedRun | None:
+        """Gives a new claim to the task's cached run, and returns that.
+
+        If the task has to be replayed instead, it returns None once the earlier run has ended.
+        """
+        run = self._runs.get(claim.id)
+        if run is None:
+            return None
+        if _is_same_call(run.claim, claim):
+            answer = await self._ask(calls.read_answer(run.claim.key))
+            claim = _with_inputs_of(run.claim, claim)
+            if answer is not None and not run.resumes.done() and run.take_claim(claim, answer):
+                del self._runs[claim.id]
+                run.claim = claim
+                run.resumes.set_result(True)
+                return run
+        run.evict()
+        await asyncio.wait([run.task])
+        return None
+
+    async def remove(self, claim: Claim, *, has_clean_up: bool) -> None:
+        """Forgets a run that has unwound, and lets other workers have its task."""
+        self._runs[claim.id].evict()  # a branch may have ended the handler
+        try:
+            while claim.key in self._held_claims:  # noqa: ASYNC110 - only if it is evicted at once
+                await asyncio.sleep(_POLL_S)
+            await self._ask(calls.evict(claim.key, has_clean_up=has_clean_up))
+        finally:
+            del self._runs[claim.id]
+
+    def drain(self) -> None:
+        """Evicts all runs, and takes no more."""
+        self._size = 0
+        for run in self._runs.values():
+            run.evict()
+
+    async def wait_until_empty(self) -> None:
+        """Waits, after `drain`, until all runs have unwound."""
+        if self._runs:
+            await asyncio.wait([run.task for run in self._runs.values()])
+
+    async def maintain(self) -> None:
+        """Keeps the tasks reserved, and evicts the runs that are too old or of no use, for ever."""
+        renewals = BackgroundTasks()  # a shard that does not answer must not hold up the others
+        try:
+            while await self._has_runs.wait():
+                await asyncio.sleep(RENEW_S)
+                for page in self._pages_to_renew():
+                    renewals.start(self._renew(page))
+                for run in self._runs.values():
+                    if clock.monotonic() - run.since >= WAIT_MAX_S:
+                        run.evict()
+                if not self._runs:
+                    self._has_runs.clear()
+        finally:
+            renewals.cancel()
+
+    def _pages_to_renew(self) -> list[list[CachedRun]]:
+        by_shard: dict[int, list[CachedRun]] = {}
+        for task_id, run in self._runs.items():
+            if run.claim.key not in self._held_claims:  # its outcome makes the reservation
+                by_shard.setdefault(shard_of(task_id), []).append(run)
+        return [page for runs in by_shard.values() for page in chunks(runs, SMALL_PAGE)]
+
+    async def _renew(self, runs: list[CachedRun]) -> None:
+        by_key = {run.claim.key: run for run in runs}
+        leaving = await self._ask(calls.renew(list(by_key)))
+        for key in by_key if leaving is None else leaving:
+            by_key[key].evict()
+
+    async def _ask(self, call: Call[T]) -> T | None:
+        """Returns None without an answer. That, or a write that is lost, only costs a replay."""
+        with suppress(CoordqError, TimeoutError), skip_replica_wait():
+            async with asyncio.timeout(CALL_TIMEOUT_S):
+                return await self._engine.run(call)
+        _log.debug("%s has failed, so cached runs are replayed", call.script)
+        return None
+
+
+def _is_same_call(earlier: Claim, claim: Claim) -> bool:
+    """Returns False if the task was stopped, retried by hand or replaced while it waited."""
+    if claim.stop_reason or claim.is_held or claim.attempt != earlier.attempt:
+        return False
+    return claim.spec == earlier.spec and claim.args == (earlier.stored_args or earlier.args)
+
+
+def _with_inputs_of(earlier: Claim, claim: Claim) -> Claim:
+    """Returns a new claim, with what was loaded and looked up for the earlier one."""
+    return replace(
+        claim,
+        args=earlier.args,
+        stored_args=earlier.stored_args,
+        saved_state=earlier.saved_state,
+        history=earlier.history,
+        secret_names=earlier.secret_names,
+        secret_defaults=earlier.secret_defaults,
+        secrets=earlier.secrets,
+    )

@@ -1,0 +1,36 @@
+--[[
+run_cache/evict: notes that a cached run has ended, so that any worker may replay its task.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  member    "id|fence": the claim that ended when the run was cached
+ARGV[2]  has_clean_up  1 if its handler has come to clean-up steps, see tasks/lib/clean_up_run
+
+Returns  1
+
+See run_cache/lib/reservation.
+]]
+--- @include lib/clock
+--- @include run_cache/lib/reservation
+--- @include tasks/lib/ready_lists
+--- @include tasks/lib/record
+local id = string.sub(ARG.member, 1, LENGTH.ID)
+local found = reservation.of_claim(ARG.member)
+if not found then return 1 end
+-- This must work on a full Redis, which allows this first write and then all later ones.
+redis.call('DEL', KEYS[1] .. 'cached:' .. id)
+local task = load_record(id)
+if not task or has_ended(task) then return 1 end
+
+if ARG.has_clean_up == '1' then
+  redis.pcall('HSET', KEYS[1] .. 'journal:' .. id, 'has_clean_up', '1')
+end
+if reservation.handed_over_at(id, found.process) then
+  -- The flag stays, so that the task returns to the head of its list.
+  redis.call('ZREM', KEYS[1] .. 'reroute:' .. found.process, id)
+  redis.call('ZADD', KEYS[1] .. 'due', now, id)
+  add_markers(task.queue, '*', 1)
+elseif remove_flag(task, FLAG.CACHED) then
+  redis.call('SET', KEYS[1] .. 't:' .. id, format_record(task))
+end
+return 1

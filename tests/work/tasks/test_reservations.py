@@ -1,0 +1,116 @@
+"""A task whose run waits in a worker's memory, in the scripts."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from coordq.work.tasks.calls import run_cache
+from coordq.work.tasks.calls.claim import Claim
+from tests.work.handlers.waits.wait_helpers import cached_run, resolve
+from tests.work.shard_client import CLAIMANT, ShardClient
+
+OTHER = "other/0.0:a"
+PROCESS = CLAIMANT.partition(":")[0]
+
+
+def hand_over(shard: ShardClient, *, ago_ms: int = -60_000) -> Claim:
+    """Returns the first claim of a task that another worker has left to it, so long ago."""
+    first = cached_run(shard)
+    resolve(shard, first.id)
+    refused = shard.claim(claimant=OTHER)
+    assert (refused.claims, refused.next_due_ms) == ((), 2000)
+    due_ms = shard.now_ms() - ago_ms + 2000
+    for key in ("due", f"reroute:{PROCESS}"):
+        assert shard.execute("ZADD", shard.key(key), "XX", "CH", due_ms, first.id) == 1
+    return first
+
+
+def test_another_claimant_hands_the_task_over(shard: ShardClient) -> None:
+    """Its process is woken, and gets the answer that it lacks."""
+    first = hand_over(shard)
+
+    assert shard.count_markers(f"#{PROCESS}") == 1
+    assert shard.claim_only().id == first.id
+    assert shard.run(run_cache.read_answer(first.key)).entry.call == "wait k"
+    assert shard.event_kinds(first.id)[-3:] == ["handed-over", "ready", "running"]
+
+
+def test_of_racing_claimants_only_its_own_gets_it(shard: ShardClient) -> None:
+    """Two runs of one task must not be open at a time."""
+    resolve(shard, cached_run(shard).id)
+    names = [*(f"w{number}/0.0:a" for number in range(10, 17)), CLAIMANT]
+
+    with ThreadPoolExecutor(len(names)) as pool:
+        amounts = list(pool.map(lambda name: len(shard.claim(claimant=name).claims), names))
+
+    assert amounts == [0] * 7 + [1]
+
+
+@pytest.mark.parametrize("has_died", [False, True])
+def test_without_its_run_it_returns_to_the_head_of_its_list(
+    shard: ShardClient, *, has_died: bool
+) -> None:
+    """Behind a backlog of new tasks, those that have begun would never end."""
+    first = hand_over(shard)
+    shard.enqueue()
+    if has_died:
+        shard.execute("DEL", shard.key(f"cached:{first.id}"))
+        shard.make_due(first.id)
+    else:
+        shard.run(run_cache.evict(first.key, has_clean_up=False))
+
+    assert shard.claim_only(claimant=OTHER).id == first.id
+    assert shard.run(run_cache.read_answer(first.key)) is None
+
+
+def test_a_renewal_names_the_runs_that_have_to_go(shard: ShardClient) -> None:
+    """The others stay, also if their task was handed over only just now."""
+    waiting, ended, expired = cached_run(shard), cached_run(shard), cached_run(shard)
+    shard.execute("DEL", shard.key(f"cached:{expired.id}"))
+    resolve(shard, ended.id)
+    shard.finish_one(shard.claim_only())
+    overdue = hand_over(shard, ago_ms=600)
+    claims = (waiting, ended, expired, overdue)
+
+    leaving = shard.run(run_cache.renew([claim.key for claim in claims]))
+
+    assert leaving == [ended.key, expired.key, overdue.key]
+    shard.claim_only()
+    assert shard.run(run_cache.renew([hand_over(shard).key])) == []
+
+
+@pytest.mark.parametrize(("field", "value"), [("last_write", "7 1"), ("length", "2")])
+def test_a_run_cannot_go_on_after_other_writes(shard: ShardClient, field: str, value: str) -> None:
+    """A worker of 0.1.0 knows no reservations, and may have run the task meanwhile."""
+    first = cached_run(shard)
+    assert shard.run(run_cache.read_answer(first.key)) is not None
+
+    shard.execute("HSET", shard.key(f"journal:{first.id}"), field, value)
+
+    assert shard.run(run_cache.read_answer(first.key)) is None
+    shard.execute("DEL", shard.key(f"journal:{first.id}"))
+
+
+def test_the_reservation_belongs_to_one_claim(shard: ShardClient) -> None:
+    """After a failover, Redis may have that of an earlier wait, without the steps since."""
+    first = cached_run(shard)
+    later_key = f"{first.id}|{first.fence + 1}"
+
+    assert shard.run(run_cache.read_answer(later_key)) is None
+    shard.run(run_cache.evict(later_key, has_clean_up=False))
+    assert shard.run(run_cache.read_answer(first.key)) is not None
+
+
+@pytest.mark.parametrize(("has_clean_up", "state"), [(False, "cancelled"), (True, "ready")])
+def test_after_an_eviction_a_cancel_needs_a_worker_only_for_a_clean_up(
+    shard: ShardClient, state: str, *, has_clean_up: bool
+) -> None:
+    """By then the handler has unwound, as if it had never been cached."""
+    first = cached_run(shard)
+    shard.run(run_cache.evict(first.key, has_clean_up=has_clean_up))
+
+    shard.cancel(first.id)
+
+    assert shard.state(first.id) == state
