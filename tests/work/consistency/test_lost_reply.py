@@ -69,7 +69,7 @@ def test_a_lost_request_is_sent_again(
 @pytest.mark.integration
 def test_every_script_of_the_package_has_a_case(shard: ShardClient) -> None:
     """A new script has to pass the same test."""
-    folders = "tasks", "claims", "schedules", "flows", "limits", "journal", "catalog"
+    folders = "tasks", "claims", "schedules", "flows", "limits", "journal", "catalog", "run_cache"
 
     # The other scripts of the engine only set up a connection, so that folder is not listed.
     assert uncovered_scripts(CASES, shard, *folders) == {"engine/check_data_loss"}

@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 import pytest
 
 from coordq import Client
-from coordq.testing import InProcessWorker
 from coordq.work.handlers import run_control
 from coordq.work.handlers.replay import steps
 from coordq.work.handlers.replay.handler_order import HandlerOrder
@@ -27,12 +26,13 @@ from tests.work.handlers.deploys.edited_handlers import (
     agent,
     deployments,
 )
+from tests.work.worker.caching_worker import caching_worker, evict_at_random
 
 BATCH = 100
 """So many programs run at once, since a replay waits for seconds before it misses a branch."""
 
 
-def violations(client: Client, programs: Iterable[Program]) -> list[str]:
+def violations(client: Client, programs: Iterable[Program], cache_size: int = 0) -> list[str]:
     """Runs programs through their deploys, and then the held ones with their own versions."""
     deployments.clear()
     running = {}
@@ -41,13 +41,13 @@ def violations(client: Client, programs: Iterable[Program]) -> list[str]:
         name = "sync_program" if program.is_sync else "async_program"
         running[client.tasks.enqueue(name, {"seed": program.seed}).id] = deployment
 
-    held = serve(client, running)
+    held = serve(client, running, cache_size)
     if held and not any(deployment.violations for deployment in running.values()):
-        serve(client, held)
+        serve(client, held, cache_size)
     return [f"seed {seed}: {text}" for seed, one in deployments.items() for text in one.violations]
 
 
-def serve(client: Client, running: dict[str, Deployment]) -> dict[str, Deployment]:
+def serve(client: Client, running: dict[str, Deployment], cache_size: int) -> dict[str, Deployment]:
     """Runs a new worker until each task has ended or is held. Returns the held ones."""
     runs_before = {task_id: deployment.runs for task_id, deployment in running.items()}
     left = list(running)
@@ -74,7 +74,7 @@ def serve(client: Client, running: dict[str, Deployment]) -> dict[str, Deploymen
             left.pop()
         return not left or any(deployment.violations for deployment in running.values())
 
-    with InProcessWorker(client, agent, concurrency=BATCH, drain_timeout=0):
+    with caching_worker(client, agent, size=cache_size, concurrency=BATCH, drain_timeout=0):
         wait_until(is_over, within=300, what="the programs")
     return held
 
@@ -118,6 +118,19 @@ def test_an_edited_handler_ends_as_one_version_would(client: Client, amount: int
         held_count += sum(deployment.was_held for deployment in deployments.values())
 
     assert held_count > 0
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mode", ["on", "evicting"])
+def test_edits_also_meet_journals_that_cached_runs_have_written(
+    client: Client, mode: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A deploy reaches such a task at its next replay."""
+    if mode == "evicting":
+        evict_at_random(monkeypatch)
+
+    assert violations(client, map(Program, range(BATCH)), cache_size=BATCH) == []
+    assert any(deployment.was_held for deployment in deployments.values())
 
 
 # planted bugs
