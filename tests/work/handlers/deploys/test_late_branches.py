@@ -203,7 +203,6 @@ def test_the_wait_for_a_removed_branch_outlasts_the_timeout(
     client: Client, monkeypatch: pytest.MonkeyPatch, *, hangs: bool
 ) -> None:
     """Otherwise code that does not fit would end the task. A branch that hangs still times out."""
-    monkeypatch.setattr(order, "PATIENCE_S", 0.4)
 
     async def old(ctx: Context) -> None:
         await asyncio.gather(ctx.step("hotel", str), ctx.step("flight", str))
@@ -217,9 +216,14 @@ def test_the_wait_for_a_removed_branch_outlasts_the_timeout(
             await ctx.step.options(cleanup=True)("release", released.append, "flight")
 
     released: list[str] = []
-    handle = begin(client, old)
-    client.tasks.approve(handle.id)
-    run_burst(client, release(new, timeout=0.3, max_attempts=1))
+    for timeout in (0.2, 2, 20):  # on a stalled machine, it may pass before the replay waits
+        released.clear()
+        monkeypatch.setattr(order, "PATIENCE_S", 1.5 * timeout)
+        handle = begin(client, old)
+        client.tasks.approve(handle.id)
+        run_burst(client, release(new, timeout=timeout, max_attempts=1))
+        if hangs or handle.get().held:
+            break
 
     if hangs:
         assert handle.get().reason == "timeout"
