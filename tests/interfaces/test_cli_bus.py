@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 
 import pytest
 
 from coordq import Client
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
+from coordq.interfaces.cli.fleet.bus import channels
 from tests.fixtures.commands import Shell
 
 
@@ -293,3 +295,49 @@ def test_only_the_selected_dead_letters_are_changed(shell: Shell, client: Client
         "Delete 1 dead letter permanently?" in shell("bus", "dead-letter", "purge", letter).stderr
     )
     assert shell.json("bus", "dead-letter", "requeue", "--group", "other") == {"requeued": 0}
+
+
+def test_a_channel_names_the_groups_that_are_behind_or_leaving(
+    shell: Shell, client: Client
+) -> None:
+    """They are why it fills up. Without any, it has no such lines."""
+    client.bus.add_group(ConsumerGroup("keeper", ("news",)))
+    client.bus.publish("news", 1)
+    view = client.bus.channel("news")
+
+    busy = dict(channels._channel_fields(replace(view, leaving=("old",))))
+    unused = dict(channels._channel_fields(replace(view, groups=(), lags={}, used_ms=0)))
+
+    assert (busy["behind"], busy["leaving"]) == ("keeper (1)", "old")
+    assert str(busy["last used"]).endswith(" ago")
+    assert (unused["groups"], unused["last used"]) == ("none", "never")
+    assert busy.keys() - unused.keys() == {"behind", "leaving"}
+    assert "\t1\tkeeper\t" in shell("bus", "list").stdout
+    shell("bus", "tail", "--group", "keeper", "--count", "1")
+    assert "\t1\t-\t" in shell("bus", "list").stdout
+
+
+def test_only_the_named_groups_are_listed(shell: Shell, client: Client) -> None:
+    """A group that no consumer has joined says so."""
+    for name in ("one", "two"):
+        client.bus.add_group(ConsumerGroup(name, ("news",)))
+
+    _, row = shell("bus", "groups", "two").stdout.splitlines()
+
+    assert row.split("\t") == ["two", "news", "0", "-", *"000000", "never"]
+
+
+def test_delivery_shows_what_is_known_in_each_state(shell: Shell, client: Client) -> None:
+    """No deliveries so far are a 0, and what does not apply is a dash."""
+    with client.bus.subscribe("news", group="keeper") as news:
+        sent = client.bus.publish("news", 1)
+
+        def row() -> list[str]:
+            return shell("bus", "delivery", sent.id).stdout.splitlines()[1].split("\t")[1:]
+
+        assert row() == ["waiting", "-", "0", "-"]
+        delivery = news.receive(60)
+        assert delivery is not None
+        assert row() == ["held", client.bus.delivery(sent.id).groups[0].consumer, "1", "-"]
+        delivery.reject("unreadable")
+        assert row() == ["dead", "-", "-", "unreadable"]

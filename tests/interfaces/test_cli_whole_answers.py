@@ -44,6 +44,8 @@ SESSION = [
     ("agent unregister ann", "agent ann is offline"),
     ("agent unregister ann --forget --yes", "agent ann is forgotten"),
     ("bus capacity a --max-entries 1 --max-bytes 1MiB", "capacity of a: 1 message and 1.0 MiB"),
+    ("bus capacity a --max-bytes 2MiB", "capacity of a: 1 message and 2.0 MiB"),
+    ("bus capacity a --max-entries 2", "capacity of a: 2 messages and 2.0 MiB"),
     ("bus capacity a --max-entries 0", "capacity of a: the default"),
     ("schedule add a job --every 1h --paused", "schedule a is added; it is paused"),
 ]

@@ -17,13 +17,17 @@ import pytest
 import coordq
 from coordq.coordination.gossip.key_rotation import rotate_key
 from coordq.coordination.gossip.keyring import Keyring, new_key, read_keyring, write_keyring
-from coordq.coordination.gossip.local_member import LocalMember
+from coordq.coordination.gossip.local_member import LocalMember, MemberReport
 from coordq.coordination.gossip.node import GossipNode
 from coordq.coordination.gossip.services import ProcessMember
 from coordq.engine.async_engine import open_async_engine
 from coordq.errors import ClientClosed, GossipUnreachable, PayloadTooLarge
 from coordq.fleet.supervisor.settings import SupervisorSettings
-from coordq.interfaces.cli.doctor.coordination_checks import check_versions
+from coordq.interfaces.cli.doctor.coordination_checks import (
+    _check_udp,
+    check_gossip,
+    check_versions,
+)
 from coordq.work.process.gossip import GossipStatus
 from tests.coordination.gossip.conftest import ANY_PORT, NewMember, wait_for_event
 from tests.fixtures.commands import Shell
@@ -377,3 +381,30 @@ async def test_a_worker_says_once_which_capabilities_do_not_fit(
 
     assert joined.member.metadata["capabilities"] == "a" * 200 + ",..."
     assert caplog.text.count("too many capabilities") == 1
+
+
+def test_doctor_checks_gossip_only_where_it_is_used(
+    client: coordq.Client, new_member: NewMember, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It does not count itself, and finds no fault with a healthy member."""
+    monkeypatch.setattr("coordq.interfaces.cli.doctor.coordination_checks.ANSWER_S", 60)
+    assert list(check_gossip(client)) == []
+    monkeypatch.setenv("COORDQ_GOSSIP", new_member("a").node.address)
+
+    members, udp, version = check_gossip(client)
+
+    assert (members.grade, members.message) == ("ok", "1 member")
+    assert (udp.grade, version.check) == ("ok", "kinship")
+
+
+def test_doctor_names_the_members_that_udp_does_not_reach(new_member: NewMember) -> None:
+    """A few probes over TCP are normal. A member that answers only over TCP is not."""
+    own, other = new_member("a"), new_member("b")
+    probes = {"few": (4, 4), "often": (50, 5), "seldom": (51, 5)}
+    reports = {name: MemberReport([], "1.0", *counts) for name, counts in probes.items()}
+
+    slow = _check_udp(own, reports, [])
+    silent = _check_udp(own, {}, [one for one in other.members() if one.name == "b"])
+
+    assert (slow.grade, slow.facts) == ("warn", {"members": ["often"]})
+    assert (silent.grade, silent.facts) == ("bad", {"members": ["b"]})

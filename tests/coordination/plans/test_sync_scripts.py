@@ -161,3 +161,63 @@ def test_the_oldest_snapshots_in_the_memory_are_surplus_a_hundred_at_a_time(
     surplus = fleet.engine.run(named_call("plans/record_snapshot", 0, args, list))
 
     assert surplus == [b"e%d p%d 1" % (n, n) for n in range(149, 49, -1)]
+
+
+def test_a_replica_that_has_missed_a_trim_cannot_trim(fleet: PlanFleet) -> None:
+    """It would seal the plan for a snapshot that is refused in the end."""
+    run = fleet.engine.run
+    run(CREATE)
+    at = run(calls.exchange(NEW, b"delta", 1)).cursor
+    run(calls.stage_chunk(at, "s", 0, b"abc"))
+    outdated = replace(at, snapshot_id="trimmed since")
+
+    assert not run(calls.begin_trim(outdated, "s"))
+    assert not run(calls.stage_chunk(outdated, "s", 0, b"abc"))
+    assert not run(calls.finish_trim(outdated, "s", 1, 3))
+    assert run(calls.exchange(at, b"next", 1)).status == "stored"
+
+
+@pytest.mark.parametrize("until_ms", [1, 2**50], ids=["ended", "the clock was set back"])
+def test_only_the_trimmer_renews_its_lease_and_another_takes_it_over(
+    fleet: PlanFleet, until_ms: int
+) -> None:
+    """A trimmer that has died must not keep the plan sealed."""
+    run, key = fleet.engine.run, fleet.root + "plan:p"
+    run(CREATE)
+    run(calls.begin_trim(NEW, "first"))
+
+    fleet.redis.hset(key, "trim_until", str(until_ms))
+    run(calls.stage_chunk(NEW, "first", 0, b"abc"))
+    assert fleet.redis.hget(key, "trim_until") != b"%d" % until_ms
+
+    fleet.redis.hset(key, "trim_until", str(until_ms))
+    run(calls.stage_chunk(NEW, "second", 0, b"abc"))
+    assert run(calls.begin_trim(NEW, "second"))
+
+
+def test_a_trim_needs_the_reported_conflicts_and_remembers_them(fleet: PlanFleet) -> None:
+    """Otherwise the next generation would store them again."""
+    run = fleet.engine.run
+    run(CREATE)
+    at = run(calls.exchange(NEW, b"delta", 1)).cursor
+    run(calls.add_conflicts(at, [("a", "{}")]))
+
+    for reported in (2, 1):
+        run(calls.stage_chunk(at, "s", 0, b"abc"))
+        assert run(calls.finish_trim(at, "s", 1, 3, reported)) is (reported == 1)
+    run(calls.add_conflicts(replace(at, snapshot_id="s"), [("a", "{}"), ("b", "{}")]))
+
+    assert fleet.info().conflicts == 2
+
+
+def test_each_position_has_its_own_digest_and_its_own_event(fleet: PlanFleet) -> None:
+    """An edit changes the digest, which is no divergence."""
+    run = fleet.engine.run
+    run(CREATE)
+    at = NEW
+
+    for digests in ("abb", "cdd"):
+        at = run(calls.exchange(at, digests.encode(), 1)).cursor
+        assert [run(calls.compare_digest(at, one, "ada")) for one in digests] == [False, True, True]
+
+    assert len(fleet.events("plan-diverged")) == 2

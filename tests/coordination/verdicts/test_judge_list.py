@@ -23,6 +23,7 @@ from coordq.coordination.verdicts.judges.files import read_judge_list, read_key,
 from coordq.coordination.verdicts.judges.judge import set_up_dev_judges
 from coordq.coordination.verdicts.protocol.messages import Phase
 from coordq.coordination.verdicts.protocol.signing_key import SigningKey
+from coordq.interfaces.cli.doctor.coordination_checks import check_judges
 from coordq.interfaces.cli.root import cli
 from tests.coordination.consensus.stand_in_etcd import StandInEtcd
 from tests.coordination.consensus.stand_in_etcd import stand_in as stand_in  # noqa: PLC0414 - a fixture
@@ -356,3 +357,22 @@ def test_the_judges_for_development_keep_their_keys_and_replace_no_real_list(
     assert read_judge_list(file) == first
     with raises_code("conflict", match="was not made by"):
         set_up_dev_judges(Path("list"), "main")
+
+
+def test_doctor_wants_enough_judges_and_a_known_operator(
+    redis_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without a list it says nothing."""
+
+    def grades() -> list[str]:
+        with coordq.connect(redis_url) as client:
+            return [found.grade for found in check_judges(client)]
+
+    assert grades() == ["warn"]
+    monkeypatch.setenv("COORDQ_OPERATOR_PUBLIC_KEY", OPERATOR.public_key)
+    assert grades() == ["ok"]
+    write_judge_list("three", list_of(3))
+    monkeypatch.setenv("COORDQ_JUDGES_FILE", "three")
+    assert grades() == ["bad"]
+    monkeypatch.delenv("COORDQ_JUDGES_FILE")
+    assert grades() == []

@@ -533,3 +533,69 @@ def test_a_replacement_on_trial_does_not_hide_the_crash_of_the_old_process(play:
         assert group.slots[1].waiting is None
 
     play(scenario)
+
+
+def test_a_replacement_that_dies_on_trial_uses_up_no_restart(play: Play) -> None:
+    """Not even if its slot is empty, because the old process has crashed before it."""
+
+    async def scenario(group: WorkerGroup, _: CommandHandler) -> None:
+        policy = RestartConfig(max_restarts=1, initial_delay=600, max_delay=600, window=3600)
+        group.spec = replace(SPEC, restart_policy=policy)
+        group.resize(1)
+        group.start_process(1, trial=True)
+
+        for process in tuple(group.processes):
+            os.kill(process.pid, signal.SIGKILL)
+            await wait_until_async(lambda: group.restarts)
+        await wait_until_async(lambda: not group.processes)
+
+        assert (group.restarts, worker_states(group), group.has_failed) == (1, ["waiting"], False)
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("number", [1, 2], ids=["slot is taken", "no slot"])
+def test_a_crash_that_empties_no_slot_restarts_nothing(play: Play, number: int) -> None:
+    """The group has its size without that process."""
+
+    async def scenario(group: WorkerGroup, _: CommandHandler) -> None:
+        group.resize(1)
+
+        os.kill(group.start_process(number).pid, signal.SIGKILL)
+        await wait_until_async(lambda: group.last_exit)
+
+        assert (group.restarts, worker_states(group)) == (0, ["starting"])
+
+    play(scenario)
+
+
+def test_a_program_that_cannot_be_started_is_given_up(play: Play) -> None:
+    """An empty group has not failed, and the status tells the two apart."""
+
+    async def scenario(group: WorkerGroup, _: CommandHandler) -> None:
+        status = group.status()
+        assert [status[key] for key in ("state", "min", "max", "last_exit")] == ["idle", 0, 4, None]
+        assert not group.has_failed
+        group.spec = replace(SPEC, command=("/no/such/program",))
+
+        group.resize(1)
+        await wait_until_async(lambda: group.has_failed)
+
+        assert worker_states(group) == ["broken"]
+        assert group.slots[1].failure == "could not be started: No such file or directory"
+
+    play(scenario)
+
+
+def test_only_the_first_report_of_a_process_is_an_event(play: Play, shard: ShardClient) -> None:
+    """Neither a size that stays nor an exit that was ordered is one."""
+
+    async def scenario(group: WorkerGroup, _: CommandHandler) -> None:
+        group.resize(1)
+        report(group, running=[1])
+        report(group, running=[1])
+        group.scale(demand(running=1))
+
+    play(scenario)
+
+    assert [event.kind for event in shard.events()] == ["process-started"]

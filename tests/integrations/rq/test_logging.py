@@ -36,11 +36,15 @@ def test_a_failed_job_is_logged_once_by_the_handler_of_the_application(
     assert line.startswith("own rq.worker ")
 
 
+@pytest.mark.quick
 def test_a_job_that_succeeds_is_logged_once(new_worker: NewWorker, queue: Queue) -> None:
     """RQ gives its logger a level when it is imported, which is no choice of the application."""
-    queue.enqueue("math.sqrt", 4)
+    job = queue.enqueue("math.sqrt", 4)
+    queue.enqueue("math.sqrt", "four")
 
     worker = new_worker("--burst")
     worker.wait()
 
     assert worker.log().count("Job OK") == 1
+    assert f"{queue.name}: math.sqrt(4) ({job.id})" in worker.log()
+    assert f"{queue.name}: Job OK ({job.id})" in worker.log()

@@ -219,3 +219,22 @@ async def test_a_worker_asks_the_voters_when_the_leader_names_others(
     client.engine.run(confirmation(client, 1))
     async with guarded(url, stand_in.url):
         await wait_until_async(lambda: f"the consensus store is at {stand_in.url}" in caplog.text)
+
+
+async def test_each_new_problem_with_the_store_is_logged(
+    client: Client,
+    url: str,
+    stand_in: StandInEtcd,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """An earlier refusal must not hide that the fleet has become read-only."""
+    monkeypatch.setattr("coordq.coordination.consensus.majority_guard.GRACE_MS", 200)
+    bind_without_leader(client, stand_in)
+    stand_in.password = "secret"
+    async with guarded(url, stand_in.url):
+        await wait_until_async(lambda: "the consensus store refuses" in caplog.text)
+        stand_in.fail("etcdserver: no leader", "range")
+        stand_in.password = ""
+
+        await wait_until_async(lambda: "the fleet is read-only" in caplog.text)
