@@ -129,6 +129,14 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, o
         return (yield)
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems() -> Generator[None, object, object]:
+    """Hypothesis parses all our modules here. Processes take turns, to share its cache."""
+    with Path(__file__).open() as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        return (yield)
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     """Runs a test that is a coroutine function on an event loop of its own."""

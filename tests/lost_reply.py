@@ -12,6 +12,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Protocol
 
+import pytest
+
 from coordq.engine import scripts
 from coordq.engine.async_engine import open_async_engine
 from coordq.engine.call import Argument, Call
@@ -85,6 +87,18 @@ def run_async(url: str, namespace: str, call: Call[Any]) -> Any:
 
 
 ENGINES = {"sync": run_sync, "async": run_async}
+
+
+def on_each_engine(cases: Cases) -> pytest.MarkDecorator:
+    """Gives a test `name` and `kind`. The engines are twins, so few async cases are quick."""
+    rows = [
+        pytest.param(
+            name, kind, marks=pytest.mark.integration if kind == "async" and at % 16 else ()
+        )
+        for at, name in enumerate(cases)
+        for kind in ENGINES
+    ]
+    return pytest.mark.parametrize(("name", "kind"), rows)
 
 
 def assert_one_effect(

@@ -50,7 +50,13 @@ async def doubles(body: int) -> int:
     return 2 * body
 
 
-@pytest.fixture(params=["fake", "embedded", "cluster"])
+@pytest.fixture(
+    params=[
+        pytest.param("fake", marks=pytest.mark.integration),
+        "embedded",
+        pytest.param("cluster", marks=pytest.mark.integration),
+    ]
+)
 def client(request: pytest.FixtureRequest, namespace: str) -> Iterator[Client]:
     """A client of the engines that differ most."""
     with connect(request.getfixturevalue(f"{request.param}_url"), namespace=namespace) as client:

@@ -19,6 +19,7 @@ from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.testing import run_burst
 from coordq.work.tasks.calls.heartbeat import HeartbeatRequest, heartbeat
 from tests.fixtures.commands import Shell, end
+from tests.forms import by_form
 from tests.interfaces.test_cli_init_worker_dev_top import running
 from tests.work.manual_worker import claim_task, report_output, succeed
 
@@ -75,6 +76,7 @@ def test_the_command_that_dev_suggests_works_and_prints_are_shown(
         assert "sending to hi" in line_with(process, "sending")
 
 
+@pytest.mark.has_long_form
 @pytest.mark.parametrize(
     ("name", "options", "reason"),
     [
@@ -91,7 +93,7 @@ def test_doctor_finds_a_task_that_nobody_can_run(
 ) -> None:
     """It does so behind a backlog of other tasks, and until the task is cancelled."""
     add_worker(client)
-    client.tasks.enqueue_many([("job", {})] * 1200)
+    client.tasks.enqueue_many([("job", {})] * by_form(short=3 if options else 1200, long=1200))
     stuck = client.tasks.enqueue(name, **options)
 
     assert reason in warnings(shell, "tasks")

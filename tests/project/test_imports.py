@@ -78,6 +78,7 @@ def test_one_enqueue_imports_few_modules(url: str, tmp_path: Path) -> None:
     assert not within(modules, ("coordq.fleet", "coordq.coordination", "coordq.integrations"))
 
 
+@pytest.mark.integration
 def test_a_plain_worker_imports_no_unused_feature(
     client: coordq.Client, url: str, tmp_path: Path
 ) -> None:

@@ -38,6 +38,7 @@ def project(tmp_path: Path) -> tuple[Path, dict[str, str]]:
     return tmp_path, environment
 
 
+@pytest.mark.integration
 def test_the_first_example_runs_as_pasted(project: tuple[Path, dict[str, str]]) -> None:
     """Nothing but the package: no server, no setting. Only the install line is left out."""
     folder, environment = project

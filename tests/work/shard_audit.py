@@ -14,6 +14,7 @@ from coordq.base.ids import is_id
 from coordq.work.tasks.model import TERMINAL, Task, TaskState, read_task
 
 Redis = Callable[..., Any]
+Records = dict[str, bytes]
 EXPIRED = -2
 COUNTER_OF_STATE = {
     TaskState.READY: "ready",
@@ -26,20 +27,21 @@ COUNTER_OF_STATE = {
 
 def audit(redis: Redis, root: str) -> None:
     """Fail with the first difference."""
-    tasks = _tasks(redis, root)
     names = _names(redis, root)
-    _counters(redis, root, names, tasks)
+    records = _records(redis, root, names)
+    tasks = {task_id: read_task(task_id, record) for task_id, record in records.items()}
+    _counters(redis, root, names, tasks, records)
     _leases(redis, root, tasks)
     _lines(redis, root, names, tasks)
     _due(redis, root, tasks)
-    _dead(redis, root, tasks)
+    _dead(redis, root, tasks, records)
     _held(redis, root, tasks)
     _unique(redis, root, names, tasks)
     _waiting(redis, root, tasks)
-    _limits(redis, root, names, tasks)
-    _places(redis, root, names, tasks)
+    _limits(redis, root, names, tasks, records)
+    _places(redis, root, names, tasks, records)
     _belongings(redis, root, names, tasks)
-    _lifetimes(redis, root, tasks)
+    _lifetimes(redis, root, set(names), tasks)
 
 
 def _names(redis: Redis, root: str) -> list[str]:
@@ -51,29 +53,30 @@ def _names(redis: Redis, root: str) -> list[str]:
     return sorted(names)
 
 
-def _tasks(redis: Redis, root: str) -> dict[str, Task]:
-    tasks = {}
-    ids = [name[2:] for name in _names(redis, root) if name.startswith("t:")]
-    for task_id in ids:
-        record = redis("GET", f"{root}t:{task_id}")
-        if record is not None:
-            tasks[task_id] = read_task(task_id, record)
-    return tasks
+def _records(redis: Redis, root: str, names: list[str]) -> Records:
+    """Reads them all in one command, because the audit follows thousands of tests."""
+    ids = [name[2:] for name in names if name.startswith("t:")]
+    found = redis("MGET", *(f"{root}t:{task_id}" for task_id in ids)) if ids else []
+    return {
+        task_id: record for task_id, record in zip(ids, found, strict=True) if record is not None
+    }
 
 
-def _size(redis: Redis, root: str, task_id: str) -> int:
-    _, spec, args, *_ = redis("GET", f"{root}t:{task_id}").split(b"\n", 3)
+def _size(redis: Redis, root: str, task_id: str, record: bytes) -> int:
+    _, spec, args, *_ = record.split(b"\n", 3)
     size = redis("STRLEN", f"{root}p:{task_id}") if args == b"@" else len(args)
     return len(spec) + 1 + int(size)
 
 
-def _counters(redis: Redis, root: str, names: list[str], tasks: dict[str, Task]) -> None:
+def _counters(
+    redis: Redis, root: str, names: list[str], tasks: dict[str, Task], records: Records
+) -> None:
     expected: Counter[tuple[str, str]] = Counter()
     for task in tasks.values():
         if task.state in COUNTER_OF_STATE:
             expected[task.queue, COUNTER_OF_STATE[task.state]] += 1
         if task.state in {TaskState.READY, TaskState.SCHEDULED}:
-            expected[task.queue, "bytes"] += _size(redis, root, task.id)
+            expected[task.queue, "bytes"] += _size(redis, root, task.id, records[task.id])
     counted: Counter[tuple[str, str]] = Counter()
     for name in names:
         if not name.startswith("queue:"):
@@ -146,10 +149,10 @@ def _due(redis: Redis, root: str, tasks: dict[str, Task]) -> None:
             assert tasks[member[1:]].state not in TERMINAL, f"the task of {member} has not ended"
 
 
-def _dead(redis: Redis, root: str, tasks: dict[str, Task]) -> None:
+def _dead(redis: Redis, root: str, tasks: dict[str, Task], records: Records) -> None:
     dead = {member.decode() for member in redis("ZRANGE", f"{root}dead", 0, -1)}
     failed = {task.id for task in tasks.values() if task.state is TaskState.FAILED}
-    purged = {one for one in failed - dead if "p" in _flags(redis, root, one)}
+    purged = {one for one in failed - dead if "p" in _flags(records[one])}
     assert dead == failed - purged, "the dead letters are the failed tasks that were not purged"
 
 
@@ -179,7 +182,9 @@ def _limit_waiting(redis: Redis, root: str, names: list[str]) -> list[tuple[str,
     ]
 
 
-def _limits(redis: Redis, root: str, names: list[str], tasks: dict[str, Task]) -> None:
+def _limits(
+    redis: Redis, root: str, names: list[str], tasks: dict[str, Task], records: Records
+) -> None:
     waiting = _limit_waiting(redis, root, names)
     known = {slot.decode() for slot in redis("SMEMBERS", f"{root}limits-with-waiting")}
     assert known == {slot for slot, _ in waiting}, (
@@ -193,7 +198,7 @@ def _limits(redis: Redis, root: str, names: list[str], tasks: dict[str, Task]) -
     for name in names:
         if name.startswith("slots:"):
             held |= {member.decode() for member in redis("ZRANGE", root + name, 0, -1)}
-    flagged = {task.id for task in tasks.values() if "h" in _flags(redis, root, task.id)}
+    flagged = {task.id for task in tasks.values() if "h" in _flags(records[task.id])}
     assert held == flagged, "tasks that hold slots have the flag h"
     for task_id in held:
         state = tasks[task_id].state
@@ -202,19 +207,20 @@ def _limits(redis: Redis, root: str, names: list[str], tasks: dict[str, Task]) -
         )
 
 
-def _places(redis: Redis, root: str, names: list[str], tasks: dict[str, Task]) -> None:
+def _places(
+    redis: Redis, root: str, names: list[str], tasks: dict[str, Task], records: Records
+) -> None:
     placed: set[str] = set()
     for name in names:
         if name.startswith("limit-order:"):
             placed |= {member.decode() for member in redis("ZRANGE", root + name, 0, -1)}
-    flagged = {task.id for task in tasks.values() if "O" in _flags(redis, root, task.id)}
+    flagged = {task.id for task in tasks.values() if "O" in _flags(records[task.id])}
     assert placed == flagged, "tasks that have a place in an ordered key have the flag O"
     for task_id in placed:
         assert tasks[task_id].state not in TERMINAL, f"{task_id} has ended and has a place"
 
 
-def _flags(redis: Redis, root: str, task_id: str) -> str:
-    record = redis("GET", f"{root}t:{task_id}") or b""  # it may have expired
+def _flags(record: bytes) -> str:
     status = record.split(b"\n", 1)[0].decode().split(" ")
     return status[7] if len(status) > 7 else "-"
 
@@ -228,7 +234,10 @@ def _waiting(redis: Redis, root: str, tasks: dict[str, Task]) -> None:
 def _belongings(redis: Redis, root: str, names: list[str], tasks: dict[str, Task]) -> None:
     for name in names:
         if name.startswith(("p:", "o:")):
-            assert name[2:] in tasks, f"{name} belongs to a task"
+            # Both may have expired since they were listed.
+            assert name[2:] in tasks or not redis("EXISTS", root + name), (
+                f"{name} belongs to a task"
+            )
         if name.startswith("o:"):
             mark = b"\n@%d" % redis("STRLEN", f"{root}{name}")
             assert mark in (redis("GET", f"{root}t:{name[2:]}") or mark), f"a record names {name}"
@@ -238,7 +247,7 @@ def _belongings(redis: Redis, root: str, names: list[str], tasks: dict[str, Task
         assert task.state is TaskState.RUNNING, f"{task.id} is to be cancelled and runs"
 
 
-def _lifetimes(redis: Redis, root: str, tasks: dict[str, Task]) -> None:
+def _lifetimes(redis: Redis, root: str, names: set[str], tasks: dict[str, Task]) -> None:
     for task in tasks.values():
         ttl_ms = int(redis("PTTL", f"{root}t:{task.id}"))
         expires = task.state in {TaskState.SUCCEEDED, TaskState.CANCELLED}
@@ -247,12 +256,12 @@ def _lifetimes(redis: Redis, root: str, tasks: dict[str, Task]) -> None:
         if expires and ttl_ms == EXPIRED:
             continue  # it has expired since it was read
         if expires and (
-            redis("EXISTS", f"{root}needed-by:{task.id}")
+            f"needed-by:{task.id}" in names
             or redis("ZSCORE", f"{root}due", f"s{task.id}")
             or redis("HEXISTS", f"{root}edge-progress", task.id)
         ):
             expires = False
         assert (ttl_ms > 0) is expires, f"{task.id} is {task.state} and its record has TTL {ttl_ms}"
         for key in (f"{root}p:{task.id}", f"{root}o:{task.id}"):
-            if redis("EXISTS", key):
+            if key.removeprefix(root) in names and redis("EXISTS", key):
                 assert (int(redis("PTTL", key)) > 0) is expires, key

@@ -122,7 +122,7 @@ def values() -> list[Value]:
         {marker: marker for marker in MARKERS},
     ]
 
-    @settings(max_examples=by_form(short=4, long=100))
+    @settings(max_examples=by_form(short=2, long=100))
     @given(st.dictionaries(TEXTS, PARTS, max_size=4))
     def draw(value: Value) -> None:
         drawn.append(value)

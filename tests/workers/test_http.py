@@ -2,6 +2,7 @@
 
 import asyncio
 import gzip
+import os
 import socket
 import sys
 import threading
@@ -73,6 +74,13 @@ class Page(BaseHTTPRequestHandler):
 
     def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 - as it is called there
         """Log nothing."""
+
+
+@pytest.fixture(autouse=True)
+def _no_certificates(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No site here has TLS, and loading the usual authorities takes longer than a test."""
+    monkeypatch.delenv("SSL_CERT_FILE", raising=False)
+    monkeypatch.setenv("SSL_CERT_DIR", os.devnull)
 
 
 @pytest.fixture

@@ -79,6 +79,7 @@ def test_filters_apply_before_the_limit(memory: MemoryAPI) -> None:
     assert memory.search("deploy", tiers="warm") == []
 
 
+@pytest.mark.integration
 def test_the_audit_accepts_the_keys_of_the_memory(client: Client, redis_url: str) -> None:
     """They are not taken for damage."""
     client.memory.forget(client.memory.add("gone").id)

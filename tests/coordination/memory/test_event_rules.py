@@ -40,7 +40,14 @@ def kept(client: Client) -> list[str]:
     return sorted(entry.data["task_id"] for entry in entries for _ in range(entry.count))
 
 
-@pytest.mark.parametrize("url", ["{url}?ns={ns}", "{url}?ns={ns}&shards=3", "fake://?ns={ns}"])
+@pytest.mark.parametrize(
+    "url",
+    [
+        "{url}?ns={ns}",
+        "{url}?ns={ns}&shards=3",
+        pytest.param("fake://?ns={ns}", marks=pytest.mark.integration),
+    ],
+)
 def test_a_rule_keeps_matching_events(redis_url: str, namespace: str, url: str) -> None:
     """Only from its start, once though two rules match, and without the arguments."""
     with coordq.connect(url.format(url=redis_url, ns=namespace)) as client:

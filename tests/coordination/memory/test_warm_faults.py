@@ -19,7 +19,7 @@ from coordq.coordination.memory import keys as memory_keys
 from coordq.coordination.memory.model import new_entry
 from coordq.engine import keys, scripts
 from coordq.errors import Conflict, RedisFull
-from tests.forms import FULL
+from tests.forms import FULL, by_form
 from tests.lua_keys import lua_key
 from tests.proxy import LossyProxy
 from tests.raising import raises_code
@@ -77,6 +77,7 @@ def test_one_of_many_supersedes_an_entry(client: Client) -> None:
     assert [one.id for one in client.memory.search()] == [client.memory.get(old.id).superseded_by]
 
 
+@pytest.mark.has_long_form
 def test_threads_that_share_an_index_see_their_own_changes(client: Client) -> None:
     """While the others add, embed, use and forget. Nothing is left of any entry."""
     memory = client.memory.using(embedder="lexical")
@@ -88,7 +89,7 @@ def test_threads_that_share_an_index_see_their_own_changes(client: Client) -> No
         assert added.id not in {one.id for one in memory.search("fact")}
 
     with ThreadPoolExecutor(6) as pool:
-        list(pool.map(work, range(40)))
+        list(pool.map(work, range(by_form(short=12, long=100))))
     pattern = lua_key(keys.root(client.namespace, 0), "memory:entry:<entry_id>", "*")
     assert client.engine.execute(0, "KEYS", pattern) == []
 

@@ -164,6 +164,7 @@ def test_only_the_latest_snapshots_of_a_plan_are_kept(client: Client) -> None:
     assert len(client.memory.plan_snapshots("quiet")) == 1
 
 
+@pytest.mark.integration
 def test_snapshots_that_are_taken_at_once_stay_within_the_limit(client: Client) -> None:
     """Each gets a place of its own in the order, and the list names exactly those that exist."""
     with client.plans.open("busy", me="ada") as plan:

@@ -147,7 +147,10 @@ def test_replicas_that_start_at_once_make_one_run(client: Client, plan: Plan, wo
     assert not plan.conflicts()
 
 
-@pytest.mark.parametrize("script", ["flows/stage_page", "plan_runs/start_flow"])
+@pytest.mark.parametrize(
+    "script",
+    ["flows/stage_page", pytest.param("plan_runs/start_flow", marks=pytest.mark.integration)],
+)
 def test_a_starter_that_is_killed_midway_leaves_one_run(
     client: Client, plan: Plan, redis_url: str, script: str
 ) -> None:

@@ -53,7 +53,9 @@ def test_edits_travel_in_batches(fleet: PlanFleet) -> None:
     assert (ada.unsent, fleet.info().deltas, fleet.open("bob").counter("n").value) == (0, 1, 100)
 
 
-@pytest.mark.parametrize("kind", ["fake", "shards", "cluster"])
+@pytest.mark.parametrize(
+    "kind", [pytest.param("fake", marks=pytest.mark.integration), "shards", "cluster"]
+)
 def test_async_plans_work_on_each_engine_and_loop(
     kind: str, redis_url: str, namespace: str, request: pytest.FixtureRequest
 ) -> None:

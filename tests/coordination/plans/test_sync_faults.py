@@ -98,7 +98,7 @@ def test_a_lost_reply_does_not_count_twice(fleet: PlanFleet, trims: int) -> None
 
 
 @pytest.mark.has_long_form
-@pytest.mark.parametrize("seed", range(100 if FULL else 6))
+@pytest.mark.parametrize("seed", range(100 if FULL else 4))
 def test_any_order_of_calls_and_losses_converges(fleet: PlanFleet, seed: int) -> None:
     """Replicas take turns call by call. Replies get lost, and with odd seeds Redis's writes too."""
     chance, edits = random.Random(seed), 0

@@ -20,7 +20,8 @@ from tests.forms import FULL
 
 pytestmark = pytest.mark.integration
 
-SEEDS_PER_TEST = 1000 if FULL else 300
+SEEDS_PER_TEST = 1000 if FULL else 75
+LATER_SEEDS = range(SEEDS_PER_TEST, 10_000 if FULL else 300, SEEDS_PER_TEST)
 
 
 def simulate(seeds: range, size: int | None = None) -> Counter[str]:
@@ -30,7 +31,9 @@ def simulate(seeds: range, size: int | None = None) -> Counter[str]:
 
 @pytest.mark.quick
 @pytest.mark.has_long_form
-@pytest.mark.parametrize("first", range(0, 10_000 if FULL else 1, SEEDS_PER_TEST))
+@pytest.mark.parametrize(
+    "first", [0, *(pytest.param(seed, marks=pytest.mark.integration) for seed in LATER_SEEDS)]
+)
 def test_liars_break_no_promise(first: int) -> None:
     """No two certificates, no honest judge accused, and an end once the network is fair."""
     seen = simulate(range(first, first + SEEDS_PER_TEST))

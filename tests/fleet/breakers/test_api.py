@@ -318,7 +318,7 @@ def test_a_worker_makes_its_call_without_a_token_while_redis_is_down(
     proxy: LossyProxy, namespace: str
 ) -> None:
     """Its breakers must not stop it."""
-    with coordq.connect(proxy.url, namespace=namespace) as client:
+    with coordq.connect(proxy.url, namespace=namespace, redis_timeout=0) as client:
         proxy.refuse()
 
         assert client.breakers.refresh("api") == ""

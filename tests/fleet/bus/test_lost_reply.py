@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-import pytest
-
 import tests.fleet.bus.lost_reply_deliveries
 import tests.fleet.bus.lost_reply_exclusive
 import tests.fleet.bus.lost_reply_listeners
 import tests.fleet.bus.lost_reply_sessions  # noqa: F401 - registers cases
 from tests.fleet.bus.bus_shard import BusShard
 from tests.fleet.bus.lost_reply_cases import CASES
-from tests.lost_reply import ENGINES, assert_one_effect, assert_receipts_suffice, uncovered_scripts
+from tests.lost_reply import (
+    assert_one_effect,
+    assert_receipts_suffice,
+    on_each_engine,
+    uncovered_scripts,
+)
 from tests.proxy import LossyProxy
 
 
-@pytest.mark.parametrize("kind", ENGINES)
-@pytest.mark.parametrize("name", CASES)
+@on_each_engine(CASES)
 def test_a_lost_reply_has_one_effect(
     bus: BusShard, proxy: LossyProxy, name: str, kind: str
 ) -> None:

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-import pytest
-
 import tests.fleet.consistency.lost_reply_agents
 import tests.fleet.consistency.lost_reply_binding
 import tests.fleet.consistency.lost_reply_members  # noqa: F401 - registers cases
 from tests.fleet.consistency.lost_reply_cases import CASES
-from tests.lost_reply import ENGINES, assert_one_effect, assert_receipts_suffice, uncovered_scripts
+from tests.lost_reply import (
+    assert_one_effect,
+    assert_receipts_suffice,
+    on_each_engine,
+    uncovered_scripts,
+)
 from tests.proxy import LossyProxy
 from tests.work.shard_client import ShardClient
 
 
-@pytest.mark.parametrize("kind", ENGINES)
-@pytest.mark.parametrize("name", CASES)
+@on_each_engine(CASES)
 def test_a_lost_reply_has_one_effect(
     shard: ShardClient, proxy: LossyProxy, name: str, kind: str
 ) -> None:

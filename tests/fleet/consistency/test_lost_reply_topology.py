@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import pytest
-
 import tests.fleet.consistency.lost_reply_breaker  # noqa: F401 - registers cases
 from tests.fleet.consistency.lost_reply_topology import CASES
-from tests.lost_reply import ENGINES, assert_one_effect, uncovered_scripts
+from tests.lost_reply import assert_one_effect, on_each_engine, uncovered_scripts
 from tests.proxy import LossyProxy
 from tests.work.shard_client import ShardClient
 
 
-@pytest.mark.parametrize("kind", ENGINES)
-@pytest.mark.parametrize("name", CASES)
+@on_each_engine(CASES)
 def test_a_lost_reply_has_one_effect(
     shard: ShardClient, proxy: LossyProxy, name: str, kind: str
 ) -> None:

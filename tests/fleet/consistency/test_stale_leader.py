@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import pytest
@@ -18,12 +19,13 @@ LEASE_MS = 60_000
 """No lease ends between two dumps."""
 
 
-def first_argument(name: str) -> str:
-    """What the header of a script says of ARGV[1]."""
-    return "".join(scripts.load(name).args[:1])
+def takes_an_epoch(name: str) -> bool:
+    """Reads only the script's own file, since assembling all scripts is slow."""
+    text = scripts.lua_root().joinpath(f"{name}.lua").read_text(encoding="utf-8")
+    return re.search(r"\nARGV\[1\] +epoch\b", text) is not None
 
 
-LEADERS_SCRIPTS = [name for name in scripts.names() if first_argument(name) == "epoch"]
+LEADERS_SCRIPTS = [name for name in scripts.names() if takes_an_epoch(name)]
 
 
 def send(engine: Engine, name: str, shard: int, epoch: int) -> Any:

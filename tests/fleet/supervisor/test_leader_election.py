@@ -42,7 +42,6 @@ def test_leader_steps_down_when_its_lease_cannot_be_renewed(
     assert supervisor.wait_until_it_leads(times=2) > first
 
 
-@pytest.mark.quick
 def test_another_supervisor_leads_while_the_leader_is_cut_off(
     proxy: LossyProxy, new_supervisor: NewSupervisor, redis_url: str
 ) -> None:

@@ -19,6 +19,7 @@ from coordq.fleet.supervisor.services.scheduler import AT_ONCE, CHECK_S, Schedul
 from coordq.work.schedules import calls
 from coordq.work.schedules.api import AsyncSchedulesAPI
 from tests.fixtures.processes import NewSupervisor, NewWorker
+from tests.forms import by_form
 from tests.stepping import stepped
 from tests.waiting import wait_until
 from tests.work.schedules.schedule_client import HOUR_MS, ScheduleClient
@@ -323,6 +324,7 @@ CHANGES: list[Any] = [
 ]
 
 
+@pytest.mark.has_long_form
 def test_no_changes_lose_repeat_or_invent_an_occurrence(
     client: Client, schedule_client: ScheduleClient, lead: Lead
 ) -> None:
@@ -334,7 +336,7 @@ def test_no_changes_lose_repeat_or_invent_an_occurrence(
             if run.state == "ready":
                 client.tasks.cancel(run.id)
 
-    @settings(max_examples=25, deadline=None)
+    @settings(max_examples=by_form(short=12, long=100), deadline=None)
     @given(st.lists(st.sampled_from(CHANGES), max_size=6))
     def check(changes: list[Any]) -> None:
         schedule_client.shard.run(calls.delete_schedule(0, "s"))

@@ -162,8 +162,37 @@ GUARANTEES: dict[str, tuple[str, Guarantee]] = {
     "parents": ("parents", starts_no_task_before_its_parents),
     "room": ("room", respects_the_bound_of_the_queue),
 }
+VARIANT_GUARANTEES = {"unique key", "cancel-oldest", "skip"}
+"""They ask nothing of an entrance beyond the two guarantees "of tenants"."""
+VARIANT_ENTRANCES = {
+    "async enqueue",
+    "empty depends_on",
+    "enqueue in a handler",
+    "flow in a handler",
+    "flow with an empty map",
+    "included flow",
+    "retry after a cancel",
+}
+"""They lead to the script of another entrance."""
+
+
+def is_quick(guarantee: str, entrance: str) -> bool:
+    """Variants are quick in a few pairs, and the others in all."""
+    if guarantee in VARIANT_GUARANTEES:
+        return entrance in {"enqueue", "large bulk", "flow"}
+    if entrance in VARIANT_ENTRANCES:
+        return guarantee in {"unique keys of tenants", "parents", "room"}
+    return True
+
+
 CASES = [
-    pytest.param(entrance, feature, guarantee, id=f"{name} at {entrance.name}")
+    pytest.param(
+        entrance,
+        feature,
+        guarantee,
+        id=f"{name} at {entrance.name}",
+        marks=() if is_quick(name, entrance.name) else pytest.mark.integration,
+    )
     for name, (feature, guarantee) in GUARANTEES.items()
     for entrance in ENTRANCES
     if feature not in entrance.lacks.split()

@@ -177,7 +177,7 @@ def test_the_last_call_has_its_whole_budget_and_no_crashes(
     assert (client.tasks.get(task_id).crashes, client.tasks.budgets(task_id)[0].spent) == (0, 0)
 
 
-@pytest.mark.parametrize("shards", [1, 4])
+@pytest.mark.parametrize("shards", [pytest.param(1, marks=pytest.mark.integration), 4])
 def test_a_child_that_another_parent_has_replaced_belongs_to_that_call(
     url: str, shards: int
 ) -> None:

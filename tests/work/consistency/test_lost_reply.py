@@ -20,11 +20,11 @@ from coordq.engine import scripts
 from coordq.engine.sync_engine import Engine, open_engine
 from coordq.work.tasks.calls import enqueue as ordering
 from tests.lost_reply import (
-    ENGINES,
     all_calls,
     assert_one_effect,
     assert_receipts_suffice,
     drop_next_reply,
+    on_each_engine,
     uncovered_scripts,
 )
 from tests.proxy import LossyProxy
@@ -39,8 +39,7 @@ def proxied(proxy: LossyProxy, namespace: str) -> Iterator[Engine]:
         yield engine
 
 
-@pytest.mark.parametrize("kind", ENGINES)
-@pytest.mark.parametrize("name", CASES)
+@on_each_engine(CASES)
 def test_a_lost_reply_has_one_effect(
     shard: ShardClient, proxy: LossyProxy, name: str, kind: str
 ) -> None:

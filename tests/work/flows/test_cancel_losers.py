@@ -88,7 +88,7 @@ def test_only_successes_count(flows: FlowClient) -> None:
     assert flows.shard.task(runners[3].id).cancel_requested
 
 
-@pytest.mark.parametrize("amount", [3, 250, 700])
+@pytest.mark.parametrize("amount", [3, 250, pytest.param(700, marks=pytest.mark.integration)])
 def test_added_tasks_are_cancelled_as_well(flows: FlowClient, amount: int) -> None:
     """However many there are."""
     root = node("root")

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from coordq.engine import scripts
 from coordq.work.flows.condition_eval import evaluate
 from coordq.work.flows.condition_parser import parse
-from tests.forms import by_form
+from tests.forms import FULL, by_form
 
 LONGEST = 8192
 """Bytes of JSON; to Redis only."""
@@ -132,6 +132,7 @@ def test_written_conditions_agree(
     assert ask_redis(condition.encode(), json.dumps(result)) is expected
 
 
+@pytest.mark.has_long_form
 @pytest.mark.parametrize("sign", ["==", "!=", "<", "<=", ">", ">=", "in", "and", "or"])
 def test_both_agree_on_each_pair_of_similar_values(ask_redis: Ask, sign: str) -> None:
     """Random values are seldom almost equal, such as a list and its beginning."""
@@ -140,7 +141,9 @@ def test_both_agree_on_each_pair_of_similar_values(ask_redis: Ask, sign: str) ->
     objects = [{}, {"a": 1}, {"a": True}, {"b": 1}, {"a": 1, "b": 1}, {"a": 1, "b": 2}]
     tree = [sign, ["get", "left"], ["get", "right"]]
 
-    for left, right in product([*scalars, *lists, *objects], repeat=2):
+    looks_inside = sign in {"==", "in"}
+    containers = [*lists, *objects] if looks_inside or FULL else [*lists[:2], *objects[:2]]
+    for left, right in product([*scalars, *containers], repeat=2):
         result = {"left": left, "right": right}
         assert ask_redis(json.dumps(tree), json.dumps(result)) is evaluate(tree, result), result
 

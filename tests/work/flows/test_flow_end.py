@@ -65,7 +65,7 @@ def run_randomly(
 
 
 @pytest.mark.has_long_form
-@pytest.mark.parametrize("seed", range(by_form(short=15, long=100)))
+@pytest.mark.parametrize("seed", range(by_form(short=6, long=100)))
 def test_each_end_of_a_random_flow_runs_its_callback_once(flows: FlowClient, seed: int) -> None:
     """Whatever fails, is skipped, spawned, requeued or retried; nothing succeeds twice."""
     rng = random.Random(seed)

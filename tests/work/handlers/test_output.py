@@ -108,6 +108,7 @@ def read(handle: coordq.TaskHandle[Any]) -> list[OutputItem]:
     return items
 
 
+@pytest.mark.integration
 def test_steps_that_emit_do_not_count_as_waits(client: Client) -> None:
     """A task may have more steps than waits."""
 

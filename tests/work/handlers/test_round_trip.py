@@ -27,6 +27,7 @@ from coordq.work.handlers.signature import Signature
 from coordq.work.tasks.payload import dump_args
 from coordq.work.tasks.text_values import TextConverter
 from coordq.work.tasks.type_codec import first_line, short_repr
+from tests.forms import by_form
 from tests.raising import raises_code
 
 Color = Enum("Color", {"RED": "red", "BLUE": 2})
@@ -160,7 +161,12 @@ FIELDS: list[dict[str, Any]] = [
 KINDS = st.sampled_from([*FIELDS, "dataclass", "TypedDict", "list", "tuple", "dict", "optional"])
 
 
-@settings(max_examples=300, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@pytest.mark.has_long_form
+@settings(
+    max_examples=by_form(short=150, long=1000),
+    deadline=None,
+    suppress_health_check=[HealthCheck.too_slow],
+)
 @given(LEAVES, st.lists(KINDS, max_size=3))
 def test_a_value_arrives_equal_or_is_refused(sample: Sample, kinds: list[Any]) -> None:
     """Types are generated as well as values; what JSON can carry must not be refused."""

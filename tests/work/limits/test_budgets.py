@@ -76,7 +76,9 @@ async def frugal(ctx: Context) -> str:
     return "stopped"
 
 
-@pytest.fixture(params=[1, 3], ids=["one shard", "three shards"])
+@pytest.fixture(
+    params=[pytest.param(1, marks=pytest.mark.integration), 3], ids=["one shard", "three shards"]
+)
 def client(redis_url: str, namespace: str, request: pytest.FixtureRequest) -> Iterator[Client]:
     """A client with a worker, and a budget for each tenant."""
     paid.clear()

@@ -102,7 +102,9 @@ def test_the_task_is_stored_as_if_its_client_had_known_the_options(
     assert shard.event_kinds(task_id).count("declared") == 1
 
 
-@pytest.mark.parametrize("given", [{}, {"tenant": "acme"}])
+@pytest.mark.parametrize(
+    "given", [pytest.param({}, marks=pytest.mark.integration), {"tenant": "acme"}]
+)
 def test_racing_sweeps_keep_the_order(
     client: Client, shard: ShardClient, given: dict[str, Any]
 ) -> None:

@@ -346,7 +346,7 @@ def test_a_task_whose_dependent_has_run_is_refused(app: App) -> None:
         app.rewind(task_id, "first")
 
 
-@pytest.mark.parametrize("app", [1, 4], indirect=True)
+@pytest.mark.parametrize("app", [pytest.param(1, marks=pytest.mark.integration), 4], indirect=True)
 @pytest.mark.parametrize("user", ["late dependent", "continued parent", "plan"])
 def test_a_use_that_leaves_no_link_is_noticed(app: App, user: str) -> None:
     """None of them is listed with the task afterwards, or has its outcome in a journal."""

@@ -164,7 +164,6 @@ def test_counters_of_agents_do_not_need_a_full_heartbeat() -> None:
     assert "by_agent" in COUNTERS
 
 
-@pytest.mark.quick
 def test_stats_outlive_workers(new_worker: NewWorker, client: Client, tmp_path: Path) -> None:
     """A worker that stops saves its last runs; a killed one has saved them at intervals."""
     (tmp_path / "crew.py").write_text(textwrap.dedent(CREW))

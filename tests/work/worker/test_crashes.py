@@ -158,7 +158,6 @@ def test_orphaned_child_ends(new_worker: NewWorker, client: Client, tmp_path: Pa
     wait_until(lambda: not _exists(child), what="the child's end")
 
 
-@pytest.mark.quick
 def test_tasks_of_a_killed_worker_run_after_their_lease(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:

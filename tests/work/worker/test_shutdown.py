@@ -85,7 +85,6 @@ def test_drain_timeout_releases_running_tasks(
     assert (handle.get().state, handle.get().attempt) == ("ready", 0)
 
 
-@pytest.mark.quick
 def test_blocked_thread_does_not_keep_the_worker_from_ending(
     new_worker: NewWorker, client: Client, gate: Path
 ) -> None:

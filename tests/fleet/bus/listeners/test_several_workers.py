@@ -105,7 +105,6 @@ def test_successor_leaves_a_draining_child_its_message(
     assert [body for body, _ in notes("began")] == ["1", "2"]
 
 
-@pytest.mark.quick
 def test_message_that_gets_its_child_killed_fails_alone(
     start: Start, client: Client, notes: ReadNotes
 ) -> None:

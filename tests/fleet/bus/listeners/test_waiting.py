@@ -174,7 +174,9 @@ def client(redis_url: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize("name", ["fills", "spawns", "isolated", "asks"])
+@pytest.mark.parametrize(
+    "name", ["fills", "spawns", pytest.param("isolated", marks=pytest.mark.integration), "asks"]
+)
 def test_a_waiting_task_frees_its_slot(client: Client, name: str) -> None:
     """The slot goes to the awaited task, not to the next producer in the preferred queue."""
     for task in [client.tasks.enqueue(name) for _ in range(2)]:

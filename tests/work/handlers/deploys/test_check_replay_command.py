@@ -160,7 +160,7 @@ def test_problems_are_grouped_and_decide_the_exit_code(
     assert "It would ask for the approval 'ok' again, with another proposal." in result.stdout
 
 
-@pytest.mark.parametrize("role", ["admin", "reader"])
+@pytest.mark.parametrize("role", ["admin", pytest.param("reader", marks=pytest.mark.integration)])
 def test_nothing_is_written_by_any_way(
     client: Client, redis_server: Server, tmp_path: Path, role: str
 ) -> None:

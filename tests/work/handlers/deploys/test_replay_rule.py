@@ -68,7 +68,7 @@ def until_approval(client: Client, handler: Callable[..., Any]) -> Any:
         ("spawn:a approval:ok", "spawn:b approval:ok", "the child 'child' with another task"),
     ],
 )
-@pytest.mark.parametrize("is_sync", [False, True])
+@pytest.mark.parametrize("is_sync", [False, pytest.param(True, marks=pytest.mark.integration)])
 def test_a_changed_path_is_held_until_its_code_is_back(
     client: Client, old: str, new: str, problem: str, *, is_sync: bool
 ) -> None:
@@ -503,7 +503,7 @@ def test_the_calls_before_a_checkpoint_are_free_once_it_is_read(client: Client) 
 # ctx.patched
 
 
-@pytest.mark.parametrize("is_sync", [False, True])
+@pytest.mark.parametrize("is_sync", [False, pytest.param(True, marks=pytest.mark.integration)])
 def test_patched_keeps_the_old_path_for_tasks_that_have_passed_it(
     client: Client, *, is_sync: bool
 ) -> None:

@@ -61,7 +61,7 @@ def test_each_new_worker_tries_a_held_task_once(
     assert run(client, handle, old).result == "paid"
 
 
-@pytest.mark.parametrize("shards", [1, 2])
+@pytest.mark.parametrize("shards", [pytest.param(1, marks=pytest.mark.integration), 2])
 def test_a_burst_tries_all_pages_of_held_tasks(
     redis_url: str, namespace: str, monkeypatch: pytest.MonkeyPatch, shards: int
 ) -> None:

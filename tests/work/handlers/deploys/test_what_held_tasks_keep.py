@@ -20,7 +20,7 @@ from tests.work.manual_worker import claim_task, finish_task
 from tests.work.shard_client import ShardClient
 
 
-@pytest.fixture(params=[1, 3])
+@pytest.fixture(params=[1, pytest.param(3, marks=pytest.mark.integration)])
 def client(request: pytest.FixtureRequest, redis_url: str, namespace: str) -> Iterator[Client]:
     """A client with one shard or several."""
     with coordq.connect(f"{redis_url}?shards={request.param}", namespace=namespace) as made:

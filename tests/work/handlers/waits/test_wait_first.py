@@ -74,8 +74,17 @@ def finish(client: Client, task_id: str) -> Any:
     return client.tasks.result(task_id, timeout=30)
 
 
-@pytest.mark.parametrize("name", ["race", "race_sync"])
-@pytest.mark.parametrize("first", ["signal", "approval", "near", "far"])
+@pytest.mark.parametrize(
+    ("first", "name"),
+    [
+        *((first, "race") for first in ("signal", "approval", "near", "far")),
+        ("approval", "race_sync"),
+        *(
+            pytest.param(first, "race_sync", marks=pytest.mark.integration)
+            for first in ("signal", "near", "far")
+        ),
+    ],
+)
 def test_the_first_wins_and_the_others_are_withdrawn(client: Client, name: str, first: str) -> None:
     """The winner stays the same although all the others come before the replay."""
     children = {"near": start(client, "child"), "far": start(client, "child", 1)}

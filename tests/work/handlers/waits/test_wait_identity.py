@@ -14,6 +14,7 @@ import coordq
 from coordq import Agent, Backoff, Client, Context
 from coordq.errors import Conflict, InvalidInput, TaskFailed, WaitExpired
 from coordq.testing import InProcessWorker
+from tests.forms import by_form
 from tests.waiting import wait_until
 
 agent = Agent("asker")
@@ -82,11 +83,12 @@ def answer(client: Client, task_id: str, value: Any, signal: str = "", key: str 
         client.tasks.approve(task_id, value=value, key=key)
 
 
+@pytest.mark.has_long_form
 def test_each_of_random_waits_gets_its_own_answer(client: Client) -> None:
     """Names and keys repeat across kinds."""
     questions = [(name, key) for name in ("", "a", "b") for key in ("", "a", "approval.1", "a#1")]
     questions.remove(("", ""))
-    for rng in map(random.Random, range(15)):
+    for rng in map(random.Random, range(by_form(short=7, long=15))):
         deployed[:] = rng.choices(rng.sample(questions, 3), k=5)
         handle = ask.enqueue(client)
         for number, question in enumerate(deployed):

@@ -49,7 +49,7 @@ def end_all(client: Client, amount: int, kind: str = "failed", message: str = "b
             shard.finish(*(TaskOutcome(kind, one.id, one.fence, body) for one in held))
 
 
-@pytest.fixture(params=[1, 4])
+@pytest.fixture(params=[pytest.param(1, marks=pytest.mark.integration), 4])
 def any_client(request: pytest.FixtureRequest, url: str) -> Iterator[Client]:
     """A client with one shard, and one with four."""
     with coordq.connect(f"{url}&shards={request.param}") as client:

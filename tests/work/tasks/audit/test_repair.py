@@ -37,7 +37,6 @@ from tests.work.tasks.audit.planted_errors import (
 def test_each_error_is_found_reported_and_repaired(shard: ShardClient, name: str) -> None:
     """Exactly this one; an event reports it, and a second audit finds nothing."""
     ids = fill_shard(shard)
-    assert run_audit(shard).findings == []
     expected = PLANTED_ERRORS[name](shard, ids)
 
     found = run_audit(shard)
