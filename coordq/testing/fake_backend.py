@@ -20,7 +20,7 @@ from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.ids import child_id
 from coordq.base.json_fields import read_json
 from coordq.errors import Refused
-from coordq.work.handlers.context_protocols import SpawnRequest
+from coordq.work.handlers.context_protocols import SpawnRequest, SpawnWrite
 from coordq.work.handlers.replay.final_errors import mark_final
 from coordq.work.handlers.replay.identity import running_task
 from coordq.work.handlers.spawn import spawn_digest
@@ -28,6 +28,7 @@ from coordq.work.tasks.control_exceptions import RateLimited, Snooze
 from coordq.work.tasks.journal.history import JournalHistory
 from coordq.work.tasks.journal.model import STEP, SUCCEEDED, Entry, WriteLabel
 from coordq.work.tasks.journal.saved_state import SavedState, read_saved_state
+from coordq.work.tasks.output.model import Chunk
 from coordq.work.tasks.progress import Progress
 from coordq.work.tasks.result_refs import ParentOutcome
 
@@ -39,6 +40,8 @@ POSTPONEMENTS_MAX: Final = 100
 
 class FakeBackend:
     """The reporter and the backend of a FakeContext."""
+
+    buffers_chunks = False
 
     def __init__(self, results: Mapping[str, Any], state: Any) -> None:
         self._journal: list[Entry] = []
@@ -107,9 +110,17 @@ class FakeBackend:
     async def check_budget(self, claim: Any, what: str, /) -> None:
         """Does nothing: it has no budget."""
 
-    async def emit(
-        self, claim: Any, label: WriteLabel, step: str, index: int, chunk: bytes, /
-    ) -> None:
+    async def wait_for_chunk_batch(self) -> None:
+        pass
+
+    async def check_room_for_chunk(self, claim: Any, /) -> None:
+        pass
+
+    async def emit(self, claim: Any, label: WriteLabel, page: Sequence[Chunk], /) -> None:
+        for chunk in page:
+            self._store_chunk(*chunk)
+
+    def _store_chunk(self, step: str, index: int, chunk: bytes) -> None:
         earlier = self._chunks.get((step, index))
         if earlier == chunk and not step:
             return  # a replay
@@ -160,6 +171,12 @@ class FakeBackend:
         body = to_json({"id": task_id, "key": child.key, "digest": spawn_digest(child)})
         await self.append(claim, label, [replace(entry, body=body)])
         return task_id
+
+    async def prepare_spawn(self, claim: Any, child: SpawnRequest, /) -> SpawnRequest:
+        return child
+
+    async def spawn_many(self, claim: Any, writes: Sequence[SpawnWrite], /) -> list[str]:
+        return [await self.spawn(claim, *write) for write in writes]
 
     async def add_tasks(self, claim: Any, nodes: Sequence[Any], edges: Sequence[Any], /) -> None:
         raise Refused(

@@ -1,19 +1,24 @@
 --[[
-tasks/emit: sets one chunk of a running task's output, and drops the chunks that it replaces.
+tasks/emit: adds chunks to the output of running tasks, and drops the chunks that they replace.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  member    "id|fence": the claim; output of any other is refused
-ARGV[2]  write     the label of this write, see journal/lib/writes
-ARGV[3]  step      the id of the step as a JSON string, which is empty outside steps
-ARGV[4]  index     the number of the chunk within its step, from 0; earlier chunks from this number
+ARGV[1]  most      bytes: the oldest items of an output are deleted while it is larger
+ARGV[2]  force     1 to store the chunks even if Redis is full, else 0
+ARGV[3...] writes  at most about 70, with about 500 chunks and 256 KiB in all. Each has:
+         member    "id|fence": the claim; output of any other is refused
+         label     of this write, see journal/lib/writes
+         amount    how many chunks follow, each with the next four values
+         step      the id of the step as a JSON string, which is empty outside steps
+         index     the number of the chunk within its step, from 0; earlier chunks from this number
                    on are dropped
-ARGV[5]  chunk     JSON, or "" to drop only
-ARGV[6]  digest    of the chunk
-ARGV[7]  most      bytes: the oldest items are deleted while the output is larger
+         body      JSON, or "" to drop only
+         digest    of the body; "" inside steps
 
-Returns  1 stored, now or by an earlier call; 0 the claim is no longer held; -1 an earlier write of
-         the run is missing
+Returns  {status, ...}  for each write: 1 stored, now or by an earlier call; 0 the claim is no longer
+         held; -1 an earlier write of the run is missing
+
+Without `force`, a full Redis refuses the whole call, even one that has no writes.
 
 Outside steps, a chunk that equals the one with its index is a replay and changes nothing.
 
@@ -36,46 +41,60 @@ end with ":<round>", and the indexes outside steps go on. See journal/lib/contin
 local ITEM_BYTES = 64
 local RUN_DIGITS = 6
 local COMPARED_MAX = 20000
-local task_id = string.sub(ARG.member, 1, LENGTH.ID)
-local key = KEYS[1] .. 'output:' .. task_id
-local index = tonumber(ARG.index)
-local has_chunk = ARG.chunk ~= ''
-local is_outside_steps = ARG.step == '""'
-local is_compared = is_outside_steps and has_chunk and index < COMPARED_MAX
-local journal_key = KEYS[1] .. 'journal:' .. task_id
-local round, chunks_before, chunks_in_round =
-  unpack(redis.pcall('HMGET', journal_key, 'continued', 'chunks_before', 'n:' .. ARG.step))
+local OUTSIDE_STEPS = '""'
+local WRITE_FIELDS, CHUNK_FIELDS = 3, 4
+local bytes_max = tonumber(ARG.most)
+local deletions_left = 2000
 
--- Returns the step and the index of this chunk as readers see them, with a comma between them.
-local function position_for_readers()
-  if not round then return ARG.step .. ',' .. ARG.index end
-  if is_outside_steps then return string.format('"",%d', index + (tonumber(chunks_before) or 0)) end
-  return string.sub(ARG.step, 1, -2) .. ':' .. round .. '",' .. ARG.index
-end
-
--- Returns what the hash says about this step and this index.
-local function read_output()
-  local last, deleted, bytes, chunks, digest = unpack(
-    redis.call('HMGET', key, 'last', 'deleted', 'bytes', 'n:' .. ARG.step, 'd:' .. ARG.index)
-  )
-  if round then chunks = chunks_in_round end
+-- Returns the output of a claim's task. `changes` collects the fields that save_output writes.
+local function load_output(member, first_step)
+  local task_id = string.sub(member, 1, LENGTH.ID)
+  local key = KEYS[1] .. 'output:' .. task_id
+  local journal_key = KEYS[1] .. 'journal:' .. task_id
+  local round, chunks_before =
+    unpack(redis.pcall('HMGET', journal_key, 'continued', 'chunks_before'))
+  local last, deleted, bytes, count =
+    unpack(redis.call('HMGET', key, 'last', 'deleted', 'bytes', 'n:' .. first_step))
   return {
+    task_id = task_id,
+    key = key,
+    run = string.sub(member, -RUN_DIGITS),
+    round = round,
+    chunks_before = tonumber(chunks_before) or 0,
+    last_stored = tonumber(last) or 0,
     last = tonumber(last) or 0,
     deleted = tonumber(deleted) or 0,
     bytes = tonumber(bytes) or 0,
-    chunks_of_step = tonumber(chunks) or 0,
-    digest = digest,
+    counts_key = round and journal_key or key,
+    counts = round and {} or { [first_step] = tonumber(count) or 0 },
+    changes = {},
   }
 end
 
--- Tells later runs that this step has emitted. Returns false if the record cannot be read.
-local function note_emitter()
+local function count_chunks(output, step)
+  output.counts[step] = output.counts[step]
+    or tonumber(redis.call('HGET', output.counts_key, 'n:' .. step) or '')
+    or 0
+  return output.counts[step]
+end
+
+-- Returns the step and the index of a chunk as readers see them, with a comma between them.
+local function position_for_readers(output, step, index)
+  if not output.round then return step .. ',' .. index end
+  if step == OUTSIDE_STEPS then
+    return string.format('"",%d', tonumber(index) + output.chunks_before)
+  end
+  return string.sub(step, 1, -2) .. ':' .. output.round .. '",' .. index
+end
+
+-- Tells later runs that a step has emitted. Returns false if the record cannot be read.
+local function note_emitter(task_id, step)
   --- @include tasks/lib/record
   --- @include tasks/lib/checkpoints
   local task = load_record(task_id)
   if not task then return false end
   local old_flags = task.flags
-  save_checkpoint(task, 'o:' .. ARG.step, 1)
+  save_checkpoint(task, 'o:' .. step, 1)
   add_flag(task, FLAG.HAS_OUTPUT)
   if task.flags ~= old_flags then
     redis.call('SET', KEYS[1] .. 't:' .. task_id, format_record(task))
@@ -83,72 +102,99 @@ local function note_emitter()
   return true
 end
 
--- Deletes the oldest items while the output is too large. The last two may be of this call, and
--- stay.
+local function append(output, item)
+  output.last = output.last + 1
+  output.bytes = output.bytes + #item + ITEM_BYTES
+  output.changes[string.format('%d', output.last)] = item
+end
+
+-- Adds a chunk, unless it is a replay. If it replaces earlier ones, an item that drops them comes
+-- first.
+local function add_chunk(output, step, index, body, digest)
+  local number = tonumber(index)
+  local has_body = body ~= ''
+  local replaces = number < count_chunks(output, step)
+  if not replaces and not has_body then return end
+  if step == OUTSIDE_STEPS and has_body and number < COMPARED_MAX then
+    local field = 'd:' .. index
+    if replaces and digest == redis.call('HGET', output.key, field) then return end
+    output.changes[field] = digest
+  end
+  local position = position_for_readers(output, step, index)
+  if replaces then append(output, '[' .. position .. ']') end
+  if has_body then append(output, '[' .. position .. ',' .. body .. ',"' .. output.run .. '"]') end
+  output.counts[step] = has_body and number + 1 or number
+end
+
+-- Deletes the oldest items while the output is too large. Those of this call stay.
 local function trim(output)
-  local DELETED_MAX = 2000
-  local bytes_max = tonumber(ARG.most)
   local oldest = {}
-  while output.bytes > bytes_max and output.deleted < output.last - 2 and #oldest < DELETED_MAX do
+  while output.bytes > bytes_max and output.deleted < output.last_stored and deletions_left > 0 do
+    deletions_left = deletions_left - 1
     output.deleted = output.deleted + 1
     local field = string.format('%d', output.deleted)
     oldest[#oldest + 1] = field
-    output.bytes = output.bytes - redis.call('HSTRLEN', key, field) - ITEM_BYTES
+    output.bytes = output.bytes - redis.call('HSTRLEN', output.key, field) - ITEM_BYTES
   end
-  if #oldest > 0 then redis.call('HDEL', key, unpack(oldest)) end
+  if #oldest > 0 then redis.call('HDEL', output.key, unpack(oldest)) end
 end
 
--- Stores the chunk. If it `replaces` earlier ones, an item that drops them comes first.
-local function write_output(output, replaces)
-  local chunks_of_step = has_chunk and index + 1 or index
-  local fields = { 'n:' .. ARG.step, chunks_of_step }
-  if round then
-    redis.call('HSET', journal_key, unpack(fields))
-    fields = {}
-  end
-  local function append(item)
-    output.last = output.last + 1
-    output.bytes = output.bytes + #item + ITEM_BYTES
-    fields[#fields + 1] = output.last
-    fields[#fields + 1] = item
-  end
-  if replaces then append('[' .. position_for_readers() .. ']') end
-  if has_chunk then
-    local run = string.sub(ARG.member, -RUN_DIGITS)
-    append('[' .. position_for_readers() .. ',' .. ARG.chunk .. ',"' .. run .. '"]')
-  end
-  if is_compared then
-    fields[#fields + 1] = 'd:' .. ARG.index
-    fields[#fields + 1] = ARG.digest
-  end
+local function save_output(output)
   trim(output)
-  redis.call(
-    'HSET',
-    key,
-    'last',
-    output.last,
-    'deleted',
-    output.deleted,
-    'bytes',
-    output.bytes,
-    unpack(fields)
-  )
+  local changes = output.changes
+  changes.last = string.format('%d', output.last)
+  changes.deleted = string.format('%d', output.deleted)
+  changes.bytes = string.format('%d', output.bytes)
+  for step, count in pairs(output.counts) do
+    if output.round then
+      redis.call('HSET', output.counts_key, 'n:' .. step, count)
+    else
+      changes['n:' .. step] = string.format('%d', count)
+    end
+  end
+  local fields = {}
+  for field, value in pairs(changes) do
+    fields[#fields + 1] = field
+    fields[#fields + 1] = value
+  end
+  redis.call('HSET', output.key, unpack(fields))
 end
 
-local write = read_write(ARG.member, ARG.write)
-book_write(write)
-if not redis.call('ZSCORE', KEYS[1] .. 'lease', ARG.member) then return 0 end
-if write.follows_hole then return -1 end
-if write.is_repeat then return 1 end
-local output = read_output()
-local is_first_chunk = index == 0 and has_chunk
-if is_first_chunk and not note_emitter() then return 0 end
-local replaces = index < output.chunks_of_step
-local is_replay = replaces and is_compared and ARG.digest == output.digest
-local has_nothing_to_drop = not replaces and not has_chunk
-if not is_replay and not has_nothing_to_drop then
-  write_output(output, replaces)
-  wake_readers(task_id)
+-- Stores the chunks that ARGV has from `first` to `last`, and returns the status of their write.
+local function store_write(member, label, first, last)
+  local write = read_write(member, label)
+  book_write(write)
+  if not redis.call('ZSCORE', KEYS[1] .. 'lease', member) then return 0 end
+  if write.follows_hole then return -1 end
+  if write.is_repeat then return 1 end
+  local output = load_output(member, ARGV[first])
+  for at = first, last, CHUNK_FIELDS do
+    local step, index, body, digest = unpack(ARGV, at, at + CHUNK_FIELDS - 1)
+    local is_first_chunk = index == '0' and body ~= ''
+    if is_first_chunk and not note_emitter(output.task_id, step) then return 0 end
+    add_chunk(output, step, index, body, digest)
+  end
+  if output.last > output.last_stored then
+    save_output(output)
+    wake_readers(output.task_id)
+  end
+  count_write(write)
+  return 1
 end
-count_write(write)
-return 1
+
+-- A full Redis judges a script by its first write. Neither of these has an effect.
+if ARG.force == '1' then
+  redis.call('PERSIST', KEYS[1] .. 'lease')
+else
+  redis.call('SET', KEYS[1] .. 'output:', '', 'XX')
+end
+
+local statuses = {}
+local at = ARG_INDEX.writes
+while at <= #ARGV do
+  local member, label, amount = unpack(ARGV, at, at + WRITE_FIELDS - 1)
+  local first = at + WRITE_FIELDS
+  at = first + CHUNK_FIELDS * tonumber(amount)
+  statuses[#statuses + 1] = store_write(member, label, first, at - 1)
+end
+return statuses

@@ -22,7 +22,6 @@ from coordq.interfaces.cli.doctor.durability_checks import check_data_losses
 from coordq.testing import InProcessWorker
 from coordq.work.flows.calls import stage_pages
 from coordq.work.tasks.journal.model import WriteLabel
-from coordq.work.tasks.output.calls import emit
 from tests.fixtures.processes import NewSupervisor, NewWorker
 from tests.raising import raises_code
 from tests.redis_users import add_user
@@ -30,6 +29,7 @@ from tests.replicas import Pair, cut
 from tests.servers import Server
 from tests.waiting import wait_until
 from tests.work.shard_client import ShardClient
+from tests.work.tasks.output_helpers import emit_call
 
 ROOT = keys.root("main", 0)
 
@@ -243,7 +243,7 @@ def test_a_reader_drops_chunks_that_were_lost(
     def run(chunks: list[int]) -> None:
         claim = ShardClient(client.engine).claim_only()
         for index, chunk in enumerate(chunks):
-            client.engine.run(emit(claim.key, WriteLabel(index + 1), "", index, b"%d" % chunk))
+            client.engine.run(emit_call(claim.key, WriteLabel(index + 1), "", index, b"%d" % chunk))
 
     ShardClient(client.engine).enqueue()
     (task,) = [task for task in client.tasks.list() if task.name != "first"]

@@ -500,8 +500,11 @@ class Context(Generic[ClientT]):
     def emit(self, chunk: Any) -> Any:
         """Adds a chunk (JSON or a model, up to 64 KiB) to the output that `handle.stream()` reads.
 
-        Returns when Redis has it. If a step fails or runs again, readers are told to drop its
-        chunks. Outside steps, a chunk that an earlier run has emitted is not sent again.
+        The chunk is sent in the background, and is stored before its step or run ends. The call
+        waits for Redis only if 100 chunks or 64 KiB are still on their way.
+
+        If a step fails or runs again, readers are told to drop its chunks. Outside steps, a chunk
+        that an earlier run has emitted is not sent again.
 
         Raises:
             InvalidInput: A value is not valid.

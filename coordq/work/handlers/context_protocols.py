@@ -8,12 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
 from coordq.work.tasks.result_refs import ParentOutcome
 
 if TYPE_CHECKING:
+    from coordq.work.tasks.calls.enqueue import TaskRequest
     from coordq.work.tasks.journal.model import Entry, WriteLabel
+    from coordq.work.tasks.output.model import Chunk
 
 T = TypeVar("T")
 
@@ -46,6 +48,9 @@ class ContextBackendProtocol(Protocol):
     stop the run instead of returning.
     """
 
+    buffers_chunks: bool
+    """Whether `ctx.emit` may return before its chunk is stored."""
+
     async def append(self, claim: Any, label: WriteLabel, entries: Sequence[Entry], /) -> None:
         """Adds entries to the task's journal."""
 
@@ -66,10 +71,14 @@ class ContextBackendProtocol(Protocol):
     async def check_budget(self, claim: Any, what: str, /) -> None:
         """Raises BudgetExceeded if a budget of the task is used up."""
 
-    async def emit(
-        self, claim: Any, label: WriteLabel, step: str, index: int, chunk: bytes, /
-    ) -> None:
-        """Stores a chunk of output."""
+    async def emit(self, claim: Any, label: WriteLabel, page: Sequence[Chunk], /) -> None:
+        """Stores chunks of output."""
+
+    async def wait_for_chunk_batch(self) -> None:
+        """Returns when the runs of this process should send their buffered chunks."""
+
+    async def check_room_for_chunk(self, claim: Any, /) -> None:
+        """Raises RedisFull if Redis is known to be full."""
 
     def stop(self, claim: Any, reason: str, /) -> None:
         """Stops the run, as a cancel does."""
@@ -84,6 +93,12 @@ class ContextBackendProtocol(Protocol):
         self, claim: Any, label: WriteLabel, child: SpawnRequest, entry: Entry, /
     ) -> str:
         """Makes a task, adds `entry` with a body to the journal, and returns the task's id."""
+
+    async def prepare_spawn(self, claim: Any, child: SpawnRequest, /) -> SpawnRequest:
+        """Returns the child with its task `prepared`, unless it needs the scripts of flows."""
+
+    async def spawn_many(self, claim: Any, writes: Sequence[SpawnWrite], /) -> list[str]:
+        """Spawns children in one call, up to the first that is refused. Returns their ids."""
 
     async def find_missing(self, ids: Sequence[str], /) -> list[str]:
         """Returns those of the ids for which there is no task."""
@@ -124,3 +139,13 @@ class SpawnRequest:
     options: Mapping[str, Any]
     detached: bool = False
     """Whether it is independent of its parent, and of the parent's flow."""
+    prepared: TaskRequest | None = None
+    """Its task, if that has been built already."""
+
+
+class SpawnWrite(NamedTuple):
+    """One of the spawns that share a call."""
+
+    label: WriteLabel
+    child: SpawnRequest
+    entry: Entry

@@ -86,6 +86,12 @@ def close(ctx: Context) -> None:
         ctx._run.cancellation.forbid()
 
 
+async def close_writer(ctx: Context, *, may_write: bool) -> None:
+    """Sends the chunks that a run has left in its buffer, or without `may_write` discards them."""
+    if ctx._run is not None:
+        await ctx._run.writer.close(may_write=may_write)
+
+
 def stop_reason(ctx: Context) -> Suspended | None:
     """Returns the wait that has ended the run, even if the handler caught it and went on."""
     return None if ctx._run is None else ctx._run.ended_by

@@ -6,23 +6,25 @@ import dataclasses
 import hashlib
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from pydantic_core import to_json
 
 from coordq.base.ids import shard_of
 from coordq.base.json_fields import parse_object
-from coordq.engine.call import Call
+from coordq.engine.call import PAGE_BYTES, Argument, Call
 from coordq.engine.codes import SPAWN_MODE
 from coordq.errors import InvalidInput, StaleClaim, TaskCancelled
 from coordq.work.tasks.builtin_names import VERDICT, VERDICT_HEADER
+from coordq.work.tasks.calls.enqueue import enqueue
 from coordq.work.tasks.journal.model import NOT_COUNTED, Entry, WriteLabel, WritesLost
 
 if TYPE_CHECKING:
-    from coordq.work.handlers.context_protocols import SpawnRequest
+    from coordq.work.handlers.context_protocols import SpawnRequest, SpawnWrite
 
 
 T = TypeVar("T")
+SPAWNS_PER_CALL: Final = 20
 
 
 def as_spawn(
@@ -68,6 +70,35 @@ def as_spawn(
     if call.script == "flows/add_tasks":
         return dataclasses.replace(call, args=(call.args[0], request, *call.args[2:]), read=read)
     return dataclasses.replace(call, script="tasks/spawn", args=(request, *call.args), read=read)
+
+
+def may_share_call(child: SpawnRequest, parent_id: str) -> bool:
+    """Returns whether `spawn_many` can create a child."""
+    request = child.prepared
+    return (
+        request is not None
+        and shard_of(request.id) == shard_of(parent_id)
+        and request.template.on_full != "shed"
+        and len(request.args) <= PAGE_BYTES // SPAWNS_PER_CALL
+    )
+
+
+def spawn_many(claim_key: str, writes: Sequence[SpawnWrite]) -> Call[list[str]]:
+    """Spawns children in order, up to the first that is refused. The reply has their ids."""
+    args: list[Argument] = []
+    for label, child, entry in writes:
+        request = child.prepared
+        assert request is not None
+        strict = request.template.reject_duplicate
+        single = as_spawn(
+            enqueue(request), claim_key, child, request.id, strict=strict, label=label, entry=entry
+        )
+        args += single.args
+
+    def read(reply: Any) -> list[str]:
+        return [task_id.decode() for task_id in reply]
+
+    return Call("tasks/spawn_many", shard_of(claim_key), tuple(args), read)
 
 
 def announce_spawn(

@@ -20,7 +20,7 @@ existing task, as in a call that is repeated, they are collected again without t
 local new_records, large_args -- keys and values for MSET
 local reply
 local handled -- id -> the digest of its content, or true
-local written = false -- whether an error leaves something to undo
+local written -- whether an error leaves something to undo
 
 -- Returns the milliseconds until "@<moment>", or those that the text gives.
 local function delay_of(text)
@@ -335,6 +335,7 @@ local function create_tasks(mode, groups, room_maker)
     if group.unique ~= '' then note_call_in_spec(group) end
     prepare_candidate(group)
   end
+  written = false
   local success, answer = pcall(write_groups, groups, mode, room_maker)
   if success then return answer end
   undo(groups)

@@ -1,7 +1,7 @@
 --[[
 tasks/lib/spawn: makes the child of a running task once, however often its handler asks for it.
 
-Shared by tasks/spawn and flows/add_tasks. A request has these lines:
+Shared by tasks/spawn, tasks/spawn_many and flows/add_tasks. A request has these lines:
 
   <id>|<fence> <child> <mode> <digest>
       the parent's claim, the child's id, a SPAWN_MODE, and a digest of the child's name and
@@ -198,8 +198,8 @@ local function find_or_create_child(request, parent, create)
   return { 'ok', ENQUEUED.CREATED }, known_id
 end
 
--- Returns the reply of tasks/spawn. The function `create` makes the child, and returns {"ok"},
--- {"ok", <ENQUEUED>} or a refusal.
+-- Returns what find_or_create_child does. The function `create` makes the child, and returns
+-- {"ok"}, {"ok", <ENQUEUED>} or a refusal.
 local function spawn_child(request_text, create)
   local request = read_spawn_request(request_text)
   local parent = find_parent(request.member)
@@ -213,5 +213,5 @@ local function spawn_child(request_text, create)
     local body = cjson.encode({ id = child_id, key = request.key, digest = request.digest })
     append_entries(parent.id, { request.header .. '\n' .. body }, 1)
   end
-  return reply
+  return reply, child_id
 end

@@ -23,6 +23,8 @@ from coordq.engine.data_loss import LossDetector
 from coordq.errors import FlowFailed, QueueFull
 from coordq.testing import InProcessWorker
 from coordq.work.claims.calls import list_external_claims
+from coordq.work.handlers.replay.writer import BUFFER_CHUNKS
+from coordq.work.handlers.spawn import SPAWNS_PER_CALL
 from coordq.work.tasks.audit import calls as audit
 from coordq.work.tasks.audit.api import Audit
 from coordq.work.tasks.blobs.api import SWEEP_PAGE
@@ -62,6 +64,14 @@ async def steps(ctx: coordq.Context[Any], amount: int, value: str, child: str) -
     await ctx.wait_approval("go", proposal=value[:250_000])
     await ctx.wait_signal(ctx.queue)
     await ctx.checkpoint(value)
+
+
+@durable.task
+async def fan_out(ctx: coordq.Context[Any], value: str) -> None:
+    """Emits and spawns as much as shared calls take."""
+    await asyncio.gather(*[ctx.emit(value) for _ in range(BUFFER_CHUNKS)])
+    spawn = partial(ctx.spawn, "echo", {"value": value}, queue=ctx.queue)
+    await asyncio.gather(*[spawn() for _ in range(SPAWNS_PER_CALL + 1)])
 
 
 @durable.task
@@ -179,6 +189,14 @@ async def durable_task(run: ScenarioRun) -> None:
     task = await run.client.tasks.enqueue("steps", args | {"child": "other"}, queue=run.name)
     await run.work(durable)
     await task.cancel()
+
+
+@with_values
+async def shared_calls(run: ScenarioRun) -> None:
+    """Tasks whose chunks and spawns share their calls."""
+    items = [("fan_out", {"value": run.value(12_000)})] * 8
+    await run.client.tasks.enqueue_many(items, queue=run.name)
+    await run.work(durable)
 
 
 @with_values

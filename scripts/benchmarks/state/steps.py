@@ -22,8 +22,8 @@ from coordq import Agent, Context, connect
 from coordq.base import clock
 
 STEPS: Final = 1_000
-CHUNKS: Final = 2_000
-CHUNK_PAUSE_S: Final = 0.002
+CHUNKS: Final = 200
+CHUNK_PAUSE_S: Final = 0.03
 agent = Agent("steps")
 
 
@@ -66,7 +66,7 @@ def sync_steps(ctx: Context, amount: int) -> list[float]:
 
 @agent.task
 async def talk(ctx: Context, amount: int) -> None:
-    """Emits the time, at the pace of a fast model."""
+    """Emits the time, slowly enough that no chunk waits for a batch."""
     for _ in range(amount):
         await asyncio.sleep(CHUNK_PAUSE_S)
         await ctx.emit(clock.monotonic())

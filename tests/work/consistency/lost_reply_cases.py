@@ -27,7 +27,7 @@ from coordq.work.tasks.queues import calls as queue_calls
 from coordq.work.tasks.resume.calls import resume_task
 from coordq.work.tasks.rewind.calls import rewind_task
 from tests.work.shard_client import ERROR, ShardClient, claim_request, task_request, task_requests
-from tests.work.tasks.retention.spawn_helpers import spawn_call
+from tests.work.tasks.retention.spawn_helpers import spawn_call, spawn_many_call
 
 Check = Callable[[Any], None]
 Case = Callable[[ShardClient], tuple[Call[Any], Check]]
@@ -415,6 +415,18 @@ def spawn(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert shard.execute("LLEN", shard.key(f"needs:{parent.id}")) == 1
 
     return spawn_call(parent), check
+
+
+@case
+def spawn_many(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """Each child is there once, and has one entry in the journal."""
+    parent = shard.claim_by_id(shard.enqueue())
+
+    def check(ids: Any) -> None:
+        assert [shard.event_kinds(child) for child in ids] == [["ready"]] * 3
+        assert shard.execute("HGET", shard.key(f"journal:{parent.id}"), "length") == b"3"
+
+    return spawn_many_call(parent, "abc"), check
 
 
 @case

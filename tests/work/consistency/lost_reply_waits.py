@@ -29,6 +29,7 @@ from tests.work.handlers.waits.wait_helpers import (
     wait_result,
 )
 from tests.work.shard_client import ShardClient
+from tests.work.tasks.output_helpers import emit_call
 
 
 @case
@@ -96,10 +97,10 @@ def emit(shard: ShardClient) -> tuple[Call[Any], Check]:
 
     def check(stored: Any) -> None:
         reading = output.read_output("box", [output.OutputPosition(held.id, 0, "", -1)])
-        assert stored
+        assert stored == 1
         assert shard.run(reading) == [("r", -1, [f'["s#1",0,7,"{held.key[-6:]}"]'.encode()])]
 
-    return output.emit(held.key, WriteLabel(1), "s#1", 0, b"7"), check
+    return emit_call(held.key, WriteLabel(1), "s#1", 0, b"7"), check
 
 
 @case
@@ -110,7 +111,7 @@ def read_output(shard: ShardClient) -> tuple[Call[Any], Check]:
 
     def check(pages: Any) -> None:
         assert pages == [None]
-        shard.run(output.emit(held.key, WriteLabel(1), "", 0, b"7"))
+        shard.run(emit_call(held.key, WriteLabel(1), "", 0, b"7"))
         assert shard.execute("LLEN", f"{shard.root}mailbox:box") == 1
 
     return output.read_output("box", [output.OutputPosition(held.id, 0, "r", -1)]), check

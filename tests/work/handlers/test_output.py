@@ -24,11 +24,12 @@ from coordq.engine import keys
 from coordq.errors import ClientClosed, PayloadTooLarge, TaskNotFound, WaitTimeout
 from coordq.testing import FakeContext, InProcessWorker
 from coordq.work.tasks.journal.model import WriteLabel
-from coordq.work.tasks.output import calls, watcher
+from coordq.work.tasks.output import watcher
 from tests.pages import DOCS
 from tests.raising import raises_code
 from tests.servers import Server
 from tests.waiting import wait_until
+from tests.work.tasks.output_helpers import emit_call
 
 agent = Agent("speaker")
 deployed: list[Callable[[Any], Any]] = []
@@ -62,6 +63,7 @@ def crash_once(ctx: Context[Client], marker: str) -> None:
     def write() -> None:
         if not Path(marker).exists():
             ctx.emit("lost")
+            ctx.step("send the chunk", int)
             Path(marker).touch()
             os._exit(1)
 
@@ -326,13 +328,13 @@ def test_a_write_counts_once_and_only_under_its_claim(client: Client) -> None:
     handle = client.tasks.enqueue("manual", queue="nobody")
     claim = client.tasks.claim(handle.id, me="test")
     first, second, third = (
-        calls.emit(claim.key, WriteLabel(n + 1, n), "s#1", n, b"%d" % n) for n in range(3)
+        emit_call(claim.key, WriteLabel(n + 1, n), "s#1", n, b"%d" % n) for n in range(3)
     )
 
     with ThreadPoolExecutor() as pool:
         for call in first, second, first:
-            assert all(pool.map(client.engine.run, [call] * 8))
-    assert not client.engine.run(calls.emit(f"{handle.id}|1", WriteLabel(9), "s#1", 0, b'"stale"'))
+            assert set(pool.map(client.engine.run, [call] * 8)) == {1}
+    assert not client.engine.run(emit_call(f"{handle.id}|1", WriteLabel(9), "s#1", 0, b'"stale"'))
     client.engine.run(third)
 
     assert [one.chunk for one in islice(handle.stream(), 3)] == [0, 1, 2]
@@ -391,7 +393,7 @@ def test_hundreds_of_readers_share_connections_and_survive_a_restart(
                     await asyncio.to_thread(server.restart)
                 for claim in claims:
                     await client.engine.run(
-                        calls.emit(claim.key, WriteLabel(at + 1, at), "", at, b"%d" % at)
+                        emit_call(claim.key, WriteLabel(at + 1, at), "", at, b"%d" % at)
                     )
                 assert {one.chunk for one in await waiting} == {at}
                 assert 1 <= str(server.ask("CLIENT", "LIST")).count("coordq-output") <= 2

@@ -6,8 +6,9 @@ import pytest
 
 from coordq.work.tasks.calls.task_data import LINE_MAX, append_output, clip
 from coordq.work.tasks.journal.model import WriteLabel
-from coordq.work.tasks.output.calls import OutputPosition, emit, read_output
+from coordq.work.tasks.output.calls import OutputPosition, read_output
 from tests.work.shard_client import ShardClient
+from tests.work.tasks.output_helpers import emit_call
 
 
 def log(shard: ShardClient, task_id: str) -> list[str]:
@@ -80,7 +81,7 @@ def test_a_task_whose_record_is_gone_emits_nothing(shard: ShardClient) -> None:
     held = shard.claim_by_id(shard.enqueue())
     shard.execute("DEL", shard.key(f"t:{held.id}"))
 
-    assert not shard.run(emit(held.key, WriteLabel(1), "", 0, b"1"))
+    assert not shard.run(emit_call(held.key, WriteLabel(1), "", 0, b"1"))
     assert shard.keys_of_task(held.id) == []
 
 
@@ -100,7 +101,7 @@ def test_the_newest_chunk_stays_however_large_it_is(
     monkeypatch.setattr("coordq.work.tasks.output.calls.OUTPUT_MAX", 1)
     held = shard.claim_by_id(shard.enqueue())
 
-    shard.run(emit(held.key, WriteLabel(1), "", 0, b"1"))
+    shard.run(emit_call(held.key, WriteLabel(1), "", 0, b"1"))
 
     ((state, _, items),) = shard.run(read_output("me", [OutputPosition(held.id, 0, "", -1)]))
     assert (state, len(items)) == ("r", 1)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-from coordq.work.tasks.journal.model import STEP, WriteLabel
+from coordq.work.tasks.journal.model import STEP
+from coordq.work.tasks.output.model import Chunk
 
 if TYPE_CHECKING:
     from coordq.work.handlers.replay.run import DurableRun
@@ -28,23 +29,23 @@ class OutputWriter:
         if run.history.has_emitted_before_rewind:
             self.earlier_emitters.add(OUTSIDE_STEPS)
 
-    async def write(self, step_id: str, chunk: bytes) -> None:
-        """Sends the next chunk of a step, or of the handler.
-
-        An empty chunk sends nothing, but drops what earlier runs have emitted from here on.
-        """
+    async def write(self, step_id: str, body: bytes) -> None:
+        """Adds the next chunk of a step, or of the handler, to the run's buffer."""
         run = self._run
+        await run.backend.check_room_for_chunk(run.claim)
+        self._add(step_id, body)
+        await run.writer.drain()
 
-        async def send(label: WriteLabel) -> None:
-            index = self._counts.setdefault(step_id, 0) if step_id else run.checkpoints.next_chunk()
-            await run.backend.emit(run.claim, label, step_id, index, chunk)
-            next_index = index + 1 if chunk else index
-            if step_id:
-                self._counts[step_id] = next_index
-            else:
-                run.checkpoints.chunks = next_index
-
-        await run.writer.write(send)
+    def _add(self, step_id: str, body: bytes) -> None:
+        """Numbers a chunk. An empty one drops what earlier runs have emitted from here on."""
+        run = self._run
+        index = self._counts.get(step_id, 0) if step_id else run.checkpoints.next_chunk()
+        run.writer.add_chunk(Chunk(step_id, index, body))
+        next_index = index + 1 if body else index
+        if step_id:
+            self._counts[step_id] = next_index
+        else:
+            run.checkpoints.chunks = next_index
 
     async def restart(self, step_id: str) -> None:
         """Drops the chunks of a step that is about to run, and of unfinished steps inside it."""
@@ -69,7 +70,8 @@ class OutputWriter:
 
     async def _drop(self, step_id: str) -> None:
         self._counts[step_id] = 0
-        await self.write(step_id, b"")
+        self._add(step_id, b"")
+        await self._run.writer.flush_chunks()
         self.earlier_emitters.discard(step_id)
         self._counts.pop(step_id, None)
 
@@ -77,4 +79,5 @@ class OutputWriter:
         """Drops the chunks outside steps that only earlier runs have emitted."""
         await self._withdraw_dropped_steps()
         if OUTSIDE_STEPS in self.earlier_emitters:
-            await self.write(OUTSIDE_STEPS, b"")
+            self._add(OUTSIDE_STEPS, b"")
+            await self._run.writer.flush_chunks()

@@ -4,29 +4,47 @@ A child on the parent's shard is created in the same script as its entry in the 
 another shard can be lost in a failover that the parent's shard knows nothing of, so the run looks
 for such children before it waits or finishes, and before a step or checkpoint lets later runs skip
 their spawns.
+
+Parallel spawns take turns. The one whose turn it is takes those behind it along in one call, if it
+can. Whatever is special, such as a full queue or an error, is left to a call for that child alone.
 """
 
 from __future__ import annotations
 
+import asyncio
 import copy
 from collections.abc import Coroutine
-from contextlib import suppress
-from dataclasses import replace
+from contextlib import AbstractContextManager, suppress
+from contextvars import Context
+from dataclasses import dataclass, replace
 from functools import partial
+from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any
 
 from pydantic_core import from_json
 
+from coordq.base import tracing
+from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.ids import shard_of
 from coordq.errors import CoordqError
+from coordq.work.handlers.context_protocols import SpawnRequest, SpawnWrite
 from coordq.work.handlers.replay.scope import DurableCall
-from coordq.work.handlers.spawn import spawn_digest
+from coordq.work.handlers.spawn import SPAWNS_PER_CALL, may_share_call, spawn_digest
 from coordq.work.tasks.journal.model import SPAWN, SUCCEEDED, Entry, WriteLabel
 
 if TYPE_CHECKING:
-    from coordq.work.handlers.context_protocols import SpawnRequest
     from coordq.work.handlers.replay.run import DurableRun
     from coordq.work.handlers.replay.steps import StepCall
+
+
+@dataclass(slots=True)
+class _NewSpawn:
+    call: DurableCall
+    child: SpawnRequest
+    entry: Entry
+    may_share_call: bool
+    task_id: str = ""
+    """Set when a shared call has created the child."""
 
 
 class Spawns:
@@ -39,6 +57,12 @@ class Spawns:
         """The children on other shards whose outcome the handler has not had yet, by id."""
         self.attached: set[str] = set()
         """The ids of the children whose records Redis keeps for this task anyway."""
+        self._waiting: dict[DurableCall, _NewSpawn] = {}
+        """The new spawns that have not ended, in the order of their turns."""
+        self._preparing = asyncio.Lock()
+        """Keeps children in order, although some have to wait for the catalog."""
+        self._sending = asyncio.Lock()
+        self._shared_call = BackgroundTasks()
 
     def spawn(
         self, name: str, child: SpawnRequest, step: StepCall | None
@@ -107,19 +131,67 @@ class Spawns:
         entry = call.entry(SUCCEEDED)
         if run.history.rewinds:
             child = replace(child, key=run.history.after_rewinds(child.key))
-
-        async def send(label: WriteLabel) -> str:
-            call.turn = scope.order.reserve(run.writer.next_number())
-            return await run.backend.spawn(run.claim, label, child, entry)
-
         try:
-            task_id = await run.writer.write(send)
+            with _span(child) as note:
+                async with self._preparing:
+                    prepared = await run.backend.prepare_spawn(run.claim, child)
+                spawn = _NewSpawn(call, prepared, entry, may_share_call(prepared, run.claim.id))
+                task_id = await self._send(spawn)
+                note([task_id])
         except CoordqError as error:
             await scope.refuse(call, error)
             raise
         self._remember(task_id, child, entry)
         await scope.deliver(call, entry)
         return task_id
+
+    async def _send(self, spawn: _NewSpawn) -> str:
+        writer = self._run.writer
+        self._waiting[spawn.call] = spawn
+        try:
+            async with self._sending:
+                await self._shared_call.wait()  # that of a spawn which was cancelled
+                if len(self._next_batch()) > 1:
+                    # In a task of its own, since the others need the reply even after a cancel.
+                    write = writer.write_many(SPAWNS_PER_CALL, self._send_batch)
+                    Context().run(self._shared_call.start, write)
+                    await self._shared_call.wait()
+                return spawn.task_id or await writer.write(partial(self._send_alone, spawn))
+        finally:
+            del self._waiting[spawn.call]
+
+    def _next_batch(self) -> list[_NewSpawn]:
+        first = islice(self._waiting.values(), SPAWNS_PER_CALL)
+        return list(takewhile(lambda spawn: spawn.may_share_call, first))
+
+    async def _send_batch(self, labels: list[WriteLabel]) -> int:
+        """Sends the next spawns in one call, and returns how many of them are stored."""
+        run = self._run
+        batch = self._next_batch()
+        writes = []
+        for spawn, label in zip(batch, labels, strict=False):
+            spawn.may_share_call = False
+            self._reserve_turn(spawn.call)
+            writes.append(SpawnWrite(label, spawn.child, spawn.entry))
+        last_number = run.writer.last_number
+        ids: list[str] = []
+        with suppress(CoordqError):  # each spawn gets it from its own call
+            ids = await run.backend.spawn_many(run.claim, writes)
+        for spawn, task_id in zip(batch, ids, strict=False):
+            spawn.task_id = task_id
+        left_over = batch[len(ids) :]
+        for spawn in left_over:
+            spawn.call.scope.release_turn(spawn.call)
+        if run.writer.last_number == last_number:
+            run.writer.last_number -= len(left_over)  # a gap would count towards ENTRIES_MAX
+        return len(ids)
+
+    async def _send_alone(self, spawn: _NewSpawn, label: WriteLabel) -> str:
+        self._reserve_turn(spawn.call)
+        return await self._run.backend.spawn(self._run.claim, label, spawn.child, spawn.entry)
+
+    def _reserve_turn(self, call: DurableCall) -> None:
+        call.turn = call.scope.order.reserve(self._run.writer.next_number())
 
     def _remember(self, task_id: str, child: SpawnRequest, entry: Entry) -> None:
         if shard_of(task_id) != self._shard:
@@ -146,4 +218,12 @@ class Spawns:
 
     async def _send_again(self, child: SpawnRequest, entry: Entry) -> None:
         run = self._run
-        await run.writer.write(lambda label: run.backend.spawn(run.claim, label, child, entry))
+        with _span(child) as note:
+            spawn = run.backend.spawn
+            note([await run.writer.write(lambda label: spawn(run.claim, label, child, entry))])
+
+
+def _span(child: SpawnRequest) -> AbstractContextManager[tracing.NoteResult]:
+    """Returns the span of a spawn. It names no queue if the child's definition decides that."""
+    queue = child.options.get("queue", "default" if isinstance(child.task, str) else None)
+    return tracing.sending("spawn", queue, getattr(child.task, "name", child.task))

@@ -2,21 +2,34 @@
 
 Entries of the journal, spawns, checkpoints and chunks are such writes. See
 lua/journal/lib/writes.lua for the other side.
+
+Chunks are buffered, and sent in the background. Every other write sends them first, so a stored
+step or checkpoint never lacks its output.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from contextvars import Context
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from coordq.base.background_tasks import BackgroundTasks
 from coordq.engine.call import chunks
+from coordq.errors import CoordqError
 from coordq.work.tasks.journal.model import Entry, WriteLabel
 
 if TYPE_CHECKING:
     from coordq.work.handlers.context_protocols import ContextBackendProtocol
+    from coordq.work.tasks.output.model import Chunk
 
 T = TypeVar("T")
+BUFFER_CHUNKS: Final = 100
+BUFFER_BYTES: Final = 64 * 1024
+"""When a run has buffered so many chunks or bytes, `ctx.emit` waits until they are stored."""
+
+_log: Final = logging.getLogger("coordq.worker")
 
 
 class RunWriter:
@@ -27,6 +40,16 @@ class RunWriter:
         self._backend = backend
         self._lock = asyncio.Lock()
         self._unsent: list[Entry] = []
+        self._chunks: list[Chunk] = []
+        """Those that Redis has not confirmed yet."""
+        self._chunk_bytes = 0
+        self._stored_chunk_count = 0
+        self._open_chunk_write: tuple[WriteLabel, list[Chunk]] | None = None
+        """The write of the first of them, from when it is sent until it is confirmed."""
+        self._chunk_error: CoordqError | None = None
+        """Why that write has failed in the background."""
+        self._background = BackgroundTasks()
+        self._chunk_sender: asyncio.Task[None] | None = None
         self._stored_count = 0
         self._serial = 0
         self.confirmed = 0
@@ -50,10 +73,11 @@ class RunWriter:
         return self.next_number()
 
     async def flush(self) -> None:
-        """Returns when Redis has the entries so far. Those of parallel calls share a write."""
-        if not self._unsent:
-            return
+        """Returns when Redis has the entries and chunks so far. Parallel calls share a write."""
         wanted_count = self._stored_count + len(self._unsent)
+        await self.flush_chunks()
+        if self._stored_count >= wanted_count:
+            return
         async with self._lock:
             while self._stored_count < wanted_count:
                 await self._send_entries()
@@ -61,20 +85,112 @@ class RunWriter:
     async def write(self, send: Callable[[WriteLabel], Awaitable[T]]) -> T:
         """Calls `send` with the label of the next write, when all earlier ones are stored."""
         async with self._lock:
-            while self._unsent:
-                await self._send_entries()
+            await self._send_buffered()
             return await self._send(send)
+
+    async def write_many(
+        self, count: int, send: Callable[[list[WriteLabel]], Awaitable[int]]
+    ) -> None:
+        """Like `write`, for writes in one call. `send` returns how many of the first it stored."""
+        async with self._lock:
+            await self._send_buffered()
+            labels = [self._next_label() for _ in range(count)]
+            if stored_count := await send(labels):
+                self.confirmed = labels[stored_count - 1].serial
+
+    async def _send_buffered(self) -> None:
+        await self._send_chunks()
+        while self._unsent:
+            await self._send_entries()
 
     async def _send_entries(self) -> None:
         page = next(chunks(self._unsent, size_of=lambda entry: len(entry.body)))
+        await self._send_chunks()  # after choosing the page, since more steps may end meanwhile
         await self._send(lambda label: self._backend.append(self._claim, label, page))
         # Only now, so that the next caller sends the page if this one was cancelled.
         del self._unsent[: len(page)]
         self._stored_count += len(page)
 
     async def _send(self, send: Callable[[WriteLabel], Awaitable[T]]) -> T:
-        # A write that raises may still arrive, so its serial is neither confirmed nor used again.
-        self._serial += 1
-        result = await send(WriteLabel(self._serial, self.confirmed))
+        result = await send(self._next_label())
         self.confirmed = self._serial
         return result
+
+    def _next_label(self) -> WriteLabel:
+        # A write that raises may still arrive, so no other write gets its serial.
+        self._serial += 1
+        return WriteLabel(self._serial, self.confirmed)
+
+    # -- chunks ----------------------------------------------------------------------------------
+
+    def add_chunk(self, chunk: Chunk) -> None:
+        """Adds a chunk to the buffer. Call `drain` or `flush_chunks` next."""
+        self._chunks.append(chunk)
+        self._chunk_bytes += len(chunk.body)
+        is_sending = self._chunk_sender is not None and not self._chunk_sender.done()
+        if not is_sending and self._backend.buffers_chunks:
+            # In the handler's context, the task would count as one of its branches.
+            self._chunk_sender = Context().run(self._background.start, self._send_in_batches())
+
+    async def drain(self) -> None:
+        """Waits for Redis if the buffer is full. Raises the error that keeps it from being sent."""
+        is_full = len(self._chunks) >= BUFFER_CHUNKS or self._chunk_bytes >= BUFFER_BYTES
+        if is_full or self._chunk_error or not self._backend.buffers_chunks:
+            await self.flush_chunks()
+        else:
+            await asyncio.sleep(0)  # the handler may await nothing else between its chunks
+
+    async def flush_chunks(self) -> None:
+        """Returns when Redis has the chunks so far."""
+        if not self._chunks:
+            return
+        wanted_count = self._stored_chunk_count + len(self._chunks)
+        async with self._lock:
+            if self._stored_chunk_count < wanted_count:
+                await self._send_chunks()
+
+    async def close(self, *, may_write: bool) -> None:
+        """Sends the last chunks of a run that has ended, unless Redis would refuse them."""
+        self._background.cancel()
+        if not self._chunks or not may_write:
+            return
+        # In a task of its own, which ends as cancelled if the claim turns out to be lost.
+        self._background.start(self._try_flush_chunks())
+        await self._background.wait()
+        if self._chunk_error:
+            _log.error("task %s: its last chunks are lost: %s", self._claim.id, self._chunk_error)
+
+    async def _send_in_batches(self) -> None:
+        while self._chunks:
+            await self._backend.wait_for_chunk_batch()
+            await self._try_flush_chunks()
+            if self._chunk_error:
+                return  # the next write tries again, and raises the error in the handler
+
+    async def _try_flush_chunks(self) -> None:
+        try:
+            await self.flush_chunks()
+        except CoordqError as error:
+            self._chunk_error = error
+
+    async def _send_chunks(self) -> None:
+        """Sends the chunks so far, but does not follow a branch that keeps adding more."""
+        wanted_count = self._stored_chunk_count + len(self._chunks)
+        while self._stored_chunk_count < wanted_count:
+            # An interrupted write is repeated as it was. With another label, its chunks might
+            # replace themselves, and readers would get them twice.
+            if self._open_chunk_write is None:
+                pages = chunks(self._chunks, BUFFER_CHUNKS, _size_of, BUFFER_BYTES)
+                self._open_chunk_write = self._next_label(), next(pages)
+            label, page = self._open_chunk_write
+            await self._backend.emit(self._claim, label, page)
+            self.confirmed = label.serial
+            self._open_chunk_write = None
+            self._chunk_error = None
+            del self._chunks[: len(page)]
+            self._chunk_bytes -= sum(map(_size_of, page))
+            self._stored_chunk_count += len(page)
+
+
+def _size_of(chunk: Chunk) -> int:
+    return len(chunk.body)

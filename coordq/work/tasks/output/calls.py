@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from coordq.base.content_hash import short_hash
 from coordq.base.ids import shard_of
-from coordq.engine.call import Call, NamedArguments, named_call
-from coordq.work.tasks.journal.calls import was_written
+from coordq.engine.call import Argument, BatchCalls, Call
 from coordq.work.tasks.journal.model import WriteLabel
-from coordq.work.tasks.output.model import OUTPUT_MAX
+from coordq.work.tasks.output.model import OUTPUT_MAX, Chunk
+
+_WRITE_COST: Final = 6
+"""The commands that a write costs Redis on top of its chunks. A step's first chunk adds as many."""
 
 
 class OutputPosition(NamedTuple):
@@ -28,18 +30,42 @@ OutputPage = tuple[str, int, list[bytes]]
 """The new `state` and `spawned`, and the items."""
 
 
-def emit(claim_key: str, label: WriteLabel, step: str, index: int, chunk: bytes) -> Call[bool]:
-    """Sets a chunk; b"" only drops those from `index` on. The reply is False for a lost claim."""
-    args: NamedArguments = {
-        "member": claim_key,
-        "write": str(label),
-        "step": json.dumps(step),
-        "index": index,
-        "chunk": chunk,
-        "digest": short_hash(chunk),
-        "most": OUTPUT_MAX,
-    }
-    return named_call("tasks/emit", shard_of(claim_key), args, was_written)
+class ChunkWrite(NamedTuple):
+    """One write of a run, with one or more chunks."""
+
+    claim_key: str
+    label: WriteLabel
+    chunks: Sequence[Chunk]
+
+
+def emit(shard: int, writes: Sequence[ChunkWrite], *, force: bool = False) -> Call[list[int]]:
+    """Stores chunks; with `force` also on a full Redis. `was_written` reads each status."""
+    args: list[Argument] = [OUTPUT_MAX, int(force)]
+    for claim_key, label, chunks in writes:
+        args += claim_key, str(label), len(chunks)
+        for step, number, body in chunks:
+            args += json.dumps(step), number, body, "" if step else short_hash(body)
+    return Call("tasks/emit", shard, tuple(args), list)
+
+
+class EmitCalls(BatchCalls[ChunkWrite, int]):
+    """Lets the writes of all runs on a shard share their calls."""
+
+    def lane(self, item: ChunkWrite) -> int:
+        return shard_of(item.claim_key)
+
+    def size(self, item: ChunkWrite) -> int:
+        return sum(len(chunk.body) for chunk in item.chunks)
+
+    def redis_cost(self, item: ChunkWrite, previous: ChunkWrite) -> int:
+        return _WRITE_COST + sum(1 if chunk.number else _WRITE_COST for chunk in item.chunks)
+
+    def one(self, item: ChunkWrite) -> Call[int]:
+        call = self.many([item])
+        return Call(call.script, call.shard, call.args, lambda statuses: int(statuses[0]))
+
+    def many(self, items: Sequence[ChunkWrite]) -> Call[list[int]]:
+        return emit(self.lane(items[0]), items)
 
 
 def read_output(mailbox: str, positions: Sequence[OutputPosition]) -> Call[list[OutputPage | None]]:

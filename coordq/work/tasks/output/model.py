@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, NamedTuple
 
 from coordq.base.json_fields import JSONFields
 from coordq.work.tasks.model import TaskState
@@ -12,6 +12,16 @@ CHUNK_MAX: Final = 64 * 1024
 """Bytes of JSON that one chunk may take."""
 OUTPUT_MAX: Final = 8 * 1024 * 1024
 """Bytes that are kept of one task's output."""
+
+
+class Chunk(NamedTuple):
+    """A chunk on its way to Redis. It replaces the chunks of its step from its number on."""
+
+    step: str
+    """The id of the step that has emitted it, or "" outside steps."""
+    number: int
+    body: bytes
+    """JSON, or empty to only drop the earlier chunks."""
 
 
 @dataclass(frozen=True, slots=True)

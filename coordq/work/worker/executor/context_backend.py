@@ -11,7 +11,7 @@ import concurrent.futures
 import logging
 import math
 import os
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property, partial
@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
 from pydantic_core import to_json
 
-from coordq.base import tracing
 from coordq.base.ids import child_id, shard_of
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
@@ -37,9 +36,15 @@ from coordq.errors import (
     TaskNotFound,
 )
 from coordq.work.flows.resolve_inputs import resolve_outcomes
-from coordq.work.handlers.context_protocols import SpawnRequest
+from coordq.work.handlers.context_protocols import SpawnRequest, SpawnWrite
 from coordq.work.handlers.replay.final_errors import mark_final
-from coordq.work.handlers.spawn import announce_spawn, as_spawn, keep_tasks, spawn_digest
+from coordq.work.handlers.spawn import (
+    announce_spawn,
+    as_spawn,
+    keep_tasks,
+    spawn_digest,
+    spawn_many,
+)
 from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.tasks import operations
 from coordq.work.tasks.blobs import api as blobs
@@ -52,6 +57,9 @@ from coordq.work.tasks.journal import calls as journal
 from coordq.work.tasks.journal.model import Entry, WriteLabel, WritesLost
 from coordq.work.tasks.option_values import to_seconds
 from coordq.work.tasks.options import with_tenant, without_shedding
+from coordq.work.tasks.output.calls import ChunkWrite
+from coordq.work.tasks.output.model import Chunk
+from coordq.work.tasks.output.sender import ChunkSender
 from coordq.work.tasks.result_refs import ParentOutcome
 from coordq.work.tasks.shards.api import flush_outbox
 from coordq.work.tasks.shards.placement import check_shards_exist
@@ -86,6 +94,8 @@ class ContextBackend:
         is_running: Returns whether the run of a claim has not ended, given its key.
     """
 
+    buffers_chunks = True
+
     def __init__(
         self,
         engine: Callable[[], AsyncEngine],
@@ -96,6 +106,7 @@ class ContextBackend:
     ) -> None:
         self._get = engine
         self._stop = stop
+        self._is_running = is_running
         self.run_in_thread = threads.call
         self._wait_in_thread = threads.wait_in_thread
         self._loop = asyncio.get_running_loop()
@@ -109,6 +120,10 @@ class ContextBackend:
     @cached_property
     def _task_builder(self) -> TaskBuilder:
         return TaskBuilder(self._engine.shards)
+
+    @cached_property
+    def _chunk_sender(self) -> ChunkSender:
+        return ChunkSender(self._engine)
 
     # -- writes --------------------------------------------------------------------------------
 
@@ -132,15 +147,23 @@ class ContextBackend:
         """Notes that the code fits a task that was held."""
         await _outlast_outage(self._engine.run, held.end_hold(claim.key))
 
-    async def emit(
-        self, claim: Any, label: WriteLabel, step: str, index: int, chunk: bytes, /
-    ) -> None:
-        """Stores a chunk of output."""
-        from coordq.work.tasks.output.calls import emit
+    async def emit(self, claim: Any, label: WriteLabel, page: Sequence[Chunk], /) -> None:
+        """Stores chunks of output, in one call with those of other runs."""
 
-        make_call = partial(emit, claim.key, step=step, index=index, chunk=chunk)
-        if not await self._write(claim, label, make_call):
+        async def send(label_with_spending: WriteLabel) -> bool:
+            write = ChunkWrite(claim.key, label_with_spending, page)
+            return journal.was_written(await self._chunk_sender.send(write))
+
+        if not await self._send_write(claim, label, send):
             await self._lost(claim)
+
+    async def wait_for_chunk_batch(self) -> None:
+        """Returns when the runs of this process should send their buffered chunks."""
+        await self._chunk_sender.wait_for_batch()
+
+    async def check_room_for_chunk(self, claim: Any, /) -> None:
+        """Raises RedisFull if Redis is known to be full."""
+        await self._chunk_sender.check_room(claim.id)
 
     async def _write(
         self, claim: Any, label: WriteLabel, make_call: Callable[[WriteLabel], Call[T]]
@@ -148,10 +171,27 @@ class ContextBackend:
         async def send(label_with_spending: WriteLabel) -> T:
             return await self._engine.run(make_call(label_with_spending))
 
+        return await self._send_write(claim, label, send)
+
+    async def _send_write(
+        self, claim: Any, label: WriteLabel, send: Callable[[WriteLabel], Awaitable[T]]
+    ) -> T:
         try:
             return await _outlast_outage(self.spending.with_write, claim, label, send)
         except WritesLost:
             await self._start_again(claim)
+
+    async def prepare_spawn(self, claim: Any, child: SpawnRequest, /) -> SpawnRequest:
+        """Returns the child with its task `prepared`, unless it needs the scripts of flows."""
+        if child.after or (claim.spec.flow and not child.detached):
+            return child
+        request, _ = await _outlast_outage(self._build_child, claim, child)
+        return replace(child, prepared=request)
+
+    async def spawn_many(self, claim: Any, writes: Sequence[SpawnWrite], /) -> list[str]:
+        """Spawns children in one call, up to the first that is refused. Returns their ids."""
+        await _outlast_outage(self.spending.book, claim)
+        return await _outlast_outage(self._engine.run, spawn_many(claim.key, writes))
 
     async def spawn(
         self, claim: Any, label: WriteLabel, child: SpawnRequest, entry: Entry, /
@@ -165,11 +205,7 @@ class ContextBackend:
             outcomes = await self.get_outcomes(remote)  # raises TaskNotFound, as no script can
             succeeded = [one for one, (_, end) in outcomes.items() if end.state == "succeeded"]
         try:
-            name = getattr(child.task, "name", child.task)
-            with tracing.sending("spawn", _queue_of(child), name) as note:
-                task_id = await _outlast_outage(self._spawn, claim, label, child, entry, succeeded)
-                note([task_id])
-                return task_id
+            return await _outlast_outage(self._spawn, claim, label, child, entry, succeeded)
         except WritesLost:
             await self._start_again(claim)
         except StaleClaim:
@@ -189,6 +225,24 @@ class ContextBackend:
             call = await add_node(self._engine, claim, child, task_id)
             if await self._joins_flow(as_spawn(call, claim.key, child, task_id, **journaled)):
                 return task_id
+        request, delay_s = await self._build_child(claim, child)
+        request = await blobs.store_args(self._engine, request)
+        if child.after:
+            from coordq.work.flows.calls import dependent_task_call
+
+            make_call = dependent_task_call(child.after, math.ceil(delay_s * 1000), succeeded)
+            return await self._enqueue_child(claim, child, request, make_call, **journaled)
+        if shard_of(request.id) == shard_of(claim.id):
+            return await self._enqueue_child(claim, child, request, **journaled)
+        task_id = await self._spawn_on_other_shard(claim, label, child, request)
+        body = to_json({"id": task_id, "key": child.key, "digest": spawn_digest(child)})
+        await self.append(claim, label, [replace(entry, body=body)])
+        return task_id
+
+    async def _build_child(self, claim: Any, child: SpawnRequest) -> tuple[TaskRequest, float]:
+        """Returns the task of a child outside flows, and its delay after the tasks in `after`."""
+        if child.prepared is not None:
+            return child.prepared, 0.0
         name, args, options = _task_without_flow(child)
         resolved = await AsyncCatalogCache(self._engine).resolve(name, options)
         resolved = with_tenant(resolved, claim.spec.tenant)
@@ -206,22 +260,11 @@ class ContextBackend:
         # One of its limits may be ordered, and then it must be on their shard.
         near = "" if options.get("limits") else claim.id
         request = self._task_builder.build(name, args, options, near=near)
+        task_id = child_id(claim.id, child.key)
         if not child.after:
             task_id = child_id(claim.id, child.key, shard_of(request.id))
         template = request.template.for_child_of(claim.id, claim.spec)
-        request = request._replace(id=task_id, template=template)
-        request = await blobs.store_args(self._engine, request)
-        if child.after:
-            from coordq.work.flows.calls import dependent_task_call
-
-            make_call = dependent_task_call(child.after, math.ceil(delay_s * 1000), succeeded)
-            return await self._enqueue_child(claim, child, request, make_call, **journaled)
-        if shard_of(task_id) == shard_of(claim.id):
-            return await self._enqueue_child(claim, child, request, **journaled)
-        task_id = await self._spawn_on_other_shard(claim, label, child, request)
-        body = to_json({"id": task_id, "key": child.key, "digest": spawn_digest(child)})
-        await self.append(claim, label, [replace(entry, body=body)])
-        return task_id
+        return request._replace(id=task_id, template=template), delay_s
 
     async def _joins_flow(self, add_child: Call[Any]) -> bool:
         """Adds a child to a flow. False: the flow is over, as for a callback that was retried."""
@@ -418,7 +461,8 @@ class ContextBackend:
     async def _lost(self, claim: Any, reason: str = LOST) -> NoReturn:
         """Stop the run from outside, as every other stop does."""
         self._loop.call_soon(self._stop, claim.key, reason)
-        await asyncio.sleep(STOPPED_S)
+        if self._is_running(claim.key):
+            await asyncio.sleep(STOPPED_S)
         raise asyncio.CancelledError
 
 
@@ -429,11 +473,6 @@ async def _outlast_outage(send: Callable[..., Coroutine[Any, Any, T]], *args: An
             return await send(*args)
         except (RedisUnreachable, BlobStoreUnavailable):
             await asyncio.sleep(OUTAGE_PAUSE_S)
-
-
-def _queue_of(child: SpawnRequest) -> object:
-    """The queue that a child goes to, for the name of a span; None if its definition decides."""
-    return child.options.get("queue", "default" if isinstance(child.task, str) else None)
 
 
 def _task_without_flow(child: SpawnRequest) -> tuple[str, Any, dict[str, Any]]:

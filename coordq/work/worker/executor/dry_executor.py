@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from coordq.work.handlers.handler import Handler
     from coordq.work.tasks.calls.finish import TaskOutcome
     from coordq.work.tasks.journal.model import Entry, WriteLabel
+    from coordq.work.tasks.output.model import Chunk
     from coordq.work.worker.executor.execution import Execution
 
 THREADS: Final = 10_000
@@ -74,6 +75,8 @@ class _NoSpending(SpendingRecorder):
 class _DryBackend(ContextBackend):
     """Accepts the writes that a replay makes again. It never gets to a new step, spawn or wait."""
 
+    buffers_chunks = False
+
     def __init__(self, executor: Executor) -> None:
         is_running = executor.is_running
         super().__init__(_no_engine, executor.threads, stop=executor.cancel, is_running=is_running)
@@ -87,9 +90,10 @@ class _DryBackend(ContextBackend):
     ) -> None:
         pass
 
-    async def emit(
-        self, claim: Any, label: WriteLabel, step: str, index: int, chunk: bytes, /
-    ) -> None:
+    async def check_room_for_chunk(self, claim: Any, /) -> None:
+        pass
+
+    async def emit(self, claim: Any, label: WriteLabel, page: Sequence[Chunk], /) -> None:
         pass
 
     async def spawn(

@@ -338,6 +338,8 @@ class Executor:
     async def _add_writes_and_spending(
         self, run: Execution, ctx: Context, outcome: TaskOutcome | None
     ) -> None:
+        may_write = run.reason not in (stop_reasons.LOST, stop_reasons.WRITES_LOST)
+        await run_control.close_writer(ctx, may_write=may_write)
         if self._context_backend is not None:
             await self._context_backend.spending.end_run(run.claim)
         if outcome is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -13,14 +14,22 @@ from coordq import Client, Context
 from coordq.base.ids import shard_of
 from coordq.engine import keys
 from coordq.testing import InProcessWorker
+from coordq.work.handlers.replay.writer import BUFFER_BYTES
 from tests.waiting import wait_until
 from tests.work.handlers import test_steps
 from tests.work.handlers.test_steps import agent, pay, start
 
 client = test_steps.client
+
+
+async def emit_and_wait(ctx: Context, name: str) -> None:
+    """Emits a chunk that fills the buffer, so that the call waits for Redis."""
+    await ctx.emit(name.ljust(BUFFER_BYTES - len('""')))
+
+
 WRITES: dict[str, Callable[[Context, str], Any]] = {
     "step": lambda ctx, name: ctx.step(name, pay, name),
-    "chunk": lambda ctx, name: ctx.emit(name),
+    "chunk": emit_and_wait,
     "checkpoint": lambda ctx, name: ctx.checkpoint(name),
     "spawn": lambda ctx, name: ctx.spawn("unknown", key=name, queue="nobody"),
     "wait": lambda ctx, _: ctx.sleep(0.001),
@@ -126,3 +135,25 @@ def test_a_success_with_children_on_other_shards_leaves_no_key(
 
         assert keys_left()
         wait_until(lambda: not keys_left(), what="the deletion of all keys")
+
+
+@pytest.mark.parametrize("then", ["returns", "raises", "goes on"])
+def test_a_buffered_chunk_notices_a_lost_write(client: Client, then: str) -> None:
+    """The handler does not wait for that chunk, and still its run does not count."""
+    runs = []
+
+    async def handler(ctx: Context) -> int:
+        runs.append(ctx.fence)
+        is_first_run = len(runs) == 1
+        with losing_writes(client, {0} if is_first_run else set()):
+            await ctx.step("say", ctx.emit, "first")
+        await ctx.emit("second")
+        assert not (is_first_run and then == "raises")
+        if is_first_run and then == "goes on":
+            await asyncio.Event().wait()
+        return ctx.attempt
+
+    handle = start(client, handler)
+
+    assert handle.result(30) == 1
+    assert [item.chunk for item in handle.stream()] == ["first", "second", None]

@@ -8,11 +8,12 @@ from coordq.base.ids import child_id
 from coordq.engine.call import Call
 from coordq.work.flows.calls import add_dependent_task
 from coordq.work.flows.model import Edge
-from coordq.work.handlers.context_protocols import SpawnRequest
-from coordq.work.handlers.spawn import as_spawn
+from coordq.work.handlers.context_protocols import SpawnRequest, SpawnWrite
+from coordq.work.handlers.spawn import as_spawn, spawn_many
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.enqueue import enqueue
 from coordq.work.tasks.calls.maintenance import promote_due
+from coordq.work.tasks.journal.model import Entry, WriteLabel
 from tests.work.shard_client import ShardClient, task_request
 
 
@@ -33,6 +34,18 @@ def spawn_call(
     edges = [Edge(one) for one in after]
     call: Call[Any] = add_dependent_task(request, edges) if after else enqueue(request)
     return as_spawn(call, parent.key, child, request.id)
+
+
+def spawn_many_call(parent: Claim, keys: str) -> Call[list[str]]:
+    """The first write of a run, which spawns a child for each letter."""
+    writes = []
+    for serial, key in enumerate(keys, 1):
+        request = task_request("child", None, id=child_id(parent.id, key))
+        child = SpawnRequest(
+            "child", None, key, has_key=True, after=(), options={}, prepared=request
+        )
+        writes.append(SpawnWrite(WriteLabel(serial), child, Entry("spawn", key, "succeeded")))
+    return spawn_many(parent.key, writes)
 
 
 def let_results_expire(shard: ShardClient) -> None:

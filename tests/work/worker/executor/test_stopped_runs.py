@@ -15,6 +15,7 @@ from coordq import Client, Context, Middleware, SyncContext
 from coordq.engine.async_engine import open_async_engine
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.replay import cancellation
+from coordq.work.handlers.replay.writer import BUFFER_BYTES
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.tasks.journal.history import JournalHistory
@@ -337,7 +338,7 @@ async def test_a_cancelled_run_does_not_wait_for_a_branch_that_goes_on_as_before
 CALLS: dict[str, Callable[[Context], Any]] = {
     "step": lambda ctx: ctx.step("charge", int),
     "checkpoint": lambda ctx: ctx.checkpoint(1),
-    "emit": lambda ctx: ctx.emit("text"),
+    "emit": lambda ctx: ctx.emit("x" * (BUFFER_BYTES - 2)),  # only a full buffer waits for Redis
     "wait_for": lambda ctx: ctx.wait_for(ctx.task_id),
 }
 

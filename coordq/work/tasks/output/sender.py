@@ -1,0 +1,73 @@
+"""Sends the chunks of all runs of a process in shared calls.
+
+Each run has a buffer of its own, see `handlers/replay/writer.py`. The runs empty these at the same
+moments, so that their writes meet in one call for each shard.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Final
+
+from coordq.base.ids import shard_of
+from coordq.engine.async_batcher import AsyncBatcher
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import CoordqError, RedisFull, RedisUnreachable
+from coordq.work.tasks.output.calls import ChunkWrite, EmitCalls, emit
+
+INTERVAL_S: Final = 0.025
+"""The time between two batches, which is the longest that a chunk waits for others."""
+
+
+class ChunkSender:
+    """Serves the runs on one event loop."""
+
+    def __init__(self, engine: AsyncEngine) -> None:
+        self._engine = engine
+        self._batcher = AsyncBatcher(engine, EmitCalls())
+        self._next_batch: asyncio.Event | None = None
+        """None if no batch has left within the last interval."""
+        self._is_awaited = False
+        self._full_shards: set[int] = set()
+
+    async def wait_for_batch(self) -> None:
+        """Returns when the next batch leaves, which after a quiet interval is at once."""
+        if self._next_batch is None:
+            self._start_interval()
+        else:
+            self._is_awaited = True
+            await self._next_batch.wait()
+
+    def _start_interval(self) -> None:
+        self._next_batch = asyncio.Event()
+        self._is_awaited = False
+        asyncio.get_running_loop().call_later(INTERVAL_S, self._end_interval, self._next_batch)
+
+    def _end_interval(self, batch: asyncio.Event) -> None:
+        batch.set()
+        self._next_batch = None
+        if self._is_awaited:
+            self._start_interval()
+
+    async def send(self, write: ChunkWrite) -> int:
+        """Stores chunks with the next call of their shard, and returns the status of the write."""
+        shard = shard_of(write.claim_key)
+        try:
+            return await self._batcher.add(write)
+        except RedisUnreachable:
+            raise
+        except CoordqError as error:
+            if isinstance(error, RedisFull):
+                self._full_shards.add(shard)
+        # Alone, because the damaged output of another task may have failed the call. And by force,
+        # because `ctx.emit` has accepted these chunks, and their step cannot be stored before them.
+        (status,) = await self._engine.run(emit(shard, [write], force=True))
+        return status
+
+    async def check_room(self, task_id: str) -> None:
+        """Raises RedisFull if a task's shard was full at an earlier write, and still is."""
+        if self._full_shards and (shard := shard_of(task_id)) in self._full_shards:
+            with suppress(RedisUnreachable):  # the chunk can wait in its buffer
+                await self._engine.run(emit(shard, []))
+                self._full_shards.discard(shard)

@@ -1,0 +1,30 @@
+--[[
+tasks/spawn_many: creates children of a running task in order, up to the first that is refused.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1...] spawns  at most 20 times the arguments of tasks/spawn, with ascending serials in their
+                   labels. The children belong to this shard, and do not shed
+
+Returns  {id, ...}  of the first children, which this call or an earlier one has spawned. Pass the
+         next one to tasks/spawn, which tells why it was refused
+
+It cannot go on after a refusal, because a stored write makes all with lower serials count as
+repeats, see journal/lib/writes.
+]]
+--- @include lib/read_only
+--- @include tasks/lib/spawn
+--- @include tasks/lib/create_tasks
+local SPAWN_FIELDS = 13
+local ids = {}
+for at = ARG_INDEX.spawns, #ARGV, SPAWN_FIELDS do
+  local request, on_full = ARGV[at], ARGV[at + 1]
+  local groups = read_groups({ unpack(ARGV, at + 2, at + SPAWN_FIELDS - 1) }, 1)
+  -- pcall, because the caller has to learn of the children so far
+  local _, _, child_id = pcall(spawn_child, request, function()
+    return read_only_error(on_full) or create_tasks(on_full, groups)
+  end)
+  if not child_id then break end
+  ids[#ids + 1] = child_id
+end
+return ids
