@@ -69,7 +69,7 @@ async def steps(ctx: coordq.Context[Any], amount: int, value: str, child: str) -
 @durable.task
 async def fan_out(ctx: coordq.Context[Any], value: str) -> None:
     """Emits and spawns as much as shared calls take."""
-    await asyncio.gather(*[ctx.emit(value) for _ in range(BUFFER_CHUNKS)])
+    await asyncio.gather(*[ctx.emit(value[:300]) for _ in range(BUFFER_CHUNKS)])
     spawn = partial(ctx.spawn, "echo", {"value": value}, queue=ctx.queue)
     await asyncio.gather(*[spawn() for _ in range(SPAWNS_PER_CALL + 1)])
 
