@@ -19,11 +19,11 @@ Returns  what these two return, or, with nothing changed:
 --- @include tasks/lib/spawn
 --- @include tasks/lib/create_tasks
 local function spawn(shedder)
-  local reply = spawn_child(ARG.request, function()
+  local answer = spawn_child(ARG.request, function()
     return read_only_error(ARG.on_full)
       or create_tasks(ARG.on_full, read_groups(ARGV, ARG_INDEX.groups), shedder)
   end)
-  return reply
+  return answer
 end
 if not string.find(ARG.on_full, '^shed') then return spawn() end
 

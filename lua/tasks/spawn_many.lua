@@ -18,11 +18,11 @@ repeats, see journal/lib/writes.
 local SPAWN_FIELDS = 13
 local ids = {}
 for at = ARG_INDEX.spawns, #ARGV, SPAWN_FIELDS do
-  local request, on_full = ARGV[at], ARGV[at + 1]
+  local request, mode = ARGV[at], ARGV[at + 1]
   local groups = read_groups({ unpack(ARGV, at + 2, at + SPAWN_FIELDS - 1) }, 1)
   -- pcall, because the caller has to learn of the children so far
   local _, _, child_id = pcall(spawn_child, request, function()
-    return read_only_error(on_full) or create_tasks(on_full, groups)
+    return read_only_error(mode) or create_tasks(mode, groups)
   end)
   if not child_id then break end
   ids[#ids + 1] = child_id

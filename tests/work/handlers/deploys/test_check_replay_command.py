@@ -115,9 +115,16 @@ def checkout(folder: Path, code: str) -> str:
     return str(file)
 
 
-def dump(server: Server, namespace: str) -> dict[bytes, bytes]:
+def dump(server: Server, namespace: str) -> dict[bytes, Any]:
     """Returns all keys of a namespace with their values."""
-    return {key: server.ask("DUMP", key) for key in server.ask("KEYS", f"*{namespace}*")}
+
+    def value_of(key: bytes) -> Any:
+        if server.ask("TYPE", key) not in (b"hash", "hash"):
+            return server.ask("DUMP", key)
+        # Even a read may rehash it, which changes the order of the fields in a dump.
+        return {field: server.ask("HGET", key, field) for field in server.ask("HKEYS", key)}
+
+    return {key: value_of(key) for key in server.ask("KEYS", f"*{namespace}*")}
 
 
 def problems(report: dict[str, Any]) -> dict[tuple[str, str], int]:
