@@ -31,7 +31,6 @@ def agent_with(body: Body, *middleware: Middleware, **options: Any) -> Agent:
     agent = Agent("cached", middleware=middleware)
     agent.task(double)
 
-    @agent.task(**{"backoff": Backoff.fixed(0), **options})
     async def job(ctx: Context) -> Any:
         starts[ctx.task_id] += 1
         try:
@@ -39,6 +38,7 @@ def agent_with(body: Body, *middleware: Middleware, **options: Any) -> Agent:
         finally:
             exits[ctx.task_id] += 1
 
+    agent.task(backoff=Backoff.fixed(0), **options)(job)
     return agent
 
 

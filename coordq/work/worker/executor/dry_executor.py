@@ -79,7 +79,14 @@ class _DryBackend(ContextBackend):
 
     def __init__(self, executor: Executor) -> None:
         is_running = executor.is_running
-        super().__init__(_no_engine, executor.threads, stop=executor.cancel, is_running=is_running)
+        super().__init__(
+            _no_engine,
+            executor.threads,
+            stop=executor.cancel,
+            is_running=is_running,
+            may_cache=executor.may_cache,
+            wait_in_cache=executor.wait_in_cache,
+        )
         self.spending = _NoSpending(_no_engine, is_running)
 
     async def append(self, claim: Any, label: WriteLabel, entries: Sequence[Entry], /) -> None:

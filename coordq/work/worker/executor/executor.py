@@ -199,8 +199,8 @@ class Executor:
                 self.threads,
                 stop=self.cancel,
                 is_running=self.is_running,
-                may_cache=self._may_cache,
-                wait_in_cache=self._wait_in_cache,
+                may_cache=self.may_cache,
+                wait_in_cache=self.wait_in_cache,
             )
         self._batcher = TaskBatcher(
             self._middleware,
@@ -568,7 +568,8 @@ class Executor:
 
     # Waiting in memory
 
-    def _may_cache(self, claim: Claim, wait_s: float) -> bool:
+    def may_cache(self, claim: Claim, wait_s: float) -> bool:
+        """Returns whether a run may stay in memory for a wait of at least this length."""
         cache = self.cache
         if cache is None or not cache.admits(wait_s) or cache.has(claim.id):
             return False
@@ -579,7 +580,7 @@ class Executor:
             return False
         return self._modes[claim.handler_name].may_be_cached
 
-    async def _wait_in_cache(self, claim: Claim) -> bool:
+    async def wait_in_cache(self, claim: Claim) -> bool:
         """Reports the wait or retry of a run, and returns whether it has got the next claim."""
         run = self._running.get(claim.key)
         if run is None or run.must_stop or run.ctx is None or run.suspension is None:
@@ -592,7 +593,7 @@ class Executor:
             if isinstance(wait, StepRetry):
                 await self._call_end_hooks(run, outcome, wait.error)
             await self._add_writes_and_spending(run, run.ctx, outcome)
-            if not self.is_running(claim.key) or not self._may_cache(claim, 0):  # by now
+            if not self.is_running(claim.key) or not self.may_cache(claim, 0):  # by now
                 return False
             if "django.db" in sys.modules:
                 with features.loading:

@@ -21,7 +21,8 @@ from coordq.work.worker.agent_counters import AgentCounterTable
 from coordq.work.worker.executor.executor import Executor
 from coordq.work.worker.executor.progress_reporter import ProgressReporter
 from coordq.work.worker.executor.slots import Slots
-from coordq.work.worker.executor.task_runner import SUSPECT_CRASHES, TaskRunner
+from coordq.work.worker.executor.suspect_lock import SUSPECT_CRASHES
+from coordq.work.worker.executor.task_runner import TaskRunner
 from coordq.work.worker.executor.time_accounting import TimeAccounting
 from coordq.work.worker.shared_claim_table import ClaimPhase, SharedClaimTable
 from tests.claims import agent_of, error_of
