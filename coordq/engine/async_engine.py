@@ -1,24 +1,26 @@
 """The async engine: runs calls on the server that holds their shard, from any event loop.
 
-Besides the pool for single calls there are dedicated connections, for blocking commands and for
-calls that must stay in order.
+Concurrent calls share connections, see `async_pool.py`. A loop that blocks again and again keeps a
+dedicated one.
 """
 
 from __future__ import annotations
 
 import asyncio
-import math
-from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from functools import partial
 from typing import Any, Self, TypeVar
 
 from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
 from coordq.engine import connect_errors, fake
-from coordq.engine.async_socket import AsyncSocketConnection, is_plain
-from coordq.engine.async_timeout import AnswerTimeout
+from coordq.engine.async_pool import PipelinedConnection, Purpose, ShardPool, ShardPools
+from coordq.engine.async_socket import AsyncRedisPyConnection, AsyncSocketConnection, is_plain
+from coordq.engine.async_timeout import AnswerTimeout, helper_timeout
 from coordq.engine.call import Argument, Call, blocking
 from coordq.engine.deadline import NO_DEADLINE, Deadline
+from coordq.engine.durability import HEARTBEATS
 from coordq.engine.loop_local import LoopLocal
 from coordq.engine.protocol import AsyncAbstractEngine, AsyncServerConnection, AsyncShardConnection
 from coordq.engine.reconnect import raise_unreachable
@@ -27,7 +29,6 @@ from coordq.engine.redis_errors import (
     ConnectionLost,
     closed,
     connection_errors,
-    ignore_refused_command,
     translate,
 )
 from coordq.engine.redis_url import RedisURL, parse
@@ -38,100 +39,26 @@ from coordq.engine.server_discovery import (
     StaticLocator,
     make_locator,
 )
-from coordq.engine.wire import connection_options, pack
+from coordq.engine.wire import Greeting, connection_options, pack
 from coordq.errors import FlowNotFound, TaskNotFound
 
 T = TypeVar("T")
 WINDOW = 4
 """How many calls of run_many run at once."""
-CALLS_MAX = 64
-"""How many calls may run at once, each on a connection of its own; the others wait."""
-THREAD_GRACE_S = 0.3
-"""How long after the deadline a call still waits for a thread. The thread watches the deadline too,
-and knows better what went wrong, but it may be stuck, or not have started."""
+POLL_S = 0.25
+"""The pause between the polls that replace a blocking command while Redis refuses connections."""
 
 
-def _thread_timeout(deadline: Deadline) -> AnswerTimeout:
-    """Returns the timeout for a part of a call that runs in a thread."""
-    return AnswerTimeout(deadline.limit(math.inf) + THREAD_GRACE_S, deadline)
+class _CannotBlock(Exception):
+    """A blocking command has got no connection of its own."""
 
 
-class AsyncRedisPyConnection:
-    """An AsyncServerConnection over redis-py's connections, for TLS and the options of a URL."""
-
-    __slots__ = ("_connection", "_name", "endpoint")
-
-    def __init__(self, endpoint: Endpoint, options: dict[str, Any]) -> None:
-        from redis.asyncio import Connection, SSLConnection, UnixDomainSocketConnection
-
-        from coordq.engine import tls
-
-        kinds: dict[str, type[Any]] = {
-            "tcp": Connection,
-            "ssl": SSLConnection,
-            "unix": UnixDomainSocketConnection,
-        }
-        self.endpoint = endpoint
-        # The engine has timeouts: redis-py's own use asyncio.wait_for, which costs a task for each
-        # request, and on Python 3.11 swallows a cancel that comes when the request has just been
-        # sent.
-        options = options | {"socket_timeout": None}
-        self._name = options.pop("client_name")
-        self._connection = kinds[endpoint.kind](**tls.without_tls_options(options))
-        for name in ("driver_info", "lib_name", "lib_version"):  # as in RedisPyConnection
-            setattr(self._connection, name, None)
-        if endpoint.kind == "ssl":
-            self._connection.ssl_context.context = tls.make_context(options)
-
-    async def open(self) -> AsyncRedisPyConnection:
-        """Connects and authenticates."""
-        from ssl import SSLError
-
-        try:
-            await self._connection.connect()
-            await self.send(pack(("CLIENT", "SETNAME", self._name)))
-            with ignore_refused_command():  # a connection can do without a name
-                await self.receive()
-        except BaseException as error:
-            await self.close()
-            if isinstance(error.__context__, SSLError):
-                raise error.__context__ from None  # redis-py 5 leaves the reason out of its error
-            raise
-        return self
-
-    async def send(self, packed: bytes) -> None:
-        """Sends an encoded request."""
-        await self._connection.send_packed_command(packed, check_health=False)
-
-    async def receive(self) -> Any:
-        """Receives the reply to the oldest open request."""
-        return await self._connection.read_response()
-
-    async def close(self) -> None:
-        """Closes the connection."""
-        writer = getattr(self._connection, "_writer", None)
-        transport = writer.transport if writer and not writer.is_closing() else None
-        await self._connection.disconnect(nowait=True)
-        if transport:
-            # TLS would keep the socket until the server answers, and the loop may end before.
-            transport.abort()
-
-
-class _ConnectionPool:
-    """The idle connections of one event loop, by shard."""
-
-    def __init__(self) -> None:
-        self.idle: dict[int, deque[AsyncServerConnection]] = {}
-        self.endpoints: dict[int, Endpoint] = {}
-        """The last known endpoint of each shard."""
-        self.free_calls = asyncio.Semaphore(CALLS_MAX)
-        self.closed = False
-
-    async def close(self) -> None:
-        self.closed = True
-        for idle in list(self.idle.values()):
-            while idle:
-                await idle.pop().close()
+def _with_shortest_block(command: tuple[Argument, ...]) -> tuple[Argument, ...]:
+    """Returns a blocking command with the shortest timeout that Redis takes."""
+    if command[0] != "XREAD":
+        return *command[:-1], blocking(0)
+    option = next(index for index, word in enumerate(command) if word in {"BLOCK", b"BLOCK"})
+    return command[:option] + command[option + 2 :]
 
 
 class AsyncEngine(AsyncAbstractEngine):
@@ -140,38 +67,48 @@ class AsyncEngine(AsyncAbstractEngine):
     def __init__(self, address: RedisURL, *, redis_timeout_s: float | None, name: str) -> None:
         super().__init__(address, redis_timeout_s=redis_timeout_s, name=name)
         self._locator: ServerLocator | None = None
-        self._pools = LoopLocal(_ConnectionPool)
+        self._pools = LoopLocal(ShardPools)
         self.outages: dict[int, ConnectionLost] = {}
         """The shards whose last call has failed, and why."""
 
     async def run(self, call: Call[T], deadline: Deadline | None = None) -> T:
-        """Runs one call as soon as fewer than CALLS_MAX are running."""
+        """Runs one call when it has its turn."""
+        try:
+            return await self._in_turn(
+                call.shard, call.script, deadline, lambda pooled, until: pooled.run(call, until)
+            )
+        except (TaskNotFound, FlowNotFound) as error:
+            missing = error
+        raise await self.explain_missing(call.shard, missing)
+
+    async def _in_turn(
+        self,
+        shard: int,
+        operation: str,
+        deadline: Deadline | None,
+        send: Callable[[SharedConnection, Deadline], Awaitable[T]],
+    ) -> T:
+        """Calls `send` as soon as the pool has room for another call. A heartbeat never waits."""
         deadline = deadline or self.new_deadline()
-        free_calls = self._pools.get().free_calls
+        pool = self._pools.get()[shard]
+        if operation in HEARTBEATS:
+            return await send(SharedConnection(self, shard, pool, "heartbeats"), deadline)
+        is_durable = self.durability.will_wait(operation)
+        free_calls = pool.free_durable_calls if is_durable else pool.free_calls
         must_wait = free_calls.locked()
-        if must_wait and self.durability.may_overtake(call.script):
-            return await self._run_pooled(call, deadline)
         # This wait needs no timeout, since the calls ahead have earlier deadlines.
         async with free_calls:
             if must_wait:
-                outage = self.outages.get(call.shard)
-                if outage is None and not self.durability.needs_replica_check(call.shard):
+                outage = self.outages.get(shard)
+                is_stalled = is_durable and self.durability.needs_replica_check(shard)
+                if outage is None and not is_stalled:
                     deadline = self.new_deadline()  # a burst must not fail while Redis answers
                 elif outage is not None and deadline.left_s <= 0:
                     raise_unreachable(outage, self.address.shown, self.redis_timeout_s)
-            try:
-                return await self._run_pooled(call, deadline)
-            except (TaskNotFound, FlowNotFound) as error:
-                missing = error  # explaining it takes a free call, so this one must end first
-        raise await self.explain_missing(call.shard, missing)
+            return await send(SharedConnection(self, shard, pool), deadline)
 
     async def _run_pooled(self, call: Call[T], deadline: Deadline | None) -> T:
-        pool = self._pools.get()
-        connection = self._borrow(pool, call.shard)
-        try:
-            return await connection.run(call, deadline)
-        finally:
-            await self._give_back(pool, connection)
+        return await self.shared(call.shard).run(call, deadline)
 
     async def run_many(self, calls: Iterable[Call[T]]) -> list[T]:
         """Runs calls of any shards, a few at once; the results are in order."""
@@ -191,35 +128,32 @@ class AsyncEngine(AsyncAbstractEngine):
 
     async def execute(self, shard: int, *command: Argument, timeout_s: float = 0.0) -> Any:
         """Runs a plain command on a connection of the pool."""
-        pool = self._pools.get()
-        connection = self._borrow(pool, shard)
-        try:
-            return await connection.execute(*command, timeout_s=timeout_s)
-        finally:
-            await self._give_back(pool, connection)
+        if timeout_s:
+            return await self.shared(shard).execute(*command, timeout_s=timeout_s)
+        name = str(command[0])
+        return await self._in_turn(
+            shard, name, None, lambda pooled, until: pooled.execute(*command, deadline=until)
+        )
+
+    def shared(self, shard: int, purpose: Purpose = "calls") -> SharedConnection:
+        """Returns access to the pool for one caller, whose calls need not wait for their turn."""
+        return SharedConnection(self, shard, self._pools.get()[shard], purpose)
 
     async def dedicated(self, shard: int) -> DedicatedConnection:
         """Returns a connection of its own to the server of `shard`. Close it after use."""
-        return DedicatedConnection(self, shard)
+        return DedicatedConnection(self, shard, self._pools.get()[shard])
 
-    def _borrow(self, pool: _ConnectionPool, shard: int) -> DedicatedConnection:
-        idle = pool.idle.setdefault(shard, deque())
-        return DedicatedConnection(self, shard, idle.pop() if idle else None)
+    async def _open_first(self, greeting: Greeting) -> None:
+        await self.shared(0).open_with(partial(self.connect, 0, greeting=greeting))
 
-    async def _give_back(self, pool: _ConnectionPool, connection: DedicatedConnection) -> None:
-        if self._closed or pool.closed:  # during the call
-            await connection.close()
-        elif connection.connection is not None:
-            pool.idle[connection.shard].append(connection.connection)
-            connection.connection = None
+    @property
+    def can_share(self) -> bool:
+        """Whether calls share connections. Those of fakeredis cost nothing, and cannot pipeline."""
+        return not self._closed and self.address.kind != "fake"
 
-    async def close_idle(self, shard: int) -> None:
-        """Closes the idle connections of a shard: they lead to a server that was replaced."""
-        idle = self._pools.get().idle.get(shard, deque())
-        while idle:
-            await idle.pop().close()
-
-    async def connect(self, shard: int, deadline: Deadline = NO_DEADLINE) -> AsyncServerConnection:
+    async def connect(
+        self, shard: int, deadline: Deadline = NO_DEADLINE, greeting: Greeting | None = None
+    ) -> PipelinedConnection:
         """Returns a new connection to the server of `shard`.
 
         Raises:
@@ -227,14 +161,16 @@ class AsyncEngine(AsyncAbstractEngine):
             RedisUnreachable: If the engine is closed, or its embedded server does not start.
         """
         try:
-            connection = await self._connect(shard, deadline)
-        except BaseException:
-            self.mark_outdated(shard)
+            connection = await self._connect(shard, deadline, greeting or Greeting())
+        except BaseException as error:
+            self._note_failed_connect(shard, error)
             raise
         self._outdated.discard(shard)
         return connection
 
-    async def _connect(self, shard: int, deadline: Deadline) -> AsyncServerConnection:
+    async def _connect(
+        self, shard: int, deadline: Deadline, greeting: Greeting
+    ) -> PipelinedConnection:
         if self._closed:
             raise closed(self.address.shown)
         if self.address.kind == "fake":
@@ -244,7 +180,7 @@ class AsyncEngine(AsyncAbstractEngine):
                 began = clock.monotonic()
                 self._locator = await asyncio.to_thread(make_locator, self.address, deadline)
                 deadline.postpone(clock.monotonic() - began)  # it may have started a server
-            with _thread_timeout(deadline):
+            with helper_timeout(deadline):
                 endpoint = await self._locate(self._locator, shard, deadline)
                 options = await self._options(endpoint)
         except connection_errors() as error:
@@ -252,27 +188,28 @@ class AsyncEngine(AsyncAbstractEngine):
         kind = AsyncSocketConnection if is_plain(endpoint) else AsyncRedisPyConnection
         try:
             with AnswerTimeout(deadline.limit_attempt(self.reply_timeout_s), deadline):
-                return await kind(endpoint, options).open()
+                return await kind(endpoint, options).open(greeting)
         except connection_errors() as error:
             raise await self._explain(error, endpoint, deadline) from error
 
     async def _locate(self, locator: ServerLocator, shard: int, deadline: Deadline) -> Endpoint:
-        """Returns the server of a shard, and closes the idle connections to an earlier one."""
+        """Returns the server of a shard, and closes the pool's connections to an earlier one."""
         if isinstance(locator, StaticLocator):
             endpoint = locator.locate(shard)
         else:
             endpoint = await asyncio.to_thread(
                 locator.locate, shard, refresh=shard in self._outdated, deadline=deadline
             )
-        if self._pools.get().endpoints.get(shard) != endpoint:
-            await self.close_idle(shard)  # the old server may never answer
-            self._pools.get().endpoints[shard] = endpoint
+        pool = self._pools.get()[shard]
+        if pool.endpoint != endpoint:
+            pool.endpoint = endpoint
+            await pool.clear()  # the old server may never answer
         return endpoint
 
     async def _explain(self, error: Exception, endpoint: Endpoint, deadline: Deadline) -> Exception:
         """Returns the error to raise for a failed connection; with the cause, if time allows."""
         try:
-            with _thread_timeout(deadline):
+            with helper_timeout(deadline):
                 return await asyncio.to_thread(
                     connect_errors.explain, error, endpoint, self.address, deadline
                 )
@@ -297,10 +234,10 @@ class AsyncEngine(AsyncAbstractEngine):
         locator = self._locator
         if not isinstance(locator, SentinelLocator):
             return
-        if not isinstance(connection, AsyncSocketConnection | AsyncRedisPyConnection):
+        if not isinstance(connection, AsyncSocketConnection):
             return
         if locator.must_ask:
-            with _thread_timeout(deadline):
+            with helper_timeout(deadline):
                 replaced = await asyncio.to_thread(locator.replaced, connection.endpoint, deadline)
         else:
             replaced = locator.replaced(connection.endpoint, deadline)
@@ -317,23 +254,67 @@ class AsyncEngine(AsyncAbstractEngine):
             await asyncio.to_thread(self._locator.close)
 
 
-class DedicatedConnection(AsyncShardConnection[AsyncEngine, AsyncServerConnection]):
-    """A connection that stays with its owner between calls."""
+class SharedConnection(AsyncShardConnection[AsyncEngine, PipelinedConnection]):
+    """One caller's access to a pool. A request that would hold up others borrows a connection."""
 
-    __slots__ = ()
+    __slots__ = ("_is_sharing", "_pool", "_purpose")
 
-    async def _connect(self) -> AsyncServerConnection:
+    def __init__(
+        self, engine: AsyncEngine, shard: int, pool: ShardPool, purpose: Purpose = "calls"
+    ) -> None:
+        super().__init__(engine, shard)
+        self._pool = pool
+        self._purpose = purpose
+        self._is_sharing = False
+        """Whether others use the connection of the current request too."""
+
+    def _wants_own(self, operation: str) -> bool:
+        engine = self._engine
+        return (
+            engine.durability.will_wait(operation) or self._pool.is_closed or not engine.can_share
+        )
+
+    async def _open(self) -> PipelinedConnection:
         return await self._engine.connect(self.shard, self._deadline)
+
+    async def _connect(self, operation: str, block_s: float, /) -> PipelinedConnection:
+        if block_s or self._wants_own(operation):
+            if own := await self._pool.borrow(self._open):
+                self._is_sharing = False
+                return own
+            if block_s:
+                raise _CannotBlock
+        self._is_sharing = True
+        while True:
+            shared = await self._pool.share(self._purpose, self._open, self._deadline)
+            if not shared.is_stuck:
+                return shared
+            self._engine.mark_outdated(self.shard)
+            self._engine.rights_checked.clear()  # as after any lost connection
+            await shared.close()
+
+    def _request(
+        self, connection: PipelinedConnection, requests: list[bytes]
+    ) -> Awaitable[list[Any]]:
+        return connection.request(requests)
 
     def _request_errors(self) -> tuple[type[Exception], ...]:
         return connection_errors()
 
-    def _keep(self, connection: AsyncServerConnection) -> None:
-        self.connection = connection
+    async def _keep(self, connection: PipelinedConnection) -> None:
+        if not self._is_sharing:
+            await self._pool.give_back(connection)
 
-    async def _discard(self, connection: AsyncServerConnection, error: BaseException) -> None:
+    async def _discard(self, connection: PipelinedConnection, error: BaseException) -> None:
+        is_cancelled = not isinstance(error, Exception)
+        if is_cancelled and self._is_sharing and not connection.is_stuck:
+            return  # the connection drops the reply
         if not isinstance(error, ConnectionLost) or error.moved:
             self._engine.mark_outdated(self.shard)
+        # What broke one connection has probably broken all. Only the first of its callers acts on
+        # that, since the others would close the new ones.
+        if isinstance(error, ConnectionLost) and not connection.is_closed:
+            await self._pool.clear()
         await connection.close()
 
     def _time_limit(self, _: AsyncServerConnection, wait_s: float, block_s: float) -> AnswerTimeout:
@@ -347,10 +328,22 @@ class DedicatedConnection(AsyncShardConnection[AsyncEngine, AsyncServerConnectio
         except ConnectionLost as error:
             # A copy, since the traceback of the error would keep the call's arguments alive.
             engine.outages[self.shard] = ConnectionLost(str(error), refusal=error.refusal)
-            await engine.close_idle(self.shard)
             reply = await self._repeat_until_connected(attempt, error)
         engine.outages.pop(self.shard, None)
         return reply
+
+    async def execute(
+        self, *command: Argument, timeout_s: float = 0.0, deadline: Deadline | None = None
+    ) -> Any:
+        """Runs a plain command. A blocking one polls if Redis refuses it a connection."""
+        with suppress(_CannotBlock):
+            return await super().execute(*command, timeout_s=timeout_s, deadline=deadline)
+        timeout = Deadline(timeout_s)
+        while True:
+            reply = await super().execute(*_with_shortest_block(command))
+            if reply is not None or timeout.left_s <= 0:
+                return reply
+            await asyncio.sleep(timeout.limit(POLL_S))
 
     async def attempt(self, *commands: tuple[Argument, ...]) -> list[Any] | None:
         """Runs plain commands together, and only once; returns their raw replies.
@@ -360,7 +353,7 @@ class DedicatedConnection(AsyncShardConnection[AsyncEngine, AsyncServerConnectio
         """
         self._deadline = self._engine.new_deadline()
         try:
-            connection = self.connection or await self._connect()
+            connection = self.connection or await self._connect("PING", 0.0)  # as it never waits
         except ConnectionLost:
             return None
         self.connection = None
@@ -375,9 +368,24 @@ class DedicatedConnection(AsyncShardConnection[AsyncEngine, AsyncServerConnectio
         except BaseException as error:
             await self._discard(connection, error)
             raise
-        self.connection = connection
+        await self._keep(connection)
         has_failed = any(isinstance(reply, Exception) for reply in replies)
         return None if has_failed else replies
+
+
+class DedicatedConnection(SharedConnection):
+    """A connection that stays with its owner between calls. It shares one only if it gets none."""
+
+    __slots__ = ()
+
+    def _wants_own(self, operation: str) -> bool:
+        return True
+
+    async def _keep(self, connection: PipelinedConnection) -> None:
+        if self._is_sharing or self._pool.is_starved:
+            await super()._keep(connection)
+        else:
+            self.connection = connection
 
     async def block(self, *command: Argument, timeout_s: float) -> Any:
         """Runs a blocking command with `timeout_s` as its last argument; None when it timed out."""

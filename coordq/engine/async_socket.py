@@ -1,7 +1,8 @@
-"""The async engine's connection to a server that needs neither TLS nor special options.
+"""The async engine's connection to a server, over which concurrent callers pipeline requests.
 
 redis-py imports all of its commands, clients and metrics at once, which takes about a third of the
 memory and of the start of a worker. A plain socket needs none of it: hiredis parses the replies.
+For TLS and special options, redis-py opens the socket and hands it over.
 """
 
 from __future__ import annotations
@@ -9,17 +10,20 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
-from contextlib import nullcontext
-from typing import Any, Final
+from collections import deque
+from typing import Any, Final, Self, cast
 
 import hiredis
 
-from coordq.engine.call import Argument
+from coordq.base.clock import monotonic, now_ms
 from coordq.engine.redis_errors import ReplyError, ignore_refused_command
 from coordq.engine.server_discovery import LOGIN_OPTIONS, Endpoint
-from coordq.engine.wire import pack
+from coordq.engine.wire import Greeting, pack
 
-READ_BYTES: Final = 65_536
+STUCK_AFTER_S: Final = 0.5
+"""A frozen server breaks no connection, and callers with short timeouts of their own give up before
+the engine's timeout would replace it. After so long a silence, their giving up counts."""
+_CLOSED: Final = "Connection closed by server."
 _KNOWN_OPTIONS: Final = frozenset({"host", "port", "path", "db", *LOGIN_OPTIONS})
 
 
@@ -28,38 +32,45 @@ def is_plain(endpoint: Endpoint) -> bool:
     return endpoint.kind != "ssl" and endpoint.options.keys() <= _KNOWN_OPTIONS
 
 
-class AsyncSocketConnection:
-    """An AsyncServerConnection over TCP or a Unix socket. Raises ReplyError and OSError.
+class AsyncSocketConnection(asyncio.Protocol):
+    """A PipelinedConnection over TCP or a Unix socket. Raises OSError, and ReplyError in `open`.
+
+    Redis answers in order, so each reply belongs to the oldest caller. One that has given up keeps
+    its place in the queue, and its replies are dropped.
 
     Args:
         options: Those that `wire.connection_options` returns.
     """
 
-    __slots__ = ("_options", "_parser", "_reader", "_writer", "endpoint")
-
     def __init__(self, endpoint: Endpoint, options: dict[str, Any]) -> None:
         self.endpoint = endpoint
+        self.is_closed = False
         self._options = options
         self._parser = hiredis.Reader(protocolError=ConnectionError, replyError=ReplyError)
-        self._reader: asyncio.StreamReader
-        self._writer: asyncio.StreamWriter
+        self._loop = asyncio.get_running_loop()
+        self._transport: asyncio.Transport
+        self._callers: deque[tuple[asyncio.Future[list[Any]], int]] = deque()
+        """For each caller its future, and how many replies it expects."""
+        self._replies: list[Any] = []
+        """What has arrived for the oldest caller."""
+        self._silent_since = 0.0
+        self._has_caller_given_up = False
+        self._why_lost = ""
 
-    async def open(self) -> AsyncSocketConnection:
-        """Connects and authenticates."""
-        self._reader, self._writer = await self._connect()
+    # -- opening -------------------------------------------------------------------------------
+
+    async def open(self, greeting: Greeting) -> Self:
+        """Connects, authenticates and sends the greeting."""
+        await self._connect()
         try:
             self._keep_alive()
-            for command in self._handshake():
-                await self.send(pack(command))
-                is_optional = command[0] == "CLIENT"  # a connection can do without a name
-                with ignore_refused_command() if is_optional else nullcontext():
-                    await self.receive()
+            await self._handshake(greeting)
         except BaseException:
-            await self.close()
+            self._abort(_CLOSED)
             raise
         return self
 
-    async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    async def _connect(self) -> None:
         options = self._options
         host = options.get("host", "localhost")
         port = options.get("port", 6379)
@@ -67,8 +78,9 @@ class AsyncSocketConnection:
         try:
             async with asyncio.timeout(options["socket_connect_timeout"]):
                 if path is not None:
-                    return await asyncio.open_unix_connection(path)
-                return await asyncio.open_connection(host, port)
+                    await self._loop.create_unix_connection(lambda: self, path)
+                else:
+                    await self._loop.create_connection(lambda: self, host, port)
         except OSError as error:
             # A failed name lookup has numbers of its own, which `strerror` does not know.
             if error.errno and not isinstance(error, socket.gaierror):
@@ -79,48 +91,185 @@ class AsyncSocketConnection:
             raise ConnectionError(f"Error connecting to {where}: {why}") from error
 
     def _keep_alive(self) -> None:
-        self._check_open()
-        if self._options.get("socket_keepalive"):
-            connection = self._writer.get_extra_info("socket")
+        if self._options.get("socket_keepalive") and not self._transport.is_closing():
+            connection = self._transport.get_extra_info("socket")
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             for option, value in self._options["socket_keepalive_options"].items():
                 connection.setsockopt(socket.IPPROTO_TCP, option, value)
 
-    def _handshake(self) -> list[tuple[Argument, ...]]:
+    async def _handshake(self, greeting: Greeting) -> None:
         options = self._options
-        commands: list[tuple[Argument, ...]] = []
-        if options.get("username"):
-            commands.append(("AUTH", options["username"], options.get("password", "")))
-        elif options.get("password"):
-            commands.append(("AUTH", options["password"]))
-        commands.append(("CLIENT", "SETNAME", options["client_name"]))
-        if options.get("db"):
-            commands.append(("SELECT", options["db"]))
-        return commands
+        try:
+            if options.get("username"):
+                await self._require("AUTH", options["username"], options.get("password", ""))
+            elif options.get("password"):
+                await self._require("AUTH", options["password"])
+            if options.get("db"):
+                await self._require("SELECT", options["db"])
+            set_name = pack(("CLIENT", "SETNAME", options["client_name"]))
+            greeting.sent_ms = now_ms()
+            named, *greeting.replies = await self.request([set_name, *greeting.requests])
+        except ConnectionResetError:
+            if self._replies:  # a server that turns us away says why, and hangs up
+                _raise_if_error(self._replies[0])
+            raise
+        with ignore_refused_command():  # a connection can do without a name
+            _raise_if_error(named)
 
-    def _check_open(self) -> None:
-        if self._writer.is_closing():  # uvloop would raise a RuntimeError
-            raise ConnectionResetError("Connection closed by server.")
+    async def _require(self, *command: str) -> None:
+        [reply] = await self.request([pack(command)])
+        _raise_if_error(reply)
 
-    async def send(self, packed: bytes) -> None:
-        """Sends an encoded request."""
-        self._check_open()
-        self._writer.write(packed)
-        if self._writer.transport.get_write_buffer_size():
-            await self._writer.drain()
+    # -- requests ------------------------------------------------------------------------------
 
-    async def receive(self) -> Any:
-        """Receives the reply to the oldest open request."""
-        while (reply := self._parser.gets()) is False:  # no complete reply yet
-            data = await self._reader.read(READ_BYTES)
-            if not data:
-                raise ConnectionResetError("Connection closed by server.")
-            self._parser.feed(data)
-        if isinstance(reply, ReplyError):
-            raise reply
-        return reply
+    @property
+    def is_stuck(self) -> bool:
+        """Whether a caller has given up, and the server has been silent for a while."""
+        return self._has_caller_given_up and monotonic() - self._silent_since > STUCK_AFTER_S
+
+    async def request(self, requests: list[bytes]) -> list[Any]:
+        """Sends requests in one packet. Returns their replies, with errors as values."""
+        if self._why_lost or self._transport.is_closing():  # uvloop would raise a RuntimeError
+            raise ConnectionResetError(self._why_lost or _CLOSED)
+        if not self._callers:
+            self._silent_since = monotonic()
+        future: asyncio.Future[list[Any]] = self._loop.create_future()
+        try:
+            self._callers.append((future, len(requests)))
+            self._transport.write(b"".join(requests))
+        except BaseException:  # such as Ctrl-C, after which the queue may be out of step
+            self._abort("a request was interrupted")
+            raise
+        try:
+            replies = await future
+        except asyncio.CancelledError:
+            self._has_caller_given_up = bool(self._callers)
+            raise
+        finally:
+            if self.is_closed:
+                await self.close()  # this may have been the last caller
+        if not replies:
+            raise ConnectionResetError(self._why_lost)
+        return replies
 
     async def close(self) -> None:
-        """Closes the connection."""
-        # `close` would keep the socket until a silent server has taken the rest of a request.
-        self._writer.transport.abort()
+        """Closes the connection as soon as nobody waits for a reply."""
+        self.is_closed = True
+        if all(future.done() for future, _ in self._callers):
+            self._abort("the connection was closed")
+
+    def _abort(self, why: str) -> None:
+        """Closes the socket, and wakes all callers without a reply."""
+        self._why_lost = self._why_lost or why
+        if not self._transport.is_closing():
+            # `close` would keep the socket until a silent server has taken the rest of a request.
+            self._transport.abort()
+        while self._callers:
+            future, _ = self._callers.popleft()
+            if not future.done():
+                future.set_result([])
+
+    # -- what the event loop calls -------------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Keeps the transport."""
+        self._transport = cast("asyncio.Transport", transport)
+
+    def data_received(self, data: bytes) -> None:
+        """Passes complete replies to their callers."""
+        try:
+            self._silent_since = monotonic()
+            self._has_caller_given_up = False
+            self._parser.feed(data)
+            while (reply := self._parser.gets()) is not False:  # which means "incomplete"
+                self._deliver(reply)
+        except ConnectionError as error:
+            self._abort(str(error))
+        except BaseException:  # as in `request`
+            self._abort("a reply was interrupted")
+            raise
+
+    def _deliver(self, reply: Any) -> None:
+        self._replies.append(reply)
+        if not self._callers:
+            raise ConnectionError(f"the server sent {reply!r:.200} without a request")
+        future, expected = self._callers[0]
+        if len(self._replies) == expected:
+            if not future.done():
+                future.set_result(self._replies)
+            self._callers.popleft()
+            self._replies = []
+
+    def eof_received(self) -> None:
+        """Fails the open requests, also those that are not sent yet."""
+        self._abort(_CLOSED)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Fails the open requests."""
+        self._abort(str(exc or "") or _CLOSED)
+
+
+class AsyncRedisPyConnection(AsyncSocketConnection):
+    """A connection that redis-py opens, for TLS and the options of a URL."""
+
+    async def open(self, greeting: Greeting) -> Self:
+        """Connects, authenticates and sends the greeting. Also raises redis-py's errors."""
+        from ssl import SSLError
+
+        opener = self._make_opener()
+        try:
+            await opener.connect()
+            set_name = pack(("CLIENT", "SETNAME", self._options["client_name"]))
+            await opener.send_packed_command(set_name, check_health=False)
+            with ignore_refused_command():  # a connection can do without a name
+                await opener.read_response()
+        except BaseException as error:
+            if opener.is_connected:
+                self._take_over(opener)
+                await self.close()
+            if isinstance(error.__context__, SSLError):
+                raise error.__context__ from None  # redis-py 5 leaves the reason out of its error
+            raise
+        self._take_over(opener)
+        try:
+            if greeting.requests:
+                greeting.sent_ms = now_ms()
+                greeting.replies = await self.request(greeting.requests)
+        except BaseException:
+            await self.close()
+            raise
+        return self
+
+    def _make_opener(self) -> Any:
+        from redis.asyncio import Connection, SSLConnection, UnixDomainSocketConnection
+
+        from coordq.engine import tls
+
+        kinds: dict[str, type[Any]] = {
+            "tcp": Connection,
+            "ssl": SSLConnection,
+            "unix": UnixDomainSocketConnection,
+        }
+        # The engine has timeouts: redis-py's own use asyncio.wait_for, which on Python 3.11
+        # swallows a cancel that comes when the request has just been sent.
+        options = self._options | {"socket_timeout": None, "client_name": None}
+        opener = kinds[self.endpoint.kind](**tls.without_tls_options(options))
+        for name in ("driver_info", "lib_name", "lib_version"):  # as in RedisPyConnection
+            setattr(opener, name, None)
+        if self.endpoint.kind == "ssl":
+            opener.ssl_context.context = tls.make_context(options)
+        return opener
+
+    def _take_over(self, opener: Any) -> None:
+        """Takes the socket away from redis-py, which has no public way to give it."""
+        # The writer is kept, because it closes its transport when it is collected.
+        self._writer: asyncio.StreamWriter = opener._writer  # noqa: SLF001
+        opener._reader = opener._writer = None  # noqa: SLF001
+        self.connection_made(self._writer.transport)
+        if not self._transport.is_closing():
+            self._transport.set_protocol(self)
+
+
+def _raise_if_error(reply: object) -> None:
+    if isinstance(reply, ReplyError):
+        raise reply

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from typing import Final
 
 from coordq.base.clock import monotonic
 from coordq.engine.deadline import Deadline
 
 CHECK_EVERY_S: Final = 0.1
+HELPER_GRACE_S: Final = 0.3
+"""How long after the deadline a call still waits for a helper. The helper watches a deadline too,
+and knows better what went wrong, but it may be stuck, or not have started."""
 
 
 class AnswerTimeout:
@@ -72,3 +76,8 @@ class AnswerTimeout:
         cancelled_by_others = self._task.uncancel() > self._earlier_cancellations
         if isinstance(error, asyncio.CancelledError) and not cancelled_by_others:
             raise TimeoutError(f"no answer within {self._seconds:.1f} s") from error
+
+
+def helper_timeout(deadline: Deadline) -> AnswerTimeout:
+    """Returns the timeout for a part of a call that a thread or another task does."""
+    return AnswerTimeout(deadline.limit(math.inf) + HELPER_GRACE_S, deadline)

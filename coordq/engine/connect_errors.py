@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from coordq.engine import schema
 from coordq.engine.deadline import Deadline
-from coordq.engine.redis_errors import connection_errors, translate
+from coordq.engine.redis_errors import TooManyClients, connection_errors, translate
 from coordq.engine.redis_url import RedisURL, wrong_url
 from coordq.engine.wire import connection_options, pack
 from coordq.errors import InvalidInput
@@ -43,7 +43,11 @@ def explain(
         if _may_lack_tls(error) and _answers_without_tls(endpoint, deadline):
             plain_scheme = scheme.replace("rediss", "redis")
             return wrong_url(address, "does not use TLS", f"{plain_scheme}://{location}")
-        error = _tls_alert(endpoint, error)
+        if _was_closed(error) or "EOF occurred" in str(error):
+            alert = _tls_alert(endpoint)
+            if alert is None:  # before the TLS handshake, a server at its limit cannot say so
+                return TooManyClients(str(error))
+            error = alert
     elif _was_closed(error):
         greeting = _first_reply(endpoint, request=b"")
         if greeting.startswith(b"-"):  # an error, such as that of `maxclients`
@@ -106,10 +110,8 @@ def _was_closed(error: Exception) -> bool:
     return any(isinstance(cause, closed) for cause in causes) or "closed by server" in str(error)
 
 
-def _tls_alert(endpoint: Endpoint, error: Exception) -> Exception:
-    """Returns the server's reason for closing a TLS connection, or `error` if it gives none."""
-    if not _was_closed(error) and "EOF occurred" not in str(error):
-        return error
+def _tls_alert(endpoint: Endpoint) -> Exception | None:
+    """Returns the server's reason for closing a TLS connection, if it gives one."""
     from coordq.engine.sync_connection import TLSConnection
 
     timeouts = {"socket_timeout": TIMEOUT_S, "socket_connect_timeout": TIMEOUT_S}
@@ -118,8 +120,8 @@ def _tls_alert(endpoint: Endpoint, error: Exception) -> Exception:
         with TLSConnection(**{**endpoint.options, **timeouts})._connect() as connection:  # noqa: SLF001
             connection.recv(512)
     except connection_errors() as alert:
-        return alert if "ALERT" in str(alert) else error
-    return error
+        return alert if "ALERT" in str(alert) else None
+    return None
 
 
 def _first_reply(endpoint: Endpoint, request: bytes, wait_s: float = TIMEOUT_S) -> bytes:

@@ -49,18 +49,24 @@ READER_GRACE_S: Final = 7.0
 """A user who may not write cannot record that a replica is gone, so it counts that time itself."""
 
 _PREPARE_WAIT: Final = "durability/prepare_wait"
-NEVER_WAIT: Final = frozenset(
+HEARTBEATS: Final = frozenset(
     {
-        # Heartbeats and leases: a stalled replica must not make a healthy process look dead.
         "tasks/heartbeat",
-        "tasks/reclaim_expired",
-        "tasks/unregister_worker",
         "rq/renew_started",
         "agents/heartbeat",
-        "agents/reserve_name",
         "bus/extend_consumer",
         "bus/extend_visibility",
         "bus/renew_listeners",
+    }
+)
+"""The scripts that renew leases. They wait neither for replicas nor behind other calls."""
+NEVER_WAIT: Final = frozenset(
+    {
+        # Heartbeats and leases: a stalled replica must not make a healthy process look dead.
+        *HEARTBEATS,
+        "tasks/reclaim_expired",
+        "tasks/unregister_worker",
+        "agents/reserve_name",
         # Elections: a new primary refuses all earlier leaders anyway, see lua/lib/epoch.lua.
         "supervisor/acquire_leadership",
         "supervisor/release_leadership",
@@ -216,7 +222,11 @@ class Durability:
 
     def may_overtake(self, operation: str) -> bool:
         """Returns whether a call may pass the queue for connections, which a stall can fill."""
-        return self.is_on and not may_wait(operation)
+        return operation in HEARTBEATS or (self.is_on and not may_wait(operation))
+
+    def will_wait(self, operation: str) -> bool:
+        """Returns whether a request is known to end with WAIT, which blocks its connection."""
+        return self.is_on and may_wait(operation)
 
 
 class Confirmation:

@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Final
 
 from coordq.base import inline
+from coordq.base.clock import monotonic
 from coordq.base.number_validation import is_number
 from coordq.engine.data_loss import LossDetector
 from coordq.engine.deadline import ANSWER_MIN_S, Deadline, call_limit_s
 from coordq.engine.durability import Confirmation, Durability
+from coordq.engine.redis_errors import TooManyClients
 from coordq.engine.redis_url import RedisURL
 from coordq.engine.wire import REPLY_TIMEOUT_S, CommandEncoder
 from coordq.errors import InvalidOption, SchemaMismatch
+
+LOG_REFUSAL_EVERY_S: Final = 60.0
+
+_log = logging.getLogger("coordq")
 
 
 class EngineBase:
@@ -42,6 +50,7 @@ class EngineBase:
         self._shards = 1
         self._closed = False
         self._has_deadlines = True
+        self._refusal_logged_at = -math.inf
         self._closing: Deadline | None = None
         self._outdated: set[int] = set()
         """The shards whose server is looked up again before the next connection."""
@@ -78,6 +87,20 @@ class EngineBase:
         and when a caller gave up waiting: a frozen server breaks no connection.
         """
         self._outdated.add(shard)
+
+    def _note_failed_connect(self, shard: int, error: BaseException) -> None:
+        """Logs a refusal, which would otherwise show only as slowness."""
+        self.mark_outdated(shard)
+        is_due = monotonic() - self._refusal_logged_at >= LOG_REFUSAL_EVERY_S
+        if isinstance(error, TooManyClients) and is_due:
+            self._refusal_logged_at = monotonic()
+            _log.warning(
+                "Redis at %s refused a new connection: %s. Calls share the connections that are "
+                "open, or wait for one. If Redis is at its limit, raise maxclients or run fewer "
+                "processes.",
+                self.address.shown,
+                str(error).rstrip("."),
+            )
 
     def begin_closing(self) -> None:
         """Lets the last calls of a client share one deadline, if Redis does not answer them."""

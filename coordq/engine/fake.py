@@ -7,6 +7,7 @@ from typing import Any, Final
 
 import hiredis
 
+from coordq.engine.redis_errors import reply_errors
 from coordq.errors import InvalidInput
 
 _INFO_REPLY: Final = b"redis_version:7.0.0\r\nmaxmemory:0\r\n"
@@ -67,6 +68,9 @@ class FakeServerConnection:
 class AsyncFakeServerConnection:
     """An async connection to a fake server."""
 
+    is_closed = False
+    is_stuck = False
+
     def __init__(self, name: str) -> None:
         fake_server = get_server(name)
         import fakeredis
@@ -75,20 +79,19 @@ class AsyncFakeServerConnection:
         self._client = fakeredis.FakeAsyncRedis(server=fake_server, protocol=2, socket_timeout=None)
         # The engine reads raw replies, which these callbacks would convert.
         self._client.response_callbacks.clear()
-        self._sent: list[list[bytes]] = []
 
-    async def send(self, packed: bytes) -> None:
-        """Stores the request; `receive` runs it."""
-        self._sent += decode_commands(packed)
+    async def request(self, requests: list[bytes]) -> list[Any]:
+        """Runs the requests. Returns their replies, with errors as values."""
+        return [await self._run(*command) for command in decode_commands(b"".join(requests))]
 
-    async def receive(self) -> Any:
-        """Runs the oldest request."""
-        name, *args = self._sent.pop(0)
+    async def _run(self, name: bytes, *args: bytes) -> Any:
         if name == b"INFO":
             return _INFO_REPLY
-        return await self._client.execute_command(name.decode(), *args)
+        try:
+            return await self._client.execute_command(name.decode(), *args)
+        except reply_errors() as error:
+            return error
 
     async def close(self) -> None:
-        """Drops requests that have not run."""
-        self._sent.clear()
+        """Closes the connection."""
         await self._client.connection_pool.disconnect()

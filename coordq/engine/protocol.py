@@ -30,10 +30,9 @@ from coordq.engine.redis_errors import (
     ConnectionLost,
     NoScriptError,
     ignore_refused_command,
-    reply_errors,
     translate,
 )
-from coordq.engine.wire import pack, read_reply
+from coordq.engine.wire import Greeting, pack, read_reply
 from coordq.errors import (
     CoordqError,
     NotFound,
@@ -47,13 +46,7 @@ T = TypeVar("T")
 
 
 class AsyncServerConnection(Protocol):
-    """One connection: it sends encoded requests, and receives replies in order."""
-
-    async def send(self, packed: bytes) -> None:
-        """Sends an encoded request."""
-
-    async def receive(self) -> Any:
-        """Receives the reply to the oldest open request."""
+    """One connection. How it sends and receives is up to its engine."""
 
     async def close(self) -> None:
         """Closes the connection."""
@@ -94,6 +87,10 @@ class AsyncAbstractEngine(EngineBase, ABC):
         """
 
     @abstractmethod
+    async def _open_first(self, greeting: Greeting) -> None:
+        """Opens a connection to shard 0 for the pool."""
+
+    @abstractmethod
     async def check_not_replaced(
         self, connection: AsyncServerConnection, deadline: Deadline
     ) -> None:
@@ -124,7 +121,10 @@ class AsyncAbstractEngine(EngineBase, ABC):
     async def start(self) -> Self:
         """Greets the server and applies the URL's settings. Closes the engine if that fails."""
         try:
-            await self.greet()
+            if self.address.kind == "fake":  # which has no handshake
+                await self.greet()
+            else:
+                await self._greet_in_handshake()
             if self.address.wants_durability:
                 from coordq.engine.durability_setting import apply_url
 
@@ -134,13 +134,41 @@ class AsyncAbstractEngine(EngineBase, ABC):
             raise
         return self
 
+    async def _greet_in_handshake(self) -> None:
+        """Does the work of `greet` in the round trip that a new connection needs anyway.
+
+        That only reads, since the server is not checked yet. So a new namespace takes an ordinary
+        call. After an error reply, such a call also knows whether to repeat, go on or raise.
+        """
+        check_rights = acl.check_rights(self.namespace, 0)
+        hello = schema.hello(self.address, self.durability)
+        read_layout = schema.read_layout(self.namespace)
+        greeting = Greeting([pack(("INFO",)), self.encoder.pack(check_rights), pack(read_layout)])
+        await self._open_first(greeting)
+        info, denied, layout = greeting.replies
+        if isinstance(info, Exception):
+            await self._check_server()
+        else:
+            schema.check(info, self.address)
+            schema.compare_clocks(info, asked_ms=greeting.sent_ms)
+        is_stored = isinstance(layout, list) and None not in layout[:2]
+        if is_stored and not isinstance(denied, Exception):
+            check_rights.read(denied)
+            self.rights_checked.add(0)
+            self.shards = hello.read(layout)
+        else:
+            self.shards = await self.run(hello)
+
     async def greet(self) -> None:
         """Checks the server, and reads the layout of the namespace."""
+        await self._check_server()
+        self.shards = await self.run(schema.hello(self.address, self.durability))
+
+    async def _check_server(self) -> None:
         asked_ms = clock.now_ms()
         info = await self.execute_if_allowed(0, "INFO")
         schema.check(info, self.address)
         schema.compare_clocks(info, asked_ms=asked_ms)
-        self.shards = await self.run(schema.hello(self.address, self.durability))
 
     async def confirm_layout(self, shard: int, deadline: Deadline) -> None:
         """Raises SchemaMismatch unless the namespace still has our shards."""
@@ -177,20 +205,24 @@ class AsyncShardConnection(ABC, Generic[E, C]):
         self.connection = connection
 
     @abstractmethod
-    async def _connect(self) -> C:
-        """Returns a connection without an open request. Raises ConnectionLost."""
+    async def _connect(self, operation: str, block_s: float, /) -> C:
+        """Returns a connection that suits a request. Raises ConnectionLost."""
+
+    @abstractmethod
+    def _request(self, connection: C, requests: list[bytes]) -> Awaitable[list[Any]]:
+        """Sends requests in one packet. Returns their replies, with errors as values."""
 
     @abstractmethod
     def _request_errors(self) -> tuple[type[Exception], ...]:
         """Returns the exception classes that mean a failed request on this kind of connection."""
 
     @abstractmethod
-    def _keep(self, connection: C) -> None:
+    async def _keep(self, connection: C) -> None:
         """Takes back a connection whose replies have all been read."""
 
     @abstractmethod
     async def _discard(self, connection: C, error: BaseException) -> None:
-        """Closes a connection that was lost, or whose caller has stopped waiting."""
+        """Gives up a connection that was lost, or whose caller has stopped waiting."""
 
     @abstractmethod
     def _time_limit(
@@ -207,12 +239,19 @@ class AsyncShardConnection(ABC, Generic[E, C]):
             reply = await self.run(next_page(call, reply))
         return self.read(call, reply)
 
-    async def execute(self, *command: Argument, timeout_s: float = 0.0) -> Any:
+    async def execute(
+        self, *command: Argument, timeout_s: float = 0.0, deadline: Deadline | None = None
+    ) -> Any:
         """Runs a plain command; `timeout_s` as in the engine's `execute`."""
-        self._deadline = self._engine.new_deadline()
+        self._deadline = deadline or self._engine.new_deadline()
         packed = pack(command)
         name = str(command[0])
         return await self._repeat_if_lost(lambda: self._round_trip(packed, name, timeout_s))
+
+    async def open_with(self, connect: Callable[[Deadline], Awaitable[C]]) -> None:
+        """Opens a connection and keeps it. It tries for as long as a call would."""
+        self._deadline = self._engine.new_deadline()
+        await self._keep(await self._repeat_if_lost(lambda: connect(self._deadline)))
 
     def read(self, call: Call[T], reply: Any) -> T:
         """Returns the result of a call from its raw reply."""
@@ -283,18 +322,15 @@ class AsyncShardConnection(ABC, Generic[E, C]):
             # A new or restarted server lacks the script. EVAL runs it and caches it in one request.
             return await self._round_trip(self._engine.encoder.pack_eval(call), call.script)
 
-    async def _round_trip(self, packed: bytes | None, operation: str, block_s: float = 0.0) -> Any:
+    async def _round_trip(self, packed: bytes, operation: str, block_s: float = 0.0) -> Any:
         """Sends a request and returns its reply. Connects first if necessary.
 
-        The connection is kept only once its reply has been read. Otherwise the next request would
-        get the reply to this one.
-
         Args:
-            packed: The encoded request, or None if it was sent ahead on `self.connection`.
+            packed: The encoded request, or empty if it was sent ahead on `self.connection`.
             operation: The name of the command or script, for errors.
             block_s: How long the command may block. This does not count towards the deadline.
         """
-        connection = self.connection or await self._connect()
+        connection = self.connection or await self._connect(operation, block_s)
         self.connection = None
         wait_s = self._deadline.limit_attempt(self._engine.reply_timeout_s)
         if block_s:
@@ -304,20 +340,20 @@ class AsyncShardConnection(ABC, Generic[E, C]):
                 reply = await self._exchange_confirmed(connection, packed, wait_s, block_s)
             else:
                 with self._time_limit(connection, wait_s, block_s):
-                    if packed:
-                        await connection.send(packed)
-                    reply = await connection.receive()
+                    [reply] = await self._request(connection, [packed])
+                if isinstance(reply, Exception):
+                    raise reply  # noqa: TRY301 - it is translated like the others
             # A replaced master may still answer, but what it stores will be lost.
             await self._engine.check_not_replaced(connection, self._deadline)
         except NotReplicated:  # it is an OSError too, but the connection is in order
-            self._keep(connection)
+            await self._keep(connection)
             raise
         except self._request_errors() as error:
             raise await self._after_error(error, connection, operation) from error
         except BaseException as error:
             await self._discard(connection, error)
             raise
-        self._keep(connection)
+        await self._keep(connection)
         return reply
 
     async def _after_error(self, error: Exception, connection: C, operation: str) -> Exception:
@@ -329,7 +365,7 @@ class AsyncShardConnection(ABC, Generic[E, C]):
         if isinstance(translated, ConnectionLost):
             await self._discard(connection, translated)
         else:
-            self._keep(connection)
+            await self._keep(connection)
         return translated
 
     async def _exchange_confirmed(
@@ -369,13 +405,6 @@ class AsyncShardConnection(ABC, Generic[E, C]):
         wait_s: float,
         block_s: float = 0.0,
     ) -> list[Any]:
-        """Sends requests in one packet. Returns their replies, with errors as values."""
-        replies = []
+        """Makes a `_request` within a time limit that leaves room for one WAIT."""
         with self._time_limit(connection, max(wait_s, ROUND_S), block_s):
-            await connection.send(b"".join(requests))
-            for _ in requests:
-                try:
-                    replies.append(await connection.receive())
-                except reply_errors() as error:
-                    replies.append(error)
-        return replies
+            return await self._request(connection, requests)

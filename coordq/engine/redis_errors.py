@@ -62,6 +62,10 @@ class ConnectionLost(Exception):
         """What to raise in the end, if that is better than RedisUnreachable."""
 
 
+class TooManyClients(ConnectionLost):
+    """Internal: the server has refused a new connection, but those that exist may well work."""
+
+
 class NoScriptError(Exception):
     """Internal: the server does not have the script."""
 
@@ -151,6 +155,8 @@ def _translate(error: Exception, script: str, namespace: str) -> Exception:
             "sides, and ssl_ca_certs or ssl_context.",
             refused="certificate",
         )
+    if str(error).removeprefix("ERR ").startswith("max number of clients"):
+        return TooManyClients(str(error).removeprefix("ERR "))
     if isinstance(error, OSError):
         return ConnectionLost(str(error) or type(error).__name__)
     if not isinstance(error, ReplyError):
@@ -158,8 +164,6 @@ def _translate(error: Exception, script: str, namespace: str) -> Exception:
     text = str(error).removeprefix("ERR ")
     if text.startswith(LOGIN_REFUSED):
         return _login_refused(text)
-    if text.startswith("max number of clients"):
-        return ConnectionLost(text)
     return _translate_reply(text, script, namespace)
 
 

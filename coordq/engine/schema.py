@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from coordq.base import clock
 from coordq.base.ids import SHARDS_MAX, allow_earlier_ids
+from coordq.engine import keys
 from coordq.engine.call import Call
 from coordq.engine.durability import Durability
 from coordq.engine.redis_url import RedisURL, split_url, wrong_url
@@ -171,6 +172,11 @@ def hello(address: RedisURL, durability: Durability, *, known: int = 0) -> Call[
         return shards
 
     return Call("engine/hello", 0, (SCHEMA, known or address.shards), read)
+
+
+def read_layout(namespace: str) -> tuple[str, ...]:
+    """Returns a command that has the reply of `hello` if the layout is stored, and never writes."""
+    return "HMGET", keys.meta(keys.root(namespace, 0)), "schema", "shards", "durability"
 
 
 def copy_layout(shard: int, shards: int) -> Call[int]:

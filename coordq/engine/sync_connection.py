@@ -7,14 +7,15 @@ import email.parser  # noqa: F401
 import encodings.idna  # noqa: F401
 import importlib.readers  # noqa: F401
 import socket
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 import redis
 
+from coordq.base.clock import now_ms
 from coordq.engine import tls
 from coordq.engine.redis_errors import ignore_refused_command
-from coordq.engine.wire import pack
+from coordq.engine.wire import Greeting, pack
 
 if TYPE_CHECKING:
     from coordq.engine.server_discovery import Endpoint
@@ -52,6 +53,17 @@ CONNECTION_CLASSES: Final[Mapping[str, type[Any]]] = {
 }
 
 
+def receive_all(receive: Callable[[], Any], count: int) -> list[Any]:
+    """Returns the next `count` replies of a connection, with errors as values."""
+    replies = []
+    for _ in range(count):
+        try:
+            replies.append(receive())
+        except redis.ResponseError as error:
+            replies.append(error)
+    return replies
+
+
 class RedisPyConnection:
     """A ServerConnection that is open and logged in. Raises redis-py's errors and OSError.
 
@@ -61,7 +73,9 @@ class RedisPyConnection:
 
     __slots__ = ("_connection", "_socket", "endpoint")
 
-    def __init__(self, endpoint: Endpoint, options: dict[str, Any]) -> None:
+    def __init__(
+        self, endpoint: Endpoint, options: dict[str, Any], greeting: Greeting | None = None
+    ) -> None:
         self.endpoint = endpoint
         # The name is set below, because redis-py fails to connect if CLIENT is disabled.
         self._connection = CONNECTION_CLASSES[endpoint.kind](**options | {"client_name": None})
@@ -69,10 +83,14 @@ class RedisPyConnection:
         vars(self._connection).update(driver_info=None, lib_name=None, lib_version=None)
         self._connection.connect()
         self._socket: socket.socket = self._connection._sock  # noqa: SLF001 - there is no public way
+        greeting = greeting or Greeting()
         try:
-            self.send(pack(("CLIENT", "SETNAME", options["client_name"])))
+            set_name = pack(("CLIENT", "SETNAME", options["client_name"]))
+            greeting.sent_ms = now_ms()
+            self.send(b"".join([set_name, *greeting.requests]))
             with ignore_refused_command():
                 self.receive()
+            greeting.replies = receive_all(self.receive, len(greeting.requests))
         except redis.RedisError:
             self.close()
             raise

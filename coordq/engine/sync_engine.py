@@ -26,8 +26,14 @@ from coordq.engine.reconnect import note_sent
 from coordq.engine.redis_errors import REPLACED, ConnectionLost, NoScriptError, closed, translate
 from coordq.engine.redis_url import RedisURL, parse
 from coordq.engine.server_discovery import Endpoint, SentinelLocator, ServerLocator, make_locator
-from coordq.engine.sync_connection import RedisPyConnection
-from coordq.engine.wire import REPLY_TIMEOUT_S, connection_options, limit_timeouts, read_reply
+from coordq.engine.sync_connection import RedisPyConnection, receive_all
+from coordq.engine.wire import (
+    REPLY_TIMEOUT_S,
+    Greeting,
+    connection_options,
+    limit_timeouts,
+    read_reply,
+)
 from coordq.errors import FlowNotFound, RedisFull, SchemaMismatch, TaskNotFound
 
 T = TypeVar("T")
@@ -45,6 +51,12 @@ _NO_GUARD: Final = nullcontext()
 
 class BlockingConnection(ServerConnection, Protocol):
     """A connection whose socket limits its waits."""
+
+    def send(self, packed: bytes) -> None:
+        """Sends an encoded request."""
+
+    def receive(self) -> Any:
+        """Receives the reply to the oldest open request."""
 
     def set_timeout(self, seconds: float) -> None:
         """Limits each wait of `send` and `receive` from now on."""
@@ -153,6 +165,10 @@ class Engine(AbstractEngine):
 
     # -- connections ---------------------------------------------------------------------------
 
+    def _open_first(self, greeting: Greeting) -> None:
+        pooled = _PooledConnection(self, 0)
+        pooled.open_with(lambda deadline: self.open_connection(0, deadline, greeting))
+
     def get_connection(self, shard: int, deadline: Deadline) -> BlockingConnection:
         """Takes an idle connection from the pool, or opens one."""
         try:
@@ -194,23 +210,27 @@ class Engine(AbstractEngine):
         """What finds the servers; None for fake://."""
         return self._locator
 
-    def open_connection(self, shard: int, deadline: Deadline = NO_DEADLINE) -> RedisPyConnection:
+    def open_connection(
+        self, shard: int, deadline: Deadline = NO_DEADLINE, greeting: Greeting | None = None
+    ) -> RedisPyConnection:
         """Returns a new connection to a real server, which the caller owns."""
         try:
-            connection = self._connect(self.locate(shard, deadline), deadline)
-        except ConnectionLost:
-            self.mark_outdated(shard)
+            connection = self._connect(self.locate(shard, deadline), deadline, greeting)
+        except ConnectionLost as error:
+            self._note_failed_connect(shard, error)
             raise
         self._outdated.discard(shard)
         return connection
 
-    def _connect(self, endpoint: Endpoint, deadline: Deadline) -> RedisPyConnection:
+    def _connect(
+        self, endpoint: Endpoint, deadline: Deadline, greeting: Greeting | None
+    ) -> RedisPyConnection:
         options = connection_options(
             endpoint.kind, dict(endpoint.options), name=self._name, reply_timeout_s=REPLY_TIMEOUT_S
         )
         options = limit_timeouts(options, deadline.limit_attempt(math.inf))
         try:
-            return RedisPyConnection(endpoint, options)
+            return RedisPyConnection(endpoint, options, greeting)
         except (redis.RedisError, OSError) as error:
             raise connect_errors.explain(error, endpoint, self.address, deadline) from error
 
@@ -230,8 +250,13 @@ class _PooledConnection(ShardConnection[Engine, BlockingConnection]):
 
     __slots__ = ()
 
-    def _connect(self) -> BlockingConnection:
+    def _connect(self, _operation: str, _block_s: float, /) -> BlockingConnection:
         return self._engine.get_connection(self.shard, self._deadline)
+
+    def _request(self, connection: BlockingConnection, requests: list[bytes]) -> list[Any]:
+        if packed := b"".join(requests):
+            connection.send(packed)
+        return receive_all(connection.receive, len(requests))
 
     def _request_errors(self) -> tuple[type[Exception], ...]:
         # redis-py wraps the errors of its sockets. Another OSError may be a signal handler's.
@@ -258,7 +283,7 @@ class _PooledConnection(ShardConnection[Engine, BlockingConnection]):
         except (TaskNotFound, FlowNotFound) as error:
             raise self._engine.explain_missing(call.shard, error) from None
 
-    def _round_trip(self, packed: bytes | None, operation: str, block_s: float = 0.0) -> Any:
+    def _round_trip(self, packed: bytes, operation: str, block_s: float = 0.0) -> Any:
         guard: AbstractContextManager[None]
         if block_s:  # a blocking command does not count towards CALLS_MAX
             around_blocking_call = blocking_call_hook.get()
@@ -281,7 +306,7 @@ class _PooledConnection(ShardConnection[Engine, BlockingConnection]):
             return None
         try:
             self._check_shard()
-            connection = self._connect()
+            connection = engine.get_connection(self.shard, self._deadline)
         except ConnectionLost:
             return None
         note_sent(call)
@@ -295,7 +320,7 @@ class _PooledConnection(ShardConnection[Engine, BlockingConnection]):
 
     def receive(self, call: Call[Any]) -> Any:
         """Returns the raw reply to a call that was sent ahead on this connection."""
-        return super()._round_trip(packed=None, operation=call.script)
+        return super()._round_trip(packed=b"", operation=call.script)
 
 
 def open_engine(

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import socket
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from hiredis import pack_command
@@ -28,6 +29,16 @@ KEEPALIVE_TRIES: Final = 3
 UNACKNOWLEDGED_MS: Final = 8000
 """How long sent data may remain without a TCP acknowledgement."""
 _NUMBER_TYPES: Final = frozenset({int, float, bool})
+
+
+@dataclass(slots=True)
+class Greeting:
+    """Reads that share the round trip of a new connection's handshake, which adds the replies."""
+
+    requests: list[bytes] = field(default_factory=list)
+    replies: list[Any] = field(default_factory=list)
+    """With errors as values."""
+    sent_ms: int = 0
 
 
 class CommandEncoder:

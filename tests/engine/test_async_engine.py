@@ -10,7 +10,7 @@ import pytest
 
 from coordq.engine.async_batcher import AsyncBatcher
 from coordq.engine.async_concurrency import result_of
-from coordq.engine.async_engine import CALLS_MAX, AsyncEngine, open_async_engine
+from coordq.engine.async_engine import AsyncEngine, open_async_engine
 from coordq.errors import ClientClosed, QueueFull, RedisUnreachable, TaskNotFound
 from coordq.work.tasks.calls.enqueue import enqueue, enqueue_many
 from coordq.work.tasks.calls.queries import get_task
@@ -68,15 +68,13 @@ def test_concurrent_calls_get_their_own_replies(redis_url: str, namespace: str) 
     run_scenario(scenario, redis_url, namespace)
 
 
-def test_concurrent_calls_open_a_bounded_number_of_connections(
-    redis_url: str, namespace: str
-) -> None:
+def test_concurrent_calls_share_a_connection(redis_url: str, namespace: str) -> None:
     """A server limits its connections, and other clients need some too."""
 
     async def scenario(engine: AsyncEngine) -> None:
         seen = await asyncio.gather(*(engine.run(count_tasks(0)) for _ in range(500)))
         assert len(seen) == 500
-        assert await connections(engine) <= CALLS_MAX
+        assert await connections(engine) == 1
 
     run_scenario(scenario, redis_url, namespace)
 
@@ -88,7 +86,7 @@ def test_run_many_keeps_order_and_bounds_its_connections(redis_url: str, namespa
         batches = [task_requests(10) for _ in range(100)]
         results = await engine.run_many(enqueue_many(batch, on_full="wait") for batch in batches)
         assert [r.id for each in results for r in each] == [o.id for b in batches for o in b]
-        assert await connections(engine) <= 8
+        assert await connections(engine) == 1
 
     run_scenario(scenario, redis_url, namespace)
 
@@ -118,7 +116,7 @@ def test_an_error_keeps_the_connection(redis_url: str, namespace: str) -> None:
     run_scenario(scenario, redis_url, namespace)
 
 
-def test_a_cancelled_call_gives_its_connection_up(redis_url: str, namespace: str) -> None:
+def test_a_cancelled_call_leaves_its_reply_to_nobody(redis_url: str, namespace: str) -> None:
     """Its reply is still to come: the next call must not read it."""
 
     async def scenario(engine: AsyncEngine) -> None:

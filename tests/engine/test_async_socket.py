@@ -7,8 +7,8 @@ from collections.abc import Callable
 import pytest
 from redis.connection import parse_url
 
-from coordq.engine.async_engine import AsyncRedisPyConnection, open_async_engine
-from coordq.engine.async_socket import AsyncSocketConnection
+from coordq.engine.async_engine import open_async_engine
+from coordq.engine.async_socket import AsyncRedisPyConnection, AsyncSocketConnection
 from coordq.engine.redis_url import server_options
 from coordq.errors import RedisAccessDenied
 from tests.servers import Server
@@ -48,7 +48,7 @@ async def test_both_kinds_log_in_and_carry_large_values(
     async with await open_async_engine(f"redis://app:secret@{where}", name="mine") as engine:
         connection = await engine.connect(0)
         await connection.close()
-        assert isinstance(connection, kind)
+        assert type(connection) is kind
         assert await engine.execute(0, "ECHO", value) == value
         info = (await engine.execute(0, "CLIENT", "INFO")).split()
         assert {b"user=app", b"db=2", b"name=mine"} <= set(info)

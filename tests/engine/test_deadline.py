@@ -45,7 +45,7 @@ def test_async_calls_to_a_silent_redis_end(
     new_server: Callable[..., Server], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If each began its timeout only when it had its turn, they would take minutes together."""
-    monkeypatch.setattr("coordq.engine.async_engine.CALLS_MAX", 2)
+    monkeypatch.setattr("coordq.engine.async_pool.CALLS_MAX", 2)
     monkeypatch.setattr("coordq.engine.async_batcher.PAGE", 1)
     server = new_server()
 

@@ -16,7 +16,7 @@ import pytest
 import redis
 
 from coordq import Client, Flow, connect, connect_async
-from coordq.engine import async_engine, durability, keys, scripts
+from coordq.engine import async_pool, durability, keys, scripts
 from coordq.engine._sync.durability_setting import read_status, turn_off
 from coordq.engine.call import Call
 from coordq.engine.deadline import NO_DEADLINE
@@ -216,11 +216,34 @@ async def test_a_heartbeat_overtakes_calls_that_use_all_connections(
     ) as other:
         task = await other.tasks.enqueue("job")
         with frozen(trio.replica, trio.second_replica):
-            reads = asyncio.gather(*(task.get() for _ in range(async_engine.CALLS_MAX)))
+            reads = asyncio.gather(*(task.get() for _ in range(async_pool.CALLS_MAX)))
             await wait_until_async(lambda: other.engine.durability.needs_replica_check(0))
             heartbeat = Call("tasks/heartbeat", 0, ("worker", 1000, "{}", "1"), list)
             await asyncio.wait_for(other.engine.run(heartbeat), PATIENT_S)
         await reads
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("is_full", [False, True])
+async def test_concurrent_calls_wait_on_a_bounded_number_of_connections(
+    own_trio: Trio, namespace: str, is_full: bool
+) -> None:
+    """If Redis refuses them connections, they share one, and still wait for the replicas."""
+    durable_client(own_trio, namespace).close()
+    replicas = own_trio.replica, own_trio.second_replica
+    url = f"{own_trio.master.url}?ns={namespace}"
+    async with connect_async(url, redis_timeout=PATIENT_S) as other:
+        execute = other.engine.execute
+        if is_full:
+            await execute(0, "CONFIG", "SET", "maxclients", 1)
+        await asyncio.gather(*(execute(0, "SADD", "numbers", number) for number in range(40)))
+
+        assert [server.ask("SCARD", "numbers") for server in replicas] == [40, 40]
+        clients = await execute(0, "CLIENT", "LIST")
+        assert clients.count(b"name=coordq ") <= async_pool.DURABLE_CALLS_MAX + 1
+        other.engine.redis_timeout_s = IMPATIENT_S
+        with frozen(*replicas), pytest.raises(RedisUnreachable):
+            await execute(0, "SADD", "numbers", "unconfirmed")
 
 
 def test_racing_calls_are_all_on_both_replicas(trio: Trio, client: Client) -> None:

@@ -28,11 +28,10 @@ from coordq.engine.redis_errors import (
     ConnectionLost,
     NoScriptError,
     ignore_refused_command,
-    reply_errors,
     translate,
 )
 from coordq.engine.sync_concurrency import sleep
-from coordq.engine.wire import pack, read_reply
+from coordq.engine.wire import Greeting, pack, read_reply
 from coordq.errors import (
     CoordqError,
     NotFound,
@@ -46,13 +45,7 @@ T = TypeVar("T")
 
 
 class ServerConnection(Protocol):
-    """One connection: it sends encoded requests, and receives replies in order."""
-
-    def send(self, packed: bytes) -> None:
-        """Sends an encoded request."""
-
-    def receive(self) -> Any:
-        """Receives the reply to the oldest open request."""
+    """One connection. How it sends and receives is up to its engine."""
 
     def close(self) -> None:
         """Closes the connection."""
@@ -93,6 +86,10 @@ class AbstractEngine(EngineBase, ABC):
         """
 
     @abstractmethod
+    def _open_first(self, greeting: Greeting) -> None:
+        """Opens a connection to shard 0 for the pool."""
+
+    @abstractmethod
     def check_not_replaced(self, connection: ServerConnection, deadline: Deadline) -> None:
         """Raises one of the `connection_errors` if the connection's server is no longer master."""
 
@@ -121,7 +118,10 @@ class AbstractEngine(EngineBase, ABC):
     def start(self) -> Self:
         """Greets the server and applies the URL's settings. Closes the engine if that fails."""
         try:
-            self.greet()
+            if self.address.kind == "fake":  # which has no handshake
+                self.greet()
+            else:
+                self._greet_in_handshake()
             if self.address.wants_durability:
                 from coordq.engine._sync.durability_setting import apply_url
 
@@ -131,13 +131,41 @@ class AbstractEngine(EngineBase, ABC):
             raise
         return self
 
+    def _greet_in_handshake(self) -> None:
+        """Does the work of `greet` in the round trip that a new connection needs anyway.
+
+        That only reads, since the server is not checked yet. So a new namespace takes an ordinary
+        call. After an error reply, such a call also knows whether to repeat, go on or raise.
+        """
+        check_rights = acl.check_rights(self.namespace, 0)
+        hello = schema.hello(self.address, self.durability)
+        read_layout = schema.read_layout(self.namespace)
+        greeting = Greeting([pack(("INFO",)), self.encoder.pack(check_rights), pack(read_layout)])
+        self._open_first(greeting)
+        info, denied, layout = greeting.replies
+        if isinstance(info, Exception):
+            self._check_server()
+        else:
+            schema.check(info, self.address)
+            schema.compare_clocks(info, asked_ms=greeting.sent_ms)
+        is_stored = isinstance(layout, list) and None not in layout[:2]
+        if is_stored and not isinstance(denied, Exception):
+            check_rights.read(denied)
+            self.rights_checked.add(0)
+            self.shards = hello.read(layout)
+        else:
+            self.shards = self.run(hello)
+
     def greet(self) -> None:
         """Checks the server, and reads the layout of the namespace."""
+        self._check_server()
+        self.shards = self.run(schema.hello(self.address, self.durability))
+
+    def _check_server(self) -> None:
         asked_ms = clock.now_ms()
         info = self.execute_if_allowed(0, "INFO")
         schema.check(info, self.address)
         schema.compare_clocks(info, asked_ms=asked_ms)
-        self.shards = self.run(schema.hello(self.address, self.durability))
 
     def confirm_layout(self, shard: int, deadline: Deadline) -> None:
         """Raises SchemaMismatch unless the namespace still has our shards."""
@@ -174,8 +202,12 @@ class ShardConnection(ABC, Generic[E, C]):
         self.connection = connection
 
     @abstractmethod
-    def _connect(self) -> C:
-        """Returns a connection without an open request. Raises ConnectionLost."""
+    def _connect(self, operation: str, block_s: float, /) -> C:
+        """Returns a connection that suits a request. Raises ConnectionLost."""
+
+    @abstractmethod
+    def _request(self, connection: C, requests: list[bytes]) -> list[Any]:
+        """Sends requests in one packet. Returns their replies, with errors as values."""
 
     @abstractmethod
     def _request_errors(self) -> tuple[type[Exception], ...]:
@@ -187,7 +219,7 @@ class ShardConnection(ABC, Generic[E, C]):
 
     @abstractmethod
     def _discard(self, connection: C, error: BaseException) -> None:
-        """Closes a connection that was lost, or whose caller has stopped waiting."""
+        """Gives up a connection that was lost, or whose caller has stopped waiting."""
 
     @abstractmethod
     def _time_limit(
@@ -204,12 +236,19 @@ class ShardConnection(ABC, Generic[E, C]):
             reply = self.run(next_page(call, reply))
         return self.read(call, reply)
 
-    def execute(self, *command: Argument, timeout_s: float = 0.0) -> Any:
+    def execute(
+        self, *command: Argument, timeout_s: float = 0.0, deadline: Deadline | None = None
+    ) -> Any:
         """Runs a plain command; `timeout_s` as in the engine's `execute`."""
-        self._deadline = self._engine.new_deadline()
+        self._deadline = deadline or self._engine.new_deadline()
         packed = pack(command)
         name = str(command[0])
         return self._repeat_if_lost(lambda: self._round_trip(packed, name, timeout_s))
+
+    def open_with(self, connect: Callable[[Deadline], C]) -> None:
+        """Opens a connection and keeps it. It tries for as long as a call would."""
+        self._deadline = self._engine.new_deadline()
+        self._keep(self._repeat_if_lost(lambda: connect(self._deadline)))
 
     def read(self, call: Call[T], reply: Any) -> T:
         """Returns the result of a call from its raw reply."""
@@ -278,18 +317,15 @@ class ShardConnection(ABC, Generic[E, C]):
             # A new or restarted server lacks the script. EVAL runs it and caches it in one request.
             return self._round_trip(self._engine.encoder.pack_eval(call), call.script)
 
-    def _round_trip(self, packed: bytes | None, operation: str, block_s: float = 0.0) -> Any:
+    def _round_trip(self, packed: bytes, operation: str, block_s: float = 0.0) -> Any:
         """Sends a request and returns its reply. Connects first if necessary.
 
-        The connection is kept only once its reply has been read. Otherwise the next request would
-        get the reply to this one.
-
         Args:
-            packed: The encoded request, or None if it was sent ahead on `self.connection`.
+            packed: The encoded request, or empty if it was sent ahead on `self.connection`.
             operation: The name of the command or script, for errors.
             block_s: How long the command may block. This does not count towards the deadline.
         """
-        connection = self.connection or self._connect()
+        connection = self.connection or self._connect(operation, block_s)
         self.connection = None
         wait_s = self._deadline.limit_attempt(self._engine.reply_timeout_s)
         if block_s:
@@ -299,9 +335,9 @@ class ShardConnection(ABC, Generic[E, C]):
                 reply = self._exchange_confirmed(connection, packed, wait_s, block_s)
             else:
                 with self._time_limit(connection, wait_s, block_s):
-                    if packed:
-                        connection.send(packed)
-                    reply = connection.receive()
+                    [reply] = self._request(connection, [packed])
+                if isinstance(reply, Exception):
+                    raise reply  # noqa: TRY301 - it is translated like the others
             # A replaced master may still answer, but what it stores will be lost.
             self._engine.check_not_replaced(connection, self._deadline)
         except NotReplicated:  # it is an OSError too, but the connection is in order
@@ -364,13 +400,6 @@ class ShardConnection(ABC, Generic[E, C]):
         wait_s: float,
         block_s: float = 0.0,
     ) -> list[Any]:
-        """Sends requests in one packet. Returns their replies, with errors as values."""
-        replies = []
+        """Makes a `_request` within a time limit that leaves room for one WAIT."""
         with self._time_limit(connection, max(wait_s, ROUND_S), block_s):
-            connection.send(b"".join(requests))
-            for _ in requests:
-                try:
-                    replies.append(connection.receive())
-                except reply_errors() as error:
-                    replies.append(error)
-        return replies
+            return self._request(connection, requests)

@@ -21,7 +21,7 @@ from uuid import uuid4
 
 from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
-from coordq.engine.async_engine import AsyncEngine, DedicatedConnection
+from coordq.engine.async_engine import AsyncEngine, SharedConnection
 from coordq.engine.call import Call
 from coordq.engine.codes import SETTLEMENT
 from coordq.errors import CoordqError
@@ -118,7 +118,6 @@ class ShardConsumer:
             on_refusal=self._pause,
         )
         self._due: asyncio.TimerHandle | None = None
-        self._connection: DedicatedConnection | None = None
         self._tasks = BackgroundTasks()
 
     # -- start and end -------------------------------------------------------------------------
@@ -132,8 +131,7 @@ class ShardConsumer:
 
     async def start(self) -> None:
         """Starts to receive."""
-        self._connection = await self._engine.dedicated(self.shard)
-        self._tasks.keep_running(partial(self._work, self._connection))
+        self._tasks.keep_running(partial(self._work, self._engine.shared(self.shard)))
         self._tasks.keep_running(partial(self.held.extend, self._engine, self._name))
         await self._wakeup_waiter.open()
 
@@ -144,14 +142,12 @@ class ShardConsumer:
         self._wakeup.set()
 
     async def close(self) -> None:
-        """Closes the connections. What is not settled goes to others when its visibility ends."""
+        """Stops at once. What is not settled goes to others when its visibility ends."""
         self.drain()
         if self._due is not None:
             self._due.cancel()
         await self._tasks.close()
         await self._wakeup_waiter.close()
-        if self._connection is not None:
-            await self._connection.close()
 
     # -- receiving and settling ----------------------------------------------------------------
 
@@ -215,7 +211,7 @@ class ShardConsumer:
         """Returns whether a listener that was full during the last fetch has room now."""
         return any(self._room_of(group).get(route) for group, route in self._without_room)
 
-    async def _work(self, connection: DedicatedConnection) -> None:
+    async def _work(self, connection: SharedConnection) -> None:
         """Calls Redis whenever there is something to settle or to fetch, until cancelled."""
         while True:
             want = self._wanted()
@@ -240,7 +236,7 @@ class ShardConsumer:
 
     async def _exchange(
         self,
-        connection: DedicatedConnection,
+        connection: SharedConnection,
         batch: Sequence[_EndedEntry],
         want: int,
     ) -> None:

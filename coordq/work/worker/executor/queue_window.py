@@ -17,7 +17,7 @@ from typing import Final
 
 from coordq.base import clock
 from coordq.engine import keys
-from coordq.engine.async_engine import DedicatedConnection
+from coordq.engine.async_engine import SharedConnection
 from coordq.engine.call import PAGE, chunks
 from coordq.engine.schema import read_time
 from coordq.errors import CoordqError
@@ -68,7 +68,7 @@ class QueueWindow:
     def _may_have_tasks(self) -> bool:
         return bool(self._candidates) or self._sweep_at == SWEEP_AT_ONCE
 
-    async def select(self, connection: DedicatedConnection, request: ClaimRequest) -> ClaimRequest:
+    async def select(self, connection: SharedConnection, request: ClaimRequest) -> ClaimRequest:
         """Returns the request, narrowed to the most preferred candidates."""
         if not self._filter.is_large:
             return request
@@ -115,7 +115,7 @@ class QueueWindow:
                 del self._candidates[queue]
         return self._may_have_tasks and not claimed.is_held_back
 
-    async def wait(self, connection: DedicatedConnection, timeout_s: float) -> None:
+    async def wait(self, connection: SharedConnection, timeout_s: float) -> None:
         """Waits until a queue may have tasks, or for `timeout_s`."""
         deadline = clock.monotonic() + timeout_s
         while (left_s := deadline - clock.monotonic()) > 0:
@@ -127,7 +127,7 @@ class QueueWindow:
     def _add_candidate(self, queue: str) -> None:
         self._candidates[queue] = object()
 
-    async def _sweep(self, connection: DedicatedConnection, served: str) -> None:
+    async def _sweep(self, connection: SharedConnection, served: str) -> None:
         """Adds all queues that have ready tasks, and skips the older entries of the streams."""
         self._routes = set(served.split())
         self._sweep_at = clock.monotonic() + SWEEP_S
@@ -153,7 +153,7 @@ class QueueWindow:
         self._positions = {key.encode(): position for key in (wakeups, keys.events(self._root))}
         self._served = served
 
-    async def _read_streams(self, connection: DedicatedConnection, *, block_s: float = 0) -> None:
+    async def _read_streams(self, connection: SharedConnection, *, block_s: float = 0) -> None:
         """Adds the queues that new entries mention. Waits up to `block_s` for an entry."""
         arguments = [b"COUNT", b"%d" % PAGE]
         if block_s:
@@ -171,7 +171,7 @@ class QueueWindow:
             if len(entries) == PAGE:  # far behind: a sweep is cheaper than the rest
                 self._sweep_at = SWEEP_AT_ONCE
 
-    async def _ready_routes(self, connection: DedicatedConnection, queue: str) -> list[str]:
+    async def _ready_routes(self, connection: SharedConnection, queue: str) -> list[str]:
         """Returns the first routes that have ready tasks in a queue, and that the child serves."""
         key = keys.ready_index(self._root, queue)
         start = 0

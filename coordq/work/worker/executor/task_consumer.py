@@ -1,9 +1,9 @@
 """Claims the tasks of one shard for a child process, and commits their outcomes.
 
-A consumer has three loops, each with a connection and a claimant name of its own:
+A consumer has three loops, each with a claimant name of its own:
 
 - the *claim loop*, `<worker>/<child>.<generation>:a`, blocks on wake-up keys while slots are free,
-  and claims;
+  and claims, on a dedicated connection;
 - two *commit loops*, `...:b` and `...:c`, commit outcomes and claim as many tasks as they commit,
   in the same round trip.
 
@@ -27,7 +27,7 @@ from typing import Final
 from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.engine import keys
-from coordq.engine.async_engine import AsyncEngine, DedicatedConnection
+from coordq.engine.async_engine import AsyncEngine, DedicatedConnection, SharedConnection
 from coordq.engine.scan import scan_set
 from coordq.errors import CoordqError, InvalidArguments, PayloadTooLarge, is_error
 from coordq.work.process.redis_outages import RefusalBackoff
@@ -133,7 +133,7 @@ class TaskConsumer:
         self._due_at: float | None = None
         """When `_due_timer` fires."""
         self._turn_ends = 0.0
-        self._connections: list[DedicatedConnection] = []
+        self._connection: DedicatedConnection | None = None
         self._tasks = BackgroundTasks(context.on_failure)
         self._claim_task: asyncio.Task[None] | None = None
 
@@ -141,11 +141,11 @@ class TaskConsumer:
 
     async def start(self) -> None:
         """Start to claim."""
-        self._connections = [await self._context.engine.dedicated(self.shard) for _ in CLAIMANTS]
-        first, *others = self._connections
-        self._claim_task = self._tasks.start(self._claim_loop(first))
-        for suffix, connection in zip(CLAIMANTS[1:], others, strict=True):
-            self._tasks.start(self._commit_loop(connection, suffix))
+        engine = self._context.engine
+        self._connection = await engine.dedicated(self.shard)
+        self._claim_task = self._tasks.start(self._claim_loop(self._connection))
+        for suffix in CLAIMANTS[1:]:
+            self._tasks.start(self._commit_loop(engine.shared(self.shard), suffix))
 
     def drain(self) -> None:
         """Claim nothing more. A claim on its way is awaited, so that its tasks are not lost."""
@@ -167,11 +167,11 @@ class TaskConsumer:
         return not late
 
     async def close(self) -> None:
-        """Stop at once and close the connections. Claims that are held stay in the claim table."""
+        """Stop at once and close the connection. Claims that are held stay in the claim table."""
         self.drain()
         await self._tasks.close()
-        for connection in self._connections:
-            await connection.close()
+        if self._connection is not None:
+            await self._connection.close()
 
     # -- claiming ------------------------------------------------------------------------------
 
@@ -250,7 +250,7 @@ class TaskConsumer:
         return True
 
     async def _claim_with_permits(
-        self, connection: DedicatedConnection, suffix: str, first: ClaimResult
+        self, connection: SharedConnection, suffix: str, first: ClaimResult
     ) -> None:
         """Ask shard 0 whether limited tasks may start, and start those that may.
 
@@ -347,7 +347,7 @@ class TaskConsumer:
                 idle.set_result(None)
                 return
 
-    async def _commit_loop(self, connection: DedicatedConnection, suffix: str) -> None:
+    async def _commit_loop(self, connection: SharedConnection, suffix: str) -> None:
         loop = asyncio.get_running_loop()
         while True:
             while self._outcomes or self._claim_requested or self._probes:
@@ -365,7 +365,7 @@ class TaskConsumer:
             self._wake_committer()
         return batch
 
-    async def _exchange(self, connection: DedicatedConnection, suffix: str) -> None:
+    async def _exchange(self, connection: SharedConnection, suffix: str) -> None:
         """Commits a batch of outcomes, and claims tasks for the freed slots in the same call."""
         batch = self._next_batch()
         probes = self._probes
@@ -413,7 +413,7 @@ class TaskConsumer:
 
     async def _follow_up(
         self,
-        connection: DedicatedConnection,
+        connection: SharedConnection,
         suffix: str,
         request: ClaimRequest,
         claimed: ClaimResult,
@@ -436,7 +436,7 @@ class TaskConsumer:
         other_waiting_shards = self._context.waiting_shards - {self.shard}
         return bool(other_waiting_shards)
 
-    async def _wake_claim_loop(self, connection: DedicatedConnection) -> None:
+    async def _wake_claim_loop(self, connection: SharedConnection) -> None:
         """Make up for a claim that was left out: no commit on this shard may follow to do so."""
         if self._open and self.shard not in self._context.waiting_shards:
             with suppress(CoordqError):  # it also wakes by itself, later
@@ -454,7 +454,7 @@ class TaskConsumer:
 
     async def _commit(
         self,
-        connection: DedicatedConnection,
+        connection: SharedConnection,
         batch: list[EndedRun],
         request: ClaimRequest | None,
     ) -> FinishResult | None:
@@ -471,7 +471,7 @@ class TaskConsumer:
 
     async def _finish(
         self,
-        connection: DedicatedConnection,
+        connection: SharedConnection,
         batch: list[EndedRun],
         request: ClaimRequest | None = None,
     ) -> FinishResult:
@@ -483,7 +483,7 @@ class TaskConsumer:
         return finished
 
     async def _commit_alone(
-        self, connection: DedicatedConnection, active: ActiveClaim, outcome: TaskOutcome
+        self, connection: SharedConnection, active: ActiveClaim, outcome: TaskOutcome
     ) -> None:
         """Send one outcome. One that can never be sent is replaced by a failure that says so."""
         while True:

@@ -1,0 +1,165 @@
+"""The connections of one event loop to one shard.
+
+Calls are pipelined over a shared connection, and heartbeats over a second one. Redis runs nothing
+else of a connection while a command blocks there. So blocking commands, and calls that end with
+WAIT, borrow a connection for themselves.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable
+from copy import copy
+from typing import Any, Final, Literal, Protocol
+
+from coordq.base.clock import monotonic
+from coordq.engine.async_timeout import helper_timeout
+from coordq.engine.deadline import Deadline
+from coordq.engine.protocol import AsyncServerConnection
+from coordq.engine.redis_errors import ConnectionLost, TooManyClients
+from coordq.engine.server_discovery import Endpoint
+
+Purpose = Literal["calls", "heartbeats"]
+CALLS_MAX: Final = 64
+"""How many calls may be on their way over the shared connection; the others wait."""
+DURABLE_CALLS_MAX: Final = 16
+"""How many calls may wait for replicas at once, each on a connection of its own."""
+REFUSAL_PAUSE_S: Final = 5.0
+"""For how long after a refusal a pool makes do with the connections that it has."""
+
+
+class PipelinedConnection(AsyncServerConnection, Protocol):
+    """A connection that several callers may use at once."""
+
+    is_closed: bool
+    """Whether `close` was called. That the server has closed it shows only in a request."""
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether a caller has given up, and the server has been silent for a while."""
+
+    async def request(self, requests: list[bytes]) -> list[Any]:
+        """Sends requests in one packet. Returns their replies, with errors as values."""
+
+
+Connect = Callable[[], Awaitable[PipelinedConnection]]
+
+
+class ShardPool:
+    """Opens connections as they are needed, and falls back on the others if Redis refuses one."""
+
+    def __init__(self, *, is_closed: bool) -> None:
+        self.is_closed = is_closed
+        self.endpoint: Endpoint | None = None
+        """The last known server."""
+        self.free_calls = asyncio.Semaphore(CALLS_MAX)
+        self.free_durable_calls = asyncio.Semaphore(DURABLE_CALLS_MAX)
+        self._shared: dict[Purpose, PipelinedConnection] = {}
+        self._idle: list[PipelinedConnection] = []
+        self._opening: dict[Purpose, asyncio.Future[ConnectionLost | None]] = {}
+        self._refused_until = -math.inf
+
+    @property
+    def is_starved(self) -> bool:
+        """Whether Redis refuses connections, and there is none to share."""
+        return self._is_refused() and self._any_shared() is None
+
+    def _is_refused(self) -> bool:
+        return monotonic() < self._refused_until
+
+    def _any_shared(self) -> PipelinedConnection | None:
+        return next((one for one in self._shared.values() if not one.is_closed), None)
+
+    async def borrow(self, connect: Connect) -> PipelinedConnection | None:
+        """Returns a connection for the caller alone, or None if it has to share one."""
+        if self.is_starved or (self._is_refused() and not self._idle):
+            return None
+        try:
+            return await self._take(connect)
+        except TooManyClients:
+            return None
+
+    async def give_back(self, connection: PipelinedConnection) -> None:
+        """Takes a connection without open requests, which nobody else uses."""
+        if self.is_closed:
+            await connection.close()
+        else:
+            self._idle.append(connection)
+
+    async def share(
+        self, purpose: Purpose, connect: Connect, deadline: Deadline
+    ) -> PipelinedConnection:
+        """Returns the shared connection for a purpose. Raises ConnectionLost."""
+        while True:
+            connection = self._shared.get(purpose)
+            if connection is not None and not connection.is_closed:
+                return connection
+            if self._is_refused() and (other := self._any_shared()):
+                return other
+            try:
+                if purpose not in self._opening:
+                    return await self._open_shared(purpose, connect)
+                await self._wait_for_opening(purpose, deadline)
+            except TooManyClients:
+                if self._any_shared() is None:
+                    raise
+
+    async def _open_shared(self, purpose: Purpose, connect: Connect) -> PipelinedConnection:
+        opening = self._opening[purpose] = asyncio.get_running_loop().create_future()
+        failure = None
+        try:
+            connection = self._shared[purpose] = await self._take(connect)
+        except ConnectionLost as error:
+            failure = copy(error)
+            raise
+        finally:
+            del self._opening[purpose]
+            opening.set_result(failure)
+        if self.is_closed:  # meanwhile
+            await connection.close()
+        return connection
+
+    async def _wait_for_opening(self, purpose: Purpose, deadline: Deadline) -> None:
+        """Waits for the caller that is connecting, and fails with it."""
+        try:
+            with helper_timeout(deadline):
+                failure = await asyncio.shield(self._opening[purpose])
+        except TimeoutError:
+            raise ConnectionLost("an earlier call is still connecting") from None
+        if failure is not None:
+            raise copy(failure)
+
+    async def _take(self, connect: Connect) -> PipelinedConnection:
+        if self._idle:
+            return self._idle.pop()
+        try:
+            return await connect()
+        except TooManyClients:
+            self._refused_until = monotonic() + REFUSAL_PAUSE_S
+            raise
+
+    async def clear(self) -> None:
+        """Makes the next calls connect anew. Those that are on their way still get their reply."""
+        connections = [*self._idle, *self._shared.values()]
+        self._idle.clear()
+        self._shared.clear()
+        for connection in connections:
+            await connection.close()
+
+
+class ShardPools(dict[int, ShardPool]):
+    """The pools of one event loop, by shard."""
+
+    _is_closed = False
+
+    def __missing__(self, shard: int) -> ShardPool:
+        pool = self[shard] = ShardPool(is_closed=self._is_closed)
+        return pool
+
+    async def close(self) -> None:
+        """Closes all connections, each when its calls have ended."""
+        self._is_closed = True
+        for pool in list(self.values()):
+            pool.is_closed = True
+            await pool.clear()
