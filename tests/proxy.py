@@ -117,6 +117,10 @@ class LossyProxy:
         """Cut the connection before the next command that contains `match` reaches the server."""
         self._do(self._add(_Rule("request", match, times)))
 
+    def stop_dropping(self) -> None:
+        """Forget what is left of `drop_reply` and `drop_request`."""
+        self._loop.call_soon_threadsafe(self._rules.clear)
+
     def cut(self) -> None:
         """Break every open connection. New ones are accepted."""
         self._do(self._cut())

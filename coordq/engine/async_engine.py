@@ -15,12 +15,11 @@ from typing import Any, Self, TypeVar
 from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
 from coordq.engine import connect_errors, fake
-from coordq.engine.async_pool import PipelinedConnection, Purpose, ShardPool, ShardPools
+from coordq.engine.async_pool import HEARTBEATS, PipelinedConnection, Purpose, ShardPool, ShardPools
 from coordq.engine.async_socket import AsyncRedisPyConnection, AsyncSocketConnection, is_plain
 from coordq.engine.async_timeout import AnswerTimeout, helper_timeout
 from coordq.engine.call import Argument, Call, blocking
 from coordq.engine.deadline import NO_DEADLINE, Deadline
-from coordq.engine.durability import HEARTBEATS
 from coordq.engine.loop_local import LoopLocal
 from coordq.engine.protocol import AsyncAbstractEngine, AsyncServerConnection, AsyncShardConnection
 from coordq.engine.reconnect import raise_unreachable
@@ -91,9 +90,9 @@ class AsyncEngine(AsyncAbstractEngine):
         """Calls `send` as soon as the pool has room for another call. A heartbeat never waits."""
         deadline = deadline or self.new_deadline()
         pool = self._pools.get()[shard]
-        if operation in HEARTBEATS:
-            return await send(SharedConnection(self, shard, pool, "heartbeats"), deadline)
         is_durable = self.durability.will_wait(operation)
+        if operation in HEARTBEATS and not is_durable:
+            return await send(SharedConnection(self, shard, pool, "heartbeats"), deadline)
         free_calls = pool.free_durable_calls if is_durable else pool.free_calls
         must_wait = free_calls.locked()
         # This wait needs no timeout, since the calls ahead have earlier deadlines.
@@ -135,9 +134,9 @@ class AsyncEngine(AsyncAbstractEngine):
             shard, name, None, lambda pooled, until: pooled.execute(*command, deadline=until)
         )
 
-    def shared(self, shard: int, purpose: Purpose = "calls") -> SharedConnection:
+    def shared(self, shard: int) -> SharedConnection:
         """Returns access to the pool for one caller, whose calls need not wait for their turn."""
-        return SharedConnection(self, shard, self._pools.get()[shard], purpose)
+        return SharedConnection(self, shard, self._pools.get()[shard])
 
     async def dedicated(self, shard: int) -> DedicatedConnection:
         """Returns a connection of its own to the server of `shard`. Close it after use."""
@@ -353,7 +352,7 @@ class SharedConnection(AsyncShardConnection[AsyncEngine, PipelinedConnection]):
         """
         self._deadline = self._engine.new_deadline()
         try:
-            connection = self.connection or await self._connect("PING", 0.0)  # as it never waits
+            connection = self.connection or await self._connect("", 0.0)
         except ConnectionLost:
             return None
         self.connection = None

@@ -21,6 +21,19 @@ from coordq.engine.redis_errors import ConnectionLost, TooManyClients
 from coordq.engine.server_discovery import Endpoint
 
 Purpose = Literal["calls", "heartbeats"]
+HEARTBEATS: Final = frozenset(
+    {
+        "agents/heartbeat",
+        "bus/extend_consumer",
+        "bus/extend_visibility",
+        "bus/renew_listeners",
+        "claims/renew",
+        "spawner/register",
+        "supervisor/register_candidate",
+        "tasks/heartbeat",
+    }
+)
+"""The scripts that renew leases, and so must not wait behind other calls."""
 CALLS_MAX: Final = 64
 """How many calls may be on their way over the shared connection; the others wait."""
 DURABLE_CALLS_MAX: Final = 16

@@ -49,24 +49,18 @@ READER_GRACE_S: Final = 7.0
 """A user who may not write cannot record that a replica is gone, so it counts that time itself."""
 
 _PREPARE_WAIT: Final = "durability/prepare_wait"
-HEARTBEATS: Final = frozenset(
-    {
-        "tasks/heartbeat",
-        "rq/renew_started",
-        "agents/heartbeat",
-        "bus/extend_consumer",
-        "bus/extend_visibility",
-        "bus/renew_listeners",
-    }
-)
-"""The scripts that renew leases. They wait neither for replicas nor behind other calls."""
 NEVER_WAIT: Final = frozenset(
     {
         # Heartbeats and leases: a stalled replica must not make a healthy process look dead.
-        *HEARTBEATS,
+        "tasks/heartbeat",
         "tasks/reclaim_expired",
         "tasks/unregister_worker",
+        "rq/renew_started",
+        "agents/heartbeat",
         "agents/reserve_name",
+        "bus/extend_consumer",
+        "bus/extend_visibility",
+        "bus/renew_listeners",
         # Elections: a new primary refuses all earlier leaders anyway, see lua/lib/epoch.lua.
         "supervisor/acquire_leadership",
         "supervisor/release_leadership",
@@ -220,13 +214,13 @@ class Durability:
         """Notes a refused request, whose reason may be that the replicas are gone."""
         self.shards[shard].healthy_until = -math.inf
 
-    def may_overtake(self, operation: str) -> bool:
-        """Returns whether a call may pass the queue for connections, which a stall can fill."""
-        return operation in HEARTBEATS or (self.is_on and not may_wait(operation))
-
     def will_wait(self, operation: str) -> bool:
         """Returns whether a request is known to end with WAIT, which blocks its connection."""
         return self.is_on and may_wait(operation)
+
+    def may_overtake(self, operation: str) -> bool:
+        """Returns whether a call may pass the queue for connections, which a stall can fill."""
+        return self.is_on and not may_wait(operation)
 
 
 class Confirmation:

@@ -187,7 +187,7 @@ async def test_connecting_takes_one_request(new_server: NewServer) -> None:
 
 @pytest.mark.parametrize("is_full", [False, True])
 def test_a_busy_worker_has_at_most_eight_connections(
-    new_server: NewServer, new_worker: NewWorker, tmp_path: Path, namespace: str, is_full: bool
+    new_server: NewServer, new_worker: NewWorker, tmp_path: Path, namespace: str, *, is_full: bool
 ) -> None:
     """Its tasks also end if Redis allows no more than it had when it started."""
     server = new_server()

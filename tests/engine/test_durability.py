@@ -226,7 +226,7 @@ async def test_a_heartbeat_overtakes_calls_that_use_all_connections(
 @pytest.mark.integration
 @pytest.mark.parametrize("is_full", [False, True])
 async def test_concurrent_calls_wait_on_a_bounded_number_of_connections(
-    own_trio: Trio, namespace: str, is_full: bool
+    own_trio: Trio, namespace: str, *, is_full: bool
 ) -> None:
     """If Redis refuses them connections, they share one, and still wait for the replicas."""
     durable_client(own_trio, namespace).close()

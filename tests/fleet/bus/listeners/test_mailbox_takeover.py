@@ -10,7 +10,7 @@ import pytest
 from redis import Redis
 
 from coordq import Agent, Client, connect_async
-from coordq.engine import agent_keys, keys
+from coordq.engine import agent_keys, keys, scripts
 from coordq.fleet.agents.calls import StandIn, resolve_stand_ins
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
 from coordq.fleet.bus.listeners.mailbox_takeover import StandInTracker
@@ -87,13 +87,15 @@ def test_message_is_handled_if_the_stand_in_changes_while_it_is_received(
     wait_until_hosted(client, "bob", "eve")
     client.agents.set_stand_in("ann", "bob")
     assert client.bus.ask("ann", "first", timeout=60) == "bob"
-    proxy.stall(b"on its way")
+    wait_until(lambda: is_empty(client, "@ann"), what="the acknowledgement")
+    # A stalled reply would also hold up the checks of the stand-ins, which share its connection.
+    proxy.drop_reply(scripts.load("bus/ack_and_receive").sha.encode(), times=1_000_000)
     client.bus.send("ann", "on its way")
-    wait_until(lambda: proxy.stalled, what="the reply with the message")
+    wait_until(lambda: proxy.dropped, what="the reply with the message")
 
     client.agents.set_stand_in("ann", "eve")
     wait_for_reads_of_stand_ins(redis_url, client.engine.namespace, 2)
-    proxy.resume()
+    proxy.stop_dropping()
 
     wait_until(lambda: "eve on its way" in read(tmp_path), what="eve in the place of ann")
     wait_until(lambda: is_empty(client, "@ann"), what="an empty mailbox")
