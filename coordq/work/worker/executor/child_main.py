@@ -78,6 +78,7 @@ from coordq.work.worker.executor.slots import Slots
 from coordq.work.worker.executor.stop_reasons import LOST, SHUTDOWN
 from coordq.work.worker.executor.task_consumer import (
     COULD_NOT_CLAIM,
+    LAST_CLAIM_S,
     TaskConsumer,
     TaskConsumerContext,
 )
@@ -615,10 +616,23 @@ class ChildMain:
     async def _wait_until_empty(self) -> bool:
         """Waits until nothing is held; false if a claim may have been granted without a reply."""
         closed = [await consumer.wait_until_drained() for consumer in self._consumers]
-        await self._slots.wait_until_empty()
+        closed.append(await self._wait_for_slots())
         if self._messages:
             await self._messages.wait_until_empty()
         return all(closed)
+
+    async def _wait_for_slots(self) -> bool:
+        """Waits until all are free; false if only an unanswered claim of a commit loop is left."""
+        while True:
+            held_claims = bool(self._slots.active)
+            try:
+                async with asyncio.timeout(LAST_CLAIM_S):
+                    await self._slots.wait_until_empty()
+            except TimeoutError:
+                if not held_claims and not self._slots.active:
+                    return False
+            else:
+                return True
 
     async def _release_rest(self) -> None:
         """Gives back what did not stop in time, and what may have been granted without a reply."""
