@@ -214,6 +214,10 @@ class Durability:
         """Notes a refused request, whose reason may be that the replicas are gone."""
         self.shards[shard].healthy_until = -math.inf
 
+    def will_wait(self, operation: str) -> bool:
+        """Returns whether a request is known to end with WAIT, which blocks its connection."""
+        return self.is_on and may_wait(operation)
+
     def may_overtake(self, operation: str) -> bool:
         """Returns whether a call may pass the queue for connections, which a stall can fill."""
         return self.is_on and not may_wait(operation)
