@@ -43,11 +43,9 @@ from coordq.work.tasks.calls import approvals_and_signals, claim, enqueue, queri
 from coordq.work.tasks.calls.cancel import Cancellation, cancel_first_page
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, with_task_ids
-from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.catalog._sync.cache import CatalogCache
 from coordq.work.tasks.key_templates import fill_keys
-from coordq.work.tasks.listing.calls import get_records
 from coordq.work.tasks.listing.model import Filters, Selection, TaskCount, TaskPage, select
 from coordq.work.tasks.model import Task, TaskState
 from coordq.work.tasks.options import (
@@ -419,6 +417,8 @@ class TasksAPI(APIBase):
 
     def _raise_if_held(self, task_id: str, error: WaitTimeout) -> None:
         """Raises a timeout with another message if waiting for longer would not help."""
+        with features.loading:
+            from coordq.work.tasks.listing.calls import get_records
         task = None
         with suppress(CoordqError):  # an outage must neither replace the timeout nor delay it much
             call = get_records(shard_of(task_id), [task_id], large=False)
@@ -703,6 +703,8 @@ class TasksAPI(APIBase):
     def _cancel(
         self, task_id: str, reason: str, state: TaskState | None = None, *, force: bool
     ) -> Cancellation:
+        with features.loading:
+            from coordq.work.tasks.calls.maintenance import promote_due
         first_page = cancel_first_page(task_id, reason=reason, state=state, force=force)
         cancellation, more = self._engine.run(first_page)
         for _ in range(CANCEL_PAGES_MAX if more else 0):
