@@ -6,6 +6,7 @@ import asyncio
 import io
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Annotated, Any
 
 import pytest
@@ -302,6 +303,17 @@ def test_a_run_that_holds_something_or_waits_long_is_not_cached(client: Client) 
         async with asyncio.Semaphore():
             await counting(ctx, waits_for_signal(ctx))
 
+    @asynccontextmanager
+    async def throttled() -> AsyncIterator[None]:
+        async with AsyncExitStack() as stack:
+            await stack.enter_async_context(asyncio.BoundedSemaphore())
+            yield
+
+    @agent.task
+    async def with_wrapped_lock(ctx: Context) -> None:
+        async with throttled():
+            await counting(ctx, waits_for_signal(ctx))
+
     @agent.task
     async def with_dependency(ctx: Context, _db: Annotated[str, Depends(session)]) -> None:
         await counting(ctx, waits_for_signal(ctx))
@@ -321,7 +333,7 @@ def test_a_run_that_holds_something_or_waits_long_is_not_cached(client: Client) 
         ids = [client.tasks.enqueue(name).id for name in (*agent.handlers, "job")]
         wait_until(lambda: {client.tasks.get(one).state for one in ids} == {"suspended"})
 
-        assert [exits[one] for one in ids] == [1] * 5
+        assert [exits[one] for one in ids] == [1] * 6
 
 
 @pytest.mark.usefixtures("kept_for_ever")
@@ -349,6 +361,65 @@ def test_a_branch_that_wakes_starts_no_step_without_a_claim(client: Client) -> N
         client.tasks.signal(handle.id, "go")
 
         assert (handle.result(60), states) == (["go", None], ["running"])
+
+
+def test_a_run_that_ignores_its_eviction_does_not_keep_its_task(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It has no claim, so neither a timeout nor a cancel would end it."""
+    for name in ("WAIT_MAX_S", "RENEW_S", "UNWIND_MAX_S"):
+        monkeypatch.setattr(run_cache, name, 0.01)
+    evicted, replayed = asyncio.Event(), asyncio.Event()
+
+    async def body(ctx: Context) -> None:
+        try:
+            await waits_for_signal(ctx)
+            replayed.set()
+        finally:
+            evicted.set()
+            while not replayed.is_set():
+                with suppress(asyncio.CancelledError):
+                    await replayed.wait()
+
+    with caching_worker(client, agent_with(body)):
+        handle = suspended_job(client)
+        wait_until(evicted.is_set)
+        client.tasks.signal(handle.id)
+
+        assert handle.result(60) is None
+
+
+@pytest.mark.usefixtures("kept_for_ever")
+def test_a_handler_that_has_ended_while_it_was_cached_is_replayed(client: Client) -> None:
+    """Its run is on its way out, and would end the new claim with the outcome of the old one."""
+    woken = asyncio.Event()
+    waits: list[asyncio.Task[Any]] = []
+
+    class SlowHook(Middleware):
+        may_span_waits = True
+
+        async def on_suspend(self, ctx: Context, **_: Any) -> None:
+            await ctx.client.tasks.signal(ctx.task_id, "go", ttl=600)
+            await asyncio.wait(waits)
+
+    async def body(ctx: Context) -> Any:
+        if waits:
+            return await waits_for_signal(ctx)
+        waits.append(asyncio.create_task(waits_for_signal(ctx)))
+        return await woken.wait()
+
+    agent = agent_with(body, SlowHook())
+
+    @agent.task
+    async def wake() -> None:
+        woken.set()
+
+    with caching_worker(client, agent):
+        handle = client.tasks.enqueue("job")
+        wait_until(lambda: handle.get().state in {"suspended", "succeeded"})
+        client.tasks.run("wake")
+
+        assert (handle.result(60), handle.get().crashes) == ("go", 0)
 
 
 def test_the_worker_for_tests_always_replays(client: Client) -> None:

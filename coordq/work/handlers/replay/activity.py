@@ -34,6 +34,7 @@ _BLOCKED_THREAD: Final = ("threading.", "queue.", "selectors.", "asyncio.")
 _IDLE_THREAD: Final = (*_BLOCKED_THREAD, "concurrent.futures.", "coordq.", "redis.")
 _FRAMEWORKS: Final = ("pydantic_ai.", "pydantic_graph.", "langgraph.")
 """They take their branches as these end, but wait for all of them."""
+_LOCKS: Final = {"Lock", "Semaphore", "CapacityLimiter"}
 _NESTED_MANAGERS_MAX: Final = 5
 
 
@@ -301,14 +302,28 @@ def _helpers_of(coroutine: object, depth: int = 0) -> Iterator[Any]:
             yield owner
         elif type(owner) is enumerate:
             yield from _helpers_of(owner, depth)
-        elif module == "contextlib" and depth < _NESTED_MANAGERS_MAX:
-            for inner in (getattr(owner, "gen", None), *getattr(owner, "_exit_callbacks", ())):
+        else:
+            for inner in _wrapped_by(owner, depth):
                 yield from _helpers_of(inner, depth + 1)
 
 
-def _holds_lock(coroutine: object) -> bool:
-    methods = (value for value in gc.get_referents(coroutine) if type(value) is MethodType)
-    return any(isinstance(one.__self__, asyncio.Lock | asyncio.Semaphore) for one in methods)
+def _holds_lock(coroutine: object, depth: int = 0) -> bool:
+    """Unlike `_helpers_of`, it looks only at open `with` blocks, and not at variables."""
+    managers = [one.__self__ for one in gc.get_referents(coroutine) if type(one) is MethodType]
+    for manager in managers:
+        # By name, to include those of anyio and redis-py.
+        if any(kind.__name__ in _LOCKS for kind in type(manager).__mro__):
+            return True
+        if any(_holds_lock(inner, depth + 1) for inner in _wrapped_by(manager, depth)):
+            return True
+    return False
+
+
+def _wrapped_by(manager: object, depth: int) -> tuple[object, ...]:
+    """Returns the generator of a `contextmanager`, or the entries of an `ExitStack`."""
+    if type(manager).__module__ != "contextlib" or depth >= _NESTED_MANAGERS_MAX:
+        return ()
+    return (getattr(manager, "gen", None), *getattr(manager, "_exit_callbacks", ()))
 
 
 def _members_of_groups(helpers: list[Any]) -> list[Any]:

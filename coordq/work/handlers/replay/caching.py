@@ -15,6 +15,7 @@ from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import clock
+from coordq.work.handlers.replay.loop_watch import LoopWatch, current_watch
 
 if TYPE_CHECKING:
     from coordq.work.handlers.replay.run import DurableRun
@@ -33,9 +34,13 @@ class RunCaching:
         self.has_begun_to_unwind = False
         """Whether a part of the handler has met the closed scope, so that it cannot go on."""
         self._take_answer: Callable[[Entry | None], bool] | None = None
+        self._watch = LoopWatch()
+        """That of the handler, once it has waited."""
 
     def is_possible(self, wait_s: float) -> bool:
         """Returns whether the worker would keep the run for a wait of at least this length."""
+        if not current_watch().is_handler_running:  # then its branches and timers are unknown
+            return False
         run = self._run
         is_ending = run.is_stopped or run.scope.is_closed or run.requested_arguments is not None
         return not is_ending and run.backend.may_cache(run.claim, wait_s)
@@ -50,6 +55,7 @@ class RunCaching:
         run = self._run
         run.scope.close_for(reason)
         self._take_answer = take_answer
+        self._watch = current_watch()
         try:
             await run.writer.flush()
             return await run.backend.wait_in_cache(run.claim)
@@ -65,7 +71,8 @@ class RunCaching:
         run = self._run
         if self.has_begun_to_unwind or self._take_answer is None:
             return False
-        if not self._take_answer(answer.entry):
+        # The handler may have ended meanwhile, and left its wait behind in a branch.
+        if not self._watch.is_handler_running or not self._take_answer(answer.entry):
             return False
         run.claim = claim
         run.writer.continue_with(claim)

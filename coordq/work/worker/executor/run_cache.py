@@ -33,6 +33,8 @@ T = TypeVar("T")
 
 WAIT_MAX_S: Final = 10.0
 """How long a run stays cached. It may hold something that the awaited task needs."""
+UNWIND_MAX_S: Final = 30.0
+"""How long an evicted run may hold up its task or a drain. Without a claim, no timeout ends it."""
 RENEW_S: Final = 0.5
 CALL_TIMEOUT_S: Final = 2.0
 """After this time, the reservation that a call is about has expired anyway."""
@@ -52,11 +54,25 @@ class CachedRun:
     """Makes it go on with a new claim. Returns False if it cannot."""
     resumes: asyncio.Future[bool] = field(default_factory=asyncio.Future)
     since: float = field(default_factory=clock.monotonic)
+    evicted_at: float | None = None
 
     def evict(self) -> None:
         """Lets the handler unwind."""
+        if self.evicted_at is None:
+            self.evicted_at = clock.monotonic()
         if not self.resumes.done():
             self.resumes.set_result(False)
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether its handler goes on long after the eviction, as a loop with `except:` does."""
+        return self.evicted_at is not None and clock.monotonic() - self.evicted_at > UNWIND_MAX_S
+
+    async def unwind(self) -> None:
+        """Evicts it, and waits until it has ended or is stuck."""
+        self.evict()
+        while not self.task.done() and not self.is_stuck:
+            await asyncio.wait([self.task], timeout=RENEW_S)
 
 
 class RunCache:
@@ -117,8 +133,7 @@ class RunCache:
                 run.claim = claim
                 run.resumes.set_result(True)
                 return run
-        run.evict()
-        await asyncio.wait([run.task])
+        await run.unwind()
         return None
 
     async def remove(self, claim: Claim, *, has_clean_up: bool) -> None:
@@ -139,8 +154,8 @@ class RunCache:
 
     async def wait_until_empty(self) -> None:
         """Waits, after `drain`, until all runs have unwound."""
-        if self._runs:
-            await asyncio.wait([run.task for run in self._runs.values()])
+        for run in list(self._runs.values()):
+            await run.unwind()
 
     async def maintain(self) -> None:
         """Keeps the tasks reserved, and evicts the runs that are too old or of no use, for ever."""
@@ -161,7 +176,8 @@ class RunCache:
     def _pages_to_renew(self) -> list[list[CachedRun]]:
         by_shard: dict[int, list[CachedRun]] = {}
         for task_id, run in self._runs.items():
-            if run.claim.key not in self._held_claims:  # its outcome makes the reservation
+            is_reserved = run.claim.key not in self._held_claims  # its outcome does that
+            if is_reserved and not run.is_stuck:
                 by_shard.setdefault(shard_of(task_id), []).append(run)
         return [page for runs in by_shard.values() for page in chunks(runs, SMALL_PAGE)]
 
