@@ -1212,6 +1212,7 @@ class Context(Generic[ClientT]):
                     main_task=self._main_task if self._asynchronous else None,
                     main_thread=self._main_thread,
                     branches=self._branches,
+                    context_type=type(self),
                 )
         return self._run
 

@@ -23,6 +23,7 @@ from coordq.engine import dry_run
 from coordq.engine.codes import FLAG
 from coordq.errors import CoordqError, RedisAccessDenied, RedisUnreachable, TaskNotFound
 from coordq.work.handlers import default_client
+from coordq.work.handlers.context import Context
 from coordq.work.handlers.replay.checkpoints import Checkpoints
 from coordq.work.handlers.replay.dry_replay import DryReplay
 from coordq.work.handlers.replay.run import DurableRun
@@ -110,6 +111,7 @@ class ReplayChecker:
             main_task=None,
             main_thread=None,
             branches=WeakSet(),
+            context_type=Context,
         )
         if before_start.order.first_unread() is None:
             return "fits", ""  # so none of its code has to run

@@ -82,17 +82,15 @@ class RunCaching:
         return True
 
 
-def can_be_repeated(call: partial[Any]) -> bool:
+def can_be_repeated(call: partial[Any], context_type: type) -> bool:
     """Returns whether a failed attempt of a step cannot have changed what the next one gets.
 
     Otherwise the handler has to make the arguments anew, as with a stream that was read.
     """
-    from coordq.work.handlers.context import Context
-
     function = call.func
     # A method may have changed its object, and an inner function the handler's variables.
     if not isinstance(function, FunctionType) or function.__closure__:
         return False
     defaults = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
     arguments = [*call.args, *call.keywords.values(), *defaults]
-    return all(isinstance(value, (*_IMMUTABLE, Context)) for value in arguments)
+    return all(isinstance(value, (*_IMMUTABLE, context_type)) for value in arguments)

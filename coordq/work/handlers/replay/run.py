@@ -48,6 +48,7 @@ class DurableRun:
         main_task: The asyncio task of an async handler; None for a sync one.
         main_thread: The thread of a sync handler, if it is known.
         branches: The other asyncio tasks that have used the handler's context.
+        context_type: The class of that context, whose module imports this one.
     """
 
     def __init__(
@@ -59,6 +60,7 @@ class DurableRun:
         main_task: object,
         main_thread: threading.Thread | None,
         branches: WeakSet[asyncio.Task[Any]],
+        context_type: type,
     ) -> None:
         self.claim = claim
         self.backend = backend
@@ -66,6 +68,7 @@ class DurableRun:
         self.main_task = main_task
         self.main_thread = main_thread
         self.branches = branches
+        self.context_type = context_type
         self.history: JournalHistory = claim.history or JournalHistory()
         self.began_at = clock.monotonic()
         self.is_stopped = False

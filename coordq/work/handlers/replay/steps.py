@@ -357,7 +357,9 @@ class Steps:
         """Waits in memory for a step's next attempt. Returns False if the run has to end."""
         run = self._run
         is_simple = step.parent is None and not step.has_inner_calls and not step.cleans_up()
-        if not is_simple or not step.scope.is_alone(step) or not can_be_repeated(step.function):
+        if not is_simple or not step.scope.is_alone(step):
+            return False
+        if not can_be_repeated(step.function, run.context_type):
             return False
         if not run.caching.is_possible(retry.delay_s):
             return False
