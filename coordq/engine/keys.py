@@ -138,6 +138,16 @@ def marker(root: str, queue: str, route: str) -> str:
     return f"{root}marker:{queue}:{route}"
 
 
+def idle_peers(root: str, peers: str) -> str:
+    """The idle processes among those with the same queues and routes: ZSET for 30 s."""
+    return f"{root}idle:{peers}"
+
+
+def idle_marker(root: str, process: str) -> str:
+    """Wakes one idle process, to which another has left a task: ZSET for 30 s."""
+    return f"{root}idle-marker:{process}"
+
+
 def space(root: str, queue: str) -> str:
     """Tokens that wake producers when a full queue has room: LIST, expires."""
     return f"{root}space:{queue}"

@@ -5,6 +5,7 @@ a header comment, which lists KEYS, ARGV and the result. Before a script is sent
 
 - `--- @include tasks/lib/record` is replaced with that library, the first time it occurs.
 - `--- @once` makes the whole script a function, which `lib/receipt` runs once for each call.
+- `--- @embed topology/get` becomes a field of a table: that script, as a function of its ARGV.
 - `ARG.queue` becomes `ARGV[2]`, and `ARG_INDEX.queue` becomes `2`, as the header says.
 - `FLAG.HOLDS_SLOTS` and the other names in `codes.py` become strings. One that `..` joins with a
   string or with another name becomes part of that string, so names cost Redis nothing.
@@ -27,6 +28,7 @@ from coordq.engine import codes
 from coordq.errors import CoordqError
 
 _INCLUDE: Final = re.compile(r"^( *)--- @include (\S+)", re.MULTILINE)
+_EMBED: Final = re.compile(r"^ *--- @embed (\S+)$", re.MULTILINE)
 _ONCE: Final = re.compile(r"^--- @once$", re.MULTILINE)
 _HEADER: Final = re.compile(r"\A--\[\[\n(.*?)\]\]\n", re.DOTALL)
 _ARGUMENT_LINE: Final = re.compile(r"^ARGV\[\d+(\.\.\.)?\] +(\w*)", re.MULTILINE)
@@ -53,6 +55,8 @@ class Script:
     """Whether it takes the caller's number of shards; see lua/lib/layout.lua."""
     runs_once: bool
     """Whether it takes a nonce after its arguments; see lua/lib/receipt.lua."""
+    embedded: frozenset[str]
+    """The names of the scripts that it contains; see lua/engine/tick.lua."""
 
     def check(self, amount: int) -> None:
         """Raises CoordqError (script-error) if this number of arguments cannot be right."""
@@ -211,6 +215,7 @@ def load(name: str) -> Script:
     declared = _ARGUMENT_LINE.findall(header[1])
     included: set[str] = set()
     source = _assemble(name, text, [argument for _, argument in declared], included)
+    source = _EMBED.sub(_embed, source)
     runs_once = _ONCE.search(text) is not None
     if runs_once:
         source = f"{library_source('lib/receipt')}return run_once(ARGV, function()\n{source}end)\n"
@@ -223,7 +228,13 @@ def load(name: str) -> Script:
         rest=next((argument for dots, argument in declared if dots), None),
         checks_layout="lib/layout" in included,
         runs_once=runs_once,
+        embedded=frozenset(_EMBED.findall(text)),
     )
+
+
+def _embed(match: re.Match[str]) -> str:
+    script = load(match[1])
+    return f"['{script.name}'] = function(ARGV)\n{script.source}end,"
 
 
 def _file_names(folder: Traversable, prefix: str = "") -> Iterator[str]:

@@ -33,7 +33,7 @@ too, as a possible loss.
 A user who only reads gets the same reports, but they are not stored.
 ]]
 --- @include lib/clock
-local MARK_EVERY_MS = 1000
+local MARK_EVERY_MS = 950 -- calls that are sent once a second do not arrive exactly so
 local MARKS_MAX = 600
 local REPORTS_MAX = 50
 local REPORT_KEPT_MS = 7 * 86400000

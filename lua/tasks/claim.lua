@@ -11,7 +11,8 @@ ARGV[4]  lease_ms  how long they are held unless a heartbeat extends it
 ARGV[5]  queues    "queue queue ...", in order of preference; keep to 100 queues, 250 routes and
                    2,000 pairs
 ARGV[6]  served    " route route ... ": what the claimant can run, with a space at both ends; the
-                   first may be #<code version>, see tasks/lib/reroute
+                   first may be #<code version>, see tasks/lib/reroute, and the last
+                   =<peers>,<load>, see tasks/lib/idle_peers
 
 Returns  {{id, record, ...}, next_due_ms, more, routes, waited_ms[, {request, ...}]}
          record       with a total timeout it has one more line: the ms that are left of it

@@ -18,6 +18,7 @@ from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call
+from coordq.engine.tick import until_tick
 from coordq.errors import RedisUnreachable, StaleEpoch
 
 if TYPE_CHECKING:
@@ -81,7 +82,7 @@ class LeaderService:
         while True:
             began = clock.monotonic()
             try:
-                pause_s = await work()
+                pause_s = until_tick(await work())
                 failures = 0
             except StaleEpoch as error:
                 term.end(str(error))

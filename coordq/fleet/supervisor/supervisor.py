@@ -12,7 +12,8 @@ from typing import Any, Final
 import coordq
 from coordq.base import clock, features
 from coordq.base.background_tasks import BackgroundTasks
-from coordq.engine.async_engine import AsyncEngine, open_async_engine
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.tick import open_tick_engine
 from coordq.errors import SchemaMismatch
 from coordq.fleet.supervisor.backlog_endpoint import BacklogEndpoint
 from coordq.fleet.supervisor.calls import LeaderCandidate
@@ -62,7 +63,7 @@ class Supervisor:
         if settings.health_port is not None:
             await health.start(settings.health_host, settings.health_port, log=_log)
         engine = await health.connect(
-            lambda: open_async_engine(
+            lambda: open_tick_engine(
                 settings.url, namespace=settings.namespace, name=f"coordq:{self._name}"
             )
         )

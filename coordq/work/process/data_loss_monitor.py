@@ -9,6 +9,7 @@ from typing import Final
 
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.tick import until_tick
 from coordq.errors import CoordqError
 
 PAUSE_S: Final = 1.0
@@ -27,6 +28,7 @@ def start(engine: AsyncEngine, tasks: BackgroundTasks, *, name: str) -> None:
 
 async def _watch(engine: AsyncEngine, shard: int) -> None:
     pause_s = PAUSE_S
+    had_marked = False
     while True:
         try:
             has_marked = await check_shard(engine, shard)
@@ -34,8 +36,10 @@ async def _watch(engine: AsyncEngine, shard: int) -> None:
             _log.debug("shard %d is checked for lost writes later: %s", shard, error)
         else:
             # One process is enough to write the marks, so the rest of a large fleet asks rarely.
-            pause_s = PAUSE_S if has_marked else min(2 * pause_s, PAUSE_MAX_S)
-        await asyncio.sleep(pause_s)
+            # That one keeps its pace after a single miss, since its last mark may have been late.
+            pause_s = PAUSE_S if has_marked or had_marked else min(2 * pause_s, PAUSE_MAX_S)
+            had_marked = has_marked
+        await asyncio.sleep(until_tick(pause_s))
 
 
 async def check_shard(engine: AsyncEngine, shard: int) -> bool:

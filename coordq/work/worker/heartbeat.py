@@ -7,7 +7,8 @@ A full beat is the script `tasks/heartbeat`: it reports everything, and returns 
 costs Redis much more than plain commands. So what every beat must say, that the worker is alive and
 keeps these claims, is said by plain commands: a brief beat. Every third beat is also a check: it
 reports the counters, and learns whether there is anything that needs a full beat. So is the first
-beat after the worker has become busy or idle.
+beat after the worker has become busy or idle. A worker without claims sends every third beat in
+full instead, which is a single request.
 
 Plain commands must name a moment by Redis's clock before they can ask for it. The answers to full
 and checking beats contain the time of Redis, and the worker counts on from there. The result is
@@ -203,6 +204,8 @@ class Heartbeat:
         # A change between idle and busy is sent at once, or `coordq top` is wrong for three beats.
         is_busy = _is_busy(info)
         detailed = kind is BeatKind.CHECK or is_busy != state.sent_busy
+        if kind is BeatKind.CHECK and not claims:
+            return False  # a check is five requests, which some providers charge for
         encoded_info = _encoded(info) if detailed else b""
         changed_info = encoded_info if encoded_info != state.sent_info else b""
         members = tuple(claim.member for _, claim in claims)

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.tick import until_tick
 from coordq.errors import CoordqError, UnrecognizedData
 from coordq.work.tasks.calls.held import offer_held
 from coordq.work.tasks.model import read_task
@@ -75,7 +76,7 @@ class HeldTasks:
         while True:
             await asyncio.gather(*map(self._look, range(self._engine.shards)))
             is_busy = self.is_behind or any(one.offers for one in self._positions)
-            await asyncio.sleep(BUSY_PAUSE_S if is_busy else self._pause_s)
+            await asyncio.sleep(BUSY_PAUSE_S if is_busy else until_tick(self._pause_s))
 
     async def _look(self, shard: int) -> None:
         position = self._positions[shard]

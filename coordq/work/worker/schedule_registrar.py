@@ -27,6 +27,7 @@ from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call
 from coordq.engine.durability import skip_replica_wait
+from coordq.engine.tick import until_tick
 from coordq.errors import CoordqError, InvalidInput
 from coordq.work.process.redis_outages import RefusalBackoff, last_call
 from coordq.work.tasks.catalog.declared_options import get_declarations
@@ -137,7 +138,7 @@ class ScheduleRegistrar:
         """Repeats `check`, for ever."""
         backoff = RefusalBackoff(_log)
         while True:
-            await wait_for_event(self._changed, self._pause_s * random.uniform(0.75, 1.25))
+            await wait_for_event(self._changed, until_tick(self._pause_s))
             self._changed.clear()
             try:
                 await self.check()
@@ -157,7 +158,8 @@ class ScheduleRegistrar:
             with skip_replica_wait():  # the next check restores what a failover loses
                 live = await self._engine.run(call)
             state.started_ms = live.started_ms
-            self._pause_s = min(max(live.workers / CHECKS_PER_S, PAUSE_MIN_S), PAUSE_MAX_S)
+            pause_s = min(live.workers / CHECKS_PER_S, PAUSE_MAX_S) * random.uniform(0.75, 1.25)
+            self._pause_s = max(pause_s, PAUSE_MIN_S)
             await self._store_own(shard, state, live)
             has_changed = live.revision != state.revision
             if has_changed and await self._delete_undeclared(shard, state.code, live):

@@ -18,6 +18,7 @@ from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call
 from coordq.engine.durability import skip_replica_wait
+from coordq.engine.tick import until_tick
 from coordq.errors import CoordqError, RedisUnreachable
 
 if TYPE_CHECKING:
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
 TURN_MS: Final = 3000
 ASKS_PER_S: Final = 4
 """How often all workers together ask for the turn, within the two bounds below."""
-PAUSE_MIN_S: Final = 1.0
+PAUSE_MIN_S: Final = 2.0
 PAUSE_MAX_S: Final = 30.0
 """The last worker of a large fleet must take over before an occurrence counts as missed."""
 
@@ -75,7 +76,7 @@ class ScheduleWatcher:
                 level = logging.WARNING if is_news else logging.DEBUG
                 _log.log(level, "schedules cannot be fired for now: %s", error)
                 has_failed = True
-            await asyncio.sleep(pause_s)
+            await asyncio.sleep(until_tick(pause_s))
 
     async def check(self, shard: int) -> float:
         """Fires what is due if it has the turn. Returns the seconds until the next check."""
@@ -83,8 +84,8 @@ class ScheduleWatcher:
             turn = await self._engine.run(take_turn(shard, self._worker))
         if turn.is_mine:
             return await self._scheduler.fire_due(shard)
-        pause_s = min(max(turn.workers / ASKS_PER_S, PAUSE_MIN_S), PAUSE_MAX_S)
-        return pause_s * random.uniform(0.75, 1.25)
+        pause_s = min(turn.workers / ASKS_PER_S, PAUSE_MAX_S) * random.uniform(0.75, 1.25)
+        return max(pause_s, PAUSE_MIN_S)
 
     async def fire_once(self) -> None:
         """Fires what is due now. It needs no turn, which the previous burst may still have."""

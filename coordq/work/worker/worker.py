@@ -21,9 +21,10 @@ from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.durations import format_duration
 from coordq.base.settings import get as get_setting
 from coordq.base.wording import closest, pluralize
-from coordq.engine.async_engine import AsyncEngine, open_async_engine
+from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call
 from coordq.engine.durability import skip_replica_wait
+from coordq.engine.tick import open_tick_engine
 from coordq.errors import BlobStoreUnavailable, CoordqError, SchemaMismatch
 from coordq.work.process import data_loss_monitor, logs
 from coordq.work.process.gossip import GossipStatus, process_gossip
@@ -115,7 +116,7 @@ class Worker:
         """Works until told to stop, or until a burst is done. Returns the exit code."""
         settings = self._settings
         connect = partial(
-            open_async_engine,
+            open_tick_engine,
             settings.url,
             namespace=settings.namespace,
             name=f"coordq:{self._name}",

@@ -9,6 +9,7 @@ A grant ends with the task whose record and arguments bring it to 256 KiB, or th
 or 16 with both and a key each.
 ]]
 --- @include tasks/lib/cancel
+--- @include tasks/lib/idle_peers
 --- @include tasks/lib/lease
 --- @include limits/lib/limit_admission
 --- @include lib/clock
@@ -387,6 +388,40 @@ local function take_from_queue(choice, queue, served, preference)
   end
 end
 
+-- Returns about how many ready tasks the caller could take. It counts only the best lists.
+local function count_ready(queues, served)
+  local lists_left = 32
+  local count = 0
+  for queue in string.gmatch(queues, '[^ ]+') do
+    local lists = served_lists(queue, served, lists_left)
+    local is_open = #lists > 0 and not get_queue_settings(queue).paused
+    for _, list in ipairs(is_open and lists or {}) do
+      lists_left = lists_left - 1
+      if lists_left == 0 then return count end
+      if string.sub(list, -1) == '~' then -- each tenant has a list, so take the queue's counter
+        count = count + (tonumber(redis.call('HGET', KEYS[1] .. 'queue:' .. queue, 'ready')) or 0)
+        break
+      end
+      count = count + redis.call('LLEN', KEYS[1] .. 'ready:' .. queue .. ':' .. list)
+    end
+    if searched[queue] then return count end -- a call has no time to search many long indexes
+  end
+  return count
+end
+
+-- Reduces a choice to the caller's share, and wakes idle peers for the rest. Returns when to check
+-- that they have come, or nil if the caller may take all that it wants.
+local function leave_to_peers(choice, peers, queues, served)
+  local idle_count = peers.count_idle()
+  if idle_count == 0 then return nil end
+  local ready = count_ready(queues, served)
+  local share = peers.share_of(ready, idle_count)
+  local room = choice.want - #choice.tasks
+  if share >= ready or share >= room then return nil end
+  choice.want = #choice.tasks + share
+  return peers.wake(ready - share)
+end
+
 -- Returns whether the shard is read-only, whether better agents get a head start, and whether there
 -- are limits, pauses or offered tasks. Usually one command tells that none of this is so.
 local function read_rare_keys(reroute_key, offers_key)
@@ -429,11 +464,16 @@ local function choose_tasks(queues, served, want, claimant, next_due)
   }
   local has_more_rerouted = limits_exist and take_rerouted(choice, reroute_key)
   local has_more_held = limits_exist and take_held(choice, offers_key)
+  local peers = find_peers(claimant, served)
+  local peers_due = peers and not preference and leave_to_peers(choice, peers, queues, served)
   for queue in string.gmatch(queues, '[^ ]+') do
     take_from_queue(choice, queue, served, preference)
   end
   if fairness_module then fairness_module.return_unused_turns() end
-  local may_have_more = is_choice_full(choice) or has_more_rerouted or has_more_held
+  if peers then peers.note_claim(#choice.tasks > 0) end
+  local has_its_share = peers_due and #choice.tasks >= choice.want
+  local has_more_listed = is_choice_full(choice) and not has_its_share
+  local may_have_more = has_more_listed or has_more_rerouted or has_more_held
   local tasks = choice.tasks
   if limits_exist then tasks = get_admission().remaining(tasks) end
 
@@ -444,6 +484,10 @@ local function choose_tasks(queues, served, want, claimant, next_due)
       next_due = math.min(preference.due, due_or_never)
       more = -1
     end
+  end
+  if has_its_share then
+    next_due = math.min(peers_due, due_or_never)
+    more = -1
   end
   if may_have_more then more = 1 end
   return tasks, more, next_due

@@ -6,6 +6,7 @@ This is the short path of tasks/claim and tasks/finish, see "Plain tasks" in lua
 ]]
 --- @include lib/event
 --- @include tasks/lib/ready_lists
+--- @include tasks/lib/idle_peers
 --- @include tasks/lib/lease
 --- @include tasks/lib/plain_spec
 --- @include lib/clock
@@ -175,11 +176,19 @@ local function check_plain_claim(request)
   return true, next_due, list, queue
 end
 
+-- Whether some tasks of a list may have to be left to idle peers, which the general path decides.
+local function may_have_to_share(peers, queue, list)
+  local ready = redis.call('LLEN', KEYS[1] .. 'ready:' .. queue .. ':' .. list)
+  return ready > peers.least and peers.count_idle() > 0
+end
+
 -- Returns the reply of tasks/claim; or nil, and then nothing has changed. With `wakes_others`, it
 -- wakes another worker if the list has more. The caller writes counters and events.
 local function claim_plain(request, wakes_others)
   local is_plain, next_due, list, queue = check_plain_claim(request)
   if not is_plain then return nil end
+  local peers = find_peers(request.claimant, request.served)
+  if peers and list and may_have_to_share(peers, queue, list) then return nil end
   local granted = {}
   local waited_ms = -1
   if list then
@@ -188,6 +197,7 @@ local function claim_plain(request, wakes_others)
     if not granted then return nil end
     if wakes_others and has_more then wake_workers(queue, list, 1, true) end
   end
+  if peers then peers.note_claim(#granted > 0) end
   local next_due_ms = next_due and math.floor(next_due - now) or -1
   local more = #granted == 2 * tonumber(request.want) and 1 or 0
   return { granted, next_due_ms, more, redis.call('SCARD', KEYS[1] .. 'routes'), waited_ms }

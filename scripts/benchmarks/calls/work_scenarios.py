@@ -20,6 +20,7 @@ from benchmarks.calls.scenarios import (
 )
 from coordq.engine.call import SMALL_PAGE, Call
 from coordq.engine.data_loss import LossDetector
+from coordq.engine.tick import run_checks
 from coordq.errors import FlowFailed, QueueFull
 from coordq.testing import InProcessWorker
 from coordq.work.claims.calls import list_external_claims
@@ -469,8 +470,11 @@ async def schedules(run: ScenarioRun) -> None:
     )
     await run.client.schedules.trigger(run.name)
     await run.client.schedules.list()
-    await run.call(take_turn(0, run.name))
-    await run.call(declare_schedules(0, run.name, [run.name]))
+    turn = take_turn(0, run.name)
+    declaration = declare_schedules(0, run.name, [run.name])
+    await run.call(turn)
+    await run.call(declaration)
+    await run.call(run_checks(0, [(call.script, *call.args) for call in (turn, declaration)]))
     await run.client.schedules.delete(run.name)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from coordq.engine.call import Call
+from coordq.engine.tick import run_checks
 from coordq.work.schedules import calls
 from coordq.work.schedules.model import make_schedule
 from coordq.work.worker.schedule_registrar import declare_schedules
@@ -91,6 +92,18 @@ def take_schedules_turn(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert turn.is_mine
 
     return take_turn(0, "w"), check
+
+
+@case
+def take_schedules_turn_in_a_tick(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """A tick is as safe to repeat as its checks are."""
+    turn, check_turn = take_schedules_turn(shard)
+
+    def check(result: Any) -> None:
+        ((reply,),) = result.replies
+        check_turn(turn.read(reply))
+
+    return run_checks(0, [(turn.script, *turn.args)]), check
 
 
 @case

@@ -72,7 +72,7 @@ def test_every_script_of_the_package_has_a_case(shard: ShardClient) -> None:
     folders = "tasks", "claims", "schedules", "flows", "limits", "journal", "catalog"
 
     # The other scripts of the engine only set up a connection, so that folder is not listed.
-    assert uncovered_scripts(CASES, shard, *folders) == {"engine/check_data_loss"}
+    assert uncovered_scripts(CASES, shard, *folders) == {"engine/check_data_loss", "engine/tick"}
 
 
 def test_several_calls_survive_a_lost_reply(

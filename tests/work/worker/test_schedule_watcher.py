@@ -74,7 +74,7 @@ def test_a_large_fleet_asks_rarely(client: Client, watch: Watch) -> None:
     shard.execute("ZADD", shard.key("workers"), *members)
     (pause_s,) = watch(ScheduleWatcher.check, 0)
 
-    assert pause_alone_s < 2
+    assert pause_alone_s <= 2
     assert pause_s > PAUSE_MAX_S / 2
     assert not shard.execute("EXISTS", shard.key("schedules-turn"))
 

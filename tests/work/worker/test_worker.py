@@ -58,6 +58,25 @@ def test_tasks_are_shared_by_all_children(
     assert pids == dict.fromkeys(worker.children(), 4)
 
 
+def test_a_child_is_listed_as_idle_again_after_its_task(
+    new_worker: NewWorker, client: Client, tmp_path: Path
+) -> None:
+    """Other processes leave tasks only to those that Redis lists."""
+    new_worker(processes=2)
+    gate = tmp_path / "gate"
+
+    def idle_children() -> int:
+        pattern = keys.idle_peers(keys.root(client.namespace, 0), "*")
+        lists = client.engine.execute(0, "KEYS", pattern)
+        return sum(client.engine.execute(0, "ZCARD", key) for key in lists)
+
+    wait_until(lambda: idle_children() == 2, what="two idle children")
+    client.tasks.enqueue("gated", {"path": str(gate)})
+    wait_until(lambda: idle_children() == 1, what="one idle child")
+    gate.touch()
+    wait_until(lambda: idle_children() == 2, what="two idle children again")
+
+
 def test_concurrency_is_never_exceeded(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:

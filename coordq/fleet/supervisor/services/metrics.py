@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import ClassVar, Final
 
 from coordq.base import clock
@@ -29,13 +30,15 @@ class MetricsAggregator(LeaderService):
 
     async def run_once(self, term: LeadershipTerm) -> float:
         """Reads all counters, and publishes the rates."""
+        # Both begin at once, so their first commands share the request of the tick.
+        all_queues, all_workers = await asyncio.gather(
+            read_queues(term.engine), read_workers(term.engine)
+        )
         queues = {
             queue.name: {counter: getattr(queue, counter) for counter in COUNTERS}
-            for queue in await read_queues(term.engine)
+            for queue in all_queues
         }
-        workers = {
-            worker.name: worker.info for worker in await read_workers(term.engine) if worker.info
-        }
+        workers = {worker.name: worker.info for worker in all_workers if worker.info}
         report = self._meter.update(clock.monotonic(), queues, workers)
         await term.run(set_leader_report(term.epoch, "rates", report, REPORT_TTL_MS))
         self.counts["looks"] += 1

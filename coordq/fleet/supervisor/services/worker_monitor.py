@@ -13,10 +13,12 @@ import socket
 from typing import Any, ClassVar, Final
 
 from coordq.base import clock, metrics
+from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
 from coordq.engine import keys, schema
 from coordq.engine.call import chunks
 from coordq.engine.durability import skip_replica_wait
 from coordq.engine.scan import scan_as_list
+from coordq.engine.tick import TICK_S
 from coordq.errors import RedisUnreachable
 from coordq.fleet.supervisor.calls import LeaderEvent, add_leader_events
 from coordq.fleet.supervisor.leader_service import LeaderService, LeadershipTerm
@@ -43,8 +45,11 @@ from coordq.work.tasks.events.model import read_entry
 from coordq.work.tasks.queues.stats import read_queues
 
 PERIOD_S: Final = 0.5
-"""The time between two rounds, or a quarter of the shortest heartbeat interval if that is less."""
+"""The time between two rounds, or a quarter of the shortest heartbeat interval if that is less.
+While all is well, there is only one round for each tick."""
 ROUNDS_PER_BEAT: Final = 4
+ON_TIME_BEATS: Final = 1.25
+"""A worker is late when it has been silent for more than so many of its intervals."""
 CPU_SHARE: Final = 0.05
 """The largest part of a core that it uses: in a very large fleet rounds are less frequent."""
 AT_ONCE: Final = 500
@@ -52,13 +57,13 @@ AT_ONCE: Final = 500
 CHANGES_PAGE: Final = 100
 SERVER_S: Final = 30.0
 """How often it checks which Redis server this is, besides after each gap."""
-REPLICAS_S: Final = 1.0
-"""How often it counts the replicas."""
+REPLICAS_S: Final = 0.9
+"""How often it counts the replicas: at each tick, also after one that was a little late."""
 SLOW_COUNT_S: Final = 0.2
 """A count that takes longer than this delays the round, so it is repeated less often."""
 SLOW_REPLICAS_S: Final = 4.0
 """How often it counts the replicas while that is slow."""
-GAP_MS: Final = 1000
+GAP_MS: Final = 1500
 AGAIN_S: Final = 0.01
 RETRY_S: Final = 0.2
 
@@ -119,15 +124,22 @@ class WorkerMonitor(LeaderService):
         detector = self._detector or await self._restore_detector(term)
         wanted = sorted(self._wanted)[:AT_ONCE]
         seen_ms = 0 if self._detector is None else self._own_ms
+        # The count begins now, so that it shares the request of the tick.
+        counting = BackgroundTasks.start_awaited(self._count_replicas(term))
         try:
             snapshot = await term.run(
                 read_heartbeats(term.epoch, last_read_ms=seen_ms, wanted=wanted)
             )
+            replicas = await counting
         except RedisUnreachable:
             self.counts["unanswered"] += 1
+            self._count_replicas_at = float("-inf")
             return RETRY_S  # soon: the effects of an outage show best right after it
+        finally:
+            await cancel_and_wait(counting)
+        if replicas is not None:
+            detector.set_replicas(replicas, snapshot.now_ms)
         await self._ask_server(term, detector, snapshot)
-        await self._count_replicas(term, detector, snapshot)
         gossip_events = (
             self._gossip.events(from_start=self._detector is None) if self._gossip else []
         )
@@ -142,7 +154,22 @@ class WorkerMonitor(LeaderService):
         await self._apply(term, detector, snapshot, result)
         busy_s = clock.thread_time() - began
         period_s = min(PERIOD_S, detector.pace_ms / 1000 / ROUNDS_PER_BEAT)
+        if result.complete and self._may_wait_for_tick(detector, snapshot.now_ms):
+            period_s = TICK_S
         return max(period_s, busy_s / CPU_SHARE)
+
+    def _may_wait_for_tick(self, detector: FailureDetector, now_ms: int) -> bool:
+        """Returns whether no worker can become a suspect before the next tick.
+
+        That takes two intervals of silence, unless gossip tells of a failure sooner.
+        """
+        has_gossip = self._gossip is not None and bool(self._gossip.info)
+        if has_gossip or self._wanted or detector.pace_ms < 2 * TICK_S * 1000:
+            return False
+        return all(
+            now_ms - worker.last_seen_ms <= ON_TIME_BEATS * worker.history.beat_ms
+            for worker in detector.workers.reachable
+        )
 
     # -- the stored state ----------------------------------------------------------------------
 
@@ -170,17 +197,16 @@ class WorkerMonitor(LeaderService):
         detector.set_server(facts.get("run_id", ""))
         self._server_at = clock.monotonic()
 
-    async def _count_replicas(
-        self, term: LeadershipTerm, detector: FailureDetector, snapshot: FleetSnapshot
-    ) -> None:
-        """Tells the detector how many replicas there are, if a count is due."""
+    async def _count_replicas(self, term: LeadershipTerm) -> tuple[int, ...] | None:
+        """Returns how many replicas there are, or None if no count is due."""
         began = clock.monotonic()
         # A detector that was just restored has no count, and must not decide without one.
-        if detector is self._detector and began < self._count_replicas_at:
-            return
-        detector.set_replicas(await count_replicas(term.engine), snapshot.now_ms)
+        if self._detector is not None and began < self._count_replicas_at:
+            return None
+        replicas = await count_replicas(term.engine)
         was_slow = clock.monotonic() - began > SLOW_COUNT_S
         self._count_replicas_at = began + (SLOW_REPLICAS_S if was_slow else REPLICAS_S)
+        return replicas
 
     # -- what follows from a round -------------------------------------------------------------
 

@@ -134,6 +134,17 @@ class ClaimResult:
     """Whether tasks may be left that the claimant gets later: ask again after `next_due_ms`."""
 
 
+def sharing_with(peers: str, served: str, *, is_idle: bool, refill: int = 0) -> str:
+    """Returns `served` for a claim that leaves their share to idle peers.
+
+    Args:
+        peers: A hash of the claimant's queues and routes; see lua/tasks/lib/idle_peers.lua.
+        is_idle: Whether the claimant runs nothing.
+        refill: How many of its tasks end in this call. It may always replace them.
+    """
+    return f"{served}={peers},{'idle' if is_idle else refill} "
+
+
 def join_routes(routes: Iterable[str]) -> str:
     """Joins routes for `ClaimRequest.served`."""
     # With a space on both sides of each route, Lua finds one by a plain search.

@@ -276,6 +276,7 @@ class ChildMain:
             lease_ms=settings.lease_ms,
             chunk=min(SMALL_PAGE, math.ceil(settings.concurrency / 4)),
             children=settings.processes,
+            has_batches=any(handler.batch for handler in handlers.values()),
             options_applied=self._add_late_options().applied,
             on_start=self._on_start,
             on_failure=self._on_failure,

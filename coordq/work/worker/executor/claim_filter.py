@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from itertools import count
 from typing import Final
 
+from coordq.base.content_hash import digest
 from coordq.engine import keys
 from coordq.work.tasks.calls.claim import Claim, can_serve, join_routes
 from coordq.work.worker.settings import WeightedQueues
@@ -95,6 +96,8 @@ class ClaimFilter:
         self.routes_version = version
         self._requirements = sorted(filter(self._can_serve, set(routes)))
         self.routes = join_routes(self._tasks + self._requirements)
+        self.peers = digest(sorted(self.weights), self.routes)
+        """The same for all children that can take the same tasks."""
         queue_count = len(self.weights)
         route_count = len(self._tasks) + len(self._requirements)
         pair_count = queue_count * route_count

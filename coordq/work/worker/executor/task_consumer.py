@@ -11,6 +11,9 @@ While a commit is on its way outcomes collect; the next one takes all of them. S
 immediate when little happens and batched under load, without a timer. There are two loops so that
 the child runs the next tasks while Redis works on a batch.
 
+A claim that would add to the child's load leaves their share to idle children, of any worker; see
+lua/tasks/lib/idle_peers.lua.
+
 `consumer_rules.py` decides the size of batches and claims, and when to claim a delayed task.
 """
 
@@ -31,7 +34,7 @@ from coordq.engine.async_engine import AsyncEngine, DedicatedConnection
 from coordq.engine.scan import scan_set
 from coordq.errors import CoordqError, InvalidArguments, PayloadTooLarge, is_error
 from coordq.work.process.redis_outages import RefusalBackoff
-from coordq.work.tasks.calls.claim import ClaimRequest, ClaimResult, claim
+from coordq.work.tasks.calls.claim import ClaimRequest, ClaimResult, claim, sharing_with
 from coordq.work.tasks.calls.finish import FinishResult, TaskOutcome, finish
 from coordq.work.tasks.shards.calls import claim_permitted, grant_permits, refuse_all
 from coordq.work.tasks.stored_error import error_body
@@ -58,6 +61,8 @@ TURN_S: Final = 0.05
 """For how long a shard may refill its slots while other shards wait for one."""
 CHECK_S: Final = 0.2
 """How soon to check again whether claiming is allowed."""
+IDLE_AFTER_S: Final = 0.1
+"""How long after its last task a child claims once more, by which Redis learns that it is idle."""
 COULD_NOT_CLAIM: Final = -1
 """The answer to a probe for which no claim was made."""
 
@@ -83,6 +88,8 @@ class TaskConsumerContext:
     """How many tasks the claim loop claims at most: part of a child, so that a burst is shared."""
     children: int
     """How many children the worker has."""
+    has_batches: bool
+    """Whether a handler takes batches, which would not fill if tasks were left to idle peers."""
     on_start: Callable[[], None]
     """Called after tasks were started."""
     on_failure: Callable[[BaseException], None]
@@ -132,6 +139,7 @@ class TaskConsumer:
         """Not a TimerHandle: for a time that has passed, uvloop returns one without `when`."""
         self._due_at: float | None = None
         """When `_due_timer` fires."""
+        self._idle_timer: asyncio.Handle | None = None
         self._turn_ends = 0.0
         self._connections: list[DedicatedConnection] = []
         self._tasks = BackgroundTasks(context.on_failure)
@@ -175,19 +183,29 @@ class TaskConsumer:
 
     # -- claiming ------------------------------------------------------------------------------
 
-    def _claim_request(self, suffix: str, want: int) -> ClaimRequest:
+    def _claim_request(self, suffix: str, want: int, *, refill: int = 0) -> ClaimRequest:
         # A call that is repeated after a lost reply keeps its nonce, and so gets the same tasks.
         self._nonce += 1
         name = f"{self._context.claimant}:{suffix}"
         claim_filter = self._claim_filter
+        saturated = self._slots.saturated_names()
+        served = claim_filter.routes_without(saturated)
+        if want > refill and self._shares_tasks and not saturated:
+            is_idle = self._slots.in_use == 0
+            served = sharing_with(claim_filter.peers, served, is_idle=is_idle, refill=refill)
         return ClaimRequest(
             name,
             str(self._nonce),
             want,
             "" if claim_filter.is_large else claim_filter.queue_order,
-            claim_filter.routes_without(self._slots.saturated_names()),
+            served,
             self._context.lease_ms,
         )
+
+    @property
+    def _shares_tasks(self) -> bool:
+        """A child with a large filter does not block on markers, so no peer could wake it."""
+        return not self._context.has_batches and not self._claim_filter.is_large
 
     def _may_claim(self) -> bool:
         """Returns False while starting or draining, or while the shard may be out of reach."""
@@ -290,6 +308,7 @@ class TaskConsumer:
             await self._window.wait(connection, timeout_s)
         elif self._open:
             wakeup_keys = self._claim_filter.wakeup_keys(self._root, saturated)
+            wakeup_keys.append(keys.idle_marker(self._root, self._context.claimant))
             self._blocked = not saturated
             try:
                 await connection.block("BZPOPMIN", *wakeup_keys, timeout_s=timeout_s)
@@ -317,6 +336,15 @@ class TaskConsumer:
         self._due_timer = None
         self._due_at = None
         self.request_claim()
+
+    def _restart_idle_timer(self) -> None:
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+        self._idle_timer = asyncio.get_running_loop().call_later(IDLE_AFTER_S, self._on_idle)
+
+    def _on_idle(self) -> None:
+        if self._open and self._slots.in_use == 0:
+            self.request_claim()
 
     def request_claim(self) -> None:
         """Claim soon, without waiting for a wake-up."""
@@ -393,7 +421,8 @@ class TaskConsumer:
         finished = None
         try:
             if wanted:
-                request = await self._window.select(connection, self._claim_request(suffix, wanted))
+                request = self._claim_request(suffix, wanted, refill=refill)
+                request = await self._window.select(connection, request)
             if batch or wanted:
                 finished = await self._commit(connection, batch, request)
         finally:
@@ -406,6 +435,8 @@ class TaskConsumer:
             tasks_seen = await self._follow_up(connection, suffix, request, finished.claimed)
         self._slots.update_waiters()
         _answer_probes(probes, tasks_seen)
+        if batch and self._slots.in_use == 0 and self._shares_tasks:
+            self._restart_idle_timer()
 
         may_have_left_tasks = not wanted and not expects_no_tasks
         if may_have_left_tasks and (is_sharded or batch_fills_call):

@@ -1,0 +1,42 @@
+--[[
+engine/tick: runs the periodic checks of a worker or a supervisor in one request.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1...] checks  for each: its number of words, and these words. They are a command that only
+                   reads, or the name of one of the scripts below and its arguments
+
+Returns  {durability, {reply}, ...}
+         durability  the namespace's setting, see durability/get; false if there is none
+         reply     of each check. It is missing if the check has failed: send that one by itself to
+                   get its error
+
+A script that changes tasks does not belong here, since it may need all the time of a call. Nor does
+one that takes a nonce or the number of shards.
+]]
+local scripts = {
+  --- @embed agents/expire
+  --- @embed engine/check_data_loss
+  --- @embed schedules/declare
+  --- @embed schedules/get
+  --- @embed schedules/take_turn
+  --- @embed supervisor/read_heartbeats
+  --- @embed topology/get
+  --- @embed work_history/get_settings
+}
+
+local function run_check(name, ...)
+  if scripts[name] then return scripts[name]({ ... }) end
+  return redis.call(name, ...)
+end
+
+local replies = { redis.call('HGET', KEYS[1] .. 'meta', 'durability') }
+local position = ARG_INDEX.checks
+while position <= #ARGV do
+  local last = position + tonumber(ARGV[position])
+  local has_returned, reply = pcall(run_check, unpack(ARGV, position + 1, last))
+  local has_failed = not has_returned or (type(reply) == 'table' and reply.err)
+  replies[#replies + 1] = has_failed and {} or { reply }
+  position = last + 1
+end
+return replies

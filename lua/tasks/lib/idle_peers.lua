@@ -1,0 +1,70 @@
+--[[
+tasks/lib/idle_peers: lets a process leave ready tasks to its idle peers.
+
+Peers are child processes with the same queues and routes. A claim takes part if its `served` ends
+with "=<peers>,<load> ". <peers> is a hash of those queues and routes. <load> is "idle" for a process
+that runs nothing, and otherwise the number of ended tasks that the claim may replace in any case.
+
+  ZSET idle:<peers>           process -> when it stops counting as idle
+  ZSET idle-marker:<process>  wakes that process alone
+
+A process is listed when it is idle and its claim finds nothing. While peers are listed, a claim
+takes only its share, and wakes them for the rest. The list is only a hint. If a peer does not claim
+in time, it may have stopped with many others, so all are forgotten until they claim again.
+]]
+--- @include lib/clock
+-- Returns the peers of a claimant, or nil if it does not take part.
+local function find_peers(claimant, served)
+  local start = string.find(served, ' =', 1, true)
+  if not start then return nil end
+  local LISTED_MS = 30000 -- an idle process claims at least every 24 seconds
+  local HEAD_START_MS = 250
+  local WAKES_MAX = 32 -- those who are woken wake the next ones
+  local hash, load = string.match(served, '^ =(%x+),(%w+) $', start)
+  if not hash then return nil end
+  local key = KEYS[1] .. 'idle:' .. hash
+  local process = string.match(claimant, '^[^:]+')
+  local is_idle = load == 'idle'
+  -- All commands use pcall, since neither a full Redis nor a damaged hint may fail a claim.
+  local peers = { least = is_idle and 1 or tonumber(load) }
+
+  -- Returns how many peers are idle, without the claimant.
+  function peers.count_idle()
+    local first_ends = tonumber(redis.pcall('ZRANGE', key, '0', '0', 'WITHSCORES')[2])
+    if not first_ends then return 0 end
+    if first_ends <= now then
+      redis.pcall('DEL', key)
+      return 0
+    end
+    local is_listed = redis.pcall('ZSCORE', key, process)
+    return redis.pcall('ZCARD', key) - (is_listed and 1 or 0)
+  end
+
+  -- Returns the claimant's share of the ready tasks. The remainder goes to those who are idle.
+  function peers.share_of(ready, idle_count)
+    local round = is_idle and math.ceil or math.floor
+    return math.max(peers.least, round(ready / (idle_count + 1)))
+  end
+
+  -- Wakes a peer for each of so many tasks. Returns when to check that they have taken them.
+  function peers.wake(amount)
+    local ends = now + HEAD_START_MS
+    redis.pcall('ZREM', key, process)
+    for _, peer in ipairs(redis.pcall('ZRANGE', key, 0, math.min(amount, WAKES_MAX) - 1)) do
+      local marker_key = KEYS[1] .. 'idle-marker:' .. peer
+      redis.pcall('ZADD', key, 'LT', string.format('%d', ends), peer)
+      redis.pcall('ZADD', marker_key, '0', '1')
+      redis.pcall('PEXPIRE', marker_key, LISTED_MS)
+    end
+    return ends
+  end
+
+  -- Lists the claimant if it is still idle after its claim, and removes it otherwise.
+  function peers.note_claim(has_tasks)
+    if has_tasks or not is_idle then return redis.pcall('ZREM', key, process) end
+    redis.pcall('ZADD', key, string.format('%d', now + LISTED_MS), process)
+    redis.pcall('PEXPIRE', key, LISTED_MS)
+  end
+
+  return peers
+end
