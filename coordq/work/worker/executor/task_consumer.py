@@ -23,7 +23,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -140,6 +140,7 @@ class TaskConsumer:
         self._due_at: float | None = None
         """When `_due_timer` fires."""
         self._idle_timer: asyncio.Handle | None = None
+        self._idle_claim = asyncio.Lock()
         self._turn_ends = 0.0
         self._connections: list[DedicatedConnection] = []
         self._tasks = BackgroundTasks(context.on_failure)
@@ -207,6 +208,11 @@ class TaskConsumer:
         """A child with a large filter does not block on markers, so no peer could wake it."""
         return not self._context.has_batches and not self._claim_filter.is_large
 
+    def _alone_if_idle(self) -> AbstractAsyncContextManager[None]:
+        """Lets an idle child make one claim at a time, since each would get a whole share."""
+        is_idle = self._slots.in_use == 0 and not self._outcomes
+        return self._idle_claim if is_idle else nullcontext()
+
     def _may_claim(self) -> bool:
         """Returns False while starting or draining, or while the shard may be out of reach."""
         if not self._context.options_applied[self.shard].is_set():
@@ -231,7 +237,9 @@ class TaskConsumer:
                 await asyncio.sleep(CHECK_S)
                 continue
             try:
-                if not await self._claim(connection, wanted):
+                async with self._alone_if_idle():
+                    has_more = await self._claim(connection, wanted)
+                if not has_more:
                     await self._block(connection)
                 self._refusals.reset()
             except CoordqError as error:
@@ -379,7 +387,8 @@ class TaskConsumer:
         loop = asyncio.get_running_loop()
         while True:
             while self._outcomes or self._claim_requested or self._probes:
-                await self._exchange(connection, suffix)
+                async with self._alone_if_idle():
+                    await self._exchange(connection, suffix)
             idle = loop.create_future()
             self._idle.append(idle)
             await idle
