@@ -234,7 +234,8 @@ def load(name: str) -> Script:
 
 def _embed(match: re.Match[str]) -> str:
     script = load(match[1])
-    return f"['{script.name}'] = function(ARGV)\n{script.source}end,"
+    parameter = "ARGV" if script.args or script.rest else ""
+    return f"['{script.name}'] = function({parameter})\n{script.source}end,"
 
 
 def _file_names(folder: Traversable, prefix: str = "") -> Iterator[str]:

@@ -422,6 +422,19 @@ local function leave_to_peers(choice, peers, queues, served)
   return peers.wake(ready - share)
 end
 
+-- Takes the claimant's share of the tasks in its queues. Returns whether there may be more for it,
+-- and until when it has left tasks to its peers, if it has.
+local function take_share(choice, queues, served, claimant, preference)
+  local peers = find_peers(claimant, served)
+  local left_until = peers and not preference and leave_to_peers(choice, peers, queues, served)
+  for queue in string.gmatch(queues, '[^ ]+') do
+    take_from_queue(choice, queue, served, preference)
+  end
+  if peers then peers.note_claim(#choice.tasks > 0) end
+  if left_until and #choice.tasks >= choice.want then return false, left_until end
+  return is_choice_full(choice)
+end
+
 -- Returns whether the shard is read-only, whether better agents get a head start, and whether there
 -- are limits, pauses or offered tasks. Usually one command tells that none of this is so.
 local function read_rare_keys(reroute_key, offers_key)
@@ -464,15 +477,8 @@ local function choose_tasks(queues, served, want, claimant, next_due)
   }
   local has_more_rerouted = limits_exist and take_rerouted(choice, reroute_key)
   local has_more_held = limits_exist and take_held(choice, offers_key)
-  local peers = find_peers(claimant, served)
-  local peers_due = peers and not preference and leave_to_peers(choice, peers, queues, served)
-  for queue in string.gmatch(queues, '[^ ]+') do
-    take_from_queue(choice, queue, served, preference)
-  end
+  local has_more_listed, held_until = take_share(choice, queues, served, claimant, preference)
   if fairness_module then fairness_module.return_unused_turns() end
-  if peers then peers.note_claim(#choice.tasks > 0) end
-  local has_its_share = peers_due and #choice.tasks >= choice.want
-  local has_more_listed = is_choice_full(choice) and not has_its_share
   local may_have_more = has_more_listed or has_more_rerouted or has_more_held
   local tasks = choice.tasks
   if limits_exist then tasks = get_admission().remaining(tasks) end
@@ -480,13 +486,10 @@ local function choose_tasks(queues, served, want, claimant, next_due)
   local more = 0
   if preference then
     preference.note_claim(queues, served, not may_have_more)
-    if preference.due then -- tasks are held back until another agent's head start ends
-      next_due = math.min(preference.due, due_or_never)
-      more = -1
-    end
+    held_until = preference.due
   end
-  if has_its_share then
-    next_due = math.min(peers_due, due_or_never)
+  if held_until then -- tasks are held back until the head start of a peer or a better agent ends
+    next_due = math.min(held_until, due_or_never)
     more = -1
   end
   if may_have_more then more = 1 end
