@@ -132,6 +132,7 @@ class TickEngine(AsyncEngine):
 
     async def _collect_and_send(self, shard: int) -> None:
         collected = self._collecting[shard]
+        clock.keep_timers_running(asyncio.get_running_loop())
         try:
             await asyncio.sleep(COLLECT_S)
             del self._collecting[shard]
