@@ -172,19 +172,19 @@ local function finish()
 
   -- Returns the OUTCOME, the units and the body that count for a run which has written or spent.
   local function read_long_kind(task, text, body)
-    local kind, units, serial, has_clean_up = string.match(text, '^(.) (%S+) (%d+) ?([01c]?)$')
+    local kind, units, serial, remark = string.match(text, '^(.) (%S+) (%d+) ?([01c]?)$')
     -- After a failover the journal may lack steps that the outcome relies on, so the task runs
     -- again.
     if serial ~= '0' and last_write_of(task.id .. '|' .. task.fence) < tonumber(serial) then
       return OUTCOME.RELEASE, tonumber(units), 'Redis had lost writes of its run'
     end
-    if has_clean_up == 'c' then
+    if remark == 'c' then
       get_reroute().reserve(task)
-    elseif has_clean_up == '1' then
+    elseif remark == '1' then
       redis.pcall('HSET', KEYS[1] .. 'journal:' .. task.id, 'has_clean_up', '1')
       add_flag(task, FLAG.HAS_JOURNAL)
     end
-    task.has_clean_up = has_clean_up
+    task.has_clean_up = remark
     return kind, tonumber(units), body
   end
 

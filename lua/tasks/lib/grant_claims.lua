@@ -9,6 +9,7 @@ A grant ends with the task whose record and arguments bring it to 256 KiB, or th
 or 16 with both and a key each.
 ]]
 --- @include tasks/lib/cancel
+--- @include tasks/lib/idle_peers
 --- @include tasks/lib/lease
 --- @include limits/lib/limit_admission
 --- @include lib/clock
@@ -374,6 +375,13 @@ local function take_held(choice, key)
   return choose_offered(choice, get_reroute().take_held(key, amount, bytes_left))
 end
 
+-- Takes the tasks that wait for this claimant in particular. Returns whether there may be more.
+local function take_offers(choice, cached_key, reroute_key, held_key)
+  local has_more_cached = take_rerouted(choice, cached_key)
+  local has_more_rerouted = take_rerouted(choice, reroute_key)
+  return take_held(choice, held_key) or has_more_cached or has_more_rerouted
+end
+
 -- Returns whether a choice has all its tasks, or has searched as much as one call may.
 local function is_choice_full(choice)
   return #choice.tasks >= choice.want or choice.entries_left <= 0 or choice.lookups_left <= 0
@@ -398,6 +406,53 @@ local function take_from_queue(choice, queue, served, preference)
     choice.lookups_left = choice.lookups_left - lookups_per_turn - lookups
     if not has_other_lists and entries_read < amount then return end
   end
+end
+
+-- Returns about how many ready tasks the caller could take. It counts only the best lists.
+local function count_ready(queues, served)
+  local lists_left = 32
+  local count = 0
+  for queue in string.gmatch(queues, '[^ ]+') do
+    local lists = served_lists(queue, served, lists_left)
+    local is_open = #lists > 0 and not get_queue_settings(queue).paused
+    for _, list in ipairs(is_open and lists or {}) do
+      lists_left = lists_left - 1
+      if lists_left == 0 then return count end
+      if string.sub(list, -1) == '~' then -- each tenant has a list, so take the queue's counter
+        count = count + (tonumber(redis.call('HGET', KEYS[1] .. 'queue:' .. queue, 'ready')) or 0)
+        break
+      end
+      count = count + redis.call('LLEN', KEYS[1] .. 'ready:' .. queue .. ':' .. list)
+    end
+    if searched[queue] then return count end -- a call has no time to search many long indexes
+  end
+  return count
+end
+
+-- Reduces a choice to the caller's share, and wakes idle peers for the rest. Returns when to check
+-- that they have come, or nil if the caller may take all that it wants.
+local function leave_to_peers(choice, peers, queues, served)
+  local idle_count = peers.count_idle()
+  if idle_count == 0 then return nil end
+  local ready = count_ready(queues, served)
+  local share = peers.share_of(ready, idle_count)
+  local room = choice.want - #choice.tasks
+  if share >= ready or share >= room then return nil end
+  choice.want = #choice.tasks + share
+  return peers.wake(ready - share)
+end
+
+-- Takes the claimant's share of the tasks in its queues. Returns whether there may be more for it,
+-- and until when it has left tasks to its peers, if it has.
+local function take_share(choice, queues, served, claimant, preference)
+  local peers = find_peers(claimant, served)
+  local left_until = peers and not preference and leave_to_peers(choice, peers, queues, served)
+  for queue in string.gmatch(queues, '[^ ]+') do
+    take_from_queue(choice, queue, served, preference)
+  end
+  if peers then peers.note_claim(#choice.tasks > 0) end
+  if left_until and #choice.tasks >= choice.want then return false, left_until end
+  return is_choice_full(choice)
 end
 
 -- Returns whether the shard is read-only, whether better agents get a head start, and whether there
@@ -444,25 +499,21 @@ local function choose_tasks(queues, served, want, claimant, next_due)
     entries_left = want + 25, -- some entries of ready lists are out of date, or have to wait
     lookups_left = 2000, -- the unit is reading one name from a queue's index of lists
   }
-  local has_more_cached = limits_exist and take_rerouted(choice, cached_key)
-  local has_more_rerouted = limits_exist and take_rerouted(choice, reroute_key)
-  local has_more_held = limits_exist and take_held(choice, offers_key)
-  for queue in string.gmatch(queues, '[^ ]+') do
-    take_from_queue(choice, queue, served, preference)
-  end
+  local has_more_offers = limits_exist and take_offers(choice, cached_key, reroute_key, offers_key)
+  local has_more_listed, held_until = take_share(choice, queues, served, claimant, preference)
   if fairness_module then fairness_module.return_unused_turns() end
-  local has_more_offers = has_more_cached or has_more_rerouted or has_more_held
-  local may_have_more = is_choice_full(choice) or has_more_offers
+  local may_have_more = has_more_listed or has_more_offers
   local tasks = choice.tasks
   if limits_exist then tasks = get_admission().remaining(tasks) end
 
   local more = 0
   if preference then
     preference.note_claim(queues, served, not may_have_more)
-    if preference.due then -- tasks are held back until another agent's head start ends
-      next_due = math.min(preference.due, due_or_never)
-      more = -1
-    end
+    held_until = preference.due
+  end
+  if held_until then -- tasks are held back until the head start of a peer or a better agent ends
+    next_due = math.min(held_until, due_or_never)
+    more = -1
   end
   if choice.handed_over_until then
     next_due = math.min(choice.handed_over_until, next_due or math.huge)

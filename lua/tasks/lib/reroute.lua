@@ -12,31 +12,32 @@ task whose run is cached (run_cache/lib/reservation), from ZSET reroute:<process
 --- @include lib/clock
 --- @include lib/event
 --- @include run_cache/lib/reservation
+--- @include tasks/lib/idle_peers
 --- @include tasks/lib/make_ready
 --- @include tasks/lib/queue
 --- @include tasks/lib/ready_lists
 --- @include tasks/lib/record
 local reroute = {}
+local OFFERS_KEPT_MS = 60000
 
--- Offers a task that was just scheduled to a version of the code, or to one process.
-local function offer_to(task, delay_ms, taker)
-  local KEPT_MS = 60000
-  local MARKERS_MAX = 8
-  local key = KEYS[1] .. 'reroute:' .. taker
-  local route = '#' .. taker
+-- Adds a task that was just scheduled to a ZSET of offers, and returns whether that has worked.
+local function add_offer(key, task, delay_ms)
   -- an outcome must not depend on what somebody has stored at this key
-  if type(redis.pcall('ZADD', key, string.format('%.0f', now + delay_ms), task.id)) ~= 'number' then
-    return
-  end
-  redis.call('PEXPIRE', key, delay_ms + KEPT_MS)
-  add_markers(task.queue, route, math.min(redis.call('ZCARD', key), MARKERS_MAX))
-  redis.call('PEXPIRE', KEYS[1] .. 'marker:' .. task.queue .. ':' .. route, delay_ms + KEPT_MS)
+  local added = redis.pcall('ZADD', key, string.format('%.0f', now + delay_ms), task.id)
+  return type(added) == 'number' and redis.call('PEXPIRE', key, delay_ms + OFFERS_KEPT_MS)
 end
 
 -- Offers a task that was just scheduled to the version of the code that its error `body` names.
 function reroute.offer(task, delay_ms, body)
+  local MARKERS_MAX = 8
   local code_version = string.match(body, '"rerouted_to":"(%x+)"')
-  if code_version then offer_to(task, delay_ms, code_version) end
+  if not code_version then return end
+  local key = KEYS[1] .. 'reroute:' .. code_version
+  if not add_offer(key, task, delay_ms) then return end
+  local route = '#' .. code_version
+  add_markers(task.queue, route, math.min(redis.call('ZCARD', key), MARKERS_MAX))
+  local marker_key = KEYS[1] .. 'marker:' .. task.queue .. ':' .. route
+  redis.call('PEXPIRE', marker_key, delay_ms + OFFERS_KEPT_MS)
 end
 
 -- Keeps a task for the process whose claim is ending. The caller writes the record.
@@ -60,7 +61,8 @@ function reroute.hand_over(task, process)
   change_counter(task.queue, 'ready', -1)
   change_counter(task.queue, 'scheduled', 1)
   add_event(task.id, 'handed-over', task, found.process)
-  offer_to(task, reservation.TTL_MS, found.process)
+  add_offer(KEYS[1] .. 'reroute:' .. found.process, task, reservation.TTL_MS)
+  wake_process(found.process)
   return due_ms
 end
 

@@ -31,7 +31,7 @@ def test_another_claimant_hands_the_task_over(shard: ShardClient) -> None:
     """Its process is woken, and gets the answer that it lacks."""
     first = hand_over(shard)
 
-    assert shard.count_markers(f"#{PROCESS}") == 1
+    assert shard.execute("EXISTS", shard.key(f"process-marker:{PROCESS}"))
     assert shard.claim_only().id == first.id
     assert shard.run(run_cache.read_answer(first.key)).entry.call == "wait k"
     assert shard.event_kinds(first.id)[-3:] == ["handed-over", "ready", "running"]

@@ -280,6 +280,7 @@ class ChildMain:
             lease_ms=settings.lease_ms,
             chunk=min(SMALL_PAGE, math.ceil(settings.concurrency / 4)),
             children=settings.processes,
+            has_batches=any(handler.batch for handler in handlers.values()),
             options_applied=self._add_late_options().applied,
             on_start=self._on_start,
             on_failure=self._on_failure,
@@ -340,11 +341,7 @@ class ChildMain:
         ]
         for shard in range(engine.shards):
             claim_filter = ClaimFilter(
-                capabilities,
-                self._queues,
-                rng=random.Random(),
-                code_version=self._code_version,
-                process=self._name,
+                capabilities, self._queues, rng=random.Random(), code_version=self._code_version
             )
             self._consumers.append(TaskConsumer(shard, context=shared, claim_filter=claim_filter))
 

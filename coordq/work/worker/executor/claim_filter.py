@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from itertools import count
 from typing import Final
 
+from coordq.base.content_hash import digest
 from coordq.engine import keys
 from coordq.work.tasks.calls.claim import Claim, can_serve, join_routes
 from coordq.work.worker.settings import WeightedQueues
@@ -42,7 +43,6 @@ class ClaimFilter:
         queues: See `WorkerSettings.queues` for how their weights decide the order.
         rng: Draws the order of queues that have weights.
         code_version: It also takes the tasks that are rerouted to this version.
-        process: It is also woken for the tasks that are handed over to the child with this name.
     """
 
     def __init__(
@@ -52,9 +52,7 @@ class ClaimFilter:
         *,
         rng: random.Random,
         code_version: str = "",
-        process: str = "",
     ) -> None:
-        self._other_wakeups = [ANY_ROUTE, f"#{process}"] if process else [ANY_ROUTE]
         self._agents = tuple(agents)
         self.weights = {name: weight or 1 for name, weight in queues}
         is_strict = len(queues) == 1 or all(weight is None for _, weight in queues)
@@ -98,6 +96,8 @@ class ClaimFilter:
         self.routes_version = version
         self._requirements = sorted(filter(self._can_serve, set(routes)))
         self.routes = join_routes(self._tasks + self._requirements)
+        self.peers = digest(sorted(self.weights), self.routes)
+        """The same for all children that can take the same tasks."""
         queue_count = len(self.weights)
         route_count = len(self._tasks) + len(self._requirements)
         pair_count = queue_count * route_count
@@ -123,7 +123,7 @@ class ClaimFilter:
         """Returns the keys to block on while nothing is ready. With `is_large` there are none."""
         if self.is_large:
             return []
-        routes = [*self._routes_without(without), *self._other_wakeups]
+        routes = [*self._routes_without(without), ANY_ROUTE]
         return [keys.marker(root, queue, route) for queue in self.weights for route in routes]
 
 
