@@ -144,7 +144,7 @@ def idle_peers(root: str, peers: str) -> str:
 
 
 def process_marker(root: str, process: str) -> str:
-    """Wakes one idle process, to which another has left a task: ZSET for 30 s."""
+    """Wakes one process, to which another has left a task: ZSET for 30 s."""
     return f"{root}process-marker:{process}"
 
 

@@ -72,7 +72,7 @@ async def test_racing_ticks_give_one_worker_the_turn(redis_url: str, namespace: 
             turn, _ = await asyncio.gather(
                 engine.run(take_turn(0, worker, turn_ms=60_000)), engine.execute(0, "TIME")
             )
-            return turn.is_mine
+            return bool(turn.is_mine)
 
     assert sum(await asyncio.gather(*map(has_turn, "abcd"))) == 1
 

@@ -23,7 +23,7 @@ def request(process: str, *, is_idle: bool, refill: int = 0, peers: str = PEERS)
 
 def ask(shard: ShardClient, process: str, **how: Any) -> ClaimResult:
     """Claims up to four tasks."""
-    return shard.run(claim(0, request(process, **how)))
+    return shard.engine.run(claim(0, request(process, **how)))
 
 
 def set_deadlines(shard: ShardClient, in_ms: int) -> None:
