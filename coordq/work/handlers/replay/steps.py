@@ -74,7 +74,8 @@ class StepCall(DurableCall):
         """Its id, or that of the failed step which it repeats."""
         self.attempt = 0
         """From 1, once it has started."""
-        self.failed_attempts = max(run.history.retries.get(self.name, [0]))
+        self.last_failed_attempt = 0
+        """That of this run, if any. Those of earlier runs are in the history."""
         self.task: object = None
         """The asyncio task that awaits it."""
         self.began_at = 0.0
@@ -188,6 +189,7 @@ class Steps:
             ending, result = await self._attempt(step)
             if ending is not None:
                 return _unwrap(step, ending, result)
+            await self._run.output.withdraw(step.id)
             step = step.next_attempt()
             await self._begin(step)
 
@@ -271,7 +273,7 @@ class Steps:
             raise await step.scope.unwind()
         step.scope.running.add(step)
         step.task = asyncio.current_task()
-        step.attempt = step.failed_attempts + 1
+        step.attempt = max([step.last_failed_attempt, *run.history.retries.get(step.name, ())]) + 1
         step.began_at = clock.monotonic()
 
     async def _check_budget(self, step: StepCall) -> None:
@@ -369,7 +371,6 @@ class Steps:
         if not await run.caching.wait(retry, lambda entry: entry is None):
             return False
         self.latest_retry = None
-        await run.output.withdraw(step.id)
         return True
 
     async def _decide(self, step: StepCall, result: bytes | BaseException) -> Entry | BaseException:
@@ -422,7 +423,7 @@ class Steps:
             delay_s = step.options.retry_delay(step.attempt, request or error)
             if delay_s is not None:
                 run.writer.add(step.entry(RETRYING, error_body(error, "exception")))
-                step.failed_attempts = step.attempt
+                step.last_failed_attempt = step.attempt
                 await run.writer.flush()
                 return self._retry(step, error, delay_s)
         with suppress(CoordqError):  # it must not hide the step's own error
