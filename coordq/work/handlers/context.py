@@ -846,7 +846,7 @@ class Context(Generic[ClientT]):
         Args:
             seconds: How long to sleep.
             key: The name of this sleep. Without one, sleeps are told apart only by their order, so
-                coordq cannot notice when a deploy removes the first of two in a row.
+                a replay cannot notice when a deploy removes the first of two in a row.
         """
         return self._wait_until(self._wait("sleep", key, timeout=seconds))
 
