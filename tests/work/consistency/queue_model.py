@@ -56,6 +56,7 @@ class ModelMachine(RuleBasedStateMachine):
         self.tasks: dict[str, TaskModel] = {}
         self.holders: dict[str, str] = {}
         self.held: list[Claim] = []
+        self.deleted_fences: dict[str, int] = {}
         self.committed: set[str] = set()
         self.last_fence = 0
         self.paused: set[str] = set()

@@ -162,7 +162,9 @@ class QueueMachine(ModelMachine):
         done = self.shard.finish(outcome, then=then)
         (status,) = done.statuses
         if model is None:
-            assert status == "stale"
+            # For a while, Redis still recognizes the last claim of a deleted task.
+            is_last_claim = self.deleted_fences.get(claim.id) == claim.fence
+            assert status == "stale" or (is_last_claim and status == "duplicate")
         elif model.state is TaskState.RUNNING and model.fence == claim.fence:
             assert status == "ok"
             assert claim.key not in self.committed
@@ -316,6 +318,7 @@ class QueueMachine(ModelMachine):
         assert gone == (model.state in TERMINAL)
         if gone:
             del self.tasks[model.order.id]
+            self.deleted_fences[model.order.id] = model.fence
 
     @rule(number=any_of)
     def promote(self, number: int) -> None:

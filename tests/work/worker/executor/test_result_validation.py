@@ -60,7 +60,7 @@ PAIR = """
     @critic.task
     async def validate(ctx: Context, task: str, args: dict, result: object) -> object:
         gate = Path(args["path"] + ".shut")
-        if gate.exists():
+        if await ctx.step("is shut", gate.exists):
             await ctx.sleep(0.2)
         if not isinstance(result, dict):
             return "maybe"
