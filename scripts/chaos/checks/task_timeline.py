@@ -49,9 +49,17 @@ def check_timelines(history: History) -> tuple[dict[str, TaskTimeline], list[Vio
     for shard, events in history.events.items():
         scan = _TaskEventScan(history, timelines, violations, _lost_fences(history, shard))
         for event in events:
-            if event.kind in TRANSITIONS:
+            if event.kind in TRANSITIONS or _begins_clean_up(event, timelines):
                 scan.add(event)
     return timelines, violations
+
+
+def _begins_clean_up(event: Event, timelines: dict[str, TaskTimeline]) -> bool:
+    """Whether a cancel has made a waiting task ready. Other cancels leave the version as it is."""
+    timeline = timelines.get(event.subject)
+    if event.kind != "cancelling" or timeline is None or timeline.is_held:
+        return False
+    return event.version > timeline.version
 
 
 def _lost_fences(history: History, shard: int) -> list[tuple[int, int]]:

@@ -48,7 +48,7 @@ def add_orders(agent: Agent, recorder: Recorder, version: int) -> None:
         await ctx.spawn("charge", args, key="charge", result_ttl=CHARGE_TTL_S)
         await ctx.sleep(CHARGE_TTL_S + 1)
         await ctx.spawn("approver", args, key="approver", **PERSISTENT)
-        if version > 1:
+        if version > 1 and await ctx.patched("check"):
             record_answer(recorder, me, "checked", await ctx.wait_signal(f"checked.{me}", key="go"))
         for question in ("approval#1", "approval#2"):
             record_answer(recorder, me, question, (await ctx.wait_approval("go")).value)
