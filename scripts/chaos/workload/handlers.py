@@ -6,9 +6,11 @@ import asyncio
 import json
 import os
 import time
+from collections.abc import Awaitable
 from functools import cached_property
 from pathlib import Path
 from threading import Lock
+from typing import Any
 
 from chaos.history.journal import Journal, monotonic_ms
 from chaos.workload.fenced_resource import FencedResource
@@ -44,6 +46,14 @@ class Recorder:
     def run_began(self, ctx: Context) -> None:
         """Records that a run begins."""
         self.journal.write("run-began", ctx.task_id, ctx.fence, ctx.attempt, monotonic_ms())
+
+    async def wait(self, ctx: Context, wait: Awaitable[Any]) -> Any:
+        """Awaits a wait. If the handler goes on in memory, its new claim counts as a run."""
+        fence = ctx.fence
+        answer = await wait
+        if ctx.fence != fence:
+            self.run_began(ctx)
+        return answer
 
     def run_ended(self, ctx: Context, outcome: str = "done") -> None:
         """Records that a run is about to end."""
@@ -88,7 +98,7 @@ def _add_reliable_tasks(agent: Agent, recorder: Recorder) -> None:
     async def nap(ctx: Context, seconds: float) -> None:
         """Waits without a slot."""
         recorder.run_began(ctx)
-        await ctx.sleep(seconds)
+        await recorder.wait(ctx, ctx.sleep(seconds))
         recorder.run_ended(ctx)
 
     @agent.task
@@ -135,7 +145,7 @@ def _add_flow_tasks(agent: Agent, recorder: Recorder) -> None:
             recorder.journal.write("child-added", task_id)
         if ctx.state is None:
             await ctx.checkpoint(ids)
-        answers: list[int] = await ctx.wait_for(ids)
+        answers: list[int] = await recorder.wait(ctx, ctx.wait_for(ids))
         recorder.run_ended(ctx)
         return answers
 
