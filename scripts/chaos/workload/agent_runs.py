@@ -4,7 +4,7 @@ A `research` has steps in sequence, in parallel and inside another, and two `ass
 which one may be on another shard. Each step spends, emits some words that no other execution has,
 and returns them. Some attempts fail halfway, and one step fails in all its attempts, so that the
 run falls back to another. The run then asks for three approvals under one key: two have the same
-proposal, and that of the third changes with the attempt.
+proposal, and that of the third changes once in some runs.
 
 Its `reviewer` stands for the user. It is not a child, so it has no part in the budget or the
 output. It reads for a moment, saves its cursor, and continues on whichever worker gets it next. It
@@ -137,9 +137,13 @@ def add_agent_runs(agent: Agent, recorder: Recorder) -> None:
         await ctx.wait_for(children)
         await run.exhaust("first-model#1")
         draft = await run.step("draft#1", failure_rate=SOMETIMES, inner="draft#1/quote#1")
-        for number, proposal in enumerate((draft, draft, [*draft, ctx.attempt])):
+        # The proposal must not change after the run has gone on from it, or the task is held.
+        revised = recorder.marker(f"revised-{me}")
+        is_revised = revised.exists()
+        for number, proposal in enumerate((draft, draft, [*draft, is_revised])):
             await run.ask(number, proposal)
-        if ctx.attempt == 1 and random.random() < SOMETIMES:
+        if not is_revised and random.Random(me).random() < SOMETIMES:
+            revised.touch()
             raise ModelError("outside the steps, which changes the third proposal")
         await run.step("publish#1", failure_rate=SOMETIMES)
         recorder.run_ended(ctx)

@@ -41,6 +41,10 @@ class Recorder:
         with self._opening:
             return self._files[1]
 
+    def marker(self, name: str) -> Path:
+        """Returns a file by which a run can tell later runs that something has happened."""
+        return self._folder / name
+
     def run_began(self, ctx: Context) -> None:
         """Records that a run begins."""
         self.journal.write("run-began", ctx.task_id, ctx.fence, ctx.attempt, monotonic_ms())
