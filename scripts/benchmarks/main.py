@@ -22,7 +22,7 @@ def main() -> int:
     names = ",".join(STEPS)
     parser.add_argument("--only", default="", help=f"some of {names}; all but {', '.join(LONG)}")
     parser.add_argument("--out", type=Path, help="write the single figures there, as JSON")
-    against_help = "for startup, log-line and instructions: the Python of another checkout"
+    against_help = "for startup, worker-cpu and instructions: the Python of another checkout"
     parser.add_argument("--against", metavar="PYTHON", help=against_help)
     options = parser.parse_args()
     only = [name for name in (*options.names, *options.only.split(",")) if name]

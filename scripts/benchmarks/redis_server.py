@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from benchmarks.raw_redis import RawClient
+from chaos.system import process_tree
 from coordq.base import clock
 from coordq.engine.embedded.redis_binary import find_binary
 from coordq.engine.schema import read_info
@@ -31,6 +32,8 @@ class Snapshot:
     cpu_s: float
     memory: int
     """Bytes in use."""
+    script_calls: int
+    bytes_sent: int
 
 
 class BenchmarkServer:
@@ -82,13 +85,18 @@ class BenchmarkServer:
     def snapshot(self) -> Snapshot:
         """Reads the counters."""
         fields = read_info(self.raw.command("INFO", "everything"))
-        calls = sum(
-            int(value.split(",")[0].partition("=")[2])
+        calls = {
+            name.removeprefix("cmdstat_"): int(value.split(",")[0].partition("=")[2])
             for name, value in fields.items()
-            if name.startswith("cmdstat_") and name.removeprefix("cmdstat_") not in _OWN
+            if name.startswith("cmdstat_")
+        }
+        return Snapshot(
+            calls=sum(amount for command, amount in calls.items() if command not in _OWN),
+            cpu_s=float(fields["used_cpu_sys"]) + float(fields["used_cpu_user"]),
+            memory=int(fields["used_memory"]),
+            script_calls=calls.get("evalsha", 0) + calls.get("eval", 0),
+            bytes_sent=int(fields["total_net_output_bytes"]),
         )
-        cpu_s = float(fields["used_cpu_sys"]) + float(fields["used_cpu_user"])
-        return Snapshot(calls, cpu_s, int(fields["used_memory"]))
 
     def script_us(self) -> float:
         """How long scripts have run so far, in microseconds."""
@@ -120,13 +128,18 @@ def pss_mb(pid: int) -> float:
 
 
 def cpu_seconds(pid: int) -> float:
-    """The CPU seconds of a process so far; 0 without /proc."""
+    """The CPU seconds of a process and of its ended children; 0 without /proc."""
     try:
         text = Path(f"/proc/{pid}/stat").read_text()
     except OSError:
         return 0.0
     fields = text.rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+    return sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
+
+
+def tree_cpu_seconds(pid: int) -> float:
+    """The CPU seconds of a process and of all below it."""
+    return sum(map(cpu_seconds, process_tree.tree(pid)))
 
 
 def machine() -> dict[str, Any]:

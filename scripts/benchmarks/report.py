@@ -31,6 +31,17 @@ GOALS: Mapping[str, tuple[str, float]] = {
     "idle worker, Redis commands /s": ("<=", 5),
     "idle worker, % of a core": ("<=", 1),
     "worker child, MB (PSS)": ("<=", 50),
+    "2 idle workers and a supervisor, requests /s": ("<=", 8),
+    "4 tasks, 4 idle workers: most on one": ("<=", 1),
+    "Redis CPU, child : plain": ("<=", 6),
+    "round trips of the first delay": ("<=", 4),
+    "round trips of a later delay": ("<=", 1.5),
+    "connections of a worker with 16 streams": ("<=", 8),
+    "20 ms away: answer of 150 tokens /s, time : the model's": ("<=", 1.1),
+    "turn 1,000: read from Redis, kB": ("<=", 100),
+    "worker CPU, turn 1,000 : turn 10": ("<=", 1.5),
+    "5,000 streams: time : the model's, p50": ("<=", 1.5),
+    "5,000 streams: script calls per chunk": ("<=", 0.3),
     "memory top five, by words - plain, points": (">=", 0.1),
     "memory top five, with the embedder - plain, points": (">=", 0.1),
     "import coordq, ms": ("<=", 150),
@@ -217,7 +228,7 @@ def describe_conditions(redis_version: str, reps: int) -> dict[str, Any]:
     return {
         **describe_machine(redis_version),
         "repetitions": reps,
-        "tasks": "no-op, 100 B payload, acknowledged late, fenced, results kept, events on",
+        "empty tasks": "100 B payload, acknowledged late, fenced, results kept, events on",
     }
 
 

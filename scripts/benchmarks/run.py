@@ -36,6 +36,7 @@ from benchmarks.coordination import (
     thousand_agents,
     verdicts,
 )
+from benchmarks.realistic import idle_fleet, long_run, network, streams, task_costs
 from benchmarks.redis_server import BenchmarkServer
 from benchmarks.state import (
     claims,
@@ -56,8 +57,14 @@ STEPS: dict[str, Step] = {
     "drain": lambda server: tasks.drain(server, 1),
     "drain2": lambda server: tasks.drain(server, 2),
     "latency": tasks.round_trip,
-    "idle": tasks.idle,
-    "supervisor": tasks.idle_supervisor,
+    "idle": idle_fleet.idle,
+    "spread": idle_fleet.spread,
+    "worker-cpu": task_costs.worker_cpu,
+    "kinds": task_costs.kinds,
+    "network": network.network,
+    "long-run": long_run.long_run,
+    "streams": streams.many_streams,
+    "answers": streams.answers,
     "startup": startup.startup,
     "scale": scaling.cost_by_backlog,
     "cluster": lambda _: cluster.compare_primaries(),
@@ -73,7 +80,6 @@ STEPS: dict[str, Step] = {
     "fairness": fairness.fairness,
     "limits": limits.limits,
     "ordered": ordered_keys.ordered_keys,
-    "log-line": tasks.log_line,
     "instructions": lambda _: instructions.instructions(),
     "memory": lambda server: memory.memory(server.url),
     "memory-million": lambda server: memory.adds(server.url),
@@ -98,6 +104,7 @@ STEPS: dict[str, Step] = {
     "thousand-agents": thousand_agents.thousand_agents,
 }
 ONCE = (
+    *("idle", "spread", "network", "long-run"),
     "clocks",
     "claims",
     "gossip",
@@ -119,6 +126,7 @@ ONCE = (
 """These take long or repeat what they measure, so by default they run once."""
 LONG = (
     *ONCE,
+    *("streams", "answers"),
     "time-to-agent",
     *("scale", "cluster", "flows", "fairness", "limits", "breakers", "routing", "agents", "bus"),
     "durability",
@@ -135,11 +143,11 @@ def run(
 ) -> bool:
     """Measures, prints the table, perhaps writes JSON; returns whether every goal was met.
 
-    `against` is the Python of another checkout, for `startup`, `log-line` and `instructions`.
+    `against` is the Python of another checkout, for `startup`, `worker-cpu` and `instructions`.
     """
     by_name = STEPS | {
         "startup": lambda server: startup.startup(server, against),
-        "log-line": lambda server: tasks.log_line(server, against),
+        "worker-cpu": lambda server: task_costs.worker_cpu(server, against),
         "instructions": lambda _: instructions.instructions(against),
     }
     runs: dict[str, list[float]] = {}

@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import tempfile
 import time
 from statistics import quantiles
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from benchmarks.processes import ProcessGroup, wait_until
 from benchmarks.redis_server import BenchmarkServer, cpu_seconds, pss_mb
 from benchmarks.workers import RunTimesFile, drain_rate, worker
 from coordq import Client, connect, connect_async
 from coordq.base import clock
-from coordq.fleet.supervisor.calls import get_leader
 
 Figures = dict[str, float]
 PAYLOAD = "x" * 100
@@ -102,14 +99,14 @@ def enqueue_bulk(server: BenchmarkServer) -> Figures:
     }
 
 
-def drain(server: BenchmarkServer, children: int, **worker_options: Any) -> Figures:
+def drain(server: BenchmarkServer, children: int) -> Figures:
     """Runs tasks that were enqueued before the worker starts; keeps results, writes events."""
     run_times = RunTimesFile(DRAIN)
     with connect(server.url) as client:
         enqueue(client, DRAIN)
         before = server.snapshot()
         try:
-            with worker(server.url, run_times, children=children, **worker_options):
+            with worker(server.url, run_times, children=children):
                 records = run_times.wait_for(DRAIN)
                 while client.queues.get("default").succeeded < DRAIN:
                     time.sleep(0.01)
@@ -124,26 +121,6 @@ def drain(server: BenchmarkServer, children: int, **worker_options: Any) -> Figu
     if children == 1:
         figures["Redis CPU per drained task, us"] = (after.cpu_s - before.cpu_s) / DRAIN * 1e6
         figures["commands per drained task"] = (after.calls - before.calls) / DRAIN
-    return figures
-
-
-def log_line(server: BenchmarkServer, against: str | None = None) -> Figures:
-    """Drains without and with a log line for each task, and without it in another checkout."""
-    rate, cpu = "drain, 1 process /s", "Redis CPU per drained task, us"
-    quiet = drain(server, 1)
-    with tempfile.TemporaryFile() as log:
-        logged = drain(server, 1, log=log)
-    figures = {
-        "drain without the log line /s": quiet[rate],
-        "drain with the log line /s": logged[rate],
-        "log line of a task, us": 1e6 / logged[rate] - 1e6 / quiet[rate],
-    }
-    if against:
-        other = drain(server, 1, python=against)
-        figures["drain, share of the other checkout's"] = quiet[rate] / other[rate]
-        figures["Redis CPU per drained task, share of the other checkout's"] = (
-            quiet[cpu] / other[cpu]
-        )
     return figures
 
 
@@ -186,44 +163,3 @@ def measure_idle(server: BenchmarkServer, client: Client, pid: int) -> IdleCost:
     cpu_after = cpu_seconds(pid) + cpu_seconds(child)
     calls = (after.calls - before.calls) / IDLE_S
     return IdleCost(calls, (cpu_after - cpu_before) / IDLE_S * 100, pss_mb(child))
-
-
-def idle(server: BenchmarkServer) -> Figures:
-    """Measures a worker that has run one task and gets no other."""
-    run_times = RunTimesFile(1)
-    with connect(server.url) as client, worker(server.url, run_times) as process:
-        client.tasks.run("noop", {"i": 0}, wait_timeout=30)
-        cost = measure_idle(server, client, process.pid)
-    run_times.close()
-    server.flush()
-    return {
-        "idle worker, Redis commands /s": cost.commands,
-        "idle worker, % of a core": cost.percent,
-        "worker child, MB (PSS)": cost.memory,
-    }
-
-
-def idle_supervisor(server: BenchmarkServer) -> Figures:
-    """Measures a supervisor that leads no workers, and another one that waits."""
-    with connect(server.url) as client, ProcessGroup() as processes:
-
-        def measure(name: str, known: int) -> tuple[float, float]:
-            supervisor = processes.supervisor(name, server.url)
-            wait_until(lambda: len(client.engine.run(get_leader()).supervisors) == known, name)
-            time.sleep(1)
-            before = server.snapshot()
-            cpu_before = cpu_seconds(supervisor.pid)
-            time.sleep(IDLE_S)
-            after = server.snapshot()
-            cpu_after = cpu_seconds(supervisor.pid)
-            return (after.calls - before.calls) / IDLE_S, (cpu_after - cpu_before) / IDLE_S * 100
-
-        leading, leading_cpu = measure("leads", 1)
-        both, waiting_cpu = measure("waits", 2)
-    server.flush()
-    return {
-        "idle leader, Redis commands /s": leading,
-        "idle leader, % of a core": leading_cpu,
-        "waiting supervisor, Redis commands /s": both - leading,
-        "waiting supervisor, % of a core": waiting_cpu,
-    }

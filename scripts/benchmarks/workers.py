@@ -10,7 +10,6 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import IO
 
 from benchmarks.noop_worker import SLOT
 from chaos.system import process_tree
@@ -60,22 +59,15 @@ def worker(
     concurrency: int = 100,
     agents: Path = _TARGET,
     variables: Mapping[str, str] | None = None,
-    python: str = sys.executable,
-    log: IO[bytes] | None = None,
 ) -> Iterator[subprocess.Popen[bytes]]:
-    """Runs a worker for the file `agents`, with `variables` in its environment.
-
-    It has the coordq of `python`. With `log`, it writes its usual lines there, and otherwise only
-    warnings to stderr.
-    """
+    """Runs a tuned worker for the file `agents`, with `variables` in its environment."""
     process = subprocess.Popen(
         [
-            *(python, "-P", "-m", "coordq", "worker", str(agents), "--url", url),
+            *(sys.executable, "-P", "-m", "coordq", "worker", str(agents), "--url", url),
             *("--processes", str(children), "--concurrency", str(concurrency)),
-            *("--log-level", "info" if log else "warning"),
+            *("--log-level", "warning"),
         ],
         env=process_tree.environment(COORDQ_BENCH_RUN_TIMES=run_times.path, **variables or {}),
-        stderr=log,
         start_new_session=True,
     )
     try:

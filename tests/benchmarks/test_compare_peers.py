@@ -15,11 +15,15 @@ pytestmark = pytest.mark.long
 def test_each_figure_is_printed() -> None:
     """Only for coordq, since the others would have to be installed. Speeds are not judged."""
     run = Path(__file__).parents[2] / "scripts" / "run.py"
-    words = [sys.executable, str(run), "compare-peers", "--only=coordq", "--scale=0.05"]
+    options = ["--only=coordq", "--scale=0.05", "--rounds=1"]
+    words = [sys.executable, str(run), "compare-peers", *options]
 
     done = subprocess.run(words, capture_output=True, text=True, timeout=300, check=False)
 
-    assert len(re.findall(r"\| +[\d,.]+ \|$", done.stdout, re.MULTILINE)) == 5, done.stderr
+    assert len(re.findall(r"\| +[\d,.]+ \|$", done.stdout, re.MULTILINE)) == 14, done.stderr
+    defaults, tuned = done.stdout.split("## Tuned")
+    assert "`coordq worker app.py`" in defaults
+    assert "--concurrency 100" in tuned
 
 
 def test_each_figure_of_durable_runs_is_printed() -> None:

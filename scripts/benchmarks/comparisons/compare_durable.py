@@ -2,12 +2,11 @@
 
 The engines take turns, each time on a new store in a temporary folder, and run the same workflow.
 Above the table, a line for each says what it stores its steps in, and when they reach the disk.
-Temporal's times come from a rate limit of its development server, so do not compare them.
 
 The first run installs the libraries into .cache/peers. DBOS needs the Postgres of
 scripts/install-postgres. Temporal needs its program `temporal` on PATH, or micromamba to install
-it. An engine that cannot be installed is left out. It needs a quiet machine, and takes several
-minutes for each round, most of them for Temporal.
+it. An engine that cannot be installed is left out. It needs a quiet machine, and takes about
+two minutes for each round.
 """
 
 from __future__ import annotations
@@ -26,16 +25,21 @@ from statistics import median
 from typing import Final, NamedTuple
 
 from benchmarks.comparisons import durable_applications as applications
-from benchmarks.comparisons.compare_peers import CACHE, install
+from benchmarks.comparisons.compare_peers import CACHE, install, print_medians
 from benchmarks.processes import ProcessGroup, end_on_signals, wait_until
 from benchmarks.redis_server import BenchmarkServer
-from benchmarks.report import describe_machine, format_value, markdown_table
+from benchmarks.report import describe_machine
 from benchmarks.sentinel import free_ports
 from benchmarks.state import postgres_server
 from chaos.system.process_tree import environment
 
 TEMPORAL_SERVER: Final = "temporalio-cli=1.7.0"
 TEMPORAL_PACKAGES: Final = "temporalio==1.38.0 uvloop==0.23.0"
+TEMPORAL_SETTINGS: Final = (
+    "system.enableActivityEagerExecution=true",
+    # By default the server looks for new tasks 20 times a second, so each step would take 50 ms.
+    "history.transferProcessorMaxPollRPS=10000",
+)
 RUNS_AT_ONCE: Final = 50
 
 
@@ -75,7 +79,8 @@ def temporal_store() -> Iterator[RunningStore]:
         command = [program, "server", "start-dev", "--headless", "--ip", "127.0.0.1"]
         command += ["--port", str(port), "--db-filename", str(group.folder / "temporal.db")]
         command += ["--sqlite-pragma", "journal_mode=WAL", "--sqlite-pragma", "synchronous=FULL"]
-        command += ["--dynamic-config-value", "system.enableActivityEagerExecution=true"]
+        for setting in TEMPORAL_SETTINGS:
+            command += ["--dynamic-config-value", setting]
         server = group.start("temporal", command)
 
         def is_ready() -> bool:
@@ -85,7 +90,7 @@ def temporal_store() -> Iterator[RunningStore]:
 
         wait_until(is_ready, "Temporal answers")
         storage = "its development server, on a SQLite file with WAL and synchronous=FULL"
-        yield RunningStore(address, f"{_version(program)}, {storage}")
+        yield RunningStore(address, ", ".join([_version(program), storage, *TEMPORAL_SETTINGS]))
 
 
 def _install_temporal() -> str:
@@ -115,7 +120,7 @@ class DurableEngine(NamedTuple):
     note: str
 
 
-COORDQ_WORKER: Final = "-m coordq worker app.py --url {url} --concurrency 100 --log-level warning"
+COORDQ_WORKER: Final = "-m coordq worker app.py --url {url}"
 ENGINES: Final = {
     "coordq": DurableEngine(
         "coordq",
@@ -123,7 +128,7 @@ ENGINES: Final = {
         partial(redis_store, "always"),
         applications.COORDQ,
         COORDQ_WORKER,
-        "One worker process. Each step is on disk before the next one begins.",
+        "A worker with default settings. Each step is on disk before the next one begins.",
     ),
     "dbos": DurableEngine(
         "DBOS",
@@ -140,7 +145,7 @@ ENGINES: Final = {
         temporal_store,
         applications.TEMPORAL.replace("{execute}", "execute_activity"),
         "app.py worker",
-        "One worker process, without the sandbox. Steps are activities, with eager execution. "
+        "One worker process, without the sandbox. Steps and children are eager activities. "
         "Each step is on disk before the next one begins.",
     ),
     "coordq-everysec": DurableEngine(
@@ -182,13 +187,13 @@ def measure(engine: DurableEngine, home: Path, url: str, scale: float) -> dict[s
 
         short_s = seconds(10, rounds=scaled(20))
         together_s = seconds(10, rounds=scaled(3), at_once=RUNS_AT_ONCE)
-        steps = scaled(1000)
-        turns = scaled(200)
+        steps = scaled(500)
+        turns = scaled(50)
         return {
             "a run of 10 steps, ms": short_s * 1000,
             f"{RUNS_AT_ONCE} such runs at once, steps /s": RUNS_AT_ONCE * 10 / together_s,
             f"a run of {steps:,} steps, s": seconds(steps),
-            f"a run of {turns} steps and {turns} children, s": seconds(turns, children=1),
+            f"a run of {turns} steps and {turns} children of 100 ms, s": seconds(turns, children=1),
         }
 
 
@@ -214,15 +219,10 @@ def main() -> int:
             continue
         library = engine.packages.partition(" ")[0] or "this checkout"
         conditions.append(f"{engine.title}: {library}; {store.description}. {engine.note}")
-    figures = defaultdict[str, dict[str, list[float]]](lambda: defaultdict(list))
+    print(*(f"{key}: {value}" for key, value in facts.items()), "", *conditions, sep="\n")
+    rounds = defaultdict(list)
     for engine in [*homes] * options.rounds:
         with engine.store() as store:
-            for figure, value in measure(engine, homes[engine], store.url, options.scale).items():
-                figures[figure][engine.title].append(value)
-    rows = [
-        [figure, *(format_value(median(values)) for values in by_engine.values())]
-        for figure, by_engine in figures.items()
-    ]
-    print(*(f"{key}: {value}" for key, value in facts.items()), "", *conditions, "", sep="\n")
-    print(*markdown_table([["figure", *(engine.title for engine in homes)], *rows]), sep="\n")
+            rounds[engine.title].append(measure(engine, homes[engine], store.url, options.scale))
+    print_medians(rounds)
     return 0

@@ -1,14 +1,19 @@
-"""Measure coordq beside ardiq, BullMQ, Celery and RQ on one Redis, and print a table of medians.
+"""Measure coordq beside ardiq, BullMQ, Dramatiq, Celery and RQ, and print tables of medians.
 
-The queues take turns, and run the same task, which does nothing. The first run installs them into
-.cache/peers. ardiq needs `python3.12` on PATH, and BullMQ needs `npm`; a queue that cannot be
-installed is left out. It takes about five minutes, and needs a quiet machine.
+The queues take turns on Redis, and run the same tasks, which do nothing. The first table is for
+workers with default settings, and the second for tuned workers with one process. The settings are
+printed above each. A worker's CPU time and memory include all its processes, and need Linux.
+
+The first run installs the queues into .cache/peers. ardiq needs `python3.12` on PATH, and BullMQ
+needs `npm`; a queue that cannot be installed is left out. It takes about five minutes, and needs a
+quiet machine.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+import os
 import re
 import subprocess
 import sys
@@ -17,15 +22,18 @@ from pathlib import Path
 from statistics import mean, median
 from typing import Final
 
-from benchmarks.comparisons.peers import PEERS, Peer
-from benchmarks.processes import ProcessGroup, end_on_signals, wait_until
-from benchmarks.redis_server import BenchmarkServer
+from benchmarks.comparisons.peers import PEERS, Peer, WorkerSetup
+from benchmarks.processes import BenchmarkProcess, ProcessGroup, end_on_signals, wait_until
+from benchmarks.redis_server import BenchmarkServer, pss_mb, tree_cpu_seconds
 from benchmarks.report import describe_machine, format_value, markdown_table
-from chaos.system.process_tree import environment
+from chaos.system.process_tree import environment, tree
 
 CACHE: Final = Path(__file__).parents[3] / ".cache" / "peers"
-ROUND_TRIPS: Final = 1000
-STAMP_EVERY: Final = 100
+SETUPS: Final = ("defaults", "tuned")
+STAMPS: Final = 100
+"""So many tasks of a backlog record their time."""
+WARM_UP_STAMPS: Final = 20
+"""The first fifth of a backlog is not measured: processes start, and Node compiles its code."""
 
 
 def install(runtime: str, requirements: str) -> Path:
@@ -48,75 +56,100 @@ def install(runtime: str, requirements: str) -> Path:
 class PeerRun:
     """The application of one queue, in the folder of a process group."""
 
-    def __init__(self, peer: Peer, home: Path, url: str, group: ProcessGroup) -> None:
-        self._peer = peer
-        self._url = url
+    def __init__(
+        self, peer: Peer, home: Path, server: BenchmarkServer, group: ProcessGroup
+    ) -> None:
+        self._server = server
         self._group = group
         self._stamps = group.write("stamps", "")
         is_node = peer.runtime == "npm"
         file = group.write("app.cjs" if is_node else "app.py", peer.application)
         self._program = ["node" if is_node else str(home / "bin/python"), str(file)]
-        self._bin = "" if is_node else f"{home}/bin/"
-        group.env = {
-            "REDIS_URL": url,
+        group.env |= {
+            "REDIS_URL": server.url,
+            "COORDQ_URL": server.url,
             "STAMPS": str(self._stamps),
+            "PATH": os.pathsep.join([str(home / "bin"), *os.get_exec_path()]),
             "NODE_PATH": str(home / "node_modules"),
         }
 
-    def call(self, function: str, amount: int) -> list[float]:
-        """Calls `enqueue` or `run` so many times, and returns the seconds of each call."""
-        command = [*self._program, function, str(amount)]
+    def call(self, mode: str, amount: int) -> list[float]:
+        """Has a producer `enqueue` or `run` so many tasks, and returns the seconds of each."""
+        command = [*self._program, mode, str(amount)]
         output = subprocess.check_output(command, env=environment(**self._group.env))
         return list(json.loads(output))
 
-    def drain(self, workers: int, amount: int) -> float:
-        """Starts workers, and returns the tasks a second from when the last one has begun."""
-        self._stamps.write_text("")
-        command = (self._bin + self._peer.worker.format(url=self._url)).split()
-        prefix = ["env", "-C", str(self._group.folder), "PYTHONPATH=."]
-        started = [
-            self._group.start(f"{index}", command, prefix=prefix) for index in range(workers)
-        ]
+    def start_worker(self, setup: WorkerSetup) -> BenchmarkProcess:
+        """Starts a worker, which logs to a file."""
+        command = setup.command.format(url=self._server.url).split()
+        return self._group.start("worker", command, prefix=["env", "-C", str(self._group.folder)])
 
-        def is_drained() -> bool:
-            for worker in started:
-                assert worker.alive, worker.log_tail()
-            return self._stamps.read_text().count("\n") >= amount // STAMP_EVERY
+    def drain(self, worker: BenchmarkProcess, stamp_every: int) -> dict[str, float]:
+        """Measures the worker from the end of its warm-up until it has run the backlog."""
+        self._wait_for_stamps(worker, WARM_UP_STAMPS)
+        worker_before_s = tree_cpu_seconds(worker.pid)
+        redis_before_s = self._server.snapshot().cpu_s
+        stamps_left = max(1, STAMPS - len(self._read_stamps()))
+        self._wait_for_stamps(worker, STAMPS)
+        worker_s = tree_cpu_seconds(worker.pid) - worker_before_s
+        redis_s = self._server.snapshot().cpu_s - redis_before_s
+        tasks = stamps_left * stamp_every
+        first, *later = self._read_stamps()[WARM_UP_STAMPS:]
+        return {
+            "drained from a backlog /s": len(later) * stamp_every / (later[-1] - first),
+            "worker CPU per drained task, us": worker_s / tasks * 1e6,
+            "Redis CPU per drained task, us": redis_s / tasks * 1e6,
+        }
 
-        wait_until(is_drained, f"{self._peer.worker} has run all tasks")
-        rows = [line.split() for line in self._stamps.read_text().splitlines()]
-        stamps = sorted((float(moment), pid) for moment, pid in rows)
-        began = max({pid: moment for moment, pid in reversed(stamps[:-1])}.values())
-        return STAMP_EVERY * sum(moment > began for moment, _ in stamps) / (stamps[-1][0] - began)
+    def _read_stamps(self) -> list[float]:
+        return sorted(map(float, self._stamps.read_text().split()))
+
+    def _wait_for_stamps(self, worker: BenchmarkProcess, amount: int) -> None:
+        def has_enough() -> bool:
+            assert worker.alive, worker.log_tail()
+            return len(self._read_stamps()) >= amount
+
+        wait_until(has_enough, f"the worker has run {amount} % of the backlog")
 
 
-def measure(peer: Peer, home: Path, server: BenchmarkServer, scale: float) -> dict[str, float]:
-    """Takes each figure once."""
-    amount = max(10, round(peer.backlog * scale / STAMP_EVERY)) * STAMP_EVERY
-    with ProcessGroup() as group:
-        run = PeerRun(peer, home, server.url, group)
-        server.flush()
-        enqueue_s = mean(run.call("enqueue", amount)[1:])  # the first call connects
+def measure(peer: Peer, home: Path, setup_name: str, scale: float) -> dict[str, float]:
+    """Takes each figure once, on a new Redis."""
+    setup: WorkerSetup = getattr(peer, setup_name)
+    stamp_every = max(1, round(setup.backlog * scale / STAMPS))
+    backlog = stamp_every * STAMPS
+    lone_tasks = max(50, backlog // 20)
+    with BenchmarkServer() as server, ProcessGroup() as group:
+        group.env = {"SETUP": setup_name, "STAMP_EVERY": str(stamp_every)}
+        run = PeerRun(peer, home, server, group)
+        enqueue_s = mean(run.call("enqueue", backlog)[1:])  # the first call connects
+        worker = run.start_worker(setup)
+        drained = run.drain(worker, stamp_every)
         before_s = server.snapshot().cpu_s
-        one_worker = run.drain(1, amount)
-        cpu_s = server.snapshot().cpu_s - before_s
-        round_trip_s = median(run.call("run", max(10, round(ROUND_TRIPS * scale))))
-        group.kill_all()
-        server.flush()
-        run.call("enqueue", amount)
-        two_workers = run.drain(2, amount)
+        round_trip_s = median(run.call("run", lone_tasks))
+        redis_s = server.snapshot().cpu_s - before_s
+        memory_mb = sum(map(pss_mb, tree(worker.pid)))
         group.kill_all()
     return {
         "enqueued one by one /s": 1 / enqueue_s,
-        "drained by 1 process /s": one_worker,
-        "drained by 2 processes /s": two_workers,
-        "Redis CPU per drained task, us": cpu_s / amount * 1e6,
-        "enqueue to result p50, ms": round_trip_s * 1000,
+        **drained,
+        "lone task, enqueue to result p50, ms": round_trip_s * 1000,
+        "Redis CPU per lone task, us": redis_s / lone_tasks * 1e6,
+        "worker memory, MB (PSS)": memory_mb,
     }
 
 
+def print_medians(rounds: dict[str, list[dict[str, float]]]) -> None:
+    """Prints a table with a column for each system, from the figures of each of its rounds."""
+    rows = defaultdict[str, list[str]](list)
+    for results in rounds.values():
+        for figure in results[0]:
+            rows[figure].append(format_value(median(result[figure] for result in results)))
+    table = [["figure", *rounds], *([figure, *cells] for figure, cells in rows.items())]
+    print("", *markdown_table(table), sep="\n", flush=True)
+
+
 def main() -> int:
-    """Prints the table, and returns the exit code."""
+    """Prints the tables, and returns the exit code."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", nargs="+", choices=PEERS, default=list(PEERS))
     parser.add_argument("--rounds", type=int, default=3, help="default: 3")
@@ -129,16 +162,17 @@ def main() -> int:
             homes[name] = install(PEERS[name].runtime, PEERS[name].packages)
         except (OSError, subprocess.CalledProcessError) as error:
             print(f"{name} is left out, because it cannot be installed: {error}", file=sys.stderr)
-    figures = defaultdict[str, dict[str, list[float]]](lambda: defaultdict(list))
     with BenchmarkServer() as server:
         facts = describe_machine(server.version) | {"rounds": options.rounds}
+    print(*(f"{key}: {value}" for key, value in facts.items()), sep="\n")
+    for setup_name in SETUPS:
+        print(f"\n## {setup_name.capitalize()}\n")
+        for name in homes:
+            setup: WorkerSetup = getattr(PEERS[name], setup_name)
+            packages = PEERS[name].packages or "this checkout"
+            print(f"{name} ({packages}): `{setup.command}`; {setup.note}")
+        rounds = defaultdict(list)
         for name in [*homes] * options.rounds:
-            for figure, value in measure(PEERS[name], homes[name], server, options.scale).items():
-                figures[figure][name].append(value)
-    rows = [
-        [figure, *(format_value(median(values)) for values in by_peer.values())]
-        for figure, by_peer in figures.items()
-    ]
-    print(*(f"{key}: {value}" for key, value in facts.items()), "", sep="\n")
-    print(*markdown_table([["figure", *homes], *rows]), sep="\n")
+            rounds[name].append(measure(PEERS[name], homes[name], setup_name, options.scale))
+        print_medians(rounds)
     return 0

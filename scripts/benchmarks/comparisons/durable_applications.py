@@ -1,9 +1,11 @@
 """The same small application on coordq, DBOS and Temporal, for `compare-durable`.
 
 It has one workflow, which takes a number of steps one after another. Each step returns 1 kB. With
-`children`, the workflow also starts a child after each step, and waits for it. Run as a program
-with `measure RUNS AT_ONCE STEPS CHILDREN`, an application prints the seconds of each round of
-concurrent runs as JSON, from before their start until the caller has all results.
+`children`, the workflow also starts a child after each step, and waits for it. A child works for
+100 ms. It is a task in coordq, a workflow in DBOS, and an activity in Temporal.
+
+Run as a program with `measure RUNS AT_ONCE STEPS CHILDREN`, an application prints the seconds of
+each round of concurrent runs as JSON, from before their start until the caller has all results.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ from typing import Final
 START: Final = """
 import asyncio, json, os, sys, time, uuid
 
-URL, TEXT = os.environ["STORE_URL"], "x" * 1000
+URL, TEXT, CHILD_S = os.environ["STORE_URL"], "x" * 1000, 0.1
 
 async def measure(run):
     rounds, at_once, steps, children = map(int, sys.argv[2:])
@@ -37,6 +39,7 @@ async def answer() -> str:
 
 @agent.task
 async def child() -> str:
+    await asyncio.sleep(CHILD_S)
     return TEXT
 
 @agent.task
@@ -70,6 +73,7 @@ def answer():
 
 @DBOS.workflow()
 def child():
+    time.sleep(CHILD_S)
     return TEXT
 
 @DBOS.workflow()
@@ -94,17 +98,16 @@ from datetime import timedelta
 import uvloop
 from temporalio import activity, client, worker, workflow
 
-execute = workflow.{execute}
+execute, TIMEOUT = workflow.{execute}, timedelta(seconds=60)
 
 @activity.defn
 async def answer() -> str:
     return TEXT
 
-@workflow.defn(sandboxed=False)
-class Child:
-    @workflow.run
-    async def run(self) -> str:
-        return TEXT
+@activity.defn
+async def child() -> str:  # any worker can run it, and a child workflow would only add to it
+    await asyncio.sleep(CHILD_S)
+    return TEXT
 
 @workflow.defn(sandboxed=False)
 class Work:
@@ -112,16 +115,16 @@ class Work:
     async def run(self, steps: int, children: bool) -> int:
         size = 0
         for _ in range(steps):
-            size += len(await execute(answer, start_to_close_timeout=timedelta(seconds=60)))
+            size += len(await execute(answer, start_to_close_timeout=TIMEOUT))
             if children:
-                size += len(await workflow.execute_child_workflow(Child.run))
+                size += len(await workflow.execute_activity(child, start_to_close_timeout=TIMEOUT))
         return size
 
 async def main():
     server = await client.Client.connect(URL)
     if sys.argv[1] == "worker":
         await worker.Worker(
-            server, task_queue="bench", workflows=[Work, Child], activities=[answer]
+            server, task_queue="bench", workflows=[Work], activities=[answer, child]
         ).run()
         return
     def run(*args):

@@ -1,9 +1,9 @@
 """The task queues that `compare-peers` measures, each with the same small application.
 
-An application has one task, which returns its number. Every hundredth task appends the time and the
-worker's pid to the file STAMPS. Run as a program, an application enqueues tasks one by one
-(`enqueue N`) or waits for each result (`run N`), and prints the seconds of each call as JSON.
-All queues acknowledge a task after it has run, and keep its result.
+An application has five tasks, which return their number and are enqueued in turn, with the queue's
+usual call. Every STAMP_EVERY-th task appends the time to the file STAMPS. Run as a program, an
+application enqueues tasks one by one (`enqueue N`) or waits for each result (`run N`), and prints
+the seconds of each call as JSON. All queues keep results, so that they do the same work.
 """
 
 from __future__ import annotations
@@ -11,91 +11,94 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 PYTHON_START: Final = """
-import asyncio, inspect, json, os, sys, time
+import json, os, sys, time
 
 URL, PAYLOAD = os.environ["REDIS_URL"], "x" * 100
+IS_TUNED, STAMP_EVERY = os.environ["SETUP"] == "tuned", int(os.environ["STAMP_EVERY"])
+NAMES = [f"task{index}" for index in range(5)]
 
-def work(number):
-    if number % 100 == 0:
+def work(number: int, payload: str) -> int:
+    if (number + 1) % STAMP_EVERY == 0:
         with open(os.environ["STAMPS"], "a") as file:
-            file.write(f"{time.time()} {os.getpid()}\\n")
+            file.write(f"{time.time()}\\n")
     return number
+
+async def work_async(number: int, payload: str) -> int:
+    return work(number, payload)
 """
-PYTHON_END: Final = """
-async def measure(function, amount):
+SYNC_END: Final = """
+def measure(mode, amount):
     times = []
-    for number in range(amount):
+    for number in range(int(amount)):
         began = time.perf_counter()
-        result = function(number)
-        result = await result if inspect.iscoroutine(result) else result
+        handle = calls[number % len(calls)](number, PAYLOAD)
+        assert mode == "enqueue" or result(handle) == number
         times.append(time.perf_counter() - began)
-        assert function is enqueue or result == number
     print(json.dumps(times))
 
 if __name__ == "__main__":
-    import uvloop
-    uvloop.run(measure(globals()[sys.argv[1]], int(sys.argv[2])))
+    measure(*sys.argv[1:])
 """
 COORDQ: Final = """
 import coordq
 
 agent = coordq.Agent("bench")
-client = coordq.connect(URL) if __name__ == "__main__" else None
+calls = [agent.task(name=name)(work_async if IS_TUNED else work).delay for name in NAMES]
 
-@agent.task
-async def noop(number: int, payload: str) -> int:
-    return work(number)
-
-def enqueue(number):
-    client.tasks.enqueue("noop", {"number": number, "payload": PAYLOAD})
-
-def run(number):
-    return client.tasks.run("noop", {"number": number, "payload": PAYLOAD})
-"""
-ARDIQ: Final = """
-from ardiq import Ardiq
-
-app = Ardiq(redis_url=URL, queue_name="bench", concurrency=100)
-
-@app.task(name="noop")
-async def noop(number, payload):
-    return work(number)
-
-def enqueue(number):
-    return noop.enqueue(number, PAYLOAD)
-
-async def run(number):
-    return (await (await enqueue(number)).result(timeout=60)).value
+def result(handle):
+    return handle.result(timeout=60)
 """
 CELERY: Final = """
 from celery import Celery
 
 app = Celery("app", broker=URL, backend=URL)
-app.conf.update(task_acks_late=True, worker_prefetch_multiplier=64)
+calls = [app.task(name=name)(work).delay for name in NAMES]
 
-@app.task(name="noop")
-def noop(number, payload):
-    return work(number)
+def result(handle):
+    return handle.get(timeout=60)
+"""
+DRAMATIQ: Final = """
+import dramatiq
+from dramatiq.brokers.redis import RedisBroker
+from dramatiq.results import Results, backends
 
-def enqueue(number):
-    return noop.delay(number, PAYLOAD)
+broker = RedisBroker(url=URL)
+broker.add_middleware(Results(backend=backends.RedisBackend(url=URL)))
+dramatiq.set_broker(broker)
+calls = [dramatiq.actor(work, actor_name=name, store_results=True).send for name in NAMES]
 
-def run(number):
-    return enqueue(number).get(timeout=60)
+def result(message):
+    return message.get_result(block=True, timeout=60_000)
 """
 RQ: Final = """
-import redis, rq
+globals().update(dict.fromkeys(NAMES, work))
 
-queue = rq.Queue(connection=redis.Redis.from_url(URL))
+if __name__ == "__main__":  # the default worker imports this file for each job
+    import functools, redis, rq
+    queue = rq.Queue(connection=redis.Redis.from_url(URL))
+    calls = [functools.partial(queue.enqueue, f"app.{name}") for name in NAMES]
 
-def noop(number, payload):
-    return work(number)
+def result(job):
+    return job.latest_result(timeout=60).return_value
+"""
+ARDIQ: Final = """
+from ardiq import Ardiq
 
-def enqueue(number):
-    return queue.enqueue("app.noop", number, PAYLOAD)
+app = Ardiq(redis_url=URL, **({"concurrency": 100} if IS_TUNED else {}))
+calls = [app.task(name=name)(work_async).enqueue for name in NAMES]
 
-def run(number):
-    return enqueue(number).latest_result(timeout=60).return_value
+async def measure(mode, amount):
+    times = []
+    for number in range(int(amount)):
+        began = time.perf_counter()
+        job = await calls[number % len(calls)](number, PAYLOAD)
+        assert mode == "enqueue" or (await job.result(timeout=60)).value == number
+        times.append(time.perf_counter() - began)
+    print(json.dumps(times))
+
+if __name__ == "__main__":
+    import uvloop
+    uvloop.run(measure(*sys.argv[1:]))
 """
 BULLMQ: Final = """
 const { appendFileSync } = require("fs");
@@ -103,11 +106,12 @@ const { Queue, QueueEvents, Worker } = require("bullmq");
 const Redis = require("ioredis");
 
 const [mode, amount] = process.argv.slice(2), payload = "x".repeat(100);
-const { REDIS_URL, STAMPS } = process.env;
+const { REDIS_URL, SETUP, STAMPS, STAMP_EVERY } = process.env;
 const connect = () => new Redis(REDIS_URL, { maxRetriesPerRequest: null });
+const settings = SETUP === "tuned" ? { concurrency: 100 } : {};
 
-async function noop({ data: { number } }) {
-  if (number % 100 === 0) appendFileSync(STAMPS, `${Date.now() / 1e3} ${process.pid}\\n`);
+async function work({ data: { number } }) {
+  if ((number + 1) % STAMP_EVERY === 0) appendFileSync(STAMPS, `${Date.now() / 1e3}\\n`);
   return number;
 }
 
@@ -116,16 +120,28 @@ async function measure() {
   const events = mode === "run" && new QueueEvents("bench", { connection: connect() });
   if (events) await events.waitUntilReady();
   for (let number = 0; number < amount; number++) {
-    const began = performance.now(), job = await queue.add("noop", { number, payload });
+    const began = performance.now();
+    const job = await queue.add(`task${number % 5}`, { number, payload });
     if (events && (await job.waitUntilFinished(events, 60000)) !== number) throw Error("result");
     times.push((performance.now() - began) / 1e3);
   }
   process.stdout.write(JSON.stringify(times), () => process.exit());
 }
 
-if (mode === "worker") new Worker("bench", noop, { connection: connect(), concurrency: 100 });
+if (mode === "worker") new Worker("bench", work, { connection: connect(), ...settings });
 else measure();
 """
+
+
+class WorkerSetup(NamedTuple):
+    """One way to run a queue's worker."""
+
+    command: str
+    """It may begin with environment variables. `{url}` stands for the URL of Redis."""
+    note: str
+    """The settings that the command does not show."""
+    backlog: int
+    """So many tasks are drained; it takes a second or more."""
 
 
 class Peer(NamedTuple):
@@ -135,41 +151,63 @@ class Peer(NamedTuple):
     """The program that its environment is made with; empty for this checkout's environment."""
     packages: str
     application: str
-    worker: str
-    """The command of a worker with one process. `{url}` stands for the URL of Redis."""
-    backlog: int
-    """So many tasks are drained; it takes a second or more."""
+    defaults: WorkerSetup
+    tuned: WorkerSetup
+    """The fastest way that we know to run empty tasks in one process."""
 
 
 PEERS: Final = {
     "coordq": Peer(
         "",
         "",
-        PYTHON_START + COORDQ + PYTHON_END,
-        "coordq worker app.py --url {url} --concurrency 100 --log-level warning",
-        60_000,
+        PYTHON_START + COORDQ + SYNC_END,
+        WorkerSetup("coordq worker app.py", "def tasks, 16 threads, logs each task", 15_000),
+        WorkerSetup(
+            "coordq worker app.py --concurrency 100 --no-log-tasks", "async def tasks", 25_000
+        ),
     ),
     "ardiq": Peer(
         "python3.12",
         "ardiq==1.2.0 uvloop==0.23.0",
-        PYTHON_START + ARDIQ + PYTHON_END,
-        "ardiq run app:app -q",
-        20_000,
+        PYTHON_START + ARDIQ,
+        WorkerSetup("ardiq run app:app", "async def tasks, 16 at once", 12_000),
+        WorkerSetup("ardiq run app:app", "async def tasks, concurrency=100", 12_000),
     ),
-    "BullMQ": Peer("npm", "bullmq@6.7.0 ioredis@6.0.0", BULLMQ, "node app.cjs worker", 20_000),
+    "BullMQ": Peer(
+        "npm",
+        "bullmq@6.7.0 ioredis@6.0.0",
+        BULLMQ,
+        WorkerSetup("node app.cjs worker", "async functions, one at a time", 15_000),
+        WorkerSetup("node app.cjs worker", "async functions, concurrency: 100", 20_000),
+    ),
+    "Dramatiq": Peer(
+        "python3",
+        "dramatiq[redis]==2.2.1 hiredis==3.5.0",
+        PYTHON_START + DRAMATIQ + SYNC_END,
+        WorkerSetup("dramatiq app", "def tasks, a process with 8 threads for each core", 3_000),
+        WorkerSetup(
+            "dramatiq_queue_prefetch=1000 dramatiq_worker_timeout=2 dramatiq app -p 1 -t 1",
+            "def tasks",
+            3_000,
+        ),
+    ),
     "Celery": Peer(
         "python3",
-        "celery[redis]==5.7.0 hiredis==3.5.0 uvloop==0.23.0",
-        PYTHON_START + CELERY + PYTHON_END,
-        "celery -A app worker -P solo --without-gossip --without-mingle --without-heartbeat",
-        4_000,
+        "celery[redis]==5.7.0 hiredis==3.5.0",
+        PYTHON_START + CELERY + SYNC_END,
+        WorkerSetup("celery -A app worker", "def tasks, a process for each core", 1_500),
+        WorkerSetup(
+            "celery -A app worker -P solo --prefetch-multiplier 64 "
+            "--without-gossip --without-mingle --without-heartbeat",
+            "def tasks",
+            1_500,
+        ),
     ),
     "RQ": Peer(
         "python3",
-        "rq==2.12.0 hiredis==3.5.0 uvloop==0.23.0",
-        PYTHON_START + RQ + PYTHON_END,
-        "rq worker --url {url} --quiet --worker-class rq.SimpleWorker",
-        3_000,
+        "rq==2.12.0 hiredis==3.5.0",
+        PYTHON_START + RQ + SYNC_END,
+        WorkerSetup("rq worker --url {url}", "def tasks, forks for each task and logs it", 200),
+        WorkerSetup("rq worker --url {url} --quiet -w rq.SimpleWorker", "def tasks", 600),
     ),
 }
-"""Celery and RQ run without a process for each task, which is their fastest way."""

@@ -43,6 +43,8 @@ class ProxyRoute:
     """How many replies are still to be dropped."""
     dropped: int = 0
     """How many replies were dropped so far."""
+    round_trips: int = 0
+    """One for each new connection, and one for each request or pipeline of requests."""
     connections: set[ProxiedConnection] = field(default_factory=set)
 
     def cut(self) -> None:
@@ -109,7 +111,9 @@ class ProxiedConnection:
         self._requests: list[bytes] = []
         self._replies: deque[bytes] = deque()
         self._drop_next = False
+        self._awaits_reply = False
         route.connections.add(self)
+        route.round_trips += 1
 
     # -- the client's end ----------------------------------------------------------------------
 
@@ -122,6 +126,9 @@ class ProxiedConnection:
     def request(self, data: bytes) -> None:
         """Forwards a request, or holds it back."""
         route = self._route
+        if not self._awaits_reply:
+            self._awaits_reply = True
+            route.round_trips += 1
         if route.drops_left and _CALL in data:
             self._drop_next = True
             route.drops_left -= 1
@@ -161,6 +168,7 @@ class ProxiedConnection:
     def reply(self, data: bytes) -> None:
         """Passes on a reply: now, later or never."""
         route = self._route
+        self._awaits_reply = False
         if self._drop_next:
             self._drop_next = False
             if not data.startswith(b"-NOSCRIPT"):  # then no script ran, and no reply is missing
@@ -239,7 +247,10 @@ class ProxyServer:
                     route.delay_s = float(command["amount"])
                 case "cut" | "restore" | "reset" as method:
                     getattr(route, method)()
-        return {"dropped": sum(route.dropped for route in routes)}
+        return {
+            "dropped": sum(route.dropped for route in routes),
+            "round_trips": sum(route.round_trips for route in routes),
+        }
 
     async def _open(self, command: dict[str, Any]) -> list[int]:
         """Opens routes to some ports; returns the ports on which they listen."""

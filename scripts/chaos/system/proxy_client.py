@@ -54,6 +54,10 @@ class ProxyClient:
         """How many replies were dropped so far."""
         return int(self._execute(do="count", name=name)["dropped"])
 
+    def round_trips(self, name: str) -> int:
+        """How many round trips the process has made so far."""
+        return int(self._execute(do="count", name=name)["round_trips"])
+
     def _execute(self, **command: Any) -> dict[str, Any]:
         stdin = self._process.stdin
         stdout = self._process.stdout

@@ -1,0 +1,1 @@
+"""Benchmarks in the conditions of users: default settings, a network, and tasks that take time."""

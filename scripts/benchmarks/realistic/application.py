@@ -1,0 +1,108 @@
+"""The agent that the benchmarks of this folder run."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from pathlib import Path
+from typing import Final
+
+from coordq import Agent, Context
+from coordq.base import clock
+
+TOOL_S: Final = 0.1
+agent = Agent("realistic")
+
+
+@agent.task
+def echo(value: str = "") -> str:
+    """Returns its argument, in a thread."""
+    return value
+
+
+@agent.task
+async def echo_async(value: str = "") -> str:
+    """Returns its argument, on the event loop."""
+    return value
+
+
+@agent.task
+def compute(seconds: float) -> int:
+    """Occupies a thread, and returns the pid of its process."""
+    time.sleep(seconds)
+    return os.getpid()
+
+
+async def _model(ctx: Context, seconds: float, chunks: int) -> float:
+    began = clock.monotonic()
+    for number in range(1, chunks + 1):
+        # A model's tokens arrive on its own schedule, however long `emit` takes.
+        due = began + seconds * number / chunks
+        await asyncio.sleep(due - clock.monotonic())
+        await ctx.emit(round(due, 4))
+    return began
+
+
+@agent.task
+async def answer(ctx: Context, seconds: float, chunks: int) -> float:
+    """Streams chunks, each with the time at which it was due.
+
+    Returns the time until they and the step were stored, as a multiple of `seconds`.
+    """
+    began = await ctx.step("model", _model, ctx, seconds, chunks)
+    return (clock.monotonic() - began) / seconds
+
+
+@agent.task
+async def tool(seconds: float) -> str:
+    """Takes its time, and returns 20 kB."""
+    await asyncio.sleep(seconds)
+    return "x" * 20_000
+
+
+async def _think() -> str:
+    return "x" * 1_000
+
+
+def _pause(file: str) -> None:
+    """Creates a file, and returns once the benchmark has deleted it."""
+    path = Path(file)
+    path.touch()
+    while path.exists():
+        time.sleep(0.02)
+
+
+async def _turn(ctx: Context, tool_s: float) -> None:
+    await ctx.step("think", _think)
+    await ctx.wait_for(await ctx.spawn(tool, {"seconds": tool_s}))
+
+
+@agent.task
+async def converse(ctx: Context, earlier: int, measured: int, pause_file: str) -> None:
+    """Hurries through the earlier turns, and pauses before and after those that are measured."""
+    for _ in range(earlier):
+        await _turn(ctx, 0)
+    await ctx.step("pause", _pause, pause_file)
+    for _ in range(measured):
+        await _turn(ctx, TOOL_S)
+    await ctx.step("pause", _pause, pause_file)
+
+
+@agent.task
+async def parent(ctx: Context, children: int) -> None:
+    """Spawns children one by one, and waits for all of them."""
+    await ctx.wait_for([await ctx.spawn(echo_async) for _ in range(children)])
+
+
+@agent.task
+async def time_spawns(ctx: Context, children: int, *, gathered: bool) -> float:
+    """Returns the seconds that it takes to spawn the children, which no worker runs."""
+    spawns = (ctx.spawn(echo_async, queue="unserved") for _ in range(children))
+    began = clock.monotonic()
+    if gathered:
+        await asyncio.gather(*spawns)
+    else:
+        for spawn in spawns:
+            await spawn
+    return clock.monotonic() - began

@@ -1,0 +1,89 @@
+"""Measures thousands of tasks that stream at once, and how many answers a Redis core carries."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from statistics import median
+from typing import Final
+
+from benchmarks.messages import quantile
+from benchmarks.realistic.deployment import TIMEOUT_S, Deployment
+from benchmarks.redis_server import BenchmarkServer
+from benchmarks.tasks import Figures
+from coordq import AsyncClient, connect_async
+from coordq.base import clock
+
+TASKS: Final = 5_000
+CHUNKS: Final = 50
+SHORTEST_S: Final = 2.0
+LONGEST_S: Final = 10.0
+ANSWERS: Final = 100
+ANSWER_S: Final = 5.0
+TOKENS_PER_S: Final = 50
+
+
+def many_streams(server: BenchmarkServer) -> Figures:
+    """Runs 5,000 tasks on two processes. Each streams 50 chunks over 2 to 10 seconds."""
+    generator = random.Random(1)
+    durations = [generator.uniform(SHORTEST_S, LONGEST_S) for _ in range(TASKS)]
+    items = [("answer", {"seconds": seconds, "chunks": CHUNKS}) for seconds in durations]
+    with Deployment(server) as deployment:
+        deployment.start_worker("--processes", "2", "--concurrency", str(TASKS // 2))
+        deployment.wait_for_idle_processes(2)
+        with deployment.measure(TASKS * CHUNKS) as used:
+            handles = deployment.client.tasks.enqueue_many(items)
+            most_running = deployment.drain()
+        slowdowns = [handle.result(TIMEOUT_S) for handle in handles]
+    title = f"{TASKS:,} streams"
+    return {
+        f"{title}: most at once": most_running,
+        f"{title}: time : the model's, p50": median(slowdowns),
+        f"{title}: time : the model's, p99": quantile(slowdowns, 99),
+        f"{title}: script calls per chunk": used.script_calls,
+        f"{title}: worker CPU per chunk, us": used.worker_cpu_us,
+        f"{title}: Redis CPU per chunk, us": used.redis_cpu_us,
+    }
+
+
+async def _read_answers(url: str, task_ids: list[str]) -> list[float]:
+    """Reads each answer as a web server would, and returns the delay of each chunk in ms."""
+    delays_ms = []
+
+    async def read(client: AsyncClient, task_id: str) -> None:
+        async for item in client.tasks.stream(task_id, timeout=TIMEOUT_S):
+            if item.kind == "chunk":
+                delay_s = clock.monotonic() - item.chunk
+                delays_ms.append(delay_s * 1000)
+
+    async with connect_async(url) as client:
+        await asyncio.gather(*(read(client, task_id) for task_id in task_ids))
+    return delays_ms
+
+
+def answers(server: BenchmarkServer) -> Figures:
+    """Streams 100 answers of 50 tokens a second from one process, without and with readers.
+
+    The answers per core are extrapolated from Redis's CPU time at this load.
+    """
+    chunks = round(ANSWER_S * TOKENS_PER_S)
+    items = [("answer", {"seconds": ANSWER_S, "chunks": chunks})] * ANSWERS
+    with Deployment(server) as deployment:
+        deployment.start_worker("--concurrency", str(ANSWERS))
+        deployment.run("answer", seconds=0.1, chunks=2)  # loads the scripts
+        with deployment.measure(ANSWERS * chunks) as unread:
+            deployment.client.tasks.enqueue_many(items)
+            deployment.drain()
+        with deployment.measure(ANSWERS * chunks) as read:
+            task_ids = [handle.id for handle in deployment.client.tasks.enqueue_many(items)]
+            delays_ms = asyncio.run(_read_answers(server.url, task_ids))
+    assert len(delays_ms) >= ANSWERS * chunks, "some chunks did not arrive"
+    figures = {}
+    for title, used in (("answers, no reader", unread), ("answers, one reader each", read)):
+        figures[f"{title}: worker CPU per chunk, us"] = used.worker_cpu_us
+        figures[f"{title}: Redis CPU per chunk, us"] = used.redis_cpu_us
+        figures[f"{title}: at once per Redis core"] = 1e6 / (used.redis_cpu_us * TOKENS_PER_S)
+    return figures | {
+        "answers: model to reader, p50, ms": median(delays_ms),
+        "answers: model to reader, p99, ms": quantile(delays_ms, 99),
+    }
