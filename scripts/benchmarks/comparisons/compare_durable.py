@@ -185,8 +185,8 @@ def measure(engine: DurableEngine, home: Path, url: str, scale: float) -> dict[s
         def scaled(amount: int) -> int:
             return max(1, round(amount * scale))
 
-        short_s = seconds(10, rounds=scaled(20))
-        together_s = seconds(10, rounds=scaled(3), at_once=RUNS_AT_ONCE)
+        short_s = seconds(10, rounds=scaled(10))
+        together_s = seconds(10, at_once=RUNS_AT_ONCE)
         steps = scaled(500)
         turns = scaled(50)
         return {

@@ -170,8 +170,8 @@ PEERS: Final = {
         "python3.12",
         "ardiq==1.2.0 uvloop==0.23.0",
         PYTHON_START + ARDIQ,
-        WorkerSetup("ardiq run app:app", "async def tasks, 16 at once", 12_000),
-        WorkerSetup("ardiq run app:app", "async def tasks, concurrency=100", 12_000),
+        WorkerSetup("PYTHONPATH=. ardiq run app:app", "async def tasks, 16 at once", 12_000),
+        WorkerSetup("PYTHONPATH=. ardiq run app:app", "async def tasks, concurrency=100", 12_000),
     ),
     "BullMQ": Peer(
         "npm",
@@ -186,7 +186,7 @@ PEERS: Final = {
         PYTHON_START + DRAMATIQ + SYNC_END,
         WorkerSetup("dramatiq app", "def tasks, a process with 8 threads for each core", 3_000),
         WorkerSetup(
-            "dramatiq_queue_prefetch=1000 dramatiq_worker_timeout=2 dramatiq app -p 1 -t 1",
+            "dramatiq_queue_prefetch=1000 dramatiq app -p 1 -t 1",
             "def tasks",
             3_000,
         ),
