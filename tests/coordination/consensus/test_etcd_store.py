@@ -422,7 +422,8 @@ def return_raises_term(etcd: EtcdCluster) -> bool:
         wait_until(
             lambda: "header" in etcd.call(follower, "kv/put", {"key": "eA=="}, timeout_s=0.5)
         )
-        return str(wait_until(lambda: etcd.status(leader))["raftTerm"])
+        # Only this member is known to have applied the write. Another may still have the old term.
+        return str(wait_until(lambda: etcd.status(follower))["raftTerm"])
 
     before = term_after_write()
     etcd.cut(follower)
