@@ -12,10 +12,13 @@ import logging
 import os
 import queue
 import reprlib
+import select
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from contextvars import ContextVar
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, Literal, TextIO
 
 from coordq.base import tracing
@@ -35,6 +38,7 @@ _STANDARD_ATTRIBUTES: Final = frozenset(vars(logging.makeLogRecord({}))) | {"mes
 _NO_TASK: Final = dict.fromkeys(("task_id", "task_name", "attempt", "trace_id", "span_id"))
 _WORKER_LOGGERS: Final = frozenset({"coordq", "coordq.worker", TASK_LOGGER})
 """These name their task themselves: a shared background task inherits the context of any one."""
+_TRACEBACK_HEADING: Final = "\nTraceback (most recent call last):\n"
 _PID: Final = os.getpid()
 _PYTHONS_BASIC_CONFIG: Final = logging.basicConfig
 
@@ -87,7 +91,7 @@ def add_trace_fields(record: logging.LogRecord) -> bool:
 
 def mask_record(record: logging.LogRecord) -> bool:
     """Masks the running task's secrets in a record, as a filter that lets every record pass."""
-    secrets = current_secrets()
+    secrets = current_secrets() if current_claims.get() else ()
     if not secrets:
         return True
     with suppress(Exception):  # logging's handlers report a message that cannot be formatted
@@ -144,19 +148,29 @@ class TextFormatter(logging.Formatter):
         self._process = f"{role} {who} " if who else ""
 
     def format(self, record: logging.LogRecord) -> str:
-        moment = time.strftime("%H:%M:%S", time.localtime(record.created))
+        moment = _local_time(int(record.created))
         source = "" if record.name.startswith("coordq") else f"[{record.name}] "
         level = _LEVELS.get(record.levelname, "")
-        message = record.getMessage().rstrip("\n")
+        text = f"{moment} {self._process}{source}{level}{_task_prefix(record)}{record.getMessage()}"
+        if text.isprintable() and not _has_stack(record):
+            return text
         # RQ writes the traceback of a failed job into the message
-        message, heading, frames = message.partition("\nTraceback (most recent call last):\n")
+        first_line, heading, frames = text.rstrip("\n").partition(_TRACEBACK_HEADING)
         stacks = list(_stacks(self, record).values())
         if heading:
             stacks.insert(0, heading.removeprefix("\n") + frames)
-        first_line = f"{moment} {self._process}{source}{level}{_task_prefix(record)}{message}"
         parts = [printable(first_line, keep="\t")]
         parts += [printable(stack, keep="\n\t") for stack in stacks]
         return "\n".join(continued_lines("\n".join(parts)))
+
+
+@lru_cache(maxsize=1)
+def _local_time(second: int) -> str:
+    return time.strftime("%H:%M:%S", time.localtime(second))
+
+
+def _has_stack(record: logging.LogRecord) -> bool:
+    return bool(record.exc_info or record.exc_text or record.stack_info)
 
 
 def _task_prefix(record: logging.LogRecord) -> str:
@@ -196,9 +210,10 @@ class JSONFormatter(logging.Formatter):
             "message": record.getMessage(),
             **_stacks(self, record),
         }
+        secrets = current_secrets()
         for name, given in vars(record).items():
             if name not in _STANDARD_ATTRIBUTES:
-                value = mask_texts(_json_value(given), current_secrets())
+                value = mask_texts(_json_value(given), secrets)
                 is_name_taken = entry.setdefault(str(name), value) != value
                 if is_name_taken:
                     entry[f"extra_{name}"] = value
@@ -246,8 +261,54 @@ class _DefaultHandler(_StderrHandler):
     """Writes the records that no handler of the application takes."""
 
     def handle(self, record: logging.LogRecord) -> bool:
-        is_left = all(isinstance(handler, _DefaultHandler) for handler in _handlers_of(record))
-        return is_left and bool(super().handle(record))
+        batch = _batch.get()
+        if batch is None or record.name != TASK_LOGGER:
+            return _is_left_to_default(record) and bool(super().handle(record))
+        batch.setdefault(self, []).append(record)
+        return True
+
+    def handle_together(self, records: Sequence[logging.LogRecord]) -> None:
+        """Handles one-line records that have the same logger and level, with few writes."""
+        if not _is_left_to_default(records[0]):
+            return
+        self.acquire()
+        try:
+            lines = [self.format(record) for record in records if self.filter(record)]
+            longest = max(map(len, lines), default=0) + len("\n")
+            per_write = max(1, select.PIPE_BUF // longest)  # or it could mix with another process's
+            for start in range(0, len(lines), per_write):
+                write_lines(lines[start : start + per_write], self._stream or sys.stderr)
+        except Exception:  # noqa: BLE001 - as in every logging handler
+            self.handleError(records[0])
+        finally:
+            self.release()
+
+
+_batch: Final[ContextVar[dict[_DefaultHandler, list[logging.LogRecord]] | None]] = ContextVar(
+    "coordq_log_batch", default=None
+)
+"""During `log_together`, the records that have reached the default handler."""
+
+
+def log_together(logger: logging.Logger, records: Sequence[logging.LogRecord]) -> None:
+    """Logs one-line records of `TASK_LOGGER` that have the same level.
+
+    The application's filters and handlers get them one by one, as usual. The default handler writes
+    them at the end, since a write for each would cost more than a short task does.
+    """
+    batch: dict[_DefaultHandler, list[logging.LogRecord]] = {}
+    token = _batch.set(batch)
+    try:
+        for record in records:
+            logger.handle(record)
+    finally:
+        _batch.reset(token)
+    for handler, collected in batch.items():
+        handler.handle_together(collected)
+
+
+def _is_left_to_default(record: logging.LogRecord) -> bool:
+    return all(isinstance(handler, _DefaultHandler) for handler in _handlers_of(record))
 
 
 def _writes_nothing(handler: logging.Handler) -> bool:

@@ -279,3 +279,30 @@ def test_a_record_is_written_by_default_if_the_applications_handlers_pass_it_by(
     logger.warning("careful")
 
     assert json.loads(capsys.readouterr().err)["message"] == "careful"
+
+
+QUICK_AGENT = """
+import logging
+from coordq import Agent
+
+agent = Agent("logger")
+
+@agent.task
+def quick() -> None:
+    pass
+"""
+
+
+@pytest.mark.parametrize("set_up", ["", "logging.getLogger().addHandler(logging.StreamHandler())"])
+def test_each_task_of_a_backlog_has_one_line(
+    new_worker: NewWorker, client: Client, tmp_path: Path, set_up: str
+) -> None:
+    """The default handler writes them in batches, unless the application's handler takes them."""
+    ids = [client.tasks.enqueue("quick").id for _ in range(200)]
+
+    worker = new_worker(targets=targets(tmp_path, QUICK_AGENT + set_up), concurrency=200)
+    worker.wait_for("succeeded in", times=len(ids))
+    worker.stop()
+
+    logged = re.findall(r"task (\w+) \(quick\) succeeded in \S+$", worker.log(), re.MULTILINE)
+    assert sorted(logged) == sorted(ids)

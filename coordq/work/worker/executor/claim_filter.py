@@ -10,6 +10,7 @@ from __future__ import annotations
 import random
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from itertools import count
 from typing import Final
 
@@ -123,8 +124,13 @@ class ClaimFilter:
         """Returns the keys to block on while nothing is ready. With `is_large` there are none."""
         if self.is_large:
             return []
-        routes = [*self._routes_without(without), ANY_ROUTE]
-        return [keys.marker(root, queue, route) for queue in self.weights for route in routes]
+        routes = self._routes_without(without) if without else self._tasks + self._requirements
+        return list(_marker_keys(root, tuple(self.weights), tuple(routes)))
+
+
+@lru_cache(maxsize=64)  # a child that keeps up with its tasks needs them after each one
+def _marker_keys(root: str, queues: tuple[str, ...], routes: tuple[str, ...]) -> list[str]:
+    return [keys.marker(root, queue, route) for queue in queues for route in (*routes, ANY_ROUTE)]
 
 
 def served_queues(wanted: WeightedQueues, named: Iterable[str]) -> WeightedQueues:

@@ -264,9 +264,8 @@ class ContextBackend:
         # One of its limits may be ordered, and then it must be on their shard.
         near = "" if options.get("limits") else claim.id
         request = self._task_builder.build(name, args, options, near=near)
-        task_id = child_id(claim.id, child.key)
-        if not child.after:
-            task_id = child_id(claim.id, child.key, shard_of(request.id))
+        shard = None if child.after else shard_of(request.id)
+        task_id = child_id(claim.id, child.key, shard)
         template = request.template.for_child_of(claim.id, claim.spec)
         return request._replace(id=task_id, template=template), delay_s
 

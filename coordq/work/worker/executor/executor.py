@@ -122,13 +122,13 @@ class _ExecutionMode:
         self.handler = handler
         self.wants_context = handler.signature.shape.wants_context
         self.is_simple = (
-            handler.is_async
+            (handler.is_async or not self.wants_context)
             and handler.isolation == "none"
             and not handler.signature.dependency_graph.calls
             and not handler.hooks.has_run_hooks
             and not handler.validate_by
         )
-        """Whether the handler can be awaited directly, with nothing around it."""
+        """Whether the handler can be called directly, with nothing around it."""
         dependencies = handler.signature.dependency_graph.calls
         self.may_be_cached = (
             handler.is_async
@@ -388,7 +388,7 @@ class Executor:
         _log.warning("task %s: no handler here for %r, left to other workers", claim.id, claim.name)
         return outcomes.snoozed(claim, UNKNOWN_SNOOZE_S, because="its worker has no handler for it")
 
-    async def _outcome(self, run: Execution, mode: _ExecutionMode) -> TaskOutcome | None:  # noqa: C901 - calls would cost time
+    async def _outcome(self, run: Execution, mode: _ExecutionMode) -> TaskOutcome | None:  # noqa: C901, PLR0912 - calls would cost time
         """Runs the handler. The path of a simple handler does nothing that it does not need.
 
         `replay/activity.py` knows this method by its name, as the caller of the handler's frames.
@@ -421,8 +421,10 @@ class Executor:
                 with LoopWatch():
                     value = await handler.call(ctx, **arguments)
                 await run_control.check_all_awaited(ctx)
-            else:
+            elif handler.is_async:
                 value = await handler.call(**arguments)
+            else:
+                value = await self.threads.call_handler(run, arguments)
         except Exception as error:
             if run.ctx is not None:
                 await run_control.on_error(run.ctx, error)
@@ -449,7 +451,7 @@ class Executor:
     async def _run_with_middleware(
         self, run: Execution, arguments: dict[str, Any]
     ) -> TaskOutcome | None:
-        """Runs a handler that is more than a plain coroutine function."""
+        """Runs a handler that is more than a plain function."""
         ctx = self._context(run)
         if run.handler.isolation == "process":
             return await self._run_isolated(run, ctx)
@@ -593,7 +595,8 @@ class Executor:
             if isinstance(wait, StepRetry):
                 await self._call_end_hooks(run, outcome, wait.error)
             await self._add_writes_and_spending(run, run.ctx, outcome)
-            if not self.is_running(claim.key) or not self.may_cache(claim, 0):  # by now
+            # Meanwhile the run may have ended, or the cache may have filled.
+            if not self.is_running(claim.key) or not self.may_cache(claim, 0):
                 return False
             if "django.db" in sys.modules:
                 with features.loading:

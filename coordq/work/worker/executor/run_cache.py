@@ -80,7 +80,7 @@ class RunCache:
 
     Args:
         size: How many runs it takes.
-        held_claims: The keys of the claims whose outcomes Redis does not have yet.
+        active_claims: The keys of the claims whose outcomes Redis does not have yet.
         end_claim: Commits the outcome of a claim, although the executor has not returned.
     """
 
@@ -89,12 +89,12 @@ class RunCache:
         engine: AsyncEngine,
         size: int,
         *,
-        held_claims: Container[str],
+        active_claims: Container[str],
         end_claim: Callable[[Claim, TaskOutcome], None],
     ) -> None:
         self._engine = engine
         self._size = size
-        self._held_claims = held_claims
+        self._active_claims = active_claims
         self._end_claim = end_claim
         self._runs: dict[str, CachedRun] = {}
         """By the id of the task."""
@@ -140,7 +140,7 @@ class RunCache:
         """Forgets a run that has unwound, and lets other workers have its task."""
         self._runs[claim.id].evict()  # a branch may have ended the handler
         try:
-            while claim.key in self._held_claims:  # noqa: ASYNC110 - only if it is evicted at once
+            while claim.key in self._active_claims:  # noqa: ASYNC110 - only if it is evicted at once
                 await asyncio.sleep(_POLL_S)
             await self._ask(calls.evict(claim.key, has_clean_up=has_clean_up))
         finally:
@@ -176,7 +176,7 @@ class RunCache:
     def _pages_to_renew(self) -> list[list[CachedRun]]:
         by_shard: dict[int, list[CachedRun]] = {}
         for task_id, run in self._runs.items():
-            is_reserved = run.claim.key not in self._held_claims  # its outcome does that
+            is_reserved = run.claim.key not in self._active_claims  # its outcome does that
             if is_reserved and not run.is_stuck:
                 by_shard.setdefault(shard_of(task_id), []).append(run)
         return [page for runs in by_shard.values() for page in chunks(runs, SMALL_PAGE)]

@@ -8,6 +8,7 @@ after `STUCK_AFTER_S` it is *stuck*. `child_main.py` ends the process of a stuck
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
 import sys
 import threading
@@ -52,12 +53,12 @@ class _ThreadCall:
         self.future = asyncio.wrap_future(future)
         return self.future
 
-    def run(self, fn: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+    def run(self, fn: Callable[..., Any], *args: Any) -> Any:
         """Makes the call in the current thread."""
         # In this order: either the event loop sees the thread, or the thread sees the cancellation.
         self.thread_id = threading.get_ident()
         try:
-            return None if self.is_cancelled else fn(*args, **kwargs)
+            return None if self.is_cancelled else fn(*args)
         finally:
             self._unfinished.discard(self)
 
@@ -102,13 +103,7 @@ class RunThreads:
         run = self._current_run()
         if run is None:
             return await self._pool.call(fn, *args, **kwargs)
-        if run.timeout_ms and not run.handler.is_async and run.handler.batch is None:
-            # With fewer threads than slots, a task could use up its attempts without starting.
-            run.pause_timeout()
-            fn = partial(_call_with_timeout_resumed, run, fn)
-        call = self._new_call(run)
-        job = call.job = self._pool.submit(call.run, fn, args, kwargs)
-        call.future = job.future
+        job = self._submit(run, partial(fn, *args, **kwargs))
         try:
             await job.future
         except asyncio.CancelledError:
@@ -116,6 +111,28 @@ class RunThreads:
                 self._pool.abandon(job)
             raise
         return job.result()
+
+    async def call_handler(self, run: Execution, arguments: Mapping[str, Any]) -> Any:
+        """Calls a sync handler that needs no context. After a stop, it waits for the thread."""
+        job = self._submit(run, partial(run.handler.call, **arguments))
+        try:
+            await job.future
+        except asyncio.CancelledError:
+            await self.wait(run)
+            raise
+        value = job.result()
+        # A sync decorator around an async function returns a coroutine.
+        return await value if inspect.isawaitable(value) else value
+
+    def _submit(self, run: Execution, fn: Callable[[], Any]) -> PoolJob:
+        if run.timeout_ms and not run.handler.is_async and run.handler.batch is None:
+            # With fewer threads than slots, a task could use up its attempts without starting.
+            run.pause_timeout()
+            fn = partial(_call_with_timeout_resumed, run, fn)
+        call = self._new_call(run)
+        job = call.job = self._pool.submit(call.run, fn)
+        call.future = job.future
+        return job
 
     def watch_loop(self) -> None:
         """Tracks `run_in_executor` too, which `asyncio.to_thread` and `sync_to_async` use."""
@@ -130,7 +147,7 @@ class RunThreads:
             if run is None or not isinstance(executor, ThreadPoolExecutor | None):
                 return original(executor, func, *args)
             call = self._new_call(run)
-            call.future = original(executor, call.run, func, args, {})
+            call.future = original(executor, call.run, func, *args)
             return call.future
 
         loop.run_in_executor = run_in_executor  # type: ignore[assignment]
@@ -226,11 +243,9 @@ def _is_process_pool(executor: object) -> bool:
     return isinstance(executor, getattr(module, "ProcessPoolExecutor", ()))
 
 
-def _call_with_timeout_resumed(
-    run: Execution, fn: Callable[..., Any], /, *args: Any, **kwargs: Any
-) -> Any:
+def _call_with_timeout_resumed(run: Execution, fn: Callable[[], Any]) -> Any:
     run.resume_timeout()
-    return fn(*args, **kwargs)
+    return fn()
 
 
 def _raise_in_thread(thread_id: int, error: type[BaseException]) -> None:

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Any, Final
 
 from coordq.base import tracing
 from coordq.base.durations import format_duration
 from coordq.base.wording import format_decimal
-from coordq.work.process.logs import TASK_LOGGER, claim_fields
+from coordq.work.process.logs import TASK_LOGGER, claim_fields, log_together
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.worker.executor.consumer_rules import EndedRun
 from coordq.work.worker.executor.slots import ActiveClaim
 
 _VERBS: Final = {"succeeded": "succeeded in", "cancelled": "was cancelled after"}
+_duration: Final = lru_cache(format_duration)
 
 
 class TaskLog:
@@ -28,11 +30,14 @@ class TaskLog:
         """Logs the outcomes that Redis has stored, so that no task is logged as ended twice."""
         if not self._logger.isEnabledFor(logging.INFO):
             return
-        for (active, outcome), status in zip(batch, statuses, strict=True):
-            if outcome.kind in _VERBS and status != "stale":
-                self._write_line(active, outcome)
+        records = [
+            self._record(active, outcome)
+            for (active, outcome), status in zip(batch, statuses, strict=True)
+            if outcome.kind in _VERBS and status != "stale"
+        ]
+        log_together(self._logger, records)
 
-    def _write_line(self, active: ActiveClaim, outcome: TaskOutcome) -> None:
+    def _record(self, active: ActiveClaim, outcome: TaskOutcome) -> logging.LogRecord:
         claim = active.claim
         duration_ms = round(active.took_s * 1000)
         fields: dict[str, Any] = {
@@ -48,13 +53,13 @@ class TaskLog:
         if outcome.units:
             fields["cost"] = outcome.units
             remarks += f", at a cost of {format_decimal(outcome.units)}"
-        if traceparent := tracing.context_of(claim).get("traceparent"):
+        if claim.spec.headers and (traceparent := tracing.context_of(claim).get("traceparent")):
             fields["trace_id"] = traceparent.split("-")[1]
         logger = self._logger
         message = "task %s (%s) %s %s%s"
-        words = (claim.id, claim.name, _VERBS[outcome.kind], format_duration(duration_ms), remarks)
+        words = (claim.id, claim.name, _VERBS[outcome.kind], _duration(duration_ms), remarks)
         # `logger.info` would search the stack for its caller, and refuse fields that the
         # application's records have already.
         record = logger.makeRecord(logger.name, logging.INFO, __file__, 0, message, words, None)
         vars(record).update(fields)
-        logger.handle(record)
+        return record

@@ -17,6 +17,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final, Protocol
 
 from coordq.base import clock, features, metrics
@@ -106,7 +107,7 @@ class TaskRunner:
         self.suspect_lock = SuspectLock(claim_table.get(CounterField.SUSPECT_LOCK))
         """Held by the task or message that runs as a suspect."""
         self.cache = RunCache(
-            engine, max_cached_runs, held_claims=slots.active, end_claim=self._end_cached_claim
+            engine, max_cached_runs, active_claims=slots.active, end_claim=self._end_cached_claim
         )
         self._resumed: dict[object, ActiveClaim] = {}
         """The latest claim of each run that has resumed, by its asyncio task."""
@@ -122,22 +123,17 @@ class TaskRunner:
         self.started += 1
         if claim.spec.limits:
             self._unset_limits.check(claim.spec)
+        active = self._slots.add(claim, phase=ClaimPhase.WAITING)
         if claim.unreadable:
-            active = self._slots.add(claim, phase=ClaimPhase.WAITING)
             self._fail_unreadable(active, claim.unreadable, commit)
-        elif needs_inputs(claim) or claim.crashes >= SUSPECT_CRASHES:
-            active = self._slots.add(claim, phase=ClaimPhase.WAITING)
-            if claim.crashes >= SUSPECT_CRASHES:
-                active.task = self._tasks.start(self._run_suspect(active, commit))
-            else:
-                active.task = self._tasks.start(self._load_and_start(active, commit))
+        elif claim.crashes >= SUSPECT_CRASHES:
+            active.task = self._tasks.start(self._run_suspect(active, commit))
+            self._release_if_cancelled(active, commit)
+        elif needs_inputs(claim):
+            active.task = self._tasks.start(self._load_and_start(active, commit))
             self._release_if_cancelled(active, commit)
         else:
-            # The deadline is written when the handler starts, which the pacer may delay.
-            may_time_out = claim.spec.timeout_ms or claim.name in self._timeouts_ms
-            phase = ClaimPhase.WAITING if may_time_out else ClaimPhase.RUNNING
-            active = self._slots.add(claim, phase=phase)
-            self._pacer.start(lambda: self._start_handler(active, commit))
+            self._pacer.start(partial(self._start_handler, active, commit))
 
     def _release_if_cancelled(self, active: ActiveClaim, commit: Commit) -> None:
         """Gives a waiting claim back if its asyncio task is cancelled, even before that began."""
@@ -175,11 +171,11 @@ class TaskRunner:
             active.task = run.task
             self._resumed[run.task] = active
             self._mark_running(active)
-            self._begin(active, commit)
+            self._start_timing(active, commit)
             return
         await self._load_inputs(active, commit)
         if not active.ended:
-            self._pacer.start(lambda: self._start_handler(active, commit))
+            self._pacer.start(partial(self._start_handler, active, commit))
 
     async def _load_inputs(self, active: ActiveClaim, commit: Commit) -> None:
         """Loads what the task needs; if that fails, its claim ends."""
@@ -200,8 +196,7 @@ class TaskRunner:
 
     def _start_handler(self, active: ActiveClaim, commit: Commit) -> None:
         """Marks the claim as running, and starts the asyncio task of its handler."""
-        if active.waiting:
-            self._mark_running(active)
+        self._mark_running(active)
         active.task = self._tasks.start(self._run(active, commit))
 
     def _mark_running(self, active: ActiveClaim) -> None:
@@ -290,7 +285,7 @@ class TaskRunner:
         if active.reason:  # told to stop before it started
             self._finish(active, None, commit)
             return
-        self._begin(active, commit)
+        self._start_timing(active, commit)
         failure: BaseException | None = None
         try:
             outcome = await self._executor.run(active.claim)
@@ -307,7 +302,7 @@ class TaskRunner:
             has_clean_up = outcome is None or bool(outcome.has_clean_up)
             await self.cache.remove(claim, has_clean_up=has_clean_up)
             return
-        self._end(active)
+        self._stop_timing(active)
         # Output is sent first, so that Redis has it before anybody sees the task end.
         if self._reporter.pending(claim.key):
             await self._reporter.flush(claim.key)
@@ -317,14 +312,14 @@ class TaskRunner:
             outcome = await self._store_result(active, outcome)
         self._finish(active, outcome, commit)
 
-    def _begin(self, active: ActiveClaim, commit: Commit) -> None:
+    def _start_timing(self, active: ActiveClaim, commit: Commit) -> None:
         active.commit = commit
         active.started_at = clock.monotonic()
         if active.claim.total_left_ms is not None:
             watch = self._watch_total_timeout(active, active.claim.total_left_ms)
             active.watcher = self._tasks.start(watch)
 
-    def _end(self, active: ActiveClaim) -> None:
+    def _stop_timing(self, active: ActiveClaim) -> None:
         active.took_s = clock.monotonic() - active.started_at
         active.started_at = 0.0
         self._times.add_run(active.took_s)
@@ -333,7 +328,7 @@ class TaskRunner:
         """Commits the wait of a run that stays in memory."""
         active = self._slots.active[claim.key]
         active.is_cached = True
-        self._end(active)
+        self._stop_timing(active)
 
         async def report() -> None:
             if self._reporter.pending(claim.key):

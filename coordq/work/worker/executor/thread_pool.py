@@ -169,6 +169,7 @@ class ThreadPool:
             job.started = not job.future.cancelled()
         if job.started:
             self._run_job(job)
+        del job.call  # its caller may refer to the job, and a cycle would keep the arguments
 
     def _run_job(self, job: PoolJob) -> None:
         result: Any = None
