@@ -45,13 +45,13 @@ async def _model(ctx: Context, seconds: float, chunks: int) -> float:
 
 
 @agent.task
-async def answer(ctx: Context, seconds: float, chunks: int) -> float:
+async def answer(ctx: Context, seconds: float, chunks: int) -> tuple[float, float]:
     """Streams chunks, each with the time at which it was due.
 
-    Returns the time until they and the step were stored, as a multiple of `seconds`.
+    Returns when the model began, and when all chunks and the step were stored.
     """
     began = await ctx.step("model", _model, ctx, seconds, chunks)
-    return (clock.monotonic() - began) / seconds
+    return began, clock.monotonic()
 
 
 @agent.task

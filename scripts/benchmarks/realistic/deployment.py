@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 from benchmarks.processes import BenchmarkProcess, ProcessGroup, wait_until
 from benchmarks.realistic import application
@@ -60,9 +60,9 @@ class Deployment(ExitStack):
         self._workers.append(worker)
         return worker
 
-    def run(self, task: str, **arguments: object) -> float:
-        """Runs a task, and returns the number that it has measured, or 0."""
-        return float(self.client.tasks.run(task, arguments, wait_timeout=TIMEOUT_S) or 0)
+    def run(self, task: str, **arguments: object) -> Any:
+        """Runs a task, and returns its result."""
+        return self.client.tasks.run(task, arguments, wait_timeout=TIMEOUT_S)
 
     def wait_for_idle_processes(self, amount: int) -> None:
         """Returns once so many worker processes wait for tasks."""
@@ -73,19 +73,16 @@ class Deployment(ExitStack):
 
         wait_until(lambda: count() >= amount, f"{amount} processes are idle")
 
-    def drain(self) -> int:
-        """Waits until all tasks have ended, and returns the most that were seen running at once."""
-        running = []
+    def drain(self) -> None:
+        """Returns once all tasks have succeeded."""
 
         def is_drained() -> bool:
             time.sleep(0.1)  # asking more often would add to the measured work of Redis
             queue = self.client.queues.get("default")
             assert not queue.failed, self._workers[0].log_tail()
-            running.append(queue.running)
             return queue.succeeded == queue.enqueued
 
         wait_until(is_drained, "all tasks have succeeded", within_s=TIMEOUT_S)
-        return max(running)
 
     @contextmanager
     def measure(self, units: float) -> Iterator[ResourceUse]:

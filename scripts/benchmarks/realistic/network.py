@@ -52,7 +52,8 @@ def _worker(server: BenchmarkServer) -> Figures:
         deployment.drain()
         # A worker keeps the connections that it has opened.
         connections = deployment.connections() - own_connections
-        slowdown = deployment.run("answer", **answer)
+        began, ended = deployment.run("answer", **answer)
+        slowdown = (ended - began) / ANSWER_S
         one_by_one_s = deployment.run("time_spawns", children=CHILDREN, gathered=False)
         gathered_s = deployment.run("time_spawns", children=CHILDREN, gathered=True)
     return {

@@ -7,6 +7,7 @@ import random
 from statistics import median
 from typing import Final
 
+from benchmarks.limits import most_at_once
 from benchmarks.messages import quantile
 from benchmarks.realistic.deployment import TIMEOUT_S, Deployment
 from benchmarks.redis_server import BenchmarkServer
@@ -24,7 +25,10 @@ TOKENS_PER_S: Final = 50
 
 
 def many_streams(server: BenchmarkServer) -> Figures:
-    """Runs 5,000 tasks on two processes. Each streams 50 chunks over 2 to 10 seconds."""
+    """Runs 5,000 tasks on two processes. Each streams 50 chunks over 2 to 10 seconds.
+
+    A busy worker starts its claimed tasks slowly, so the goal is for the time from the enqueue.
+    """
     generator = random.Random(1)
     durations = [generator.uniform(SHORTEST_S, LONGEST_S) for _ in range(TASKS)]
     items = [("answer", {"seconds": seconds, "chunks": CHUNKS}) for seconds in durations]
@@ -33,13 +37,20 @@ def many_streams(server: BenchmarkServer) -> Figures:
         deployment.wait_for_idle_processes(2)
         with deployment.measure(TASKS * CHUNKS) as used:
             handles = deployment.client.tasks.enqueue_many(items)
-            most_running = deployment.drain()
-        slowdowns = [handle.result(TIMEOUT_S) for handle in handles]
+            enqueued = clock.monotonic()
+            deployment.drain()
+        spans = [handle.result(TIMEOUT_S) for handle in handles]
+    since_start = []
+    since_enqueue = []
+    for (began, ended), seconds in zip(spans, durations, strict=True):
+        since_start.append((ended - began) / seconds)
+        since_enqueue.append((ended - enqueued) / seconds)
     title = f"{TASKS:,} streams"
     return {
-        f"{title}: most at once": most_running,
-        f"{title}: time : the model's, p50": median(slowdowns),
-        f"{title}: time : the model's, p99": quantile(slowdowns, 99),
+        f"{title}: most at once": most_at_once(spans),
+        f"{title}: time from the start : the model's, p50": median(since_start),
+        f"{title}: time from the enqueue : the model's, p50": median(since_enqueue),
+        f"{title}: until the last has ended, s": max(ended for _, ended in spans) - enqueued,
         f"{title}: script calls per chunk": used.script_calls,
         f"{title}: worker CPU per chunk, us": used.worker_cpu_us,
         f"{title}: Redis CPU per chunk, us": used.redis_cpu_us,
