@@ -528,7 +528,7 @@ def _check_function(agent: Agent, fn: Any, kind: str) -> None:
     if inspect.isgeneratorfunction(fn) or inspect.isasyncgenfunction(fn):
         raise invalid_agent(
             f"{where}: {fn.__name__!r} yields, but a {kind} returns one result: collect them, or"
-            " report on the way with ctx.progress and ctx.log."
+            " report on the way with ctx.emit, ctx.progress or ctx.log."
         )
 
 

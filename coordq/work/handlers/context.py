@@ -1324,7 +1324,7 @@ def _alternatives(signals: object, approvals: object, tasks: object) -> list[Sus
 
 
 def _is_single(value: object) -> bool:
-    is_one = isinstance(value, str | Coroutine) or hasattr(value, "id")
+    is_one = isinstance(value, str | Coroutine | asyncio.Future) or hasattr(value, "id")
     return is_one or not isinstance(value, Iterable)
 
 
@@ -1335,6 +1335,8 @@ def _as_list(value: Any) -> list[Any]:
 def _id_of(task: Any) -> str:
     if isinstance(task, Coroutine):
         raise InvalidInput("A coroutine is not a task: write `await ctx.spawn(...)` for its id.")
+    if asyncio.isfuture(task):
+        raise InvalidInput("A future is not a task: write `await asyncio.gather(...)` for the ids.")
     task_id = as_id(task) if isinstance(task, Id) else getattr(task, "id", None)
     if not isinstance(task_id, str) or not is_id(task_id):
         raise InvalidInput(f"{task!r:.80} is not a task: use its id or its handle.")

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import AsyncIterator
+
 import pytest
 from pydantic import BaseModel
 
@@ -60,3 +63,34 @@ def test_no_step_runs_after_an_approval_that_was_not_awaited(client: Client) -> 
             handle.result(30)
 
     assert (handle.get().attempt, done) == (1, ["prepare"])
+
+
+def test_a_step_that_yields_its_tokens(client: Client) -> None:
+    """Other libraries stream in this way, so the error has to name ours."""
+    agent = Agent("newcomer")
+
+    async def tokens() -> AsyncIterator[str]:
+        yield "hi"
+
+    @agent.task
+    async def ask(ctx: Context) -> None:
+        await ctx.step("ask", tokens)
+
+    with InProcessWorker(client, agent), pytest.raises(TaskFailed, match=r"Stream with ctx\.emit"):
+        ask.enqueue(client).result(30)
+
+
+def test_gathered_spawns_that_were_not_awaited(client: Client) -> None:
+    """A future can be iterated, which gives an error of asyncio that helps nobody."""
+    agent = Agent("newcomer")
+
+    @agent.task(max_attempts=1)
+    async def fan_out(ctx: Context) -> None:
+        children = asyncio.gather(ctx.spawn("child", queue="other"))
+        try:
+            await ctx.wait_for(children)
+        finally:
+            await children
+
+    with InProcessWorker(client, agent), pytest.raises(TaskFailed, match=r"await asyncio\.gather"):
+        fan_out.enqueue(client).result(30)

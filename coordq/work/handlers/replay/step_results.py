@@ -38,6 +38,10 @@ def dump_result(step: StepCall, value: Any) -> bytes:
     if inspect.iscoroutine(value):
         value.close()
         raise _not_json(step, "it is a coroutine. A sync handler takes only sync functions")
+    if inspect.isasyncgen(value) or (inspect.isgenerator(value) and not codec_of(step.function)):
+        raise _not_json(
+            step, "it is a generator. Stream with ctx.emit, and return the whole result"
+        )
     try:
         if codec := codec_of(step.function):
             body = codec.dump(value)
