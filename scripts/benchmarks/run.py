@@ -63,7 +63,8 @@ STEPS: dict[str, Step] = {
     "kinds": task_costs.kinds,
     "network": network.network,
     "long-run": long_run.long_run,
-    "streams": streams.many_streams,
+    "streams": lambda server: streams.many_streams(server, 1_000),
+    "streams-5000": lambda server: streams.many_streams(server, 5_000),
     "answers": streams.answers,
     "startup": startup.startup,
     "scale": scaling.cost_by_backlog,
@@ -104,7 +105,7 @@ STEPS: dict[str, Step] = {
     "thousand-agents": thousand_agents.thousand_agents,
 }
 ONCE = (
-    *("idle", "spread", "network", "long-run"),
+    *("idle", "spread", "network", "long-run", "streams", "streams-5000"),
     "clocks",
     "claims",
     "gossip",
@@ -126,7 +127,7 @@ ONCE = (
 """These take long or repeat what they measure, so by default they run once."""
 LONG = (
     *ONCE,
-    *("streams", "answers"),
+    "answers",
     "time-to-agent",
     *("scale", "cluster", "flows", "fairness", "limits", "breakers", "routing", "agents", "bus"),
     "durability",

@@ -33,11 +33,10 @@ def test_many_streams_have_figures(
     server: BenchmarkServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With a few short streams."""
-    monkeypatch.setattr(streams, "TASKS", 10)
     monkeypatch.setattr(streams, "SHORTEST_S", 0.1)
     monkeypatch.setattr(streams, "LONGEST_S", 0.2)
 
-    assert streams.many_streams(server)["10 streams: script calls per chunk"] > 0
+    assert streams.many_streams(server, 10)["10 streams: script calls per chunk"] > 0
 
 
 def test_answers_have_figures(server: BenchmarkServer, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -161,24 +161,24 @@ PEERS: Final = {
         "",
         "",
         PYTHON_START + COORDQ + SYNC_END,
-        WorkerSetup("coordq worker app.py", "def tasks, 16 threads, logs each task", 15_000),
+        WorkerSetup("coordq worker app.py", "def tasks, 16 threads, logs each task", 12_000),
         WorkerSetup(
-            "coordq worker app.py --concurrency 100 --no-log-tasks", "async def tasks", 25_000
+            "coordq worker app.py --concurrency 100 --no-log-tasks", "async def tasks", 20_000
         ),
     ),
     "ardiq": Peer(
         "python3.12",
         "ardiq==1.2.0 uvloop==0.23.0",
         PYTHON_START + ARDIQ,
-        WorkerSetup("PYTHONPATH=. ardiq run app:app", "async def tasks, 16 at once", 12_000),
-        WorkerSetup("PYTHONPATH=. ardiq run app:app", "async def tasks, concurrency=100", 12_000),
+        WorkerSetup("PYTHONPATH=. ardiq run app:app", "async def tasks, 16 at once", 10_000),
+        WorkerSetup("PYTHONPATH=. ardiq run app:app", "async def tasks, concurrency=100", 10_000),
     ),
     "BullMQ": Peer(
         "npm",
         "bullmq@6.7.0 ioredis@6.0.0",
         BULLMQ,
-        WorkerSetup("node app.cjs worker", "async functions, one at a time", 15_000),
-        WorkerSetup("node app.cjs worker", "async functions, concurrency: 100", 20_000),
+        WorkerSetup("node app.cjs worker", "async functions, one at a time", 10_000),
+        WorkerSetup("node app.cjs worker", "async functions, concurrency: 100", 15_000),
     ),
     "Dramatiq": Peer(
         "python3",
@@ -207,7 +207,7 @@ PEERS: Final = {
         "python3",
         "rq==2.12.0 hiredis==3.5.0",
         PYTHON_START + RQ + SYNC_END,
-        WorkerSetup("rq worker --url {url}", "def tasks, forks for each task and logs it", 200),
+        WorkerSetup("rq worker --url {url}", "def tasks, forks for each task and logs it", 100),
         WorkerSetup("rq worker --url {url} --quiet -w rq.SimpleWorker", "def tasks", 600),
     ),
 }

@@ -15,7 +15,6 @@ from benchmarks.tasks import Figures
 from coordq import AsyncClient, connect_async
 from coordq.base import clock
 
-TASKS: Final = 5_000
 CHUNKS: Final = 50
 SHORTEST_S: Final = 2.0
 LONGEST_S: Final = 10.0
@@ -24,18 +23,18 @@ ANSWER_S: Final = 5.0
 TOKENS_PER_S: Final = 50
 
 
-def many_streams(server: BenchmarkServer) -> Figures:
-    """Runs 5,000 tasks on two processes. Each streams 50 chunks over 2 to 10 seconds.
+def many_streams(server: BenchmarkServer, tasks: int) -> Figures:
+    """Runs so many tasks on two processes. Each streams 50 chunks over 2 to 10 seconds.
 
     A busy worker starts its claimed tasks slowly, so the goal is for the time from the enqueue.
     """
     generator = random.Random(1)
-    durations = [generator.uniform(SHORTEST_S, LONGEST_S) for _ in range(TASKS)]
+    durations = [generator.uniform(SHORTEST_S, LONGEST_S) for _ in range(tasks)]
     items = [("answer", {"seconds": seconds, "chunks": CHUNKS}) for seconds in durations]
     with Deployment(server) as deployment:
-        deployment.start_worker("--processes", "2", "--concurrency", str(TASKS // 2))
+        deployment.start_worker("--processes", "2", "--concurrency", str(tasks // 2))
         deployment.wait_for_idle_processes(2)
-        with deployment.measure(TASKS * CHUNKS) as used:
+        with deployment.measure(tasks * CHUNKS) as used:
             handles = deployment.client.tasks.enqueue_many(items)
             enqueued = clock.monotonic()
             deployment.drain()
@@ -45,7 +44,7 @@ def many_streams(server: BenchmarkServer) -> Figures:
     for (began, ended), seconds in zip(spans, durations, strict=True):
         since_start.append((ended - began) / seconds)
         since_enqueue.append((ended - enqueued) / seconds)
-    title = f"{TASKS:,} streams"
+    title = f"{tasks:,} streams"
     return {
         f"{title}: most at once": most_at_once(spans),
         f"{title}: time from the start : the model's, p50": median(since_start),
