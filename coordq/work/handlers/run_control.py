@@ -89,7 +89,7 @@ def close(ctx: Context) -> None:
 
 def resume(ctx: Context, claim: Any, answer: WaitAnswer) -> bool:
     """Lets a cached run go on with a new claim. Returns False if it cannot."""
-    if ctx._run is None or not ctx._run.caching.resume(claim, answer):
+    if ctx._run is None or not ctx._run.in_memory.resume(claim, answer):
         return False
     ctx._claim = claim
     ctx.spent = None  # Redis counts it for each claim

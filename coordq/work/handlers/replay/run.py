@@ -15,11 +15,11 @@ from pydantic_core import to_json
 from coordq.base import clock
 from coordq.base.json_fields import read_json
 from coordq.errors import PayloadTooLarge
-from coordq.work.handlers.replay.caching import RunCaching
 from coordq.work.handlers.replay.cancellation import RunCancellation
 from coordq.work.handlers.replay.clean_up import CleanUp, InnerCleanUps
 from coordq.work.handlers.replay.handler_order import HandlerOrder
 from coordq.work.handlers.replay.identity import running_task
+from coordq.work.handlers.replay.in_memory_waits import InMemoryWaits
 from coordq.work.handlers.replay.order import OutcomeOrder
 from coordq.work.handlers.replay.output import OutputWriter
 from coordq.work.handlers.replay.scope import DurableCall, Scope
@@ -102,7 +102,7 @@ class DurableRun:
         self.steps = Steps(self)
         self.spawns = Spawns(self)
         self.waits = Waits(self)
-        self.caching = RunCaching(self)
+        self.in_memory = InMemoryWaits(self)
 
     def new_scope(self, step_id: str, main: object = None) -> Scope:
         """Returns the scope for the calls inside a step, or for those that follow the handler."""
@@ -230,7 +230,7 @@ class DurableRun:
 
     def note_call_after_end(self) -> None:
         """Interrupts a handler that keeps catching the end of its run, as a retry loop may."""
-        self.caching.has_begun_to_unwind = True
+        self.in_memory.has_begun_to_unwind = True
         if sys.exception() is not None or self.ended_by is None:
             return  # it is on its way out
         self._ignored_ends += 1

@@ -250,7 +250,7 @@ class Scope:
         if isinstance(error, asyncio.CancelledError) and not self._is_ending():
             self._note_cancellation(call, error)
         if self.ended_by is not None:
-            self.run.caching.has_begun_to_unwind = True
+            self.run.in_memory.has_begun_to_unwind = True
         self.open_calls.discard(call)
         self.stop_running(call)
         self.release_turn(call)
@@ -372,7 +372,7 @@ class Scope:
     async def unwind(self) -> BaseException:
         """Returns what a call in a closed scope has to raise."""
         if self.ended_by is not None:
-            self.run.caching.has_begun_to_unwind = True
+            self.run.in_memory.has_begun_to_unwind = True
         await self.finish()  # first, as a TaskGroup answers an exception by cancelling the others
         if self.ended_by is None:
             return asyncio.CancelledError()

@@ -22,9 +22,9 @@ from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
 from coordq.base.signatures import read_signature
 from coordq.errors import BudgetExceeded, CoordqError
 from coordq.work.handlers.replay import activity
-from coordq.work.handlers.replay.caching import can_be_repeated
 from coordq.work.handlers.replay.final_errors import is_final, mark_final
 from coordq.work.handlers.replay.identity import Occurrences, current_step
+from coordq.work.handlers.replay.in_memory_waits import can_be_repeated
 from coordq.work.handlers.replay.scope import DurableCall, Scope
 from coordq.work.handlers.replay.step_results import Misfit, dump_result, is_untyped, load_result
 from coordq.work.handlers.replay.stored_exceptions import dump_exception, load_exception
@@ -363,12 +363,12 @@ class Steps:
             return False
         if not can_be_repeated(step.function, run.context_type):
             return False
-        if not run.caching.is_possible(retry.delay_s):
+        if not run.in_memory.may_wait(retry.delay_s):
             return False
         handler = await activity.of_task(run.main_task, {step.task})
         if handler is None or not handler.only_waits or not step.scope.is_alone(step):
             return False
-        if not await run.caching.wait(retry, lambda entry: entry is None):
+        if not await run.in_memory.wait(retry, lambda entry: entry is None):
             return False
         self.latest_retry = None
         return True

@@ -73,8 +73,10 @@ class Suspension:
         self._timers_fired_at: float | None = None
         self._interrupted = ""
         """The work outside steps over which the run is suspended."""
-        self._may_stay_in_memory = False
-        self._resumes = 0
+        self._only_waits = False
+        """Whether the handler holds and does nothing beside its waits, and so may be cached."""
+        self._answer_count = 0
+        """How often the run has gone on after a wait in memory."""
 
     async def before_step(self, step: DurableCall) -> None:
         """Ends the run for a moment if steps have kept its waits from Redis for too long.
@@ -114,10 +116,10 @@ class Suspension:
         scope = call.scope
         self._blocked[call] = None
         scope.stop_running(call)
-        resumes = self._resumes
+        answer_count = self._answer_count
         try:
             async with self._deciding:
-                if resumes == self._resumes:
+                if answer_count == self._answer_count:  # else it has to look for its outcome first
                     await self._decide(call)
         finally:
             del self._blocked[call]
@@ -135,10 +137,10 @@ class Suspension:
         if problem:
             raise self._refuse(call, problem)
         wait = self._report_interruption(self._wait_for_all())
-        caching = self._run.caching
+        in_memory = self._run.in_memory
         wait_s = min(_least_duration_s(other.wait) for other in self._blocked)
-        is_cached = self._may_stay_in_memory and caching.is_possible(wait_s)
-        if not is_cached or not await caching.wait(wait, self._take_answer):
+        stays = self._only_waits and in_memory.may_wait(wait_s)
+        if not stays or not await in_memory.wait(wait, self._take_answer):
             raise await scope.end_with(wait)
 
     def _take_answer(self, entry: Entry | None) -> bool:
@@ -154,7 +156,7 @@ class Suspension:
             call.turn = call.scope.order.reserve(entry.number, call)
         for call in self._blocked:
             call.wait.open_waits = []
-        self._resumes += 1
+        self._answer_count += 1
         self._first_step_at = None
         self._steps_beside_waits = 0
         self._timers_fired_at = None
@@ -196,7 +198,7 @@ class Suspension:
                 if self._have_timers_fired(handler):
                     names = sorted(set(handler.other_work)) or ["its handler"] * handler.is_busy
                     self._interrupted = join_names(names, _NAMES_MAX)
-                    self._may_stay_in_memory = handler.only_waits
+                    self._only_waits = handler.only_waits
                     return ""
             elif is_overdue and not all(map(self._run.waits.was_overtaken, self._blocked)):
                 return _IN_BACKGROUND

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 _IMMUTABLE: Final = (str, bytes, int, float, enum.Enum, type(None))
 
 
-class RunCaching:
+class InMemoryWaits:
     """Whether and how one run waits in memory."""
 
     def __init__(self, run: DurableRun) -> None:
@@ -37,7 +37,7 @@ class RunCaching:
         self._watch = LoopWatch()
         """That of the handler, once it has waited."""
 
-    def is_possible(self, wait_s: float) -> bool:
+    def may_wait(self, wait_s: float) -> bool:
         """Returns whether the worker would keep the run for a wait of at least this length."""
         if not current_watch().is_handler_running:  # then its branches and timers are unknown
             return False
