@@ -231,7 +231,7 @@ class FakeContext(Context[Any]):
             self._main_task = running_task()
         run = super()._durable_run(method, is_clean_up=is_clean_up)
         if is_first_call and self._handler is None:
-            run.steps = _StepsRetriedInPlace(run, self._recorder)
+            run.steps = _StepsWithoutReplay(run, self._recorder)
         return run
 
     def publish(self, topic: str, body: Any, /, *, key: str = "", **options: Any) -> Any:
@@ -307,39 +307,17 @@ class FakeContext(Context[Any]):
         return super()._is_awaited()
 
 
-class _StepsRetriedInPlace(Steps):
+class _StepsWithoutReplay(Steps):
     """The steps of a plain function, which the context does not know and so cannot call again."""
 
     def __init__(self, run: DurableRun, backend: FakeBackend) -> None:
         super().__init__(run)
         self._backend = backend
 
-    async def run(self, step: StepCall) -> Any:
-        while True:
-            try:
-                return await super().run(copy.copy(step))
-            except _AttemptFailed as failure:
-                self._prepare_attempt(step, *failure.args)
-
-    def run_blocking(self, step: StepCall) -> Any:
-        while True:
-            try:
-                return super().run_blocking(copy.copy(step))
-            except _AttemptFailed as failure:
-                self._prepare_attempt(step, *failure.args)
-
-    def _retry(self, step: StepCall, error: Exception, delay_s: float) -> StepRetry:
-        raise _AttemptFailed(error)
-
-    def _prepare_attempt(self, step: StepCall, error: Exception) -> None:
-        self._backend.count_retry(step.id, error)
-        self._run.history = self._backend.history()
-        self._last_failed.pop((step.scope, step.key), None)
-        self._run.output.earlier_emitters.add(step.id)
-
-
-class _AttemptFailed(BaseException):
-    """Takes the error of an attempt to the loop that repeats it."""
+    async def _wait_for_retry(self, step: StepCall, retry: StepRetry) -> bool:
+        self._backend.count_retry(step.id, retry.error)
+        self._run.history = self._backend.history()  # with the outcomes of the calls inside it
+        return True
 
 
 def _repeat(handler: Handler, call: partial[Any]) -> Iterator[Callable[[], Any]]:

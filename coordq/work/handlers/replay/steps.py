@@ -87,7 +87,8 @@ class StepCall(DurableCall):
     def next_attempt(self) -> StepCall:
         """Returns a copy that has not begun. Leftovers of the failed attempt still see this one."""
         step = copy.copy(self)
-        vars(step).pop("published", None)
+        for made_on_first_use in ("inner_scope", "occurrences", "published"):
+            vars(step).pop(made_on_first_use, None)
         step.attempt = 0
         step.cost = 0.0
         step.is_over_budget = False
@@ -189,9 +190,7 @@ class Steps:
             ending, result = await self._attempt(step)
             if ending is not None:
                 return _unwrap(step, ending, result)
-            await self._run.output.withdraw(step.id)
-            step = step.next_attempt()
-            await self._begin(step)
+            step = await self._begin_again(step)
 
     async def _attempt(self, step: StepCall) -> tuple[Ending | None, bytes | BaseException]:
         result: bytes | BaseException
@@ -217,6 +216,14 @@ class Steps:
             finally:
                 if self._run.dry_replay is not None:
                     on_loop(self._run.dry_replay.after_outcome())
+        while True:
+            ending, result = self._attempt_blocking(step)
+            if ending is not None:
+                return _unwrap(step, ending, result)
+            step = on_loop(self._begin_again(step))
+
+    def _attempt_blocking(self, step: StepCall) -> tuple[Ending | None, bytes | BaseException]:
+        on_loop = self._run.backend.run_blocking
         result: bytes | BaseException
         try:
             with set_temporarily(current_step, step):
@@ -227,9 +234,7 @@ class Steps:
             result = dump_result(step, value)
         except BaseException as error:  # noqa: BLE001 - `_end` decides about it
             result = error
-        ending = on_loop(self._end(step, result))
-        assert ending is not None  # a thread never waits in memory
-        return _unwrap(step, ending, result)
+        return on_loop(self._end(step, result)), result
 
     # -- before the function ---------------------------------------------------------------------
 
@@ -249,6 +254,13 @@ class Steps:
             raise
         self._close(step, outcome)
         return outcome
+
+    async def _begin_again(self, failed: StepCall) -> StepCall:
+        """Returns the next attempt of a step, whose function has to be called now."""
+        await self._run.output.withdraw(failed.id)
+        step = failed.next_attempt()
+        await self._begin(step)
+        return step
 
     async def _check_type(self, step: StepCall, outcome: Entry) -> None:
         """Stops at a misfit during the outcome's turn. After it, other threads may start steps."""
@@ -346,6 +358,7 @@ class Steps:
                 step.is_abandoned = True
                 step.scope.stop_running(step)
                 if isinstance(outcome, StepRetry) and await self._wait_for_retry(step, outcome):
+                    self.latest_retry = None
                     step.scope.close(step)
                     return None
                 outcome = await step.scope.end_with(outcome)
@@ -368,10 +381,7 @@ class Steps:
         handler = await activity.of_task(run.main_task, {step.task})
         if handler is None or not handler.only_waits or not step.scope.is_alone(step):
             return False
-        if not await run.in_memory.wait(retry, lambda entry: entry is None):
-            return False
-        self.latest_retry = None
-        return True
+        return await run.in_memory.wait(retry, lambda entry: entry is None)
 
     async def _decide(self, step: StepCall, result: bytes | BaseException) -> Entry | BaseException:
         if step.has_inner_calls:
