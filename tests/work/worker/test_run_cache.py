@@ -336,6 +336,34 @@ def test_a_run_that_holds_something_or_waits_long_is_not_cached(client: Client) 
         assert [exits[one] for one in ids] == [1] * 6
 
 
+def database_session(_: Context) -> Any:
+    from sqlalchemy.ext.asyncio import AsyncSession
+
+    return AsyncSession()
+
+
+def leader_term(ctx: Context) -> Any:
+    return ctx.client.consensus.lead("chief", lease=60)
+
+
+def breaker_guard(ctx: Context) -> Any:
+    return ctx.client.breakers.guard("model")
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("resource", [database_session, leader_term, breaker_guard])
+def test_a_wait_releases_a_shared_resource_at_once(client: Client, resource: Body) -> None:
+    """A child that needs it would otherwise be held up until the eviction."""
+    pytest.importorskip("sqlalchemy.ext.asyncio")
+
+    async def body(ctx: Context) -> None:
+        async with resource(ctx):
+            await waits_for_signal(ctx)
+
+    with caching_worker(client, agent_with(body)):
+        assert exits[suspended_job(client).id] == 1
+
+
 @pytest.mark.usefixtures("kept_for_ever")
 def test_a_branch_that_wakes_starts_no_step_without_a_claim(client: Client) -> None:
     """The task holds no limit meanwhile, and Redis would not store the result."""

@@ -15,7 +15,15 @@ import threading
 import traceback
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
-from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType, MethodType
+from itertools import zip_longest
+from types import (
+    AsyncGeneratorType,
+    CoroutineType,
+    FrameType,
+    FunctionType,
+    GeneratorType,
+    MethodType,
+)
 from typing import Any, Final
 
 from coordq.work.handlers.replay.loop_watch import ASYNC_LIBRARIES, LoopWatch, current_watch
@@ -34,7 +42,19 @@ _BLOCKED_THREAD: Final = ("threading.", "queue.", "selectors.", "asyncio.")
 _IDLE_THREAD: Final = (*_BLOCKED_THREAD, "concurrent.futures.", "coordq.", "redis.")
 _FRAMEWORKS: Final = ("pydantic_ai.", "pydantic_graph.", "langgraph.")
 """They take their branches as these end, but wait for all of them."""
-_LOCKS: Final = {"Lock", "Semaphore", "CapacityLimiter"}
+_LOCKS: Final = ("Lock", "Semaphore", "CapacityLimiter")
+"""How their class names end, also in anyio, filelock and redis-py."""
+_RESOURCE_PACKAGES: Final = (
+    "aiomysql.",
+    "aiosqlite.",
+    "asyncpg.",
+    "coordq.coordination.consensus.",
+    "coordq.fleet.breakers.",
+    "psycopg.",
+    "psycopg_pool.",
+    "sqlalchemy.",
+)
+"""Their `with` blocks hold a connection, a transaction, a leader's term or a trial call."""
 _NESTED_MANAGERS_MAX: Final = 5
 
 
@@ -54,8 +74,8 @@ class Activity:
     """Whether it awaits a timer, and no wait or other work."""
     races_timer: bool = False
     """Whether a timer is about to end a wait, or to win against it."""
-    holds_lock: bool = False
-    """Whether it is inside `async with` of a lock or a semaphore."""
+    holds_resource: bool = False
+    """Whether it is inside the `with` block of a lock, a database connection or the like."""
     function: str = ""
     """The full name of the function with which the branch began."""
     timers: list[float] = field(default_factory=list)
@@ -67,7 +87,7 @@ class Activity:
     def only_waits(self) -> bool:
         """Of a handler: whether it would neither do anything nor hold up others if it stayed."""
         has_work = self.is_busy or self.has_timer or self.timers or self.other_work
-        return bool(self.function) and not has_work and not self.holds_lock
+        return bool(self.function) and not has_work and not self.holds_resource
 
     def include(self, branch: Activity) -> None:
         """Adds what a branch is doing."""
@@ -135,7 +155,7 @@ class _Search:
             self.handler.has_timer_around_wait |= any(is_timed)
             self._add_branches(self.handler)
             self._add_timers(self.handler)
-            self.handler.holds_lock = any(one.holds_lock for one in self._seen.values())
+            self.handler.holds_resource = any(one.holds_resource for one in self._seen.values())
 
     def _add_branches(self, handler: Activity) -> None:
         """Adds what all branches are doing, whether or not the handler awaits them."""
@@ -189,7 +209,7 @@ class _Search:
             if _name(frame).startswith((_STEP, _WAIT)):
                 break
             helpers += _helpers_of(coroutine)
-            activity.holds_lock |= _holds_lock(coroutine)
+            activity.holds_resource |= _holds_resource(coroutine)
         activity.function = _name(frames[0]) if frames else ""
         has_timer = any(map(_is_running_timer, helpers))
 
@@ -307,16 +327,39 @@ def _helpers_of(coroutine: object, depth: int = 0) -> Iterator[Any]:
                 yield from _helpers_of(inner, depth + 1)
 
 
-def _holds_lock(coroutine: object, depth: int = 0) -> bool:
+def _holds_resource(coroutine: object, depth: int = 0) -> bool:
     """Unlike `_helpers_of`, it looks only at open `with` blocks, and not at variables."""
-    managers = [one.__self__ for one in gc.get_referents(coroutine) if type(one) is MethodType]
-    for manager in managers:
-        # By name, to include those of anyio and redis-py.
-        if any(kind.__name__ in _LOCKS for kind in type(manager).__mro__):
+    for manager in _open_managers(coroutine):
+        if _is_resource(manager):
             return True
-        if any(_holds_lock(inner, depth + 1) for inner in _wrapped_by(manager, depth)):
+        if any(_holds_resource(inner, depth + 1) for inner in _wrapped_by(manager, depth)):
             return True
     return False
+
+
+def _open_managers(coroutine: object) -> Iterator[object]:
+    """Yields the context managers whose exit methods a coroutine or generator is holding."""
+    values = gc.get_referents(coroutine)
+    for value, following in zip_longest(values, values[1:]):
+        if type(value) is MethodType and _is_exit(value.__func__, value.__self__):
+            yield value.__self__
+        elif type(value) is FunctionType and _is_exit(value, following):
+            yield following  # since Python 3.14, the method is not bound
+
+
+def _is_exit(function: object, manager: object) -> bool:
+    return any(function is getattr(type(manager), name, None) for name in ("__aexit__", "__exit__"))
+
+
+def _is_resource(manager: Any) -> bool:
+    """Returns whether other tasks may have to wait while the block of a context manager is open."""
+    if type(manager).__module__ == "contextlib" and hasattr(manager, "gen"):
+        frame = getattr(manager.gen, "ag_frame", None) or getattr(manager.gen, "gi_frame", None)
+        return frame is not None and _name(frame).startswith(_RESOURCE_PACKAGES)
+    return any(
+        kind.__name__.endswith(_LOCKS) or f"{kind.__module__}.".startswith(_RESOURCE_PACKAGES)
+        for kind in type(manager).__mro__
+    )
 
 
 def _wrapped_by(manager: object, depth: int) -> tuple[object, ...]:
