@@ -182,7 +182,7 @@ class FakeBackend:
         return child
 
     async def spawn_many(self, claim: Any, writes: Sequence[SpawnWrite], /) -> list[str]:
-        return [await self.spawn(claim, *write) for write in writes]
+        return []  # no child is prepared, so each is spawned alone
 
     async def add_tasks(self, claim: Any, nodes: Sequence[Any], edges: Sequence[Any], /) -> None:
         raise Refused(

@@ -3,9 +3,9 @@
 A run is one call of a handler, and has a context of its own. Methods that use Redis are awaited in
 an async handler and block in a sync one. `progress`, `log` and `spend` never block.
 
-If a handler waits for something that has not happened yet, its run ends. The task holds no slot
-meanwhile, and then runs again from its start, on any worker. Steps, spawns and messages of the
-earlier run are recognised, and not repeated.
+If a handler waits for something that has not happened yet, its task gives up its slot. After a
+short wait the run may go on in memory. Otherwise the handler runs again from its start, on any
+worker. Steps, spawns and messages of the earlier run are recognised, and not repeated.
 
 The type parameter of `Context` is the type of `ctx.client`. It also selects between the two
 overloads of each method that uses Redis: one returns a coroutine, and the other the result.

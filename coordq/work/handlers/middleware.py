@@ -122,7 +122,7 @@ class Middleware:
         """Runs when the task will be tried again in `delay` seconds."""
 
     def on_suspend(self, ctx: Context, *, wait: Suspended) -> Any:
-        """Runs when the task has to wait; its handler will run again from its start."""
+        """Runs when a wait has ended the run; its handler will run again from its start."""
 
     def on_dead_letter(self, ctx: Context, *, error: AttemptError) -> Any:
         """Runs when the task becomes a dead letter."""

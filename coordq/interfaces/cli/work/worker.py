@@ -21,13 +21,15 @@ Examples:
 """
 WORKER_SECTIONS: Final = {
     "Stops and restarts": (
-        "--drain-timeout --max-tasks-per-child --max-rss --max-cached-runs --stall-after "
-        "--stall-policy --heartbeat-interval --lease"
+        "--drain-timeout --max-tasks-per-child --max-rss --stall-after --stall-policy "
+        "--heartbeat-interval --lease"
     ),
     **PROCESS_SECTIONS,
 }
 _SECTIONS: Final = {
-    "Everyday options": "--processes --concurrency --threads --queues --burst --reload",
+    "Everyday options": (
+        "--processes --concurrency --threads --max-cached-runs --queues --burst --reload"
+    ),
     **WORKER_SECTIONS,
 }
 

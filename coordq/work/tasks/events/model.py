@@ -26,7 +26,7 @@ EVENTS = {
     "handed-over": "A task was left to the process that still has its run in memory.",
     "rerouted": "A task was offered to workers with another version of the code.",
     "held": "A worker's code did not fit the journal of a task. The detail is its release.",
-    "passed-over": "Somebody let a held task go on with new code. The detail names them.",
+    "passed-over": "Somebody used `coordq resume` on a held task. The detail names them.",
     "released": "A worker gave a task back without finishing it.",
     "crashed": "The process that ran a task died.",
     "lease-expired": "A task was taken from a worker that had stopped renewing its lease.",

@@ -235,6 +235,8 @@ def resume_command(
     resume, that code gets each stored outcome that it asks for. The others are passed over, even a
     rejection. The command first prints these outcomes, and asks you. `coordq show` later says who
     has resumed the task.
+
+    A task that only waits needs no resume. It goes on by itself when its wait has ended.
     """
     if bool(ids) == bool(name):
         raise click.UsageError("Give either IDs, or --name.")
