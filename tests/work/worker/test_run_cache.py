@@ -11,10 +11,12 @@ from typing import Annotated, Any
 
 import pytest
 
+import coordq
 from coordq import Agent, Backoff, Client, Context, Depends, Middleware, SyncContext, TaskHandle
 from coordq.errors import TaskCancelled, TaskFailed, WaitExpired
 from coordq.testing import InProcessWorker
 from coordq.work.worker.executor import run_cache
+from tests.servers import Server
 from tests.waiting import wait_until
 from tests.work.worker.caching_worker import caching_worker
 
@@ -352,7 +354,9 @@ def breaker_guard(ctx: Context) -> Any:
 
 @pytest.mark.integration
 @pytest.mark.parametrize("resource", [database_session, leader_term, breaker_guard])
-def test_a_wait_releases_a_shared_resource_at_once(client: Client, resource: Body) -> None:
+def test_a_wait_releases_a_shared_resource_at_once(
+    new_server: Callable[..., Server], resource: Body
+) -> None:
     """A child that needs it would otherwise be held up until the eviction."""
     pytest.importorskip("sqlalchemy.ext.asyncio")
 
@@ -360,7 +364,8 @@ def test_a_wait_releases_a_shared_resource_at_once(client: Client, resource: Bod
         async with resource(ctx):
             await waits_for_signal(ctx)
 
-    with caching_worker(client, agent_with(body)):
+    server = new_server(appendonly="yes")  # which consensus requires
+    with coordq.connect(server.url) as client, caching_worker(client, agent_with(body)):
         assert exits[suspended_job(client).id] == 1
 
 
