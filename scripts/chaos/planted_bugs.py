@@ -219,9 +219,11 @@ BUGS: Final = {
         frozenset({"step-retry"}),
     ),
     "failed-step-runs-again": PlantedBug(
-        "coordq/work/tasks/journal/history.py",
-        "elif entry.status in {CANCELLED, REFUSED}:",
-        "elif entry.status in {CANCELLED, REFUSED, FAILED}:",
+        # A journal that only forgot the failure would get its task held before the step runs.
+        "coordq/work/handlers/replay/steps.py",
+        "outcome = await self._begin(step)",
+        "outcome = await self._begin(step)\n"
+        "        if outcome and outcome.status != SUCCEEDED: return await step.function()",
         frozenset({"replay"}),
     ),
     "replay-in-order-of-calls": PlantedBug(
