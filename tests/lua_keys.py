@@ -234,11 +234,7 @@ LUA_KEYS = {
         "The last report of a service of the leader: STRING, JSON, expires; shard 0 only."
     ),
     "sweep-position": "How far lua/catalog/sweep.lua has come: STRING, JSON.",
-    "cached:<id>": "Which process has the waiting run of a task in memory: STRING, expires.",
     "held-offers:<worker>": "The held tasks that a worker has yet to try: ZSET, expires.",
-    "reroute:<code_version>": (
-        "Scheduled tasks that a code version, or one process, may take at once: ZSET, expires."
-    ),
     "schedule-names": "The lists of schedules that live workers declare: HASH, by digest.",
     "schedule-revision": "When those lists last changed: STRING, see lua/schedules/declare.lua.",
     "schedule-workers:<digest>": "The workers that declare such a list, and their starts: ZSET.",

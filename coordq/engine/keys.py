@@ -143,6 +143,16 @@ def idle_peers(root: str, peers: str) -> str:
     return f"{root}idle:{peers}"
 
 
+def reservation(root: str, task_id: str) -> str:
+    """Which process has the waiting run of a task in memory: STRING, expires."""
+    return f"{root}cached:{task_id}"
+
+
+def reroute(root: str, taker: str) -> str:
+    """Scheduled tasks that a code version, or one process, may take at once: ZSET, expires."""
+    return f"{root}reroute:{taker}"
+
+
 def process_marker(root: str, process: str) -> str:
     """Wakes one process, to which another has left a task: ZSET for 30 s."""
     return f"{root}process-marker:{process}"

@@ -16,6 +16,7 @@ from coordq.work.claims.claim_next import active_claimants, is_left_to_workers
 from coordq.work.explain.sentences import (
     explain_awaited_held_task,
     explain_expired,
+    explain_handed_over,
     explain_kept_key,
     explain_place,
     explain_step_retries,
@@ -96,6 +97,8 @@ async def _explain_state(engine: AsyncEngine, details: queries.TaskDetails) -> s
     if details.task.state is TaskState.SUSPENDED:
         (fields,) = await engine.run(get_checkpoints(shard_of(task_id), [task_id]))
         return explain_suspended(details.task, fields, now_ms=clock.redis_now_ms())
+    if process := await _handed_over_to(engine, details.task):
+        return explain_handed_over(process)
     if engine.shards > 1 and details.limit_wait:
         wait = await _among_all_shards(engine, shard_of(task_id), details.limit_wait)
         details = replace(details, limit_wait=wait)
@@ -112,6 +115,20 @@ async def _explain_state(engine: AsyncEngine, details: queries.TaskDetails) -> s
     read_only = parse_read_only(stopped)
     sentence = explain(details, workers, claimants=claimants, stopped=read_only, advice=advice)
     return sentence + await _explain_step_retries(engine, details.task)
+
+
+async def _handed_over_to(engine: AsyncEngine, task: Task) -> str | None:
+    """Returns the process to which a task was left; see lua/run_cache/lib/reservation.lua."""
+    if task.state is not TaskState.SCHEDULED:
+        return None
+    shard = shard_of(task.id)
+    root = keys.root(engine.namespace, shard)
+    reservation: bytes | None = await engine.execute(shard, "GET", keys.reservation(root, task.id))
+    if reservation is None:
+        return None
+    process, _, _ = reservation.decode(errors="replace").partition(" ")
+    offer = await engine.execute(shard, "ZSCORE", keys.reroute(root, process), task.id)
+    return None if offer is None else process
 
 
 async def _explain_step_retries(engine: AsyncEngine, task: Task) -> str:

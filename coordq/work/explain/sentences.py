@@ -251,6 +251,14 @@ def _explain_dead_letter(task: Task) -> str:
     )
 
 
+def explain_handed_over(process: str) -> str:
+    """Explains a task that is only scheduled until the process with its cached run claims it."""
+    return (
+        f"Its wait is over, and it is left to {process}, which has its run in memory. If that "
+        "process has no free slot or has stopped, another one replays it shortly."
+    )
+
+
 def _explain_scheduled(task: Task) -> str:
     due = task.due_in_ms
     when = "now, at the next claim" if due is None or due <= 0 else f"in {format_duration(due)}"

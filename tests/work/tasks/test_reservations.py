@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from coordq.work.explain._sync.api import explain_task
 from coordq.work.tasks.calls import run_cache
 from coordq.work.tasks.calls.claim import Claim
 from tests.work.handlers.waits.wait_helpers import cached_run, resolve
@@ -35,6 +36,13 @@ def test_another_claimant_hands_the_task_over(shard: ShardClient) -> None:
     assert shard.claim_only().id == first.id
     assert shard.run(run_cache.read_answer(first.key)).entry.call == "wait k"
     assert shard.event_kinds(first.id)[-3:] == ["handed-over", "ready", "running"]
+
+
+def test_why_names_the_process(shard: ShardClient) -> None:
+    """Nobody has scheduled the task, although that is its state."""
+    why = explain_task(shard.engine, hand_over(shard).id)
+
+    assert why.startswith(f"Its wait is over, and it is left to {PROCESS}, which has its run")
 
 
 def test_of_racing_claimants_only_its_own_gets_it(shard: ShardClient) -> None:

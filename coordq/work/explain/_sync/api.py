@@ -16,6 +16,7 @@ from coordq.work.explain._sync.wait_graph import explain_deadlock, find_awaited_
 from coordq.work.explain.sentences import (
     explain_awaited_held_task,
     explain_expired,
+    explain_handed_over,
     explain_kept_key,
     explain_place,
     explain_step_retries,
@@ -95,6 +96,8 @@ def _explain_state(engine: Engine, details: queries.TaskDetails) -> str:
     if details.task.state is TaskState.SUSPENDED:
         (fields,) = engine.run(get_checkpoints(shard_of(task_id), [task_id]))
         return explain_suspended(details.task, fields, now_ms=clock.redis_now_ms())
+    if process := _handed_over_to(engine, details.task):
+        return explain_handed_over(process)
     if engine.shards > 1 and details.limit_wait:
         wait = _among_all_shards(engine, shard_of(task_id), details.limit_wait)
         details = replace(details, limit_wait=wait)
@@ -111,6 +114,20 @@ def _explain_state(engine: Engine, details: queries.TaskDetails) -> str:
     read_only = parse_read_only(stopped)
     sentence = explain(details, workers, claimants=claimants, stopped=read_only, advice=advice)
     return sentence + _explain_step_retries(engine, details.task)
+
+
+def _handed_over_to(engine: Engine, task: Task) -> str | None:
+    """Returns the process to which a task was left; see lua/run_cache/lib/reservation.lua."""
+    if task.state is not TaskState.SCHEDULED:
+        return None
+    shard = shard_of(task.id)
+    root = keys.root(engine.namespace, shard)
+    reservation: bytes | None = engine.execute(shard, "GET", keys.reservation(root, task.id))
+    if reservation is None:
+        return None
+    process, _, _ = reservation.decode(errors="replace").partition(" ")
+    offer = engine.execute(shard, "ZSCORE", keys.reroute(root, process), task.id)
+    return None if offer is None else process
 
 
 def _explain_step_retries(engine: Engine, task: Task) -> str:
