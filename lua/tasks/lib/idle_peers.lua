@@ -10,7 +10,8 @@ that runs nothing, and otherwise the number of ended tasks that the claim may re
 
 A process is listed when it is idle and its claim finds nothing. While peers are listed, a claim
 takes only its share, and wakes them for the rest. The list is only a hint. If a peer does not claim
-in time, it may have stopped with many others, so all are forgotten until they claim again.
+in time, it may have stopped with many others. So the next claim that leaves tasks wakes all of them
+at once, and a task does not wait for one dead peer after another.
 ]]
 --- @include lib/clock
 local function wake_process(process)
@@ -35,16 +36,16 @@ local function find_peers(claimant, served)
   -- All commands use pcall, since neither a full Redis nor a damaged hint may fail a claim.
   local peers = { least = is_idle and 1 or tonumber(load) }
 
+  local function forget_until(time_ms)
+    return redis.pcall('ZREMRANGEBYSCORE', key, '-inf', string.format('%d', time_ms))
+  end
+
   -- Returns how many peers are idle, without the claimant.
   function peers.count_idle()
-    local first_ends = tonumber(redis.pcall('ZRANGE', key, '0', '0', 'WITHSCORES')[2])
-    if not first_ends then return 0 end
-    if first_ends <= now then
-      redis.pcall('DEL', key)
-      return 0
-    end
-    local is_listed = redis.pcall('ZSCORE', key, process)
-    return redis.pcall('ZCARD', key) - (is_listed and 1 or 0)
+    local count = tonumber(redis.pcall('ZCOUNT', key, string.format('(%d', now), '+inf')) or 0
+    if count == 0 then return 0 end
+    local is_listed = (tonumber(redis.pcall('ZSCORE', key, process)) or 0) > now
+    return count - (is_listed and 1 or 0)
   end
 
   -- Returns the claimant's share of the ready tasks. The remainder goes to those who are idle.
@@ -57,6 +58,11 @@ local function find_peers(claimant, served)
   function peers.wake(amount)
     local ends = now + HEAD_START_MS
     redis.pcall('ZREM', key, process)
+    if forget_until(now) ~= 0 then
+      -- Those that are too many to wake are listed again by their next claim.
+      redis.pcall('ZREMRANGEBYRANK', key, 0, -WAKES_MAX - 1)
+      amount = WAKES_MAX
+    end
     for _, peer in ipairs(redis.pcall('ZRANGE', key, 0, math.min(amount, WAKES_MAX) - 1)) do
       redis.pcall('ZADD', key, 'LT', string.format('%d', ends), peer)
       wake_process(peer)
@@ -67,7 +73,8 @@ local function find_peers(claimant, served)
   -- Lists the claimant if it is still idle after its claim, and removes it otherwise.
   function peers.note_claim(has_tasks)
     if has_tasks or not is_idle then return redis.pcall('ZREM', key, process) end
-    redis.pcall('ZADD', key, string.format('%d', now + LISTED_MS), process)
+    local added = redis.pcall('ZADD', key, string.format('%d', now + LISTED_MS), process)
+    if added == 1 then forget_until(now - LISTED_MS) end -- or stopped processes would pile up
     redis.pcall('PEXPIRE', key, LISTED_MS)
   end
 

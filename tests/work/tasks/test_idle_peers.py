@@ -55,8 +55,8 @@ def test_idle_processes_get_equal_shares(
 
 
 def test_a_busy_process_wakes_an_idle_one_and_takes_over_if_none_comes(shard: ShardClient) -> None:
-    """A task waits for one dead peer, and not for each of them in turn."""
-    prepare(shard, idle="ab", tasks=1)
+    """A task does not wait for each dead peer in turn."""
+    prepare(shard, idle="abc", tasks=1)
 
     left = ask(shard, "busy", is_idle=False)
 
@@ -65,7 +65,30 @@ def test_a_busy_process_wakes_an_idle_one_and_takes_over_if_none_comes(shard: Sh
     assert shard.execute("EXISTS", keys.process_marker(shard.root, "a/0"))
     assert not shard.execute("EXISTS", keys.process_marker(shard.root, "b/0"))
     shard.execute("ZADD", keys.idle_peers(shard.root, PEERS), 1, "a/0")
+    assert not ask(shard, "busy", is_idle=False).claims
+    for process in ("b/0", "c/0"):
+        assert shard.execute("EXISTS", keys.process_marker(shard.root, process))
+    set_deadlines(shard, 0)
     assert len(ask(shard, "busy", is_idle=False).claims) == 1
+
+
+def test_the_others_keep_their_shares_when_a_peer_has_stopped(shard: ShardClient) -> None:
+    """Each restart and each scaling in leaves such a peer in the list."""
+    prepare(shard, idle="abcde", tasks=4)
+    set_deadlines(shard, 60_000)
+    shard.execute("ZADD", keys.idle_peers(shard.root, PEERS), 1, "e/0")
+
+    assert len(ask(shard, "a", is_idle=True).claims) == 1
+
+
+def test_stopped_peers_do_not_pile_up(shard: ShardClient) -> None:
+    """A quiet fleet may never leave a task to them."""
+    key = keys.idle_peers(shard.root, PEERS)
+    shard.execute("ZADD", key, 1, "stopped/0")
+
+    ask(shard, "a", is_idle=True)
+
+    assert shard.execute("ZRANGE", key, 0, -1) == [b"a/0"]
 
 
 @pytest.mark.parametrize(

@@ -77,6 +77,22 @@ def test_a_child_is_listed_as_idle_again_after_its_task(
     wait_until(lambda: idle_children() == 2, what="two idle children again")
 
 
+def test_a_full_child_passes_on_its_wakeup(
+    new_worker: NewWorker, client: Client, tmp_path: Path
+) -> None:
+    """A timer claims the delayed task, so the claim loop still blocks when the slot is taken."""
+    new_worker(processes=1, concurrency=1, lease_s=60)
+    gate = tmp_path / "gate"
+    client.tasks.enqueue("gated", {"path": str(gate)}, delay=0.3)
+    wait_until(lambda: started(gate), what="the delayed task")
+
+    client.tasks.enqueue("pid")
+
+    marker = keys.marker(keys.root(client.namespace, 0), "default", "pid")
+    wait_until(lambda: client.engine.execute(0, "EXISTS", marker), what="a wake-up for others")
+    gate.touch()
+
+
 def test_concurrency_is_never_exceeded(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:

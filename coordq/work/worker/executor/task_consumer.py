@@ -31,6 +31,7 @@ from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine, DedicatedConnection, SharedConnection
+from coordq.engine.durability import skip_replica_wait
 from coordq.engine.scan import scan_set
 from coordq.errors import CoordqError, InvalidArguments, PayloadTooLarge, is_error
 from coordq.work.process.redis_outages import RefusalBackoff
@@ -126,6 +127,8 @@ class TaskConsumer:
         """The claim loop awaits a reply that may bring tasks, so it must not be cancelled."""
         self._blocked = False
         """The claim loop has found nothing, and waits for the wake-up of any task."""
+        self._unused_wakeup: bytes | None = None
+        """The key from which the claim loop has taken a marker, until it has claimed."""
         self._refusals = RefusalBackoff(_log)
         self._nonce = 0
         self._outcomes: list[EndedRun] = []
@@ -225,6 +228,8 @@ class TaskConsumer:
     async def _claim_loop(self, connection: DedicatedConnection) -> None:
         await self._context.options_applied[self.shard].wait()
         while self._open:
+            if self._slots.free <= 0:
+                await self._pass_on_wakeup(connection)
             self._context.waiting_shards.add(self.shard)
             # The lock is fair, so the shards get a free slot in the order in which they asked.
             async with self._context.next_in_line:
@@ -234,6 +239,7 @@ class TaskConsumer:
                 self._context.chunk, started=self._context.runner.started
             )
             if wanted <= 0 or not self._may_claim():
+                await self._pass_on_wakeup(connection)
                 await asyncio.sleep(CHECK_S)
                 continue
             try:
@@ -250,6 +256,7 @@ class TaskConsumer:
         reserved = self._slots.reserve(wanted)
         if not reserved:
             return True
+        self._unused_wakeup = None
         self._is_claiming = True
         try:
             request = await self._window.select(connection, self._claim_request("a", reserved))
@@ -315,13 +322,25 @@ class TaskConsumer:
         if self._open and self._claim_filter.is_large:
             await self._window.wait(connection, timeout_s)
         elif self._open:
-            wakeup_keys = self._claim_filter.wakeup_keys(self._root, saturated)
-            wakeup_keys.append(keys.process_marker(self._root, self._context.claimant))
+            own_key = keys.process_marker(self._root, self._context.claimant)
+            wakeup_keys = [*self._claim_filter.wakeup_keys(self._root, saturated), own_key]
             self._blocked = not saturated
             try:
-                await connection.block("BZPOPMIN", *wakeup_keys, timeout_s=timeout_s)
+                popped = await connection.block("BZPOPMIN", *wakeup_keys, timeout_s=timeout_s)
             finally:
                 self._blocked = False
+            if popped and popped[0] != own_key.encode():
+                self._unused_wakeup = popped[0]
+
+    async def _pass_on_wakeup(self, connection: DedicatedConnection) -> None:
+        """Puts back a marker that it cannot use, or the task would wait beside idle workers.
+
+        A commit loop or another shard may fill the slots while the claim loop blocks.
+        """
+        key, self._unused_wakeup = self._unused_wakeup, None
+        if key is not None:
+            with suppress(CoordqError), skip_replica_wait():  # others also wake by themselves
+                await connection.execute("ZADD", key, 0, 1)
 
     # -- delayed tasks and probes --------------------------------------------------------------
 
