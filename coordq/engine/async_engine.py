@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import suppress
 from functools import partial
 from typing import Any, Self, TypeVar
 
@@ -25,6 +24,7 @@ from coordq.engine.protocol import AsyncAbstractEngine, AsyncServerConnection, A
 from coordq.engine.reconnect import raise_unreachable
 from coordq.engine.redis_errors import (
     REPLACED,
+    CannotBlock,
     ConnectionLost,
     closed,
     connection_errors,
@@ -44,20 +44,6 @@ from coordq.errors import FlowNotFound, TaskNotFound
 T = TypeVar("T")
 WINDOW = 4
 """How many calls of run_many run at once."""
-POLL_S = 0.25
-"""The pause between the polls that replace a blocking command while Redis refuses connections."""
-
-
-class _CannotBlock(Exception):
-    """A blocking command has got no connection of its own."""
-
-
-def _with_shortest_block(command: tuple[Argument, ...]) -> tuple[Argument, ...]:
-    """Returns a blocking command with the shortest timeout that Redis takes."""
-    if command[0] != "XREAD":
-        return *command[:-1], blocking(0)
-    option = next(index for index, word in enumerate(command) if word in {"BLOCK", b"BLOCK"})
-    return command[:option] + command[option + 2 :]
 
 
 class AsyncEngine(AsyncAbstractEngine):
@@ -141,6 +127,10 @@ class AsyncEngine(AsyncAbstractEngine):
     async def dedicated(self, shard: int) -> DedicatedConnection:
         """Returns a connection of its own to the server of `shard`. Close it after use."""
         return DedicatedConnection(self, shard, self._pools.get()[shard])
+
+    def fall_back_on(self, other: AsyncEngine) -> None:
+        """Lets a new engine share the connections of another while Redis refuses it its own."""
+        self._pools = LoopLocal(lambda: ShardPools(fallback=other._pools.get()))
 
     async def _open_first(self, greeting: Greeting) -> None:
         await self.shared(0).open_with(partial(self.connect, 0, greeting=greeting))
@@ -282,7 +272,7 @@ class SharedConnection(AsyncShardConnection[AsyncEngine, PipelinedConnection]):
                 self._is_sharing = False
                 return own
             if block_s:
-                raise _CannotBlock
+                raise CannotBlock
         self._is_sharing = True
         while True:
             shared = await self._pool.share(self._purpose, self._open, self._deadline)
@@ -330,19 +320,6 @@ class SharedConnection(AsyncShardConnection[AsyncEngine, PipelinedConnection]):
             reply = await self._repeat_until_connected(attempt, error)
         engine.outages.pop(self.shard, None)
         return reply
-
-    async def execute(
-        self, *command: Argument, timeout_s: float = 0.0, deadline: Deadline | None = None
-    ) -> Any:
-        """Runs a plain command. A blocking one polls if Redis refuses it a connection."""
-        with suppress(_CannotBlock):
-            return await super().execute(*command, timeout_s=timeout_s, deadline=deadline)
-        timeout = Deadline(timeout_s)
-        while True:
-            reply = await super().execute(*_with_shortest_block(command))
-            if reply is not None or timeout.left_s <= 0:
-                return reply
-            await asyncio.sleep(timeout.limit(POLL_S))
 
     async def attempt(self, *commands: tuple[Argument, ...]) -> list[Any] | None:
         """Runs plain commands together, and only once; returns their raw replies.

@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import deque
 from collections.abc import Awaitable, Callable
 from copy import copy
-from typing import Any, Final, Literal, Protocol
+from typing import Any, Final, Literal, NamedTuple, Protocol
 
 from coordq.base.clock import monotonic
 from coordq.engine.async_timeout import helper_timeout
@@ -19,6 +20,7 @@ from coordq.engine.deadline import Deadline
 from coordq.engine.protocol import AsyncServerConnection
 from coordq.engine.redis_errors import ConnectionLost, TooManyClients
 from coordq.engine.server_discovery import Endpoint
+from coordq.engine.wire import REFUSAL_PAUSE_S
 
 Purpose = Literal["calls", "heartbeats"]
 HEARTBEATS: Final = frozenset(
@@ -28,6 +30,7 @@ HEARTBEATS: Final = frozenset(
         "bus/extend_visibility",
         "bus/renew_listeners",
         "claims/renew",
+        "run_cache/renew",
         "spawner/register",
         "supervisor/register_candidate",
         "tasks/heartbeat",
@@ -38,8 +41,8 @@ CALLS_MAX: Final = 64
 """How many calls may be on their way over the shared connection; the others wait."""
 DURABLE_CALLS_MAX: Final = 16
 """How many calls may wait for replicas at once, each on a connection of its own."""
-REFUSAL_PAUSE_S: Final = 5.0
-"""For how long after a refusal a pool makes do with the connections that it has."""
+IDLE_MAX_S: Final = 30.0
+"""A connection that nobody has borrowed for so long is closed by the next call."""
 
 
 class PipelinedConnection(AsyncServerConnection, Protocol):
@@ -59,30 +62,40 @@ class PipelinedConnection(AsyncServerConnection, Protocol):
 Connect = Callable[[], Awaitable[PipelinedConnection]]
 
 
+class _IdleConnection(NamedTuple):
+    connection: PipelinedConnection
+    expires_at: float
+
+
 class ShardPool:
     """Opens connections as they are needed, and falls back on the others if Redis refuses one."""
 
-    def __init__(self, *, is_closed: bool) -> None:
+    def __init__(self, *, is_closed: bool, fallback: ShardPool | None) -> None:
         self.is_closed = is_closed
+        self._fallback = fallback
         self.endpoint: Endpoint | None = None
         """The last known server."""
         self.free_calls = asyncio.Semaphore(CALLS_MAX)
         self.free_durable_calls = asyncio.Semaphore(DURABLE_CALLS_MAX)
         self._shared: dict[Purpose, PipelinedConnection] = {}
-        self._idle: list[PipelinedConnection] = []
+        self._idle: deque[_IdleConnection] = deque()
         self._opening: dict[Purpose, asyncio.Future[ConnectionLost | None]] = {}
         self._refused_until = -math.inf
 
     @property
     def is_starved(self) -> bool:
         """Whether Redis refuses connections, and there is none to share."""
-        return self._is_refused() and self._any_shared() is None
+        return self._is_refused() and self.any_shared() is None
 
     def _is_refused(self) -> bool:
         return monotonic() < self._refused_until
 
-    def _any_shared(self) -> PipelinedConnection | None:
-        return next((one for one in self._shared.values() if not one.is_closed), None)
+    def any_shared(self) -> PipelinedConnection | None:
+        """Returns an open connection that calls share, of this pool or else of its fallback."""
+        for connection in self._shared.values():
+            if not connection.is_closed:
+                return connection
+        return self._fallback.any_shared() if self._fallback else None
 
     async def borrow(self, connect: Connect) -> PipelinedConnection | None:
         """Returns a connection for the caller alone, or None if it has to share one."""
@@ -98,7 +111,7 @@ class ShardPool:
         if self.is_closed:
             await connection.close()
         else:
-            self._idle.append(connection)
+            self._idle.append(_IdleConnection(connection, monotonic() + IDLE_MAX_S))
 
     async def share(
         self, purpose: Purpose, connect: Connect, deadline: Deadline
@@ -107,15 +120,17 @@ class ShardPool:
         while True:
             connection = self._shared.get(purpose)
             if connection is not None and not connection.is_closed:
+                while self._idle and self._idle[0].expires_at <= monotonic():
+                    await self._idle.popleft().connection.close()
                 return connection
-            if self._is_refused() and (other := self._any_shared()):
+            if self._is_refused() and (other := self.any_shared()):
                 return other
             try:
                 if purpose not in self._opening:
                     return await self._open_shared(purpose, connect)
                 await self._wait_for_opening(purpose, deadline)
             except TooManyClients:
-                if self._any_shared() is None:
+                if self.any_shared() is None:
                     raise
 
     async def _open_shared(self, purpose: Purpose, connect: Connect) -> PipelinedConnection:
@@ -145,7 +160,7 @@ class ShardPool:
 
     async def _take(self, connect: Connect) -> PipelinedConnection:
         if self._idle:
-            return self._idle.pop()
+            return self._idle.pop().connection
         try:
             return await connect()
         except TooManyClients:
@@ -154,7 +169,8 @@ class ShardPool:
 
     async def clear(self) -> None:
         """Makes the next calls connect anew. Those that are on their way still get their reply."""
-        connections = [*self._idle, *self._shared.values()]
+        connections = [idle.connection for idle in self._idle]
+        connections += self._shared.values()
         self._idle.clear()
         self._shared.clear()
         for connection in connections:
@@ -164,10 +180,14 @@ class ShardPool:
 class ShardPools(dict[int, ShardPool]):
     """The pools of one event loop, by shard."""
 
-    _is_closed = False
+    def __init__(self, fallback: ShardPools | None = None) -> None:
+        super().__init__()
+        self._fallback = fallback
+        self._is_closed = False
 
     def __missing__(self, shard: int) -> ShardPool:
-        pool = self[shard] = ShardPool(is_closed=self._is_closed)
+        fallback = None if self._fallback is None else self._fallback[shard]
+        pool = self[shard] = ShardPool(is_closed=self._is_closed, fallback=fallback)
         return pool
 
     async def close(self) -> None:

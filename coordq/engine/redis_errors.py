@@ -66,6 +66,10 @@ class TooManyClients(ConnectionLost):
     """Internal: the server has refused a new connection, but those that exist may well work."""
 
 
+class CannotBlock(Exception):
+    """Internal: the server refuses connections, so none is left for a blocking command."""
+
+
 class NoScriptError(Exception):
     """Internal: the server does not have the script."""
 

@@ -17,17 +17,27 @@ from typing import Any, Final, Protocol, TypeVar
 import redis
 
 from coordq.base.blocking_waits import blocking_call_hook
+from coordq.base.clock import monotonic
 from coordq.base.process_local import ProcessLocal
 from coordq.engine import connect_errors, fake
 from coordq.engine._sync.protocol import AbstractEngine, ServerConnection, ShardConnection
 from coordq.engine.call import Argument, Call
 from coordq.engine.deadline import NO_DEADLINE, Deadline
 from coordq.engine.reconnect import note_sent
-from coordq.engine.redis_errors import REPLACED, ConnectionLost, NoScriptError, closed, translate
+from coordq.engine.redis_errors import (
+    REPLACED,
+    CannotBlock,
+    ConnectionLost,
+    NoScriptError,
+    TooManyClients,
+    closed,
+    translate,
+)
 from coordq.engine.redis_url import RedisURL, parse
 from coordq.engine.server_discovery import Endpoint, SentinelLocator, ServerLocator, make_locator
 from coordq.engine.sync_connection import RedisPyConnection, receive_all
 from coordq.engine.wire import (
+    REFUSAL_PAUSE_S,
     REPLY_TIMEOUT_S,
     Greeting,
     connection_options,
@@ -94,6 +104,8 @@ class _ProcessPool:
         """By shard."""
         self.callers: defaultdict[int, list[threading.Lock]] = defaultdict(list)
         """By shard."""
+        self.refused_until: dict[int, float] = {}
+        """By shard: until when Redis counts as refusing new connections."""
         self.batches: list[threading.Lock] = []
 
 
@@ -130,7 +142,7 @@ class Engine(AbstractEngine):
         try:
             for call in calls:
                 deadline = self.new_deadline()
-                connection = _PooledConnection(self, call.shard, None, deadline).send_ahead(call)
+                connection = _PooledConnection(self, call.shard, deadline).send_ahead(call)
                 pending.append((call, connection))
                 # Nothing is sent ahead of a call that could not be sent: it would wait as long.
                 while pending and (connection is None or len(pending) >= SENT_AHEAD_MAX):
@@ -152,16 +164,18 @@ class Engine(AbstractEngine):
         """Returns the result of a call after `send_ahead`, and runs it again if necessary."""
         if connection is None:
             return self.run(call, deadline)
-        pooled = _PooledConnection(self, call.shard, connection, deadline)
+        pooled = _PooledConnection(self, call.shard, deadline)
         try:
-            reply = pooled.receive(call)
+            reply = pooled.receive(call, connection)
         except (ConnectionLost, NoScriptError, RedisFull, SchemaMismatch):
             return self.run(call, deadline)
         return pooled.read(call, reply)
 
     def execute(self, shard: int, *command: Argument, timeout_s: float = 0.0) -> Any:
         """Runs a plain command on a connection of the pool."""
-        return _PooledConnection(self, shard).execute(*command, timeout_s=timeout_s)
+        around_call = blocking_call_hook.get() if timeout_s else nullcontext
+        with around_call():
+            return _PooledConnection(self, shard).execute(*command, timeout_s=timeout_s)
 
     # -- connections ---------------------------------------------------------------------------
 
@@ -218,6 +232,8 @@ class Engine(AbstractEngine):
             connection = self._connect(self.locate(shard, deadline), deadline, greeting)
         except ConnectionLost as error:
             self._note_failed_connect(shard, error)
+            if isinstance(error, TooManyClients):
+                self.pool.get().refused_until[shard] = monotonic() + REFUSAL_PAUSE_S
             raise
         self._outdated.discard(shard)
         return connection
@@ -250,12 +266,13 @@ class _PooledConnection(ShardConnection[Engine, BlockingConnection]):
 
     __slots__ = ()
 
-    def _connect(self, _operation: str, _block_s: float, /) -> BlockingConnection:
+    def _connect(self, _operation: str, block_s: float, /) -> BlockingConnection:
+        if block_s and monotonic() < self._engine.pool.get().refused_until.get(self.shard, 0):
+            raise CannotBlock  # it would keep the connection from the thread that was refused
         return self._engine.get_connection(self.shard, self._deadline)
 
     def _request(self, connection: BlockingConnection, requests: list[bytes]) -> list[Any]:
-        if packed := b"".join(requests):
-            connection.send(packed)
+        connection.send(b"".join(requests))
         return receive_all(connection.receive, len(requests))
 
     def _request_errors(self) -> tuple[type[Exception], ...]:
@@ -285,10 +302,7 @@ class _PooledConnection(ShardConnection[Engine, BlockingConnection]):
 
     def _round_trip(self, packed: bytes, operation: str, block_s: float = 0.0) -> Any:
         guard: AbstractContextManager[None]
-        if block_s:  # a blocking command does not count towards CALLS_MAX
-            around_blocking_call = blocking_call_hook.get()
-            guard = around_blocking_call()
-        elif self._engine.durability.may_overtake(operation):
+        if block_s or self._engine.durability.may_overtake(operation):
             guard = _NO_GUARD
         else:
             guard = _wait_for_turn(self._engine.pool.get().callers[self.shard], self._deadline)
@@ -318,9 +332,19 @@ class _PooledConnection(ShardConnection[Engine, BlockingConnection]):
             return None
         return connection
 
-    def receive(self, call: Call[Any]) -> Any:
-        """Returns the raw reply to a call that was sent ahead on this connection."""
-        return super()._round_trip(packed=b"", operation=call.script)
+    def receive(self, call: Call[Any], connection: BlockingConnection) -> Any:
+        """Returns the raw reply to a call that was sent ahead, and gives its connection back."""
+        try:
+            connection.set_timeout(self._deadline.limit_attempt(self._engine.reply_timeout_s))
+            reply = connection.receive()
+            self._engine.check_not_replaced(connection, self._deadline)
+        except self._request_errors() as error:
+            raise self._after_error(error, connection, call.script) from error
+        except BaseException as error:
+            self._discard(connection, error)
+            raise
+        self._keep(connection)
+        return reply
 
 
 def open_engine(

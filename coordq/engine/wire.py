@@ -22,6 +22,8 @@ from coordq.errors import CoordqError, InvalidArguments, UnrecognizedData
 CONNECT_TIMEOUT_S: Final = 3.0
 REPLY_TIMEOUT_S: Final = 10.0
 """Longer than any script takes; a connection without a reply for so long counts as broken."""
+REFUSAL_PAUSE_S: Final = 5.0
+"""For how long after a refusal a pool makes do with the connections that it has."""
 KEEPALIVE_IDLE_S: Final = 5
 KEEPALIVE_EVERY_S: Final = 2
 KEEPALIVE_TRIES: Final = 3

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 import coordq
+from coordq.engine import async_pool
 from coordq.engine.async_engine import open_async_engine
 from coordq.engine.async_pool import CALLS_MAX
 from coordq.engine.call import Call
-from coordq.errors import CoordqError, RedisUnreachable
+from coordq.errors import CoordqError, RedisUnreachable, TaskCancelled
 from tests.fixtures.processes import NewWorker
 from tests.proxy import LossyProxy
 from tests.servers import Server
@@ -33,6 +35,7 @@ async def answer(ctx: coordq.Context) -> int:
         for token in range(10):
             await ctx.emit(token)
         return 1
+    await ctx.client.queues.list()
     return await ctx.step("model", model)
 
 @agent.on()
@@ -91,6 +94,7 @@ async def test_a_heartbeat_does_not_queue_behind_other_calls(
         await wait_until_async(lambda: proxy.stalled)
 
         await asyncio.wait_for(engine.run(heartbeat()), 60)
+        await asyncio.wait_for(engine.run(Call("run_cache/renew", 0, ("id|1",), list)), 60)
 
         proxy.resume()
         await calls
@@ -137,6 +141,50 @@ async def test_all_kinds_of_calls_make_do_with_one_connection(
     assert popped == [b"list", b"item"]
     assert read == [[b"stream", [[b"1-1", [b"a", b"b"]]]]]
     assert "refused a new connection: max number of clients" in caplog.text
+
+
+async def test_a_poll_does_not_block_the_shared_connection(new_server: NewServer) -> None:
+    """Even the shortest timeout can last 100 ms, and the polls of many callers would add up."""
+    async with await open_async_engine(new_server().url, redis_timeout_s=60) as engine:
+        await engine.execute(0, "CONFIG", "SET", "maxclients", 1)
+        dedicated = await engine.dedicated(0)
+
+        assert await dedicated.block("BLPOP", "list", timeout_s=0.001) is None
+        assert await dedicated.block("BZPOPMIN", "a", "b", timeout_s=0.001) is None
+
+        assert b"cmdstat_b" not in await engine.execute(0, "INFO", "commandstats")
+        await engine.execute(0, "ZADD", "b", 0, 1)
+        assert await dedicated.block("BZPOPMIN", "a", "b", timeout_s=60) == [b"b", b"1", b"0"]
+
+
+async def test_connections_are_closed_after_a_burst_of_waits(
+    new_server: NewServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each caller that waits for room borrows one, and a queue may be full only once a year."""
+    monkeypatch.setattr(async_pool, "IDLE_MAX_S", 0)
+    async with await open_async_engine(new_server(hz="500").url, redis_timeout_s=60) as engine:
+        waits = [engine.execute(0, "BLPOP", "list", 0.01, timeout_s=0.01) for _ in range(5)]
+        await asyncio.gather(*waits)
+
+        async def has_one_connection() -> bool:
+            return b"connected_clients:1\r" in await engine.execute(0, "INFO", "clients")
+
+        await wait_until_async(has_one_connection)
+
+
+@pytest.mark.integration
+def test_a_thread_that_waits_leaves_the_only_connection_to_others(new_server: NewServer) -> None:
+    """It would take the connection again before a thread that was refused comes back."""
+    with coordq.connect(new_server().url, redis_timeout=60) as client, ThreadPoolExecutor() as pool:
+        handle = client.tasks.enqueue("job")
+        with coordq.connect(client.engine.address.url) as admin:
+            admin.engine.execute(0, "CONFIG", "SET", "maxclients", 1)
+            result = pool.submit(handle.result, 90)
+            wait_until(lambda: b"cmd=blpop" in admin.engine.execute(0, "CLIENT", "LIST"))
+
+        handle.cancel()
+
+        assert isinstance(result.exception(), TaskCancelled)
 
 
 async def test_a_loop_gives_up_the_last_connection(new_server: NewServer) -> None:

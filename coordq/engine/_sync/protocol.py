@@ -14,7 +14,7 @@ from typing import Any, Generic, Protocol, Self, TypeVar
 
 from coordq.base import clock
 from coordq.engine import acl, schema
-from coordq.engine.call import Argument, Call, next_page, trim_history
+from coordq.engine.call import Argument, Call, blocking, next_page, trim_history
 from coordq.engine.deadline import NO_DEADLINE, Deadline
 from coordq.engine.durability import ROUND_S, Confirmation, skip_replica_wait
 from coordq.engine.engine_base import EngineBase
@@ -25,6 +25,7 @@ from coordq.engine.reconnect import (
     retry_until_connected,
 )
 from coordq.engine.redis_errors import (
+    CannotBlock,
     ConnectionLost,
     NoScriptError,
     ignore_refused_command,
@@ -42,6 +43,8 @@ from coordq.errors import (
 )
 
 T = TypeVar("T")
+POLL_S = 0.25
+"""The pause between the polls that replace a blocking command."""
 
 
 class ServerConnection(Protocol):
@@ -146,8 +149,7 @@ class AbstractEngine(EngineBase, ABC):
         if isinstance(info, Exception):
             self._check_server()
         else:
-            schema.check(info, self.address)
-            schema.compare_clocks(info, asked_ms=greeting.sent_ms)
+            self._check_info(info, asked_ms=greeting.sent_ms)
         is_stored = isinstance(layout, list) and None not in layout[:2]
         if is_stored and not isinstance(denied, Exception):
             check_rights.read(denied)
@@ -164,6 +166,9 @@ class AbstractEngine(EngineBase, ABC):
     def _check_server(self) -> None:
         asked_ms = clock.now_ms()
         info = self.execute_if_allowed(0, "INFO")
+        self._check_info(info, asked_ms=asked_ms)
+
+    def _check_info(self, info: bytes | None, *, asked_ms: int) -> None:
         schema.check(info, self.address)
         schema.compare_clocks(info, asked_ms=asked_ms)
 
@@ -192,18 +197,16 @@ class ShardConnection(ABC, Generic[E, C]):
 
     __slots__ = ("_deadline", "_engine", "connection", "shard")
 
-    def __init__(
-        self, engine: E, shard: int, connection: C | None = None, deadline: Deadline = NO_DEADLINE
-    ) -> None:
+    def __init__(self, engine: E, shard: int, deadline: Deadline = NO_DEADLINE) -> None:
         self._engine = engine
         self._deadline = deadline
         """The deadline of the current call."""
         self.shard = shard
-        self.connection = connection
+        self.connection: C | None = None
 
     @abstractmethod
     def _connect(self, operation: str, block_s: float, /) -> C:
-        """Returns a connection that suits a request. Raises ConnectionLost."""
+        """Returns a connection that suits a request. Raises ConnectionLost, CannotBlock."""
 
     @abstractmethod
     def _request(self, connection: C, requests: list[bytes]) -> list[Any]:
@@ -239,11 +242,35 @@ class ShardConnection(ABC, Generic[E, C]):
     def execute(
         self, *command: Argument, timeout_s: float = 0.0, deadline: Deadline | None = None
     ) -> Any:
-        """Runs a plain command; `timeout_s` as in the engine's `execute`."""
+        """Runs a plain command. One that blocks polls instead while Redis refuses connections."""
         self._deadline = deadline or self._engine.new_deadline()
         packed = pack(command)
         name = str(command[0])
-        return self._repeat_if_lost(lambda: self._round_trip(packed, name, timeout_s))
+        with suppress(CannotBlock):
+            return self._repeat_if_lost(lambda: self._round_trip(packed, name, timeout_s))
+        timeout = Deadline(timeout_s)
+        while (reply := self._poll(command)) is None and timeout.left_s > 0:
+            sleep(timeout.limit(POLL_S))
+        return reply
+
+    def _poll(self, command: tuple[Argument, ...]) -> Any:
+        """Returns the reply that a blocking command would get at once, or None.
+
+        A short timeout would not do, since an idle Redis checks timeouts only ten times a second.
+        """
+        match command:
+            case ("BLPOP", str(key), _):
+                item = self.execute("LPOP", key)
+                return None if item is None else [key.encode(), item]
+            case ("BZPOPMIN", *marker_keys, _):
+                with skip_replica_wait():
+                    has_marker = self.execute("EXISTS", *marker_keys)
+                if not has_marker:
+                    return None
+                return self.execute("BZPOPMIN", *marker_keys, blocking(0))
+            case _:  # XREAD
+                option = next(at for at, word in enumerate(command) if word in {"BLOCK", b"BLOCK"})
+                return self.execute(*command[:option], *command[option + 2 :])
 
     def open_with(self, connect: Callable[[Deadline], C]) -> None:
         """Opens a connection and keeps it. It tries for as long as a call would."""
@@ -321,7 +348,6 @@ class ShardConnection(ABC, Generic[E, C]):
         """Sends a request and returns its reply. Connects first if necessary.
 
         Args:
-            packed: The encoded request, or empty if it was sent ahead on `self.connection`.
             operation: The name of the command or script, for errors.
             block_s: How long the command may block. This does not count towards the deadline.
         """
@@ -331,7 +357,7 @@ class ShardConnection(ABC, Generic[E, C]):
         if block_s:
             self._deadline.postpone(block_s)
         try:
-            if packed and self._engine.durability.applies_to(operation):
+            if self._engine.durability.applies_to(operation):
                 reply = self._exchange_confirmed(connection, packed, wait_s, block_s)
             else:
                 with self._time_limit(connection, wait_s, block_s):

@@ -224,7 +224,9 @@ class ChildMain:
         self._slots = Slots(self._claim_table, settings.concurrency, times=times)
         blocking_waits.report_waits_to(self._slots.count_wait)
         self._reporter = ProgressReporter(engine, asyncio.get_running_loop())
-        self._clients = ContextClients(engine.address, engine.shards, settings.consensus)
+        self._clients = ContextClients(
+            engine.address, engine.shards, settings.consensus, fallback=engine
+        )
         default_client.worker_clients.set(self._clients.get)
         agents = [*self._agents, builtin()]
         self._executor = Executor(

@@ -14,9 +14,21 @@ REDIS_TIMEOUT_S: Final = 10.0
 
 
 class ContextClients:
-    """Makes clients for the worker's namespace, with the address and shards of its engine."""
+    """Makes clients for the worker's namespace, with the address and shards of its engine.
 
-    def __init__(self, address: RedisURL, shards: int, consensus: str | None = None) -> None:
+    Args:
+        fallback: The worker's engine, for when Redis refuses the async client a connection.
+    """
+
+    def __init__(
+        self,
+        address: RedisURL,
+        shards: int,
+        consensus: str | None = None,
+        *,
+        fallback: AsyncEngine | None = None,
+    ) -> None:
+        self._fallback = fallback
         self._consensus = consensus
         self._address = address
         self._shards = shards
@@ -37,6 +49,8 @@ class ContextClients:
                 self._address, redis_timeout_s=REDIS_TIMEOUT_S, name="coordq:handler"
             )
             engine.shards = self._shards  # as agreed on when the worker connected
+            if self._fallback is not None:
+                engine.fall_back_on(self._fallback)
             self._async = coordq.AsyncClient(engine, consensus=self._consensus)
         return self._async
 
