@@ -44,10 +44,9 @@ def explain(
             plain_scheme = scheme.replace("rediss", "redis")
             return wrong_url(address, "does not use TLS", f"{plain_scheme}://{location}")
         if _was_closed(error) or "EOF occurred" in str(error):
-            alert = _tls_alert(endpoint)
-            if alert is None:  # before the TLS handshake, a server at its limit cannot say so
-                return TooManyClients(str(error))
-            error = alert
+            error = _why_tls_was_closed(endpoint, error)
+            if isinstance(error, TooManyClients):
+                return error
     elif _was_closed(error):
         greeting = _first_reply(endpoint, request=b"")
         if greeting.startswith(b"-"):  # an error, such as that of `maxclients`
@@ -110,8 +109,8 @@ def _was_closed(error: Exception) -> bool:
     return any(isinstance(cause, closed) for cause in causes) or "closed by server" in str(error)
 
 
-def _tls_alert(endpoint: Endpoint) -> Exception | None:
-    """Returns the server's reason for closing a TLS connection, if it gives one."""
+def _why_tls_was_closed(endpoint: Endpoint, error: Exception) -> Exception:
+    """Returns the reason if the server closes another TLS connection too, and otherwise `error`."""
     from coordq.engine.sync_connection import TLSConnection
 
     timeouts = {"socket_timeout": TIMEOUT_S, "socket_connect_timeout": TIMEOUT_S}
@@ -119,9 +118,13 @@ def _tls_alert(endpoint: Endpoint) -> Exception | None:
         # `connect` would write at once, and there is no public way to only read.
         with TLSConnection(**{**endpoint.options, **timeouts})._connect() as connection:  # noqa: SLF001
             connection.recv(512)
+    except (TimeoutError, ConnectionRefusedError):  # it keeps this one, or it is down
+        return error
     except connection_errors() as alert:
-        return alert if "ALERT" in str(alert) else None
-    return None
+        if "ALERT" in str(alert):
+            return alert
+    # Before the TLS handshake, a server at its limit cannot say so.
+    return TooManyClients(str(error))
 
 
 def _first_reply(endpoint: Endpoint, request: bytes, wait_s: float = TIMEOUT_S) -> bytes:

@@ -19,6 +19,7 @@ from coordq.errors import CoordqError, RedisUnreachable, TaskCancelled
 from tests.fixtures.processes import NewWorker
 from tests.proxy import LossyProxy
 from tests.servers import Server
+from tests.tls import make_certificate, tls_proxy
 from tests.waiting import wait_until, wait_until_async
 
 NewServer = Callable[..., Server]
@@ -215,6 +216,21 @@ def test_the_sync_client_logs_a_refusal(
             coordq.connect(server.url, redis_timeout=0)
 
     assert "raise maxclients" in caplog.text
+
+
+@pytest.mark.integration
+def test_one_broken_tls_connection_is_no_refusal(
+    proxy: LossyProxy, namespace: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The warning would mislead, and heartbeats would share a connection without need."""
+    certificate = make_certificate(tmp_path)
+    proxy.drop_request(b"SETNAME")
+    with tls_proxy(proxy.port, certificate) as port:
+        url = f"rediss://127.0.0.1:{port}?ssl_ca_certs={certificate[0]}"
+        coordq.connect(url, namespace=namespace, redis_timeout=60).close()
+
+    assert proxy.dropped == 1
+    assert "maxclients" not in caplog.text
 
 
 async def test_connecting_takes_one_request(new_server: NewServer) -> None:
