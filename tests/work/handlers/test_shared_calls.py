@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -16,6 +17,7 @@ from coordq.base.ids import child_id
 from coordq.engine import keys, scripts
 from coordq.errors import RedisFull
 from coordq.testing import InProcessWorker
+from coordq.work.handlers.replay import writer
 from coordq.work.handlers.replay.writer import BUFFER_CHUNKS
 from tests.proxy import LossyProxy
 from tests.servers import Server
@@ -50,9 +52,10 @@ def chunks_of(handle: coordq.TaskHandle[Any]) -> list[Any]:
 
 
 def test_a_handler_runs_ahead_of_redis_until_its_buffer_is_full(
-    client: Client, proxy: LossyProxy
+    client: Client, proxy: LossyProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A distant Redis must not slow an answer, and a stalled one must not fill the worker."""
+    monkeypatch.setattr(writer, "BLOCKING_S", math.inf)  # the machine may stall
     begun = []
 
     async def handler(ctx: Context) -> None:
@@ -88,6 +91,26 @@ def test_each_end_of_a_run_sends_its_chunks(client: Client, ending: str) -> None
         client.tasks.cancel(handle.id, force=True)
 
     assert chunks_of(handle) == list(range(10))
+
+
+def test_a_handler_that_blocks_its_loop_still_streams(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A model's sync client in an `async def` is a common mistake."""
+    monkeypatch.setattr(writer, "BLOCKING_S", -1)
+    load_script(client, "tasks/emit")
+    was_read = threading.Semaphore(0)
+
+    async def handler(ctx: Context) -> None:
+        for number in range(3):
+            await ctx.emit(number)
+            assert was_read.acquire(timeout=60)
+
+    items = start(client, handler).stream(timeout=60)
+
+    for number in range(3):
+        assert next(items).chunk == number
+        was_read.release()
 
 
 def test_an_interrupted_write_repeats_no_chunk(client: Client, proxy: LossyProxy) -> None:

@@ -11,10 +11,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Awaitable, Callable
 from contextvars import Context
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.engine.call import chunks
 from coordq.errors import CoordqError
@@ -28,6 +30,9 @@ T = TypeVar("T")
 BUFFER_CHUNKS: Final = 100
 BUFFER_BYTES: Final = 64 * 1024
 """When a run has buffered so many chunks or bytes, `ctx.emit` waits until they are stored."""
+BLOCKING_S: Final = 0.05
+"""It also waits if the handler has blocked the event loop for so long since its last chunk. Nothing
+is sent in the background of such a handler."""
 
 _log: Final = logging.getLogger("coordq.worker")
 
@@ -48,6 +53,8 @@ class RunWriter:
         """The write of the first of them, from when it is sent until it is confirmed."""
         self._chunk_error: CoordqError | None = None
         """Why that write has failed in the background."""
+        self._blocking_since = math.inf
+        """When the last `drain` has returned, until the event loop runs again."""
         self._background = BackgroundTasks()
         self._chunk_sender: asyncio.Task[None] | None = None
         self._stored_count = 0
@@ -140,11 +147,27 @@ class RunWriter:
 
     async def drain(self) -> None:
         """Waits for Redis if the buffer is full. Raises the error that keeps it from being sent."""
+        if not self._backend.buffers_chunks:
+            await self.flush_chunks()
+            return
         is_full = len(self._chunks) >= BUFFER_CHUNKS or self._chunk_bytes >= BUFFER_BYTES
-        if is_full or self._chunk_error or not self._backend.buffers_chunks:
+        has_blocked = clock.monotonic() - self._blocking_since > BLOCKING_S
+        if is_full or has_blocked or self._chunk_error:
             await self.flush_chunks()
         else:
-            await asyncio.sleep(0)  # the handler may await nothing else between its chunks
+            await self._yield_to_sender()
+        self._blocking_since = clock.monotonic()
+        asyncio.get_running_loop().call_soon(self._note_running_loop)
+
+    async def _yield_to_sender(self) -> None:
+        """Lets a lone chunk leave, since the handler may await nothing else for a long time."""
+        was_writing = self._open_chunk_write is not None
+        await asyncio.sleep(0)
+        if self._open_chunk_write is not None and not was_writing:
+            await asyncio.sleep(0)  # the shared call has a task of its own
+
+    def _note_running_loop(self) -> None:
+        self._blocking_since = math.inf
 
     async def flush_chunks(self) -> None:
         """Returns when Redis has the chunks so far."""
