@@ -12,7 +12,9 @@ from typing import Any
 
 import pytest
 
+import coordq
 from coordq import Client, Context
+from coordq.base.ids import shard_of
 from coordq.engine import keys
 from coordq.errors import InvalidOption, RedisUnreachable
 from coordq.work.worker.settings import WorkerSettings
@@ -78,19 +80,24 @@ def test_a_child_is_listed_as_idle_again_after_its_task(
 
 
 def test_a_full_child_passes_on_its_wakeup(
-    new_worker: NewWorker, client: Client, tmp_path: Path
+    new_worker: NewWorker, redis_url: str, namespace: str, tmp_path: Path
 ) -> None:
-    """A timer claims the delayed task, so the claim loop still blocks when the slot is taken."""
-    new_worker(processes=1, concurrency=1, lease_s=60)
+    """One shard fills its slot while the claim loop of the other still blocks."""
+    url = f"{redis_url}?shards=2"
     gate = tmp_path / "gate"
-    client.tasks.enqueue("gated", {"path": str(gate)}, delay=0.3)
-    wait_until(lambda: started(gate), what="the delayed task")
+    with coordq.connect(url, namespace=namespace) as client:
+        new_worker(url, processes=1, concurrency=1, lease_s=60)
+        idle_lists = f"*{namespace}*idle:*"
+        wait_until(lambda: len(client.engine.execute(0, "KEYS", idle_lists)) >= 2)
+        running = client.tasks.enqueue("gated", {"path": str(gate)})
+        wait_until(lambda: started(gate), what="a full child")
+        other = 1 - shard_of(running.id)
+        marker = keys.marker(keys.root(namespace, other), "default", "pid")
 
-    client.tasks.enqueue("pid")
+        client.engine.execute(other, "ZADD", marker, 0, 1)
 
-    marker = keys.marker(keys.root(client.namespace, 0), "default", "pid")
-    wait_until(lambda: client.engine.execute(0, "EXISTS", marker), what="a wake-up for others")
-    gate.touch()
+        wait_until(lambda: client.engine.execute(other, "EXISTS", marker), what="its return")
+        gate.touch()
 
 
 def test_concurrency_is_never_exceeded(
