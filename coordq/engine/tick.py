@@ -11,6 +11,7 @@ import asyncio
 import math
 import random
 from collections.abc import Sequence
+from copy import copy
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -107,6 +108,9 @@ class TickEngine(AsyncEngine):
     async def close(self) -> None:
         """Closes all connections. Closing twice is fine."""
         await self._tick_senders.close()
+        while self._collecting:  # their senders were cancelled before they sent anything
+            _shard, collected = self._collecting.popitem()
+            _send_alone(collected)
         await super().close()
 
     async def _join_tick(self, shard: int, words: Check) -> list[Any]:
@@ -143,10 +147,9 @@ class TickEngine(AsyncEngine):
             # After an outage the checks have used up their time. After a refusal each tries alone.
             if isinstance(error, RedisUnreachable):
                 for check in _unanswered(collected):
-                    check.reply.set_exception(error)
+                    check.reply.set_exception(copy(error))
         finally:
-            for check in _unanswered(collected):
-                check.reply.set_result([])
+            _send_alone(collected)
 
     async def _send_checks(self, shard: int, checks: list[_WaitingCheck]) -> None:
         asked_at = clock.monotonic()
@@ -156,6 +159,12 @@ class TickEngine(AsyncEngine):
         for check, reply in zip(checks, result.replies, strict=True):
             if not check.reply.cancelled():
                 check.reply.set_result(reply)
+
+
+def _send_alone(checks: list[_WaitingCheck]) -> None:
+    """Tells the callers that still wait to send their own requests."""
+    for check in _unanswered(checks):
+        check.reply.set_result([])
 
 
 def _unanswered(checks: list[_WaitingCheck]) -> list[_WaitingCheck]:

@@ -12,7 +12,7 @@ from coordq.engine import keys, scripts, tick
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.durability import skip_replica_wait
 from coordq.engine.redis_url import parse
-from coordq.errors import RedisUnreachable, StaleEpoch, UnrecognizedData
+from coordq.errors import CoordqError, RedisUnreachable, StaleEpoch, UnrecognizedData
 from coordq.fleet.agents.calls import expire_agents
 from coordq.fleet.supervisor.calls import publish_epoch
 from coordq.fleet.supervisor.membership.member_list import read_heartbeats
@@ -111,3 +111,13 @@ def test_no_embedded_script_needs_more_than_its_arguments() -> None:
     for script in map(scripts.load, scripts.load(tick.SCRIPT).embedded):
         assert not script.runs_once
         assert not script.checks_layout
+
+
+async def test_a_check_ends_if_its_engine_is_closed(redis_url: str, namespace: str) -> None:
+    """Here the task that collects the checks is cancelled before it has begun."""
+    async with before_a_tick(redis_url, namespace) as engine:
+        check = asyncio.create_task(engine.run(take_turn(0, "w")))
+        await asyncio.sleep(0)
+
+    with pytest.raises(CoordqError, match="closed"):
+        await check

@@ -92,6 +92,8 @@ class ContextBackend:
     Args:
         stop: Stops the run of a claim, given its key and a reason.
         is_running: Returns whether the run of a claim has not ended, given its key.
+        may_cache: Returns whether the run of a claim may stay in memory for so many seconds.
+        wait_in_cache: Keeps the run of a claim in memory, and returns whether it may go on.
     """
 
     buffers_chunks = True
