@@ -40,14 +40,23 @@ ZREM, which Redis allows at maxmemory, and then it allows all that follows in th
 --- @include lib/clock
 --- @include lib/event
 --- @include tasks/lib/queue
---- @include tasks/lib/ready_lists
---- @include tasks/lib/lease
 --- @include tasks/lib/plain_finish
 local plain_statuses = finish_plain(ARGV, ARG_INDEX.outcomes, ARG.release)
-local plain_reply
+
+local function end_plain_call(claim_reply)
+  write_counters()
+  write_task_history()
+  write_events()
+  return { plain_statuses, unpack(claim_reply) }
+end
+
 if plain_statuses and ARG.want == '0' then
-  plain_reply = { {}, -1, 0, -1, -1 } -- nothing is claimed, and nothing was looked up
-elseif plain_statuses then
+  return end_plain_call({ {}, -1, 0, -1, -1 }) -- nothing is claimed, and nothing was looked up
+end
+
+--- @include tasks/lib/ready_lists
+--- @include tasks/lib/lease
+if plain_statuses then
   --- @include tasks/lib/plain_claim
   local claim_request = {
     claimant = ARG.claimant,
@@ -57,13 +66,8 @@ elseif plain_statuses then
     queues = ARG.queues,
     served = ARG.served,
   }
-  plain_reply = claim_plain(claim_request, false)
-end
-if plain_reply then
-  write_counters()
-  write_task_history()
-  write_events()
-  return { plain_statuses, unpack(plain_reply) }
+  local plain_reply = claim_plain(claim_request, false)
+  if plain_reply then return end_plain_call(plain_reply) end
 end
 
 -- The general path. It only claims, if the short path has stored the outcomes.

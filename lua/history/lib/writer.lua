@@ -23,17 +23,16 @@ Bucket b has the durations from 2^(b/4) - 1 milliseconds, and '-' the tasks that
 If one of these keys holds somebody else's data, history is lost and the work goes on.
 ]]
 --- @include lib/clock
-local history_parts, last_summary, stats_changes = {}, nil, {}
+local history_lines, last_summary, stats_changes = {}, nil, {}
 
 -- Adds a task to the history. `summary` is the line up to its first id.
 local function add_to_history(summary, id)
-  local size = #history_parts
   if summary ~= last_summary then
-    size = size + 1
-    history_parts[size] = size == 1 and summary or '\n' .. summary
     last_summary = summary
+    history_lines[#history_lines + 1] = { summary }
   end
-  history_parts[size + 1] = '\t' .. id
+  local line = history_lines[#history_lines]
+  line[#line + 1] = id
 end
 
 -- Counts attempts. Without `duration_ms`, they have ended while no worker had them.
@@ -55,8 +54,9 @@ end
 -- Adds to a field of the statistics. Returns true if that has created the key.
 local function add_to_stats(key, keep_s, field, amount)
   local FIELDS_MAX = 4096
-  local command = string.sub(field, -5) == ' cost' and 'HINCRBYFLOAT' or 'HINCRBY'
-  local text = amount == 1 and '1' or string.format('%.15g', amount)
+  local is_cost = string.sub(field, -5) == ' cost'
+  local command = is_cost and 'HINCRBYFLOAT' or 'HINCRBY'
+  local text = amount == 1 and '1' or string.format(is_cost and '%.15g' or '%d', amount)
   local total = tonumber(redis.pcall(command, key, field, text))
   if not total or total > tonumber(text) then return false end
   local fields = redis.call('HLEN', key)
@@ -88,8 +88,11 @@ local function write_task_history()
   end
 
   if not last_summary then return end
-  local text = table.concat(history_parts) .. '\n'
-  history_parts = {}
+  for i, line in ipairs(history_lines) do
+    history_lines[i] = table.concat(line, '\t')
+  end
+  local text = table.concat(history_lines, '\n') .. '\n'
+  history_lines = {}
   last_summary = nil
   local length = tonumber(redis.pcall('APPEND', KEYS[1] .. 'task-history', text)) or 0
   local is_new_page = length == #text

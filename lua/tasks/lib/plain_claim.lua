@@ -113,12 +113,14 @@ end
 
 -- Claims the first tasks of a list. Returns {id, record, ...}, for how long the task in the middle
 -- was ready, and whether the list has more; or nil, and then nothing has changed.
-local function grant_plain(queue, list, request)
+local function grant_plain(queue, list, request, peers)
   local key = KEYS[1] .. 'ready:' .. queue .. ':' .. list
   -- This reads one entry more than is wanted, which gives the list its new rank.
   local ids = redis.call('LRANGE', key, '0', request.want)
   local next_entry = table.remove(ids, tonumber(request.want) + 1)
   if #ids == 0 then return nil end
+  -- The general path decides how many tasks are left to idle peers.
+  if peers and #ids > peers.least and peers.count_idle() > 0 then return nil end
   redis.call('ZCARD', KEYS[1] .. 'lease') -- a key of another type fails here, before any write
   local worker = string.match(request.claimant, '^[^:]+')
   local grant = prepare_plain_grant(queue, ids, worker)
@@ -177,24 +179,17 @@ local function check_plain_claim(request)
   return true, next_due, list, queue
 end
 
--- Whether some tasks of a list may have to be left to idle peers, which the general path decides.
-local function may_have_to_share(peers, queue, list)
-  local ready = redis.call('LLEN', KEYS[1] .. 'ready:' .. queue .. ':' .. list)
-  return ready > peers.least and peers.count_idle() > 0
-end
-
 -- Returns the reply of tasks/claim; or nil, and then nothing has changed. With `wakes_others`, it
 -- wakes another worker if the list has more. The caller writes counters and events.
 local function claim_plain(request, wakes_others)
   local is_plain, next_due, list, queue = check_plain_claim(request)
   if not is_plain then return nil end
   local peers = find_peers(request.claimant, request.served)
-  if peers and list and may_have_to_share(peers, queue, list) then return nil end
   local granted = {}
   local waited_ms = -1
   if list then
     local has_more
-    granted, waited_ms, has_more = grant_plain(queue, list, request)
+    granted, waited_ms, has_more = grant_plain(queue, list, request, peers)
     if not granted then return nil end
     if wakes_others and has_more then wake_workers(queue, list, 1, true) end
   end
