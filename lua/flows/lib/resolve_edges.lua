@@ -278,11 +278,13 @@ local function make_edge_resolver(count_for_flow)
     for i, edge in ipairs(singles) do
       keys[i] = KEYS[1] .. 't:' .. edge.child
     end
+    local waiters = {} -- by id, since one of them often waits for many of these parents
     for i, text in ipairs(#keys > 0 and redis.call('MGET', unpack(keys)) or {}) do
       local edge = singles[i]
-      local task = text and parse_record(text)
+      local task = waiters[edge.child] or text and parse_record(text)
       if task then task.id = edge.child end
       if task and edge.policy == EDGE_POLICY.RESUME then
+        waiters[task.id] = task
         get_waits().task_ended(task, edge.parent.id)
         edge.parent.is_handled = true
       elseif task and has_flag(task, FLAG.HAS_PENDING_PARENTS) then

@@ -97,8 +97,7 @@ local function grant_claims(tasks, claimant, nonce, lease_ms)
     task.since = now
     task.worker = worker
     if task.flags ~= FLAG.NONE then
-      remove_flag(task, FLAG.LEFT_TO_WORKERS)
-      remove_flag(task, FLAG.CACHED)
+      remove_flag(task, '[' .. FLAG.LEFT_TO_WORKERS .. FLAG.CACHED .. ']')
     end
     if task.crashes >= SUSPECT_CRASHES then mark_suspect(task, worker) end
     local text = format_record(task)

@@ -131,6 +131,7 @@ local function run_due()
   local function handle(member)
     local kind = string.match(member, '^%l?') -- "" for a bare id, which begins with a digit
     local id = string.sub(member, -LENGTH.ID)
+    if kind == DUE.RETENTION then return get_retention().review(id) end
     local task = load_record(id)
     if kind == DUE.LIMIT_ROOM then
       get_limits().handle_due(string.sub(member, 2))
@@ -146,8 +147,6 @@ local function run_due()
       get_flows().continue_retry(id)
     elseif kind == DUE.FLOW_CANCEL then
       get_flows().continue_cancel(id)
-    elseif kind == DUE.RETENTION then
-      get_retention().review(id)
     elseif kind == DUE.NEXT_EDGES then
       get_flows().propagate({ get_flows().resume(id, task) })
     elseif task then

@@ -18,7 +18,7 @@ local function count_put_back(task, reason)
 end
 
 local function forget_put_backs(task)
-  if task.flags ~= FLAG.NONE and remove_flag(task, FLAG.WAS_PUT_BACK) then
-    redis.call('DEL', KEYS[1] .. 'put-backs:' .. task.id)
-  end
+  if not has_flag(task, FLAG.WAS_PUT_BACK) then return end
+  remove_flag(task, FLAG.WAS_PUT_BACK)
+  redis.call('DEL', KEYS[1] .. 'put-backs:' .. task.id)
 end

@@ -486,7 +486,7 @@ local function make_waits()
     local key = KEYS[1] .. 'checkpoint:' .. task.id
     if task.state ~= STATE.SUSPENDED or redis.call('HEXISTS', key, 'open') == 0 then return end
     -- a damaged count resumes it: it looks at the tasks itself, and waits again for the rest
-    if (tonumber(redis.pcall('HINCRBY', key, 'open', -1)) or 0) > 0 then return end
+    if (tonumber(redis.pcall('HINCRBY', key, 'open', '-1')) or 0) > 0 then return end
     local wait = waits.get(task)
     if wait and wait.conditions then return resume_for_task(task, wait, ended_id) end
     redis.call('HDEL', key, 'open', 'watched')
