@@ -188,7 +188,7 @@ LUA_KEYS = {
     "marks": "Times whose absence proves a loss: ZSET, capped, see engine/check_data_loss.",
     "marks:server": "The server that has written the last mark: HASH.",
     "data-losses": "The periods of which writes were lost: LIST, capped, expires.",
-    "needs:<task_id>": "Tasks whose records are kept for a task: LIST, see tasks/lib/retention.",
+    "needs:<task_id>": "Tasks whose records are kept for a task: LIST, see tasks/lib/needs.",
     "offline-agents": "Since when agents are offline: HASH; shard 0 only.",
     "outbox-numbers": (
         "The last outbox entry that was sent, and the last one applied from each shard: HASH."

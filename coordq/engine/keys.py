@@ -194,7 +194,7 @@ def spawned(root: str, task_id: str) -> str:
 
 
 def needed_by(root: str, task_id: str) -> str:
-    """The tasks that need the record of a task: ZSET, see lua/tasks/lib/retention.lua."""
+    """The tasks that need the record of a task: ZSET, see lua/tasks/lib/needs.lua."""
     return f"{root}needed-by:{task_id}"
 
 

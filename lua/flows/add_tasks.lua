@@ -47,7 +47,7 @@ exist, it counts as cancelled.
 --- @include tasks/lib/finalize_task
 --- @include lib/read_only
 --- @include flows/lib/add_flow_tasks
---- @include tasks/lib/spawn
+--- @include tasks/lib/needs
 local flow = ARG.flow
 local mailbox = ARG.mailbox
 local staged = ARG.staged
@@ -433,7 +433,7 @@ local function keep_parents(edges)
       redis.call('HSET', key, 'outside', (redis.call('HGET', key, 'outside') or '') .. text .. ' ')
     end
     if child and (flow ~= '' or not has_ended(child)) then
-      get_retention().need(child, edge.parent, false)
+      add_need(child, edge.parent, NEEDED_AS.OTHER)
     end
   end
 end
@@ -533,9 +533,15 @@ local function add_all()
   return store_addition(addition)
 end
 
+-- In a function of its own, because Lua allows only 200 locals in each.
+local function add_as_child()
+  --- @include tasks/lib/spawn
+  return spawn_child(ARG.member, add_all)
+end
+
 local answer
 if is_spawn then
-  answer = spawn_child(ARG.member, add_all)
+  answer = add_as_child()
 else
   answer = add_all()
 end

@@ -25,6 +25,7 @@ The task's open waits are withdrawn, with the answers that were kept for them.
 --- @once
 --- @include journal/lib/entries
 --- @include tasks/lib/finalize_task
+--- @include tasks/lib/needs
 --- @include tasks/lib/requeue_task
 local journal_key = KEYS[1] .. 'journal:' .. ARG.id
 local checkpoint_key = KEYS[1] .. 'checkpoint:' .. ARG.id
@@ -82,7 +83,7 @@ redis.call('UNLINK', KEYS[1] .. 'o:' .. task.id)
 requeue_task(task, ARG.changes)
 write_admissions()
 for id in string.gmatch(ARG.needed, '%S+') do
-  get_retention().need(task, id, false)
+  add_need(task, id, NEEDED_AS.OTHER)
 end
 
 local flow = flow_to_continue(task)

@@ -11,6 +11,7 @@ Returns  {applied, {problem, ...}}
          problem   text about an entry that failed; it is skipped
 ]]
 --- @include tasks/lib/finalize_task
+--- @include tasks/lib/needs
 local PROBED_MS = 60000
 local handlers = {}
 
@@ -97,12 +98,9 @@ end
 -- What a task of another shard needs or has spawned: see tasks/lib/retention and tasks/lib/spawn
 
 function handlers.keep(id, holder, score)
-  get_retention().need(
-    { id = holder, flags = FLAG.NEEDS_OTHERS },
-    id,
-    false,
-    tonumber(score) == NEEDED_AS.BUDGET_OWNER
-  )
+  local is_for_budget = tonumber(score) == NEEDED_AS.BUDGET_OWNER
+  local needed_as = is_for_budget and NEEDED_AS.BUDGET_OWNER or NEEDED_AS.OTHER
+  add_need({ id = holder, flags = FLAG.NEEDS_OTHERS }, id, needed_as)
 end
 
 function handlers.used(id, except_parent)
@@ -122,8 +120,8 @@ end
 -- meanwhile.
 function handlers.published(id, message_id)
   local task = load_record(id)
-  if task then get_retention().note_remote_keys(task) end
-  get_retention().need(task or { id = id, flags = FLAG.NEEDS_OTHERS }, message_id, false)
+  if task then write_flag(task, FLAG.HAS_REMOTE_KEYS) end
+  add_need(task or { id = id, flags = FLAG.NEEDS_OTHERS }, message_id, NEEDED_AS.OTHER)
   get_retention().review(id)
 end
 

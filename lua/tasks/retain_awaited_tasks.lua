@@ -12,8 +12,7 @@ Those of the same flow that have failed count as handled, as they would if they 
 the wait.
 ]]
 --- @include tasks/lib/record
---- @include tasks/lib/ready_lists
---- @include tasks/lib/retention
+--- @include tasks/lib/needs
 local function handle_failure(flow, id)
   local task = load_record(id)
   if
@@ -44,7 +43,7 @@ if not holder then return 0 end
 -- a callback changes no outcome
 local flow = not option(holder, OPTION.CALLBACK) and option(holder, OPTION.FLOW)
 for i = ARG_INDEX.ids, #ARGV do
-  get_retention().need(holder, ARGV[i], false)
+  add_need(holder, ARGV[i], NEEDED_AS.OTHER)
   if flow then handle_failure(flow, ARGV[i]) end
 end
 return 1

@@ -15,21 +15,28 @@ Returns  what these two return, or, with nothing changed:
          or {"elsewhere"}: pass on the outbox to the child's shard, and make the same call there;
            see tasks/lib/spawn
 ]]
---- @include lib/read_only
+--- @include tasks/lib/plain_enqueue
 --- @include tasks/lib/spawn
---- @include tasks/lib/create_tasks
-local function spawn(shedder)
-  local answer = spawn_child(ARG.request, function()
-    return read_only_error(ARG.on_full)
-      or create_tasks(ARG.on_full, read_groups(ARGV, ARG_INDEX.groups), shedder)
-  end)
-  return answer
-end
-if not string.find(ARG.on_full, '^shed') then return spawn() end
+local finish_shedding
 
--- Only shedding ends other tasks, so other calls do not pay for defining these libraries.
---- @include tasks/lib/finalize_task
---- @include tasks/lib/shed
-local answer = spawn(shed_for_room)
-flush_changes()
+-- Libraries are included where they are needed: see "What a call costs" in lua/README.md.
+local function create_task()
+  if enqueue_plain(ARGV, ARG_INDEX.groups) then return { 'ok', ENQUEUED.CREATED } end
+
+  -- The general path.
+  --- @include lib/read_only
+  --- @include tasks/lib/create_tasks
+  local refused = read_only_error(ARG.on_full)
+  if refused then return refused end
+  local groups = read_groups(ARGV, ARG_INDEX.groups)
+  if not string.find(ARG.on_full, '^shed') then return create_tasks(ARG.on_full, groups) end
+
+  --- @include tasks/lib/finalize_task
+  --- @include tasks/lib/shed
+  finish_shedding = flush_changes
+  return create_tasks(ARG.on_full, groups, shed_for_room)
+end
+
+local answer = spawn_child(ARG.request, create_task)
+if finish_shedding then finish_shedding() end
 return answer

@@ -13,16 +13,18 @@ It cannot go on after a refusal, because a stored write makes all with lower ser
 repeats, see journal/lib/writes.
 ]]
 --- @include lib/read_only
+--- @include tasks/lib/plain_enqueue
 --- @include tasks/lib/spawn
 --- @include tasks/lib/create_tasks
 local SPAWN_FIELDS = 13
 local ids = {}
 for at = ARG_INDEX.spawns, #ARGV, SPAWN_FIELDS do
   local request, mode = ARGV[at], ARGV[at + 1]
-  local groups = read_groups({ unpack(ARGV, at + 2, at + SPAWN_FIELDS - 1) }, 1)
+  local values = { unpack(ARGV, at + 2, at + SPAWN_FIELDS - 1) }
   -- pcall, because the caller has to learn of the children so far
   local _, _, child_id = pcall(spawn_child, request, function()
-    return read_only_error(mode) or create_tasks(mode, groups)
+    if enqueue_plain(values, 1) then return { 'ok', ENQUEUED.CREATED } end
+    return read_only_error(mode) or create_tasks(mode, read_groups(values, 1))
   end)
   if not child_id then break end
   ids[#ids + 1] = child_id

@@ -25,7 +25,7 @@ local function make_retry(flow, flows)
     return task.state == STATE.FAILED or task.state == STATE.CANCELLED
   end
 
-  local function persist_task(id)
+  local function persist_node(id)
     for _, name in ipairs({ 't:', 'children:', 'pending-parents:' }) do
       redis.call('PERSIST', KEYS[1] .. name .. id)
     end
@@ -194,7 +194,7 @@ local function make_retry(flow, flows)
   local function reset(task, is_partial)
     local callback = option(task, OPTION.CALLBACK)
     local stays = keeps_its_end(task, is_partial)
-    persist_task(task.id)
+    persist_node(task.id)
     clear_edge_progress(task.id)
     local fallback_id = stays and option(task, OPTION.FALLBACK)
     local fallback = fallback_id and load_record(fallback_id)
@@ -224,7 +224,7 @@ local function make_retry(flow, flows)
     local ended = has_ended(task)
     remove_flag(task, FLAG.RETRY_PROPAGATES)
     if not ended then remove_flag(task, FLAG.END_PROPAGATED) end
-    persist_task(task.id)
+    persist_node(task.id)
     redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
     task.waits_again = task.state == STATE.WAITING
     if ended then ended_tasks[#ended_tasks + 1] = task end

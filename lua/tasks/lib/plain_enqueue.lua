@@ -1,8 +1,8 @@
 --[[
 tasks/lib/plain_enqueue: creates one task that is ready at once, in a queue without settings.
 
-This is the short path of tasks/enqueue, see "Plain tasks" in lua/README.md. It includes nothing,
-and writes by itself what tasks/lib/create_tasks writes through other libraries.
+This is the short path of enqueues and spawns, see "Plain tasks" in lua/README.md. It includes
+nothing, and writes by itself what tasks/lib/create_tasks writes through other libraries.
 ]]
 -- Appends an id to a ready list. Returns false if a key of another type is in the way.
 local function push_plain(queue, list, name, id)

@@ -2,22 +2,16 @@
 tasks/lib/retention: decides when the record of a task goes, and cancels descendants.
 
 Nothing else deletes a record or lets it expire, except tasks/lib/plain_finish, whose tasks nothing
-needs; `needed_by` decides. A task needs the tasks that it has spawned or waited for as long as it
-can run again, because each run asks for them again.
+needs; `needed_by` decides, from what tasks/lib/needs has noted.
 
-  LIST needs:<id>      the tasks that it needs
-  ZSET needed-by:<id>  the tasks that need it, scored with NEEDED_AS
-  HASH spawned:<id>    see tasks/lib/spawn; while its children are being cancelled, cancel_at and
-                       cancel_until are positions in needs:<id>
+While the children of a task are being cancelled, the fields cancel_at and cancel_until of HASH
+spawned:<id> (see tasks/lib/spawn) are positions in needs:<id>.
 
-The flags NEEDED_BY_OTHERS, NEEDS_OTHERS, PURGED, CANCELLED_WITH_PARENT, RELEASED_NEEDS,
-HAS_REMOTE_KEYS and OUTCOME_USED belong here.
+The flags PURGED, CANCELLED_WITH_PARENT, RELEASED_NEEDS, HAS_REMOTE_KEYS and OUTCOME_USED belong
+here.
 
 `review(id)` notes that something has changed for a task. `propagate_completions()` does the rest,
 when no caller has unsaved records any more: as far as lib/work allows, and DUE.RETENTION continues.
-
-A task of another shard is listed in the same keys, on both shards; entries of shards/lib/outbox
-keep them in step.
 ]]
 --- @include shards/lib/outbox
 --- @include lib/work
@@ -25,6 +19,7 @@ keep them in step.
 --- @include tasks/lib/queue
 --- @include tasks/lib/ready_lists
 --- @include tasks/lib/record
+--- @include tasks/lib/task_keys
 local retention_module = nil
 
 -- Returns how long the record of an ended task is kept. `text` is that record.
@@ -37,14 +32,6 @@ local function result_ttl_ms(task, text)
     and redis.pcall('HEXISTS', KEYS[1] .. 'journal:' .. task.id, 'has_steps') == 1
   local default_s = has_steps and 86400 or 600
   return 1000 * math.max(least_s, tonumber(option(task, OPTION.RESULT_TTL) or default_s))
-end
-
--- Runs a command, PEXPIRE or PERSIST, on each key that lives as long as a task's record.
-local function on_task_keys(id, command, ...)
-  local KINDS = { 'p:', 'o:', 'budget:', 'checkpoint:', 'journal:', 'output:', 'spawned:' }
-  for _, kind in ipairs(KINDS) do
-    redis.call(command, KEYS[1] .. kind .. id, ...)
-  end
 end
 
 -- Keeps the id of a task whose record goes in `ttl_ms`: for another day if the caller has chosen it
@@ -91,6 +78,7 @@ end
 
 local function get_retention()
   if retention_module then return retention_module end
+  --- @include tasks/lib/needs
   local retention = { pending = false }
   local to_review = {}
   retention_module = retention
@@ -102,19 +90,10 @@ local function get_retention()
   local function expires_at(task)
     return tonumber(task.since) + result_ttl_ms(task, task.text)
   end
-  local function is_cancelling(id)
-    return redis.pcall('HEXISTS', key('spawned:', id), 'cancel_until') == 1
-  end
 
-  local function write_flag(task, letter)
-    if has_flag(task, letter) then return end
-    add_flag(task, letter)
-    redis.call('SET', key('t:', task.id), format_record(task), 'KEEPTTL')
-  end
-
-  local function persist(id)
-    redis.call('PERSIST', key('t:', id))
-    on_task_keys(id, 'PERSIST')
+  local function is_cancelling(task)
+    if not has_flag(task, FLAG.NEEDS_OTHERS) then return false end
+    return redis.pcall('HEXISTS', key('spawned:', task.id), 'cancel_until') == 1
   end
 
   -- Returns the state of the task's flow; nil when there is none, or it is being deleted.
@@ -153,7 +132,7 @@ local function get_retention()
         task.state,
         1,
         true
-      ) or is_cancelling(id)
+      ) or is_cancelling(task)
     then
       return 'task ' .. id, true
     end
@@ -223,35 +202,6 @@ local function get_retention()
     redis.call('ZREM', KEYS[1] .. 'dead', id)
   end
 
-  -- Keeps task `id` and its fallbacks for `holder`, a record that was just read. The last two
-  -- parameters choose the NEEDED_AS. Without an id, the holder only gets its flag.
-  function retention.need(holder, id, is_child, for_budget)
-    local score = NEEDED_AS.OTHER
-    if is_child then
-      score = NEEDED_AS.CHILD
-    elseif for_budget then
-      score = NEEDED_AS.BUDGET_OWNER
-    end
-    write_flag(holder, FLAG.NEEDS_OTHERS)
-    if id and is_on_other_shard(id) then
-      if redis.call('ZADD', key('needed-by:', id), 'NX', score, holder.id) == 1 then
-        redis.call('RPUSH', key('needs:', holder.id), id)
-      end
-      return send_to_shard(id, 'keep', id, holder.id, tostring(score))
-    end
-    local FALLBACKS_MAX = 100
-    for _ = 1, FALLBACKS_MAX do
-      local task = id and id ~= holder.id and load_record(id)
-      if not task or redis.call('ZADD', key('needed-by:', id), 'NX', score, holder.id) == 0 then
-        return
-      end
-      redis.call('RPUSH', key('needs:', holder.id), id)
-      write_flag(task, FLAG.NEEDED_BY_OTHERS)
-      if has_ended(task) then persist(id) end
-      id = option(task, OPTION.FALLBACK)
-    end
-  end
-
   -- Begins to cancel what a task has spawned. A flow that is cancelled does that itself, for all
   -- its tasks.
   function retention.cancel_children(task)
@@ -317,11 +267,6 @@ local function get_retention()
     if not task or not has_ended(task) then return end
     if except_parent and option(task, OPTION.SPAWNED_BY) == except_parent then return end
     write_flag(task, FLAG.OUTCOME_USED)
-  end
-
-  -- Notes that another shard has a spawned:<id> for a task, a record that was just read.
-  function retention.note_remote_keys(task)
-    write_flag(task, FLAG.HAS_REMOTE_KEYS)
   end
 
   local function can_rewind_success(task)
@@ -400,7 +345,7 @@ local function get_retention()
 
   -- Keeps the record of an ended task while it is needed. Otherwise it is deleted or will expire.
   local function set_lifetime(task)
-    if needed_by(task) then return persist(task.id) end
+    if needed_by(task) then return persist_task(task.id) end
     if has_flag(task, FLAG.PURGED) then return delete_record(task.id, task) end
     if task.state == STATE.FAILED then return end -- a dead letter does not expire
     local left_ms = expires_at(task) - now
@@ -440,8 +385,8 @@ local function get_retention()
   end
 
   local function continue_later(id, wake)
-    redis.call('ZADD', KEYS[1] .. 'due', now, DUE.RETENTION .. id)
-    if redis.call('PTTL', key('t:', id)) >= 0 then persist(id) end
+    redis.call('ZADD', KEYS[1] .. 'due', now_text, DUE.RETENTION .. id)
+    if redis.call('PTTL', key('t:', id)) >= 0 then persist_task(id) end
     local task = wake and load_record(id)
     if task then add_markers(task.queue, '*', 1) end
   end

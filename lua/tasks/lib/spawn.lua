@@ -26,9 +26,9 @@ child's shard it makes the child. There the field parent of spawned:<parent> sta
 --- @include lib/clock
 --- @include shards/lib/outbox
 --- @include tasks/lib/checkpoints
+--- @include tasks/lib/needs
 --- @include tasks/lib/output_readers
 --- @include tasks/lib/record
---- @include tasks/lib/retention
 -- Returns the parent of a claim that is held.
 local function find_parent(member)
   local id = string.sub(member, 1, LENGTH.ID)
@@ -37,8 +37,8 @@ local function find_parent(member)
   end
   local state = redis.call('HGET', KEYS[1] .. 'spawned:' .. id, 'parent')
   if not state then return nil end
-  -- This stands in for a record. It has the flag already, so tasks/lib/retention never writes it.
-  local parent = { id = id, flags = FLAG.NEEDS_OTHERS }
+  -- This stands in for a record. It has the flag already, so tasks/lib/needs never writes it.
+  local parent = { id = id, flags = FLAG.NEEDS_OTHERS, is_remote = true }
   if state == 'cancelled' then add_flag(parent, FLAG.CANCEL_REQUESTED) end
   return parent
 end
@@ -110,36 +110,48 @@ local function read_spawn_request(text)
 end
 
 -- Gives a new child the time of its creation.
-local function complete_child(id, is_attached)
-  local child = load_record(id)
-  if not child then return end
+local function complete_child(child, is_attached)
   local is_queued = child.state == STATE.READY or child.state == STATE.SCHEDULED
   if is_queued and child.since == '0' then
     child.since = now -- its id cannot tell this, because that has the time of its parent
-    if is_attached then add_flag(child, FLAG.NEEDED_BY_OTHERS) end -- it saves `need` a write
-    redis.call('SET', KEYS[1] .. 't:' .. id, format_record(child))
+    if is_attached then add_flag(child, FLAG.NEEDED_BY_OTHERS) end -- it saves add_need a write
+    redis.call('SET', KEYS[1] .. 't:' .. child.id, format_record(child))
   end
 end
 
 -- Keeps the tasks whose budgets a child spends. A holder that the spawn has replaced has them too.
-local function keep_budget_owners(id)
-  local child = load_record(id)
-  if not child then return end
+local function keep_budget_owners(child)
   for owner in string.gmatch(option(child, OPTION.INHERITED_BUDGETS) or '', '[^,]+') do
-    get_retention().need(child, owner, false, true)
+    add_need(child, owner, NEEDED_AS.BUDGET_OWNER)
   end
 end
 
 -- A task that spawns itself continues in the child, which must not get its kept signals again.
 -- Other children start at the oldest one, since a signal is meant for all tasks.
-local function pass_on_signal_positions(parent, id)
-  if not has_checkpoint(parent) then return end
+local function pass_on_signal_positions(parent, child)
+  if child.name ~= parent.name or not has_checkpoint(parent) then return end
   local positions = redis.call('HGET', KEYS[1] .. 'checkpoint:' .. parent.id, 'signals')
-  local child = positions and load_record(id)
-  if not child or child.name ~= parent.name then return end
+  if not positions then return end
   if has_checkpoint(child) then return end -- it was cancelled, and goes on from its own place
   save_checkpoint(child, 'signals', positions)
-  redis.call('SET', KEYS[1] .. 't:' .. id, format_record(child))
+  redis.call('SET', KEYS[1] .. 't:' .. child.id, format_record(child))
+end
+
+-- Connects a child with its parent. Unless it was created now, it holds the same unique key.
+local function connect_child(request, parent, child_id, is_created)
+  local child = load_record(child_id)
+  if child and is_created then
+    complete_child(child, request.is_attached)
+    pass_on_signal_positions(parent, child)
+  end
+  if child then keep_budget_owners(child) end
+  -- Before the parent is written it is read again, as it has a new flag if the child waits for it.
+  if not has_flag(parent, FLAG.NEEDS_OTHERS) then parent = load_record(parent.id) or parent end
+  if request.is_attached then
+    add_need(parent, child_id, is_created and NEEDED_AS.CHILD or NEEDED_AS.OTHER, child)
+  else
+    write_flag(parent, FLAG.NEEDS_OTHERS) -- for spawned:<parent>
+  end
 end
 
 -- Creates a child on this shard, and notes it for its parent. `old` is the record that it replaces.
@@ -155,14 +167,7 @@ local function create_child(request, parent, create, old)
 
   local child_id = holder or request.id
   redis.call('HSET', request.hash, request.field, request.digest .. ' ' .. child_id)
-  if not holder then
-    complete_child(child_id, request.is_attached)
-    pass_on_signal_positions(parent, child_id)
-  end
-  keep_budget_owners(child_id)
-  -- Before the parent is written it is read again, as it has a new flag if the child waits for it.
-  if not has_flag(parent, FLAG.NEEDS_OTHERS) then parent = load_record(parent.id) or parent end
-  get_retention().need(parent, request.is_attached and child_id, not holder)
+  connect_child(request, parent, child_id, not holder)
   return reply, child_id
 end
 
@@ -170,8 +175,8 @@ end
 local function announce_remote_child(request, parent, known_id)
   if known_id and known_id ~= request.id then return { 'different', known_id } end
   redis.call('HSET', request.hash, request.field, request.digest .. ' ' .. request.id)
-  get_retention().need(parent, request.id, request.is_attached)
-  get_retention().note_remote_keys(parent)
+  add_need(parent, request.id, request.is_attached and NEEDED_AS.CHILD or NEEDED_AS.OTHER)
+  write_flag(parent, FLAG.HAS_REMOTE_KEYS)
   send_to_shard(request.id, 'spawning', parent.id)
   return { 'elsewhere' }
 end
@@ -184,7 +189,7 @@ local function find_or_create_child(request, parent, create)
 
   if has_flag(parent, FLAG.HAS_OUTPUT) then wake_readers(parent.id) end
   -- Readers of a parent on another shard may have looked for the child already.
-  if is_on_other_shard(parent.id) then wake_readers(request.id) end
+  if parent.is_remote then wake_readers(request.id) end
 
   if is_on_other_shard(known_id or request.id) then
     return announce_remote_child(request, parent, known_id)
@@ -194,7 +199,7 @@ local function find_or_create_child(request, parent, create)
   local cancelled_child = take_cancelled_child(known_id)
   if cancelled_child then return create_child(request, parent, create, cancelled_child) end
   -- A parent that was rewound after its success has released the child.
-  if request.is_attached then get_retention().need(parent, known_id, true) end
+  if request.is_attached then add_need(parent, known_id, NEEDED_AS.CHILD) end
   return { 'ok', ENQUEUED.CREATED }, known_id
 end
 

@@ -1,0 +1,54 @@
+--[[
+tasks/lib/needs: notes which records a task needs, so that tasks/lib/retention keeps them.
+
+A task needs the tasks that it has spawned or waited for as long as it can run again, because each
+run asks for them again.
+
+  LIST needs:<id>      the tasks that it needs; it has FLAG.NEEDS_OTHERS
+  ZSET needed-by:<id>  the tasks that need it, scored with NEEDED_AS; it has FLAG.NEEDED_BY_OTHERS
+
+A task of another shard is listed in the same keys, on both shards; entries of shards/lib/outbox
+keep them in step.
+
+The records that these functions take must be up to date, since they may be written.
+]]
+--- @include shards/lib/outbox
+--- @include tasks/lib/record
+--- @include tasks/lib/task_keys
+local function persist_task(id)
+  redis.call('PERSIST', KEYS[1] .. 't:' .. id)
+  on_task_keys(id, 'PERSIST')
+end
+
+local function write_flag(task, letter)
+  if has_flag(task, letter) then return end
+  add_flag(task, letter)
+  redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task), 'KEEPTTL')
+end
+
+-- Keeps task `id` and its fallbacks for the record `holder`. `needed_as` is a NEEDED_AS. `task` is
+-- the record of `id`, if the caller has read it already.
+local function add_need(holder, id, needed_as, task)
+  local score = string.format('%d', needed_as)
+  local function link(needed_id)
+    local key = KEYS[1] .. 'needed-by:' .. needed_id
+    local is_new = redis.call('ZADD', key, 'NX', score, holder.id) == 1
+    if is_new then redis.call('RPUSH', KEYS[1] .. 'needs:' .. holder.id, needed_id) end
+    return is_new
+  end
+
+  write_flag(holder, FLAG.NEEDS_OTHERS)
+  if not task and is_on_other_shard(id) then
+    link(id)
+    return send_to_shard(id, 'keep', id, holder.id, score)
+  end
+  local FALLBACKS_MAX = 100
+  task = task or load_record(id)
+  for _ = 1, FALLBACKS_MAX do
+    if not task or task.id == holder.id or not link(task.id) then return end
+    write_flag(task, FLAG.NEEDED_BY_OTHERS)
+    if has_ended(task) then persist_task(task.id) end
+    local fallback_id = option(task, OPTION.FALLBACK)
+    task = fallback_id and load_record(fallback_id)
+  end
+end
