@@ -11,10 +11,12 @@ from typing import Annotated, Any
 
 import pytest
 
+import coordq
 from coordq import Agent, Backoff, Client, Context, Depends, Middleware, SyncContext, TaskHandle
 from coordq.errors import TaskCancelled, TaskFailed, WaitExpired
 from coordq.testing import InProcessWorker
 from coordq.work.worker.executor import run_cache
+from tests.servers import Server
 from tests.waiting import wait_until
 from tests.work.worker.caching_worker import caching_worker
 
@@ -334,6 +336,37 @@ def test_a_run_that_holds_something_or_waits_long_is_not_cached(client: Client) 
         wait_until(lambda: {client.tasks.get(one).state for one in ids} == {"suspended"})
 
         assert [exits[one] for one in ids] == [1] * 6
+
+
+def database_session(_: Context) -> Any:
+    from sqlalchemy.ext.asyncio import AsyncSession
+
+    return AsyncSession()
+
+
+def leader_term(ctx: Context) -> Any:
+    return ctx.client.consensus.lead("chief", lease=60)
+
+
+def breaker_guard(ctx: Context) -> Any:
+    return ctx.client.breakers.guard("model")
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("resource", [database_session, leader_term, breaker_guard])
+def test_a_wait_releases_a_shared_resource_at_once(
+    new_server: Callable[..., Server], resource: Body
+) -> None:
+    """A child that needs it would otherwise be held up until the eviction."""
+    pytest.importorskip("sqlalchemy.ext.asyncio")
+
+    async def body(ctx: Context) -> None:
+        async with resource(ctx):
+            await waits_for_signal(ctx)
+
+    server = new_server(appendonly="yes")  # which consensus requires
+    with coordq.connect(server.url) as client, caching_worker(client, agent_with(body)):
+        assert exits[suspended_job(client).id] == 1
 
 
 @pytest.mark.usefixtures("kept_for_ever")
