@@ -152,6 +152,7 @@ def main() -> int:
     """Prints the tables, and returns the exit code."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", nargs="+", choices=PEERS, default=list(PEERS))
+    parser.add_argument("--setups", nargs="+", choices=SETUPS, default=SETUPS)
     parser.add_argument("--rounds", type=int, default=3, help="default: 3")
     parser.add_argument("--scale", type=float, default=1.0, help="share of the tasks; default: 1")
     options = parser.parse_args()
@@ -165,7 +166,7 @@ def main() -> int:
     with BenchmarkServer() as server:
         facts = describe_machine(server.version) | {"rounds": options.rounds}
     print(*(f"{key}: {value}" for key, value in facts.items()), sep="\n")
-    for setup_name in SETUPS:
+    for setup_name in options.setups:
         print(f"\n## {setup_name.capitalize()}\n")
         for name in homes:
             setup: WorkerSetup = getattr(PEERS[name], setup_name)

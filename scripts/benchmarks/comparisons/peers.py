@@ -117,7 +117,8 @@ async function work({ data: { number } }) {
 
 async function measure() {
   const queue = new Queue("bench", { connection: connect() }), times = [];
-  const events = mode === "run" && new QueueEvents("bench", { connection: connect() });
+  const lastEventId = `${Date.now()}-0`;  // the first job may end before the first read
+  const events = mode === "run" && new QueueEvents("bench", { connection: connect(), lastEventId });
   if (events) await events.waitUntilReady();
   for (let number = 0; number < amount; number++) {
     const began = performance.now();
