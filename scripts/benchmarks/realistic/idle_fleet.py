@@ -14,7 +14,8 @@ from benchmarks.tasks import Figures, measure_idle
 from coordq.fleet.supervisor.calls import get_leader
 
 SETTLE_S: Final = 5.0
-WATCH_S: Final = 20.0
+WATCH_S: Final = 60.0
+"""Long enough to include the checks that are made only now and then."""
 WORKERS: Final = 4
 
 
