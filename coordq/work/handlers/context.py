@@ -511,12 +511,9 @@ class Context(Generic[ClientT]):
             PayloadTooLarge: The value is too large.
             RedisFull: Redis has no memory left.
         """
-        from coordq.work.tasks.output.model import CHUNK_MAX
-        from coordq.work.tasks.type_codec import dump_json
-
-        body = dump_json("A chunk of output", chunk, CHUNK_MAX, exact=False)
-        step = self._step.id if self._step else ""
-        return self._run_on_backend("emit", lambda run: run.output.write(step, body))
+        step = self._step
+        step_id = step.id if step else ""
+        return self._run_on_backend("emit", lambda run: run.output.emit(step_id, chunk))
 
     @overload
     def patched(self: Context[AsyncClient], name: str) -> Coroutine[Any, Any, bool]: ...

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+from collections.abc import Coroutine
+from typing import TYPE_CHECKING, Any, Final
 
 from coordq.work.tasks.journal.model import STEP
-from coordq.work.tasks.output.model import Chunk
+from coordq.work.tasks.output.model import CHUNK_MAX, Chunk
+from coordq.work.tasks.type_codec import dump_json
 
 if TYPE_CHECKING:
     from coordq.work.handlers.replay.run import DurableRun
@@ -29,7 +31,12 @@ class OutputWriter:
         if run.history.has_emitted_before_rewind:
             self.earlier_emitters.add(OUTSIDE_STEPS)
 
-    async def write(self, step_id: str, body: bytes) -> None:
+    def emit(self, step_id: str, value: Any) -> Coroutine[Any, Any, None]:
+        """Encodes a chunk in the caller's thread, and returns the coroutine that writes it."""
+        body = dump_json("A chunk of output", value, CHUNK_MAX, exact=False)
+        return self._write(step_id, body)
+
+    async def _write(self, step_id: str, body: bytes) -> None:
         """Adds the next chunk of a step, or of the handler, to the run's buffer."""
         run = self._run
         await run.backend.check_room_for_chunk(run.claim)
