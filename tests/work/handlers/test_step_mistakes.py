@@ -88,7 +88,7 @@ def test_gathered_spawns_that_were_not_awaited(client: Client) -> None:
     async def fan_out(ctx: Context) -> None:
         children = asyncio.gather(ctx.spawn("child", queue="other"))
         try:
-            await ctx.wait_for(children)
+            await ctx.wait_for(children)  # type: ignore[arg-type]
         finally:
             await children
 
