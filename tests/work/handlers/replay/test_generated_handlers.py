@@ -136,7 +136,7 @@ PLANTED_BUGS = {
         lambda entry: entry.kind == "wait" and entry.status == "failed"
     ),
     "outcomes are not ordered": (Scope, "deliver", _do_nothing),
-    "chunks are not stored": (OutputWriter, "write", _do_nothing),
+    "chunks are not stored": (OutputWriter, "_write", _do_nothing),
 }
 
 
