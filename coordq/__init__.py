@@ -99,6 +99,7 @@ if TYPE_CHECKING:
     from coordq.work.handlers.batch import Batch as Batch
     from coordq.work.handlers.context import Context as Context
     from coordq.work.handlers.context import SyncContext as SyncContext
+    from coordq.work.handlers.current import current_context as current_context
     from coordq.work.handlers.default_client import get_async_client as get_async_client
     from coordq.work.handlers.default_client import get_client as get_client
     from coordq.work.handlers.injection import INJECTED as INJECTED
@@ -251,6 +252,7 @@ _MODULE_OF = {
     "connect_consensus_async": "coordq.coordination.consensus.api",
     "connect_gossip": "coordq.coordination.gossip._sync.api",
     "connect_gossip_async": "coordq.coordination.gossip.api",
+    "current_context": "coordq.work.handlers.current",
     "get_async_client": "coordq.work.handlers.default_client",
     "get_client": "coordq.work.handlers.default_client",
     "id_to_uuid": "coordq.base.ids",

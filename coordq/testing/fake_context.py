@@ -20,6 +20,7 @@ from coordq.testing.fake_backend import NOT_GIVEN, FakeBackend
 from coordq.testing.inline_threads import is_loop_running
 from coordq.work.handlers import run_control
 from coordq.work.handlers.context import Context, sending_method
+from coordq.work.handlers.current import as_current
 from coordq.work.handlers.handler import Handler
 from coordq.work.handlers.replay.identity import running_task
 from coordq.work.handlers.replay.loop_watch import LoopWatch
@@ -137,7 +138,7 @@ class FakeContext(Context[Any]):
             result = None
             error = None
             try:
-                with set_temporarily(_claim_of_caller, self._claim):
+                with set_temporarily(_claim_of_caller, self._claim), as_current(self):
                     result = next(calls)()
             except ContinuedAsNew as request:
                 self._recorder.run_blocking(run_control.on_continue(self, request))
@@ -170,7 +171,7 @@ class FakeContext(Context[Any]):
     async def _run_and_check(self, call: Callable[[], Any]) -> Any:
         _claim_of_caller.set(self._claim)  # type: ignore[arg-type]
         try:
-            with LoopWatch():
+            with LoopWatch(), as_current(self):
                 result = await call()
         except (ContinuedAsNew, BaseExceptionGroup) as error:
             await run_control.on_continue(self, error)

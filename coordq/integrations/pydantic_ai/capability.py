@@ -30,11 +30,11 @@ from coordq.errors import ApprovalRejected, InvalidInput
 from coordq.integrations.pydantic_ai import retries
 from coordq.integrations.pydantic_ai.outputs import OutputFunction
 from coordq.work.handlers.context import Context
+from coordq.work.handlers.current import find_async_context as current_context
 from coordq.work.handlers.replay.final_errors import is_marked_final, mark_final
 from coordq.work.handlers.replay.identity import running_task
 from coordq.work.handlers.replay.steps import set_temporarily
 from coordq.work.tasks.control_exceptions import RateLimited, Suspended
-from coordq.work.worker.executor.executor import current_context
 
 _log: Final = logging.getLogger("coordq.worker")
 _tool_call: Final = ContextVar("coordq_tool_call", default="")

@@ -32,13 +32,18 @@ def set_batch(ctx: Context, tasks: tuple[Context, ...]) -> None:
     ctx._tasks = tasks
 
 
-def call_sync(ctx: Context, handler: Callable[..., Any], arguments: dict[str, Any]) -> Any:
-    """Calls a sync handler, and notes its thread, to tell that from the threads that it starts."""
-    ctx._main_thread = threading.current_thread()
+def call_sync(ctx: Context, handler: Callable[[], Any]) -> Any:
+    """Calls a sync handler in the current thread."""
+    set_main_thread(ctx, threading.current_thread())
+    return handler()
+
+
+def set_main_thread(ctx: Context, thread: threading.Thread | None) -> None:
+    """Notes the thread of a sync handler, to tell it from the threads that the handler starts."""
+    ctx._main_thread = thread
     if ctx._run is not None:
-        ctx._run.main_thread = ctx._main_thread
-        ctx._run.scope.main = ctx._run.scope.main or ctx._main_thread
-    return handler(ctx, **arguments)
+        ctx._run.main_thread = thread
+        ctx._run.scope.main = ctx._run.scope.main or thread
 
 
 def stop(ctx: Context) -> None:

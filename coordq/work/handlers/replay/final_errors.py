@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from typing import Final, TypeVar
 
 from coordq.errors import CoordqError, PayloadTooLarge, is_error
+from coordq.work.tasks.control_exceptions import ControlException
 
 E = TypeVar("E", bound=BaseException)
 FINAL_CODES: Final = (
@@ -57,16 +58,23 @@ def is_final(error: BaseException, *, ignoring: BaseException | None = None) -> 
         ignoring: The error that was being handled when the step began. Python makes it the context
             of the step's own errors, although it has not caused them.
     """
-    if is_beyond_repair(error):
+    if unrepairable_cause(error, ignoring) is not None:
         return True
     return any(is_marked_final(cause) for cause in causes(error, ignoring))
 
 
-def is_beyond_repair(error: BaseException) -> bool:
-    """Returns whether it is an error of coordq that each attempt would get, or a group with one."""
-    if isinstance(error, BaseExceptionGroup):
-        return any(is_beyond_repair(member) for member in error.exceptions)
-    return isinstance(error, CoordqError) and is_error(error, PayloadTooLarge, *FINAL_CODES)
+def unrepairable_cause(
+    error: BaseException, ignoring: BaseException | None = None
+) -> CoordqError | None:
+    """Returns the error of coordq that each attempt would get, even if a framework has wrapped it.
+
+    An error that was only being handled does not count: the code may have a fallback for it, whose
+    own failure is worth a retry.
+    """
+    for cause in causes(error, ignoring, only_wrapped=True):
+        if isinstance(cause, CoordqError) and is_error(cause, PayloadTooLarge, *FINAL_CODES):
+            return cause
+    return None
 
 
 def is_replayed(error: BaseException) -> bool:
@@ -75,9 +83,19 @@ def is_replayed(error: BaseException) -> bool:
 
 
 def causes(
-    error: BaseException | None, ignoring: BaseException | None = None
+    error: BaseException | None,
+    ignoring: BaseException | None = None,
+    *,
+    only_wrapped: bool = False,
 ) -> Iterator[BaseException]:
-    """Yields an error, the members of a group, and all errors that have led to these."""
+    """Yields an error, the members of a group, and all errors that have led to these.
+
+    Args:
+        error: The first one.
+        ignoring: An error to leave out, together with its own causes.
+        only_wrapped: Whether to follow only `raise ... from`. A control exception such as `Retry`
+            wraps nothing, since it says itself what should happen.
+    """
     seen = {id(ignoring)}
     pending = [error]
     while pending:
@@ -86,6 +104,9 @@ def causes(
             continue
         seen.add(id(current))
         yield current
-        pending += (current.__context__, current.__cause__)
+        if not only_wrapped:
+            pending += (current.__context__, current.__cause__)
+        elif current.__suppress_context__ and not isinstance(current, ControlException):
+            pending.append(current.__cause__ or current.__context__)  # the latter: `from None`
         if isinstance(current, BaseExceptionGroup):
             pending += reversed(current.exceptions)

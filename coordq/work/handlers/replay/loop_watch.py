@@ -44,11 +44,11 @@ class LoopWatch:
     """What the handler of one run has started. It is called inside a `with` block of this."""
 
     is_handler_running = False
+    _outer_step: object = None
 
     def __enter__(self) -> None:
         loop = asyncio.get_running_loop()
         if loop not in _wrapped_loops:
-            _wrapped_loops.add(loop)
             _wrap(loop)
         self._outer_step = current_step.get()  # a test may run a task inside a step
         self._token = _current.set(self)
@@ -58,6 +58,18 @@ class LoopWatch:
         self.is_handler_running = False
         with suppress(ValueError):  # the garbage collector closes a run in another context
             _current.reset(self._token)
+
+    def include_caller(self, *, main_task: asyncio.Task[Any]) -> None:
+        """Watches the calling asyncio task from now on, for a handler outside a `with` block."""
+        caller = running_task()
+        loop = main_task.get_loop()
+        if _current.get() is self or caller is None or caller.get_loop() is not loop:
+            return
+        if loop not in _wrapped_loops:
+            _wrap(loop)
+        _current.set(self)
+        if caller is not main_task and current_step.get() is None:
+            self.branches.add(caller)
 
     # Most handlers start nothing, so these are made on first use.
 
@@ -110,6 +122,7 @@ def current_watch() -> LoopWatch:
 
 
 def _wrap(loop: Any) -> None:
+    _wrapped_loops.add(loop)
     create = loop.create_task
 
     def create_and_note(*args: Any, **kwargs: Any) -> Any:

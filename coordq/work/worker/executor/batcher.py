@@ -18,6 +18,7 @@ from coordq.base.blocking_waits import current_claims
 from coordq.work.handlers import run_control
 from coordq.work.handlers.batch import Batch, collect_arguments
 from coordq.work.handlers.context import Context, ReporterProtocol
+from coordq.work.handlers.current import as_current
 from coordq.work.tasks.progress import Progress
 from coordq.work.worker.executor.execution import Execution
 from coordq.work.worker.executor.middleware_chain import MiddlewareChain
@@ -197,9 +198,10 @@ class TaskBatcher:
         ctx = self._context(run, reporter=reporter)
         run_control.set_batch(ctx, task_contexts)
         try:
-            value = await self._middleware.call(
-                run, ctx, collect_arguments([item.arguments for item in items])
-            )
+            with as_current(ctx):
+                value = await self._middleware.call(
+                    run, ctx, collect_arguments([item.arguments for item in items])
+                )
             return _split_result(run.claim.name, value, len(items))
         except asyncio.CancelledError as error:
             run.undo_cancellation(error)

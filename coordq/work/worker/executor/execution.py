@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from coordq.work.handlers.context import Context
     from coordq.work.handlers.handler import Handler
     from coordq.work.handlers.replay.cancellation import RunCancellation
+    from coordq.work.handlers.replay.loop_watch import LoopWatch
     from coordq.work.tasks.calls.claim import Claim
     from coordq.work.tasks.control_exceptions import Suspended
 
@@ -60,6 +61,7 @@ class Execution:
         "ended",
         "handler",
         "is_paused",
+        "late_watch",
         "phase",
         "reason",
         "task",
@@ -75,6 +77,8 @@ class Execution:
         """Whether it has set out to wait in memory, and has not resumed."""
         self.handler = handler
         self.ctx: Context | None = None
+        self.late_watch: LoopWatch | None = None
+        """That of an async handler without `ctx`, once it has called `current_context`."""
         self.reason: str | None = None
         """Why it was told to stop, if it was."""
         self.phase = "exception"
@@ -126,6 +130,17 @@ class Execution:
         if timeout_ms:
             left_ms = min(left_ms, timeout_ms)
         return clock.monotonic() + left_ms / 1000
+
+    def update_late_context(self) -> None:
+        """Tells a context that was made while the handler ran what has happened before."""
+        assert self.ctx is not None
+        timer = self._timer
+        if self.reason is not None:
+            self._tell_handler(self.reason, is_first_stop=True)
+        elif timer is not None and self.ctx.deadline is not None:
+            left_s = timer.when() - self.task.get_loop().time() + self._uncounted_s
+            timeout_at = clock.monotonic() + left_s
+            self.ctx.deadline = min(self.ctx.deadline, timeout_at, self._total_deadline)
 
     def set_timeout(self, timeout_ms: int) -> None:
         """Stops the run after `timeout_ms`, with the reason "timeout"."""

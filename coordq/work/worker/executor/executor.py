@@ -15,12 +15,12 @@ import asyncio
 import logging
 import random
 import sys
+import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
-from weakref import WeakSet
 
 from coordq.base import features, tracing
 from coordq.base.blocking_waits import current_claims
@@ -28,8 +28,8 @@ from coordq.base.durations import format_duration
 from coordq.base.terminal import printable
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import CoordqError, InvalidArguments, InvalidInput, Refused, UnrecognizedData
-from coordq.work.handlers import run_control
+from coordq.errors import CoordqError, InvalidArguments, InvalidInput, UnrecognizedData
+from coordq.work.handlers import current, run_control
 from coordq.work.handlers.batch import SIZE_MAX
 from coordq.work.handlers.context import (
     ClientProvider,
@@ -93,23 +93,7 @@ _NO_REPORTER: Final = NullReporter()
 """For messages, whose progress nobody reads."""
 
 _log: Final = logging.getLogger("coordq.worker")
-_executors: Final[WeakSet[Executor]] = WeakSet()
-
-
-def current_context() -> Context | None:
-    """Returns the context of the calling task, for integrations, or None outside tasks.
-
-    It is looked up when it is needed, so that other tasks pay nothing for it.
-
-    Raises:
-        Refused: With the code no-durable-context in a thread, where the methods of the context
-            cannot be awaited.
-    """
-    for claim in current_claims.get():
-        for executor in tuple(_executors):
-            if ctx := executor.context_of(claim):
-                return ctx
-    return None
+_CREATING_CONTEXT: Final = threading.Lock()
 
 
 class _ExecutionMode:
@@ -211,20 +195,28 @@ class Executor:
             grace_s=grace_s,
         )
         self._modes: dict[str, _ExecutionMode] = {}
-        _executors.add(self)
+        current.sources.add(self)
 
     def context_of(self, claim: Claim) -> Context | None:
-        """Returns the context of a running task, creating it if needed. See `current_context`."""
+        """Returns the context of a running task, creating it if needed. Any thread may call it."""
         run = self._running.get(claim.key)
-        if run is None or run.claim is not claim or run.handler.handles_messages:
+        if run is None or run.claim is not claim:
             return None
-        if not run.handler.is_async or run.task.get_loop() is not asyncio.get_running_loop():
-            raise Refused(
-                f"Task {claim.name!r} runs an agent in a thread, where its steps cannot be stored. "
-                "Make the handler or the tool async, and await the run of the agent.",
-                code="no-durable-context",
-            )
-        return run.ctx or self._context(run)
+        with _CREATING_CONTEXT:
+            ctx = run.ctx or self._late_context(run)
+        if run.late_watch is not None:
+            run.late_watch.include_caller(main_task=run.task)
+        return ctx
+
+    def _late_context(self, run: Execution) -> Context:
+        """Creates the context of a handler that has begun without one."""
+        ctx = self._context(run)
+        if run.handler.is_async:
+            run.late_watch = LoopWatch()
+        else:
+            run_control.set_main_thread(ctx, self.threads.of_handler(run))
+        run.update_late_context()
+        return ctx
 
     def log_stacks(self) -> None:
         """Logs where each async handler waits."""
@@ -423,6 +415,8 @@ class Executor:
                 await run_control.check_all_awaited(ctx)
             elif handler.is_async:
                 value = await handler.call(**arguments)
+                if run.ctx is not None:
+                    await run_control.check_all_awaited(run.ctx)
             else:
                 value = await self.threads.call_handler(run, arguments)
         except Exception as error:

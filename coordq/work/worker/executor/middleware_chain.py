@@ -7,6 +7,7 @@ import inspect
 import logging
 from collections.abc import Awaitable
 from contextlib import AsyncExitStack
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base.durations import format_duration
@@ -148,12 +149,8 @@ class MiddlewareChain:
             if handler.is_async:
                 with LoopWatch():
                     return await handler.call(*positional, **arguments)
-            if positional:
-                value = await self._threads.call(
-                    run_control.call_sync, ctx, handler.call, arguments
-                )
-            else:
-                value = await self._threads.call(handler.call, **arguments)
+            call = partial(handler.call, *positional, **arguments)
+            value = await self._threads.call(run_control.call_sync, ctx, call)
             return await value if inspect.isawaitable(value) else value
         except (ContinuedAsNew, BaseExceptionGroup) as error:
             # For middleware and dependencies it has returned, so a transaction is committed.

@@ -32,7 +32,7 @@ from coordq.errors import (
     Refused,
 )
 from coordq.work.handlers.middleware import AttemptError
-from coordq.work.handlers.replay.final_errors import causes, is_final
+from coordq.work.handlers.replay.final_errors import causes, is_final, unrepairable_cause
 from coordq.work.limits.model import encode_limit_name
 from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.calls.finish import TaskOutcome
@@ -221,6 +221,8 @@ def _final_reason(error: BaseException) -> str:
         return ""
     if isinstance(error, CoordqError):
         return error.code
+    if wrapped := unrepairable_cause(error):
+        return wrapped.code
     is_from_step = any("step" in vars(cause).get(ORIGIN, ()) for cause in causes(error))
     return "step-failed" if is_from_step else "exception"
 

@@ -124,6 +124,12 @@ class RunThreads:
         # A sync decorator around an async function returns a coroutine.
         return await value if inspect.isawaitable(value) else value
 
+    def of_handler(self, run: Execution) -> threading.Thread | None:
+        """Returns the thread in which `call_handler` runs a handler that has no steps yet."""
+        calls = tuple(self.calls.get(run.claim.key, ()))
+        thread_ids = {call.thread_id for call in calls}
+        return next((one for one in threading.enumerate() if one.ident in thread_ids), None)
+
     def _submit(self, run: Execution, fn: Callable[[], Any]) -> PoolJob:
         if run.timeout_ms and not run.handler.is_async and run.handler.batch is None:
             # With fewer threads than slots, a task could use up its attempts without starting.

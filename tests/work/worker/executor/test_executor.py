@@ -18,12 +18,13 @@ from coordq.base import clock
 from coordq.errors import CoordqError, InvalidArguments, InvalidInput, Refused
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.context import Context
+from coordq.work.handlers.current import find_async_context
 from coordq.work.tasks.backoff import Backoff
 from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.control_exceptions import Reject, Retry, Snooze
 from coordq.work.tasks.progress import Progress
-from coordq.work.worker.executor.executor import Executor, current_context
+from coordq.work.worker.executor.executor import Executor
 from coordq.work.worker.executor.outcomes import result_too_large
 from tests.claims import (
     RecordingReporter,
@@ -415,7 +416,7 @@ async def test_an_integration_finds_the_context_of_the_async_task_that_calls_it(
     found: list[Any] = []
 
     async def look() -> None:
-        ctx = current_context()
+        ctx = find_async_context()
         found.append(ctx and ctx.name)
 
     def look_on_own_loop() -> None:
@@ -429,7 +430,7 @@ async def test_an_integration_finds_the_context_of_the_async_task_that_calls_it(
     @agent.task
     def sync() -> None:
         with pytest.raises(Refused, match="runs an agent in a thread"):
-            current_context()
+            find_async_context()
 
     agent.task(look)
     agent.on("topic")(look)

@@ -1,0 +1,112 @@
+"""Finds the context of the running handler, for code that was not given `ctx`.
+
+A context is looked up, and even created, only when somebody asks for it. So a task that never does
+pays nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Final, Protocol
+from weakref import WeakSet
+
+from coordq.base.blocking_waits import current_claims
+from coordq.errors import Refused
+from coordq.work.handlers.replay.identity import running_task
+
+if TYPE_CHECKING:
+    from coordq.work.handlers.context import Context
+
+
+class ContextSource(Protocol):
+    """Runs handlers."""
+
+    def context_of(self, claim: Any) -> Context | None:
+        """Returns the context of a claim that runs here, or None."""
+
+
+sources: Final[WeakSet[ContextSource]] = WeakSet()
+_given: Final[ContextVar[tuple[Context[Any] | None, object]]] = ContextVar(
+    "coordq_context", default=(None, None)
+)
+"""A context that no source knows, and the value of `current_claims` for which it holds."""
+
+
+def current_context() -> Context[Any]:
+    """Returns the `ctx` of the running handler, whether or not the handler has that parameter.
+
+    It works in all code that the handler calls: in steps, in asyncio tasks, and in threads that
+    copy the context variables, as those of `asyncio.to_thread` do. Await the methods of the context
+    if the handler is async.
+
+    Raises:
+        Refused: No handler is running here (`no-durable-context`).
+    """
+    ctx = find_context()
+    if ctx is None:
+        raise Refused(
+            "coordq.current_context() was called outside a running task. Call it from a handler. "
+            "If the handler starts a thread, pass ctx to it, or run its function with "
+            "contextvars.copy_context().run.",
+            code="no-durable-context",
+            what="current_context",
+        )
+    return ctx
+
+
+def find_context() -> Context[Any] | None:
+    """Returns the context of the running task, batch or listener, or None."""
+    claims = current_claims.get()
+    given, claims_of_given = _given.get()
+    if claims_of_given is claims:  # otherwise its handler has run another task inline
+        return given
+    for claim in claims:
+        for source in tuple(sources):
+            if ctx := source.context_of(claim):
+                return ctx
+    return None
+
+
+def find_async_context() -> Context | None:
+    """Returns the context for an agent that awaits its steps; None outside tasks and in listeners.
+
+    Raises:
+        Refused: The caller is in a thread, where it cannot await them (`no-durable-context`).
+    """
+    ctx = find_context()
+    if ctx is None or _is_of_listener(ctx):
+        return None
+    if not _can_be_awaited(ctx):
+        raise Refused(
+            f"Task {ctx.name!r} runs an agent in a thread, where its steps cannot be stored. "
+            "Make the handler or the tool async, and await the run of the agent.",
+            code="no-durable-context",
+        )
+    return ctx
+
+
+def _is_of_listener(ctx: Context[Any]) -> bool:
+    handler = ctx._handler  # noqa: SLF001 - it is ours
+    return handler is not None and handler.handles_messages
+
+
+def _can_be_awaited(ctx: Context[Any]) -> bool:
+    caller = running_task()
+    main_task = ctx._main_task  # noqa: SLF001 - it is ours
+    if caller is None or not isinstance(main_task, asyncio.Task):
+        return False
+    return ctx._is_awaited() and caller.get_loop() is main_task.get_loop()  # noqa: SLF001
+
+
+@contextmanager
+def as_current(ctx: Context[Any]) -> Iterator[None]:
+    """Makes the context of a batch or of a test the current one, until the end of the block."""
+    token = _given.set((ctx, current_claims.get()))
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # the garbage collector closes a run in another context
+            _given.reset(token)
