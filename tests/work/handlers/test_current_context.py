@@ -55,7 +55,7 @@ def sync_with_parameter(ctx: coordq.SyncContext) -> bool:
     return current_context() is ctx
 
 
-@agent.task(batch=coordq.Batch(size=2, wait=60))
+@agent.task(batch=coordq.Batch(size=2, delay=60))
 async def batched(ctx: Context, number: list[int]) -> list[bool]:
     return [current_context() is ctx for _ in number]
 
