@@ -33,6 +33,7 @@ class Tracer(Protocol):
         self, operation: str, destination: object, task: object
     ) -> AbstractContextManager[NoteResult]: ...
     def routing(self) -> AbstractContextManager[NoteResult]: ...
+    def step(self, call: Any) -> AbstractContextManager[object]: ...
     async def process(
         self, claim: Any, agent: str, run: Callable[[Any], Awaitable[Any]]
     ) -> Any: ...
@@ -61,6 +62,11 @@ def shared_task_name(items: Sequence[Any]) -> str | None:
 def routing() -> AbstractContextManager[NoteResult]:
     """Returns the span of a routing decision. It yields a function to note the decision."""
     return _NO_SPAN if tracer is None else tracer.routing()
+
+
+def step(call: Any) -> AbstractContextManager[object]:
+    """Returns the span of one attempt of a step."""
+    return _NO_SPAN if tracer is None else tracer.step(call)
 
 
 def current_context() -> Mapping[str, str]:

@@ -1,4 +1,4 @@
-"""Traces tasks, messages and routing with OpenTelemetry. Needs `pip install 'coordq[otel]'`.
+"""Traces tasks, steps, messages and routing with OpenTelemetry. Needs `pip install 'coordq[otel]'`.
 
 Spans and attributes follow the semantic conventions for messaging, version 1.45.
 """
@@ -6,6 +6,7 @@ Spans and attributes follow the semantic conventions for messaging, version 1.45
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from importlib.metadata import entry_points
@@ -16,6 +17,8 @@ from coordq.base import settings, tracing
 from coordq.base.json_fields import parse_object
 from coordq.errors import missing_extra
 from coordq.work.process import logs
+from coordq.work.tasks.control_exceptions import RateLimited, Snooze
+from coordq.work.tasks.stored_error import error_fields, stored_message
 
 try:
     from opentelemetry import baggage, context, propagate, trace
@@ -27,6 +30,7 @@ except ImportError as missing:
 
 if TYPE_CHECKING:
     from coordq.fleet.routing.model import RouteDecision
+    from coordq.work.handlers.replay.steps import StepCall
     from coordq.work.tasks.calls.finish import TaskOutcome
 
 _W3C: Final = TraceContextTextMapPropagator()
@@ -137,6 +141,30 @@ class SpanMaker:
 
             yield note
 
+    @contextmanager
+    def step(self, call: StepCall) -> Iterator[None]:
+        """Runs the function of a step in a span. A replay does not call it, and so has none."""
+        # The rest of a key is often an id or a URL, of which there are too many for names.
+        first_word = re.split(r"[ :\[]", stored_message(call.key))[0]
+        # The SDK's own record of an exception would not mask secret arguments.
+        with self._tracer.start_as_current_span(
+            f"step {first_word}", record_exception=False, set_status_on_exception=False
+        ) as span:
+            outcome = "interrupted"
+            try:
+                yield
+                outcome = "succeeded"
+            except (RateLimited, Snooze):
+                outcome = "postponed"
+                raise
+            except Exception as error:
+                outcome = "failed"
+                _record_error(span, error_fields(error))
+                raise
+            finally:
+                # At the end, since the error of an inner step has set the name of that one.
+                span.set_attributes(_step_attributes(call) | {"coordq.outcome": outcome})
+
     async def process(
         self, claim: Any, agent: str, run: Callable[[Any], Awaitable[TaskOutcome | None]]
     ) -> TaskOutcome | None:
@@ -215,6 +243,17 @@ def _run_attributes(claim: Any, agent: str) -> dict[str, Any]:
         attributes["messaging.consumer.group.name"] = claim.entry.received.group
         attributes["messaging.message.conversation_id"] = claim.message.correlation_id
     return {name: value for name, value in attributes.items() if value}
+
+
+def _step_attributes(call: StepCall) -> dict[str, Any]:
+    claim = call.scope.run.claim
+    return {
+        "messaging.message.id": claim.id,
+        "coordq.task.name": claim.name,
+        "coordq.step": stored_message(call.id),
+        "coordq.step_attempt": call.attempt,
+        "coordq.step_cost": call.cost,
+    }
 
 
 def _record_error(span: trace.Span, error: dict[str, Any]) -> None:

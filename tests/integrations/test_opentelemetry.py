@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from pydantic import SecretStr
 
 import coordq
 from coordq import Agent, Client, Context, Flow
@@ -195,6 +196,49 @@ def test_each_attempt_is_a_span_under_the_producer(client: Client, spans: Any) -
     assert "raise ConnectionError" in failed.events[0].attributes["exception.stacktrace"]
     assert (succeeded.attributes["coordq.attempt"], succeeded.status.is_ok) == (2, True)
     assert lines[1]["span_id"] == f"{succeeded.context.span_id:016x}"
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("name", ["awaiting", "blocking"])
+def test_each_attempt_of_a_step_has_a_span_and_a_replay_has_none(
+    client: Client, spans: Any, name: str
+) -> None:
+    """Costs are added up from them. What the step does is below it, and secrets stay out."""
+    agent = Agent("a")
+
+    def call(token: SecretStr) -> str:
+        ctx = coordq.current_context()
+        ctx.spend(7)
+        if ctx.attempt == 1:
+            raise ConnectionError(token.get_secret_value())
+        return str(task_log_fields()["span_id"])
+
+    @agent.task(backoff=coordq.Backoff.fixed(0))
+    async def awaiting(ctx: Context, token: SecretStr) -> str:
+        span_id = await ctx.step("call 7", call, token)
+        return span_id * (1 // (ctx.attempt - 1))
+
+    @agent.task(backoff=coordq.Backoff.fixed(0))
+    def blocking(ctx: Context[Client], token: SecretStr) -> str:
+        span_id = ctx.step.options(timeout=60)("call 7", call, token)
+        return span_id * (1 // (ctx.attempt - 1))
+
+    with InProcessWorker(client, agent):
+        inner_span_id = client.tasks.enqueue(name, {"token": "hunter2-hunter2"}).result(60)
+
+    failed, succeeded = [one for one in spans() if one.name == "step call"]
+    runs = {one.context.span_id for one in spans() if one.name == f"process {name}"}
+    assert {failed.parent.span_id, succeeded.parent.span_id} <= runs
+    assert inner_span_id == f"{succeeded.context.span_id:016x}"
+    assert failed.attributes["error.type"] == "ConnectionError"
+    assert "hunter2" not in failed.to_json()
+    facts = ("step", "step_attempt", "step_cost", "outcome")
+    assert [succeeded.attributes[f"coordq.{fact}"] for fact in facts] == [
+        "call 7#1",
+        2,
+        7,
+        "succeeded",
+    ]
 
 
 @pytest.mark.integration

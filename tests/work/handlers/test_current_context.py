@@ -125,6 +125,7 @@ async def test_a_fake_context_is_current_only_during_its_call() -> None:
         current_context()
 
 
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 def test_a_missing_await_is_noticed_without_the_parameter_too(client: Client) -> None:
     with pytest.raises(TaskFailed, match="await"):
         client.tasks.enqueue("forgets_await").result(timeout=60)

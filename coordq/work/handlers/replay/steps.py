@@ -17,7 +17,7 @@ from contextvars import ContextVar
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
-from coordq.base import clock
+from coordq.base import clock, tracing
 from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
 from coordq.base.signatures import read_signature
 from coordq.errors import BudgetExceeded, CoordqError
@@ -195,7 +195,7 @@ class Steps:
     async def _attempt(self, step: StepCall) -> tuple[Ending | None, bytes | BaseException]:
         result: bytes | BaseException
         try:
-            with set_temporarily(current_step, step):
+            with set_temporarily(current_step, step), tracing.step(step):
                 value = await self._call_to_its_end(step)
             result = dump_result(step, value)
         except GeneratorExit:
@@ -226,7 +226,7 @@ class Steps:
         on_loop = self._run.backend.run_blocking
         result: bytes | BaseException
         try:
-            with set_temporarily(current_step, step):
+            with set_temporarily(current_step, step), tracing.step(step):
                 if step.options.timeout_s is None:
                     value = step.function()
                 else:
