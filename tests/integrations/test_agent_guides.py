@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from coordq import Backoff, Client
+from coordq.errors import TaskFailed
 from tests.fixtures.processes import NewThreadWorker, NewWorker
 from tests.pages import DOCS
 from tests.waiting import wait_until
@@ -45,6 +46,18 @@ def confirm(state):
 
 subgraph = StateGraph(Article).add_node(confirm).add_edge(START, "confirm").compile()
 builder.add_node("last", NODE).add_edge("publish", "last")
+"""
+FAILS_IN_THE_DRAFT = """
+ask_working_model = ask_model
+
+async def ask_model(prompt):
+    answer = await ask_working_model(prompt)
+    if prompt.startswith("draft") and coordq.current_context().attempt == 1:
+        raise ConnectionError
+    return answer
+"""
+AS_SUBGRAPH = """
+builder = StateGraph(Article).add_node("all", builder.compile()).add_edge(START, "all")
 """
 
 
@@ -121,3 +134,39 @@ def test_a_node_that_fails_between_its_questions_asks_each_of_them(
     asked = [approve(client, handle.id, by) for by in "aabc"]
 
     assert (asked[1:], handle.result(60)) == (["print?", "pay?", "pay?"], "a b c")
+
+
+@pytest.mark.parametrize(
+    "shape", ["", pytest.param(AS_SUBGRAPH, marks=pytest.mark.long)], ids=["nodes", "subgraph"]
+)
+def test_a_graph_keeps_the_text_of_finished_nodes_and_keeps_to_its_budget(
+    *,
+    client: Client,
+    tmp_path: Path,
+    new_worker: NewWorker,
+    monkeypatch: pytest.MonkeyPatch,
+    shape: str,
+) -> None:
+    """LangGraph does not run a finished node again, so nothing would replace its dropped text."""
+    pytest.importorskip("langgraph")
+    monkeypatch.chdir(tmp_path)
+    for name in ("article_graph.py", "articles.py"):
+        shutil.copy(EXAMPLES / name, tmp_path)
+    with (tmp_path / "article_graph.py").open("a") as graph:
+        graph.write(FAILS_IN_THE_DRAFT + shape)
+    new_worker(targets=(str(tmp_path / "articles.py"),), lease_s=60)
+    handle = client.tasks.enqueue(
+        "write_article", {"topic": "bees"}, backoff=Backoff.fixed(0), budget=400
+    )
+
+    with pytest.raises(TaskFailed, match="BudgetExceeded"):
+        handle.result(60)
+    assert sum(step.cost for step in client.tasks.steps(handle.id)) == 400
+    client.tasks.retry(handle.id, budget=5000)
+    approve(client, handle.id)
+
+    text_of_step = {item.step: item.chunk for item in handle.stream()}  # a drop has no chunk
+    assert list(filter(None, text_of_step.values())) == [
+        "outline of bees",
+        "draft from outline of bees",
+    ]

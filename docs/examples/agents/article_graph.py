@@ -1,7 +1,10 @@
 from typing import TypedDict
 
+from langgraph.config import get_config
 from langgraph.graph import START, StateGraph
 from langgraph.types import interrupt
+
+import coordq
 
 
 class Article(TypedDict):
@@ -9,15 +12,25 @@ class Article(TypedDict):
 
 
 async def ask_model(prompt: str) -> str:
-    return prompt  # your call of a model goes here
+    answer, tokens = prompt, 400  # your call of a model goes here
+    ctx = coordq.current_context()
+    ctx.spend(tokens)
+    await ctx.emit(answer)
+    return answer
+
+
+async def ask(prompt: str) -> str:
+    """Calls the model in a step, whose key is LangGraph's name for this run of the node."""
+    ctx: coordq.Context = coordq.current_context()
+    return await ctx.step(get_config()["metadata"]["langgraph_checkpoint_ns"], ask_model, prompt)
 
 
 async def outline(state: Article) -> Article:
-    return {"text": await ask_model(f"outline of {state['text']}")}
+    return {"text": await ask(f"outline of {state['text']}")}
 
 
 async def draft(state: Article) -> Article:
-    return {"text": await ask_model(f"draft from {state['text']}")}
+    return {"text": await ask(f"draft from {state['text']}")}
 
 
 async def publish(state: Article) -> Article:

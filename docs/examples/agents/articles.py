@@ -9,6 +9,7 @@ import coordq
 from article_graph import builder
 
 agent = coordq.Agent("articles")
+MAX_STEPS = 100
 
 
 async def saved_answers(saver: AsyncSqliteSaver, config: RunnableConfig) -> list[Any]:
@@ -22,13 +23,13 @@ async def saved_answers(saver: AsyncSqliteSaver, config: RunnableConfig) -> list
 
 
 async def advance(thread_id: str, topic: str, answers: dict[str, Any]) -> dict[str, Any]:
-    """Starts or continues the graph. It is safe to repeat this after a crash."""
+    """Runs the next nodes of the graph. It is safe to repeat this after a crash."""
     config: RunnableConfig = {"configurable": {"thread_id": thread_id}}
     async with AsyncSqliteSaver.from_conn_string("graphs.db") as saver:
-        graph = builder.compile(checkpointer=saver)
+        graph = builder.compile(checkpointer=saver, interrupt_after="*")
         state = await graph.aget_state(config)
         # LangGraph would take an answer that is sent twice for that to the node's next question.
-        saved = await saved_answers(saver, config)
+        saved = await saved_answers(saver, config) if answers else []
         resume = {
             one.id: answers[one.id]
             for one in state.interrupts
@@ -43,6 +44,7 @@ async def advance(thread_id: str, topic: str, answers: dict[str, Any]) -> dict[s
         state = await graph.aget_state(config)
     return {
         "text": state.values["text"],
+        "is_done": not state.tasks,
         "questions": {one.id: one.value for one in state.interrupts},
     }
 
@@ -51,9 +53,9 @@ async def advance(thread_id: str, topic: str, answers: dict[str, Any]) -> dict[s
 async def write_article(ctx: coordq.Context, topic: str) -> str:
     answers: dict[str, Any] = {}
     numbers = count(1)  # makes each answer unique
-    while True:
+    for _ in range(MAX_STEPS):
         state = await ctx.step("graph", advance, ctx.task_id, topic, answers)
-        if not state["questions"]:
+        if state["is_done"]:
             return str(state["text"])
         answers = {}
         for interrupt_id, question in state["questions"].items():
@@ -64,3 +66,4 @@ async def write_article(ctx: coordq.Context, topic: str) -> str:
                 "note": approval.note,
                 "value": approval.value,
             }
+    raise coordq.Reject(f"the graph has not ended after {MAX_STEPS} steps")
