@@ -93,7 +93,8 @@ def test_the_image_has_the_extras_of_all_commands_and_stores() -> None:
     """Otherwise a page of the dashboard, or a setting such as COORDQ_BLOB_URL, fails only there."""
     root = DEPLOY.parents[1]
     project = tomllib.loads((root / "pyproject.toml").read_text())["project"]
-    for_the_code_of_tasks = {"django", "fake", "otel", "pydantic-ai", "rq", "semantic", "sentry"}
+    for_the_code_of_tasks = {"django", "fake", "otel", "rq", "semantic", "sentry"}
+    for_the_code_of_tasks |= {"langchain", "openai-agents", "pydantic-ai"}
     (installed,) = re.findall(r'pip install "\.\[(.*)\]"', (root / "Dockerfile").read_text())
 
     assert (

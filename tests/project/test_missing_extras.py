@@ -16,7 +16,7 @@ WITHOUT_EXTRAS = """
 import sys
 for package in '''a2a django fakeredis fastembed httpx jinja2 kinship loro markupsafe mcp nacl numpy
         obstore opentelemetry prometheus_client psycopg pydantic_ai rq sentry_sdk sse_starlette
-        starlette uvicorn'''.split():
+        starlette uvicorn agents langchain openai'''.split():
     sys.modules[package] = None
 import coordq, pytest
 """

@@ -7,9 +7,8 @@ responses. Stored tasks depend on these keys, so they must not change.
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from functools import partial
@@ -21,12 +20,9 @@ from pydantic_ai.agent import EventStreamHandler
 from pydantic_ai.models import Model
 from pydantic_ai.output import OutputContext
 
-from coordq.base.blocking_waits import current_claims
-from coordq.base.content_hash import digest
 from coordq.base.durations import Duration
-from coordq.base.names import KEY_MAX
-from coordq.base.wording import warn_once
-from coordq.errors import ApprovalRejected, InvalidInput
+from coordq.errors import InvalidInput
+from coordq.integrations import agent_steps
 from coordq.integrations.pydantic_ai import retries
 from coordq.integrations.pydantic_ai.outputs import OutputFunction
 from coordq.work.handlers.context import Context
@@ -36,7 +32,6 @@ from coordq.work.handlers.replay.identity import running_task
 from coordq.work.handlers.replay.steps import set_temporarily
 from coordq.work.tasks.control_exceptions import RateLimited, Suspended
 
-_log: Final = logging.getLogger("coordq.worker")
 _tool_call: Final = ContextVar("coordq_tool_call", default="")
 """The start of the keys of agents that run inside a tool that is no step."""
 _run_steps: Final[ContextVar[_AgentSteps]] = ContextVar("coordq_agent_steps")
@@ -48,6 +43,7 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
     Outside a task it does nothing. The agent needs a `name`.
 
     Args:
+        limits: each model call waits for room in these limits, with an estimate of its tokens.
         emit: stream the model's text to the task's output. It needs a model that can stream.
         cost: the units that a response spends of the task's budget. Default: its tokens.
         approvals: let tools with `requires_approval=True` wait for `client.tasks.approve`.
@@ -55,6 +51,9 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
         models: further models by name, for `agent.run(model=name)`.
         event_stream_handler: gets the agent's events, inside steps.
         name: begins the keys of the steps. Default: the agent's name.
+
+    Raises:
+        InvalidOption: Both `limits` and `cost` are given.
     """
 
     engine_spec = durable.DurabilityEngineSpec(
@@ -72,8 +71,9 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
     def __init__(
         self,
         *,
+        limits: Sequence[str] = (),
         emit: bool = True,
-        cost: Callable[[ai.ModelResponse], float] = lambda response: response.usage.total_tokens,
+        cost: Callable[[ai.ModelResponse], float] | None = None,
         approvals: bool = True,
         approval_timeout: Duration | None = None,
         models: Mapping[str, Model] | None = None,
@@ -82,6 +82,7 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
     ) -> None:
         handler = self._emit_text if emit else event_stream_handler
         super().__init__(models=models, event_stream_handler=handler, name=name)
+        self._limits = agent_steps.check_model_limits(limits, cost)
         self._emits = emit
         self._users_handler = event_stream_handler
         self._cost = cost
@@ -97,25 +98,17 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
         return self._users_handler is not None or (self._emits and self.in_durable_context)
 
     def get_durable_operation_backend(self) -> durable.DurableOperationBackend[Any]:
-        return _StepBackend(self.name, self._cost, stores_events=self._users_handler is not None)
+        stores_events = self._users_handler is not None
+        return _StepBackend(self.name, self._cost, limits=self._limits, stores_events=stores_events)
 
     def get_default_run_id(self) -> str | None:
         """Identifies a run by the agent's name and its occurrence, as coordq identifies steps."""
         ctx = current_context()
         if ctx is None:
             return None
-        name = _tool_call.get() + self.name
-        try:
-            waits, step = ctx._checkpoints(), ctx._step  # noqa: SLF001 - both are ours
-            number = waits.count(f"agent {name}", "step", name, inside=step)
-        except InvalidInput as error:
-            raise InvalidInput(
-                f"The agent {self.name!r} runs in several asyncio tasks, or around a checkpoint, "
-                "so a later attempt could mix up its runs. Give each an id that is the same in "
-                'every attempt, such as agent.run(prompt, run_id=f"summary {url}").',
-                code=error.code,
-            ) from None
-        return f"{ctx.idempotency_key}/{name}" + (f"#{number}" if number > 1 else "")
+        example = 'agent.run(prompt, run_id=f"summary {url}")'
+        name = agent_steps.name_run(ctx, _tool_call.get() + self.name, example=example)
+        return f"{ctx.idempotency_key}/{name}"
 
     def get_default_conversation_id(self, run_id: str) -> str | None:
         return durable.conversation_id_from_run_id(run_id) if self.in_durable_context else None
@@ -123,13 +116,7 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
     async def wrap_run(self, ctx: ai.RunContext[Any], *, handler: Any) -> ai.AgentRunResult[Any]:
         """Runs the agent with its own count of completed steps."""
         if not self.in_durable_context:
-            if any(getattr(claim, "message", None) for claim in current_claims.get()):
-                warn_once(
-                    _log,
-                    f"the agent {self.name} runs in a listener, which has no steps, so each "
-                    "delivery of the message pays for all its calls again. Let the listener "
-                    "enqueue a task that runs it",
-                )
+            agent_steps.warn_if_in_listener(self.name)
             return await super().wrap_run(ctx, handler=handler)
         try:
             with set_temporarily(_run_steps, _AgentSteps()), durable.replay_scope():
@@ -177,13 +164,13 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
         for call in requests.approvals:
             key = _key(self.name, ctx, f"{call.tool_name}[{call.tool_call_id}]")
             args = requests.validated_args.get(call.tool_call_id, call.args_as_dict())
-            proposal = {"tool": call.tool_name, "args": args}
-            timeout = self._approval_timeout
-            try:
-                approval = await task.wait_approval(key, proposal=proposal, timeout=timeout)
-                results.approvals[call.tool_call_id] = _approved(approval.value)
-            except ApprovalRejected as error:
-                results.approvals[call.tool_call_id] = ai.ToolDenied(error.message)
+            decision = await agent_steps.ask_approval(
+                task, key, tool=call.tool_name, args=args, timeout=self._approval_timeout
+            )
+            if decision.denial is None:
+                results.approvals[call.tool_call_id] = ai.ToolApproved(override_args=decision.args)
+            else:
+                results.approvals[call.tool_call_id] = ai.ToolDenied(decision.denial)
         return results
 
     async def _emit_text(
@@ -210,34 +197,41 @@ class _StepBackend(durable.JournalCallableOperationBackend[Any]):
     """Runs each operation of an agent as a step."""
 
     def __init__(
-        self, name: str, cost: Callable[[ai.ModelResponse], float], *, stores_events: bool
+        self,
+        name: str,
+        cost: Callable[[ai.ModelResponse], float] | None,
+        *,
+        limits: tuple[str, ...],
+        stores_events: bool,
     ) -> None:
         config = durable.RoleBasedOperationConfig[Any](model={}, event={}, capability={}, tool={})
         super().__init__(agent_name=name, config=config)
         self._name = name
         self._cost = cost
+        self._limits = limits
         self._stores_events = stores_events
 
     def bind(self, operation: durable.DurableOperation[Any, Any, Any]) -> Any:
         """Makes the calls of a model report their cost, and has `project` describe each call."""
 
         async def spending(params: Any) -> Any:
+            if isinstance(operation.operation_id, durable.ModelRequestId):
+                params = _without_sdk_retries(params)
             result = await operation.handler(params)
             response = getattr(result, "response", result)
             if isinstance(response, ai.ModelResponse) and (ctx := current_context()):
-                units = self._cost(response)
-                ctx.spend(units)
-                if not units and not response.usage.total_tokens:
-                    _current_steps().warn_of_missing_usage(ctx, response.model_name)
+                units = self._cost(response) if self._cost else None
+                tokens = response.usage.total_tokens
+                _current_steps().spending.report(ctx, response.model_name, tokens, units)
             return result
 
         handler = spending if operation.config_role == "model" else operation.handler
         return super().bind(replace(operation, handler=handler, cache_identity=self))
 
     def project(self, params: Any) -> tuple[object, ...]:
-        """Hands `execute` the context of the operation, and its event if it has one."""
+        """Hands `execute` the context of the operation, its event if any, and its parameters."""
         run = getattr(params, "ctx", None) or params.run_context
-        return run, getattr(params, "event", None)
+        return run, getattr(params, "event", None), params
 
     async def execute(
         self,
@@ -249,7 +243,7 @@ class _StepBackend(durable.JournalCallableOperationBackend[Any]):
         config: Any,
     ) -> object:
         """Runs one operation as a step, or returns the result that an earlier attempt stored."""
-        run, event = cache_key
+        run, event, params = cache_key
         ctx = current_context()
         if ctx is None or (event and not self._stores_events):
             return await body()
@@ -262,6 +256,9 @@ class _StepBackend(durable.JournalCallableOperationBackend[Any]):
             label = run.tool_name
         key = _key(self._name, run, f"{label}[{call_id}]" if call_id else label)
         operation = _Operation(body, model_run=run if is_model_request else None)
+        if is_model_request and self._limits:
+            operation.limits = self._limits
+            operation.estimate = _estimate(params)
         return await _current_steps().run(ctx, key, operation)
 
 
@@ -276,32 +273,28 @@ class _AgentSteps:
         self._counts: Counter[str] = Counter()
         self._failed_in: dict[str, object] = {}
         """By key: the asyncio task in which the last operation has failed."""
-        self._has_warned = False
+        self.spending = agent_steps.Spending()
 
     async def run(self, ctx: Context, key: str, operation: _Operation) -> Any:
         # A hook that retries a tool uses the same key, so that the tool keeps its idempotency key.
         is_retry = self._failed_in.pop(key, None) is running_task() and not operation.model_run
         number = self._counts[key] + (0 if is_retry else 1)
-        numbered = key if number == 1 else _short(f"{key} {number}")
+        numbered = key if number == 1 else f"{key} {number}"
         try:
-            return await ctx.step(numbered, _Operation.run, operation)
+            return await agent_steps.model_step(
+                ctx,
+                numbered,
+                _Operation.run,
+                operation,
+                limits=operation.limits,
+                estimate=operation.estimate,
+            )
         except BaseException:
             self._failed_in[key] = running_task()
             raise
         finally:
             self._counts[key] = number
             durable.record_durable_unit(executed=operation.ran)
-
-    def warn_of_missing_usage(self, ctx: Context, model: str | None) -> None:
-        has_budget = ctx._claim.spec.budget_owners(ctx.task_id)  # noqa: SLF001 - it is ours
-        if has_budget and not self._has_warned:
-            self._has_warned = True
-            warning = (
-                f"the model {model!r} reports no usage, so the task's budget cannot stop it. "
-                "Estimate its usage with CoordqDurability(cost=...)"
-            )
-            _log.warning("task %s: %s", ctx.task_id, warning)
-            ctx.log(f"warning: {warning}")
 
 
 def _current_steps() -> _AgentSteps:
@@ -318,6 +311,8 @@ class _Operation:
         self.body = body
         self.model_run = model_run
         """The agent's run, if the operation is a request to a model."""
+        self.limits: tuple[str, ...] = ()
+        self.estimate = 0
         self.ran = False
 
     async def run(self) -> Any:
@@ -338,32 +333,28 @@ class _Operation:
         return self.model_run is not None and await retries.has_fallback(self.model_run, error)
 
 
-def _approved(edited: object) -> ai.ToolApproved | ai.ToolDenied:
-    """Converts the value of an approval to Pydantic AI's answer for a tool call.
+def _estimate(request: Any) -> int:
+    """Guesses the tokens of a request to a model."""
+    # Each earlier message has a copy of the instructions, which is not sent.
+    parts = [message.parts for message in request.messages]
+    max_tokens = (request.model_settings or {}).get("max_tokens")
+    return agent_steps.estimate_tokens([parts, request.model_request_parameters], max_tokens)
 
-    A reviewer who sends a value has not agreed to the original call, so that call never runs.
-    """
-    if edited is None:
-        return ai.ToolApproved()
-    if isinstance(edited, dict) and isinstance(edited.get("args"), dict):
-        return ai.ToolApproved(override_args=edited["args"])
-    return ai.ToolDenied(f"The call did not run. The reviewer asks for this change: {edited!r}")
+
+def _without_sdk_retries(request: Any) -> Any:
+    """Returns a request that only its step retries, unless the user has set `max_retries`."""
+    return replace(request, model_settings={"max_retries": 0, **(request.model_settings or {})})
 
 
 def _key(agent: str, run: ai.RunContext[Any] | None, label: str) -> str:
     """Returns the key of a step, `<run>/<turn>/<label>`."""
     if run is None:
-        return _short(f"{agent}/{label}")
+        return agent_steps.short_key(f"{agent}/{label}")
     # An id from `get_default_run_id` is `<idempotency key>/<name>`. Any other is the user's own.
     prefix, slash, name = (run.run_id or "").partition("/")
     if not (slash and prefix.startswith("coordq:")):
         name = f"{agent}[{run.run_id}]"
-    return _short(f"{name}/{run.run_step}/{label}")
-
-
-def _short(key: str) -> str:
-    """Returns the key, or if it is too long its beginning and a hash."""
-    return key if len(key) <= KEY_MAX else f"{key[: KEY_MAX - 25]}~{digest(key)}"
+    return agent_steps.short_key(f"{name}/{run.run_step}/{label}")
 
 
 def _text_of(event: ai.AgentStreamEvent) -> str:

@@ -10,6 +10,7 @@ from pydantic_ai import RunContext, exceptions
 from pydantic_ai.capabilities import TRANSIENT_MODEL_ERRORS, ModelFallback
 from pydantic_ai.durable_exec import is_non_retryable
 
+from coordq.integrations.agent_steps import REFUSING_STATUSES, is_hopeless_429
 from coordq.work.tasks.control_exceptions import WAIT_MAX_S
 
 _CONTROL_EXCEPTIONS: Final = (
@@ -24,18 +25,19 @@ _CONTROL_EXCEPTIONS: Final = (
     exceptions.ToolFailed,
 )
 _REFUSALS: Final = (exceptions.ModelRequestRejectedError, exceptions.ModelQuotaExceededError)
-_REFUSING_STATUSES: Final = frozenset({400, 401, 402, 403, 404, 413, 422})
 
 
 def is_permanent(error: Exception) -> bool:
     """Returns whether another attempt would be of no use."""
     if isinstance(error, exceptions.FallbackExceptionGroup):
         return all(map(is_permanent, error.exceptions))
+    if is_hopeless_429(error):
+        return True
     if isinstance(error, exceptions.ModelHTTPError):
         if error.provider_retry_hint is not None:
             return not error.provider_retry_hint
         is_transient = isinstance(error, TRANSIENT_MODEL_ERRORS)  # as a throttled 400
-        if error.status_code in _REFUSING_STATUSES and not is_transient:
+        if error.status_code in REFUSING_STATUSES and not is_transient:
             return True
     return isinstance(error, _CONTROL_EXCEPTIONS + _REFUSALS) or is_non_retryable(error)
 

@@ -1,0 +1,255 @@
+"""What the adapters of agent frameworks share: model calls, providers' errors, approvals and keys.
+
+It imports no framework. An adapter also turns off the retries of the provider's SDK, which would
+send requests that no limit has counted, and hide an HTTP 429 from the rest of the fleet.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from email.utils import parsedate_to_datetime
+from http import HTTPStatus
+from typing import Any, Final
+
+from pydantic import BaseModel
+
+from coordq.base import clock
+from coordq.base.blocking_waits import current_claims
+from coordq.base.content_hash import digest
+from coordq.base.durations import Duration
+from coordq.base.names import KEY_MAX
+from coordq.base.wording import warn_once
+from coordq.errors import ApprovalRejected, InvalidInput, InvalidOption
+from coordq.work.handlers.context import Context
+from coordq.work.handlers.replay.final_errors import causes, mark_final
+from coordq.work.limits.model import check_limits
+from coordq.work.tasks.control_exceptions import WAIT_MAX_S, ControlException, RateLimited
+
+_log: Final = logging.getLogger("coordq.worker")
+
+BYTES_PER_TOKEN: Final = 4
+FILE_TOKENS: Final = 1500
+"""For an image or another file, whose size in bytes says little about its tokens."""
+ANSWER_TOKENS: Final = 500
+"""For the answer to a request without `max_tokens`."""
+ANSWER_TOKENS_MAX: Final = 4096
+"""A larger `max_tokens` is usually just the model's maximum, and would leave the quota unused."""
+_FILE_TYPES: Final = ("audio", "document", "file", "image", "image_url", "video")
+
+REFUSING_STATUSES: Final = frozenset({400, 401, 402, 403, 404, 413, 422})
+_HOPELESS_429: Final = ("insufficient_quota", "Request too large")
+"""How OpenAI says that the account has no credit, or that a request exceeds its whole limit."""
+
+
+# -- keys ----------------------------------------------------------------------------------------
+
+
+def short_key(key: str) -> str:
+    """Returns the key, or if it is too long its beginning and a hash."""
+    return key if len(key) <= KEY_MAX else f"{key[: KEY_MAX - 25]}~{digest(key)}"
+
+
+def name_run(ctx: Context, name: str, *, example: str) -> str:
+    """Returns the start of the keys of an agent's run: `name`, then `name#2`, and so on.
+
+    Args:
+        example: How a user gives a run an id of its own, for the error.
+
+    Raises:
+        InvalidInput: A replay could number the runs differently (`ambiguous-key`).
+    """
+    checkpoints, step = ctx._checkpoints(), ctx._step  # noqa: SLF001 - both are ours
+    try:
+        number = checkpoints.count(f"agent {name}", "step", name, inside=step)
+    except InvalidInput as error:
+        raise InvalidInput(
+            f"The agent {name!r} runs in several asyncio tasks, or around a checkpoint, so a "
+            "later attempt could mix up its runs. Give each an id that is the same in every "
+            f"attempt, such as {example}.",
+            code=error.code,
+        ) from None
+    return f"{name}#{number}" if number > 1 else name
+
+
+def warn_if_in_listener(agent: str) -> None:
+    """Says that an agent is not durable, if the reason is that it runs in a listener."""
+    if any(getattr(claim, "message", None) for claim in current_claims.get()):
+        warn_once(
+            _log,
+            f"the agent {agent} runs in a listener, which has no steps, so each delivery of the "
+            "message pays for all its calls again. Let the listener enqueue a task that runs it",
+        )
+
+
+# -- model calls ---------------------------------------------------------------------------------
+
+
+def check_model_limits(limits: Sequence[str], cost: object) -> tuple[str, ...]:
+    """Returns an adapter's option `limits`. `cost` is its function for other units, or None."""
+    check_limits(limits)
+    if limits and cost is not None:
+        raise InvalidOption(
+            "limits= and cost= cannot be combined: a call would reserve tokens, and then report "
+            "other units. Leave out cost=, and give the budget in tokens.",
+            option="cost",
+        )
+    return tuple(limits)
+
+
+def estimate_tokens(request: object, max_tokens: int | None = None) -> int:
+    """Guesses the tokens of a call from all that it sends, such as messages and tool schemas."""
+    answer = min(max_tokens or ANSWER_TOKENS, ANSWER_TOKENS_MAX)
+    return round(_tokens_in(request)) + answer
+
+
+def _tokens_in(value: object) -> float:
+    if _is_file(value):
+        return FILE_TOKENS
+    if isinstance(value, str | int | float):
+        return len(str(value).encode(errors="replace")) / BYTES_PER_TOKEN
+    if isinstance(value, BaseModel) or dataclasses.is_dataclass(type(value)):
+        value = getattr(value, "__dict__", None)
+    if isinstance(value, Mapping):
+        return sum(1 + _tokens_in(item) for item in value.values() if item is not None)
+    if isinstance(value, list | tuple):
+        return sum(map(_tokens_in, value))
+    return 0
+
+
+def _is_file(value: object) -> bool:
+    if isinstance(value, Mapping):
+        return str(value.get("type")).removeprefix("input_") in _FILE_TYPES
+    if isinstance(value, str):
+        return value.startswith("data:") and ";base64," in value[:100]
+    return isinstance(value, bytes)
+
+
+async def model_step(
+    ctx: Context,
+    key: str,
+    call: Callable[..., Awaitable[Any]],
+    *args: Any,
+    limits: Sequence[str] = (),
+    estimate: int = 1,
+) -> Any:
+    """Runs `call(*args)` as a step that takes `estimate` tokens from the limits.
+
+    The call should use `ask_provider` and `Spending.report`.
+    """
+    key = short_key(key)
+    if not limits:
+        return await ctx.step(key, call, *args)
+    # An estimate above a whole quota may be wrong, and only the provider can tell. So such a call
+    # waits for the whole quota instead. Each of the limits may lower it once.
+    for _ in limits:
+        try:
+            return await ctx.step.options(limits=limits, cost=estimate)(key, call, *args)
+        except InvalidInput as error:
+            if error.code != "invalid-limit" or "quota" not in error.details:
+                raise
+            estimate = error.details["quota"]
+    return await ctx.step.options(limits=limits, cost=estimate)(key, call, *args)
+
+
+class Spending:
+    """Reports the cost of the model calls of one run of an agent."""
+
+    def __init__(self) -> None:
+        self._has_warned = False
+
+    def report(self, ctx: Context, model: str | None, tokens: int, units: float | None) -> None:
+        """Spends `units`, which come from the user's cost function, or else the tokens."""
+        if tokens or units:
+            ctx.spend(tokens if units is None else units)
+            return
+        # Spending 0 would give the estimate back to the limits.
+        has_budget = ctx._claim.spec.budget_owners(ctx.task_id)  # noqa: SLF001 - it is ours
+        if has_budget and not self._has_warned:
+            self._has_warned = True
+            warning = (
+                f"the model {model!r} reports no usage, so the task's budget cannot stop it. "
+                "Estimate its usage with the adapter's option cost="
+            )
+            _log.warning("task %s: %s", ctx.task_id, warning)
+            ctx.log(f"warning: {warning}")
+
+
+# -- errors of providers -------------------------------------------------------------------------
+
+
+async def ask_provider(request: Awaitable[Any]) -> Any:
+    """Awaits a request inside a step. A refusal becomes final, and a rate limit `RateLimited`."""
+    try:
+        return await request
+    except ControlException:
+        raise
+    except Exception as error:
+        # The SDKs of OpenAI, Anthropic and others have errors of this shape. Frameworks wrap them.
+        wrapped = causes(error, only_wrapped=True)
+        answer = next((cause for cause in wrapped if hasattr(cause, "status_code")), error)
+        status = getattr(answer, "status_code", None)
+        if status in REFUSING_STATUSES or is_hopeless_429(answer):
+            mark_final(error)
+        elif status == HTTPStatus.TOO_MANY_REQUESTS:
+            headers = getattr(getattr(answer, "response", None), "headers", {})
+            seconds = _retry_after_s(headers)
+            # Without a time it counts as an attempt, since nothing says that it will ever pass.
+            if seconds > 0:
+                raise RateLimited(min(seconds, WAIT_MAX_S)) from error
+        raise
+
+
+def is_hopeless_429(error: BaseException) -> bool:
+    """Returns whether it is an HTTP 429 that no wait will cure."""
+    is_429 = getattr(error, "status_code", None) == HTTPStatus.TOO_MANY_REQUESTS
+    return is_429 and any(words in str(error) for words in _HOPELESS_429)
+
+
+def _retry_after_s(headers: Mapping[str, str]) -> float:
+    with suppress(KeyError, ValueError):
+        return float(headers["retry-after-ms"]) / 1000
+    with suppress(KeyError, ValueError):
+        return float(headers["retry-after"])
+    with suppress(KeyError, ValueError):
+        date = parsedate_to_datetime(headers["retry-after"])
+        return date.timestamp() - clock.redis_now_ms() / 1000
+    return 0
+
+
+# -- approvals -----------------------------------------------------------------------------------
+
+
+@dataclasses.dataclass(frozen=True)
+class ToolDecision:
+    """A reviewer's answer. With neither field, the call runs as it was proposed."""
+
+    denial: str | None = None
+    """What the model is told instead of a result. The tool must not run."""
+    args: dict[str, Any] | None = None
+    """The arguments with which the tool runs instead."""
+
+
+async def ask_approval(
+    ctx: Context, key: str, *, tool: str, args: object, timeout: Duration | None
+) -> ToolDecision:
+    """Waits for the decision about one call of a tool. Raises WaitExpired."""
+    proposal = {"tool": tool, "args": args}
+    try:
+        approval = await ctx.wait_approval(short_key(key), proposal=proposal, timeout=timeout)
+    except ApprovalRejected as error:
+        return ToolDecision(denial=error.message)
+    edited = approval.value
+    if edited is None:
+        return ToolDecision()
+    if isinstance(edited, dict) and isinstance(edited.get("args"), dict):
+        return ToolDecision(args=edited["args"])
+    # A reviewer who sends a value has not agreed to the original call.
+    return ToolDecision(denial=ask_for_change(edited))
+
+
+def ask_for_change(change: object) -> str:
+    """Returns what the model is told if the reviewer wants another call."""
+    return f"The call did not run. The reviewer asks for this change: {change!r}"
