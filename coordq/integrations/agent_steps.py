@@ -148,9 +148,9 @@ async def model_step(
         try:
             return await ctx.step.options(limits=limits, cost=estimate)(key, call, *args)
         except InvalidInput as error:
-            if error.code != "invalid-limit" or "quota" not in error.details:
+            if error.code != "invalid-limit" or "quota" not in error.facts:
                 raise
-            estimate = error.details["quota"]
+            estimate = error.facts["quota"]
     return await ctx.step.options(limits=limits, cost=estimate)(key, call, *args)
 
 

@@ -6,6 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from benchmarks.provider import LocalProvider
+
 
 @pytest.fixture
 def exact_replays(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
@@ -14,3 +16,10 @@ def exact_replays(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
     log = "\n".join(record.getMessage() for record in caplog.get_records("call"))
     assert "the replay goes on without" not in log
     assert "caught the exception that suspends" not in log
+
+
+@pytest.fixture
+def provider() -> Iterator[LocalProvider]:
+    """A provider of models that counts its calls."""
+    with LocalProvider() as server:
+        yield server

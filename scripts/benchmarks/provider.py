@@ -1,0 +1,292 @@
+"""A provider of models on loopback, for tests and benchmarks with real HTTP clients.
+
+It speaks OpenAI's Chat Completions and Responses, with and without streaming. Its model calls the
+tools that a prompt from `script` names, and then answers "Done:" with their results. It repeats
+any other prompt.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+import secrets
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any, Self
+
+Json = dict[str, Any]
+ToolCall = tuple[str, Json]
+
+
+def script(*turns: list[ToolCall]) -> str:
+    """Returns a prompt for which the model makes these calls, those of one turn in parallel."""
+    return "script " + json.dumps(turns)
+
+
+@dataclass(frozen=True)
+class PaidCall:
+    """A request that the provider has accepted."""
+
+    request: Json
+    tokens: int
+    at: float
+    """By `time.monotonic`."""
+
+
+@dataclass(frozen=True)
+class HttpRefusal:
+    """An answer with an error."""
+
+    status: int
+    code: str = "error"
+    headers: dict[str, str] = field(default_factory=dict)
+
+
+class LocalProvider(ThreadingHTTPServer):
+    """Serves at `url` inside its `with` block.
+
+    A call costs a token for each 4 bytes of its request, plus its `max_tokens` or else 20.
+
+    Args:
+        quota: The tokens that its bucket holds. Defaults to no limit.
+        period_s: The time in which the empty bucket fills.
+        latency_s: How long each call takes.
+    """
+
+    request_queue_size = 1024
+
+    def __init__(self, quota: int = 0, period_s: float = 60, latency_s: float = 0) -> None:
+        super().__init__(("127.0.0.1", 0), _ProviderHandler)
+        self.url = f"http://127.0.0.1:{self.server_port}/v1"
+        self.calls: list[PaidCall] = []
+        self.refused: list[int] = []
+        """The status of each request that it has not accepted."""
+        self.refuse_next: list[HttpRefusal] = []
+        self.held_call = 0
+        """The number of a call, from 1, that stops after its first word until `release` is set."""
+        self.release = threading.Event()
+        self.latency_s = latency_s
+        self._quota = quota
+        self._tokens_per_s = quota / period_s
+        self._full_at = 0.0
+        self._lock = threading.Lock()
+
+    def __enter__(self) -> Self:
+        threading.Thread(target=self.serve_forever, args=(0.02,), daemon=True).start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.release.set()
+        self.shutdown()
+        self.server_close()
+
+    def admit(self, request: Json, tokens: int) -> int | HttpRefusal:
+        """Counts a request. Returns the number of the call, or why it is refused."""
+        with self._lock:
+            refusal = self.refuse_next.pop(0) if self.refuse_next else self._take(tokens)
+            if refusal:
+                self.refused.append(refusal.status)
+                return refusal
+            self.calls.append(PaidCall(request, tokens, time.monotonic()))
+            return len(self.calls)
+
+    def _take(self, tokens: int) -> HttpRefusal | None:
+        if not self._quota:
+            return None
+        if tokens > self._quota:
+            return HttpRefusal(429, "Request too large")
+        now = time.monotonic()
+        full_in_s = max(self._full_at - now, 0) + tokens / self._tokens_per_s
+        wait_s = full_in_s - self._quota / self._tokens_per_s
+        if wait_s <= 0:
+            self._full_at = now + full_in_s
+            return None
+        headers = {
+            "retry-after": str(math.ceil(wait_s)),
+            "retry-after-ms": str(math.ceil(wait_s * 1000)),
+        }
+        return HttpRefusal(429, "rate_limit_exceeded", headers)
+
+
+class _ProviderHandler(BaseHTTPRequestHandler):
+    server: LocalProvider
+
+    def log_message(self, *_: Any) -> None:
+        pass
+
+    def handle(self) -> None:
+        with suppress(ConnectionError, json.JSONDecodeError):  # its client was killed
+            super().handle()
+
+    def do_POST(self) -> None:
+        body = self.rfile.read(int(self.headers["content-length"]))
+        request = json.loads(body)
+        answer = _ModelAnswer(request, input_tokens=len(body) // 4)
+        number = self.server.admit(request, answer.tokens)
+        if isinstance(number, HttpRefusal):
+            error = {"message": number.code, "type": number.code, "code": number.code}
+            self._send_json(number.status, {"error": error}, number.headers)
+            return
+        time.sleep(self.server.latency_s)
+        is_chat = self.path.endswith("/chat/completions")
+        if not request.get("stream"):
+            self._hold(number)
+            self._send_json(200, answer.completion() if is_chat else answer.response(), {})
+            return
+        self._send_head(200, {"content-type": "text/event-stream"})
+        for event in answer.chunks() if is_chat else answer.events():
+            if event is None:
+                self._hold(number)
+            else:
+                self.wfile.write(f"data: {json.dumps(event)}\n\n".encode())
+        self.wfile.write(b"data: [DONE]\n\n")
+
+    def _hold(self, number: int) -> None:
+        if number == self.server.held_call:
+            self.server.release.wait()
+
+    def _send_head(self, status: int, headers: dict[str, str]) -> None:
+        self.send_response(status)
+        for name, value in headers.items():
+            self.send_header(name, value)
+        self.end_headers()
+
+    def _send_json(self, status: int, body: Json, headers: dict[str, str]) -> None:
+        self._send_head(status, {"content-type": "application/json", **headers})
+        self.wfile.write(json.dumps(body).encode())
+
+
+class _ModelAnswer:
+    """The answer to one request, in each format. A stream yields None where it can be held."""
+
+    def __init__(self, request: Json, input_tokens: int) -> None:
+        self._request = request
+        self._id = secrets.token_hex(6)
+        self._input_tokens = input_tokens
+        names = ("max_tokens", "max_completion_tokens", "max_output_tokens")
+        self._output_tokens: int = next(filter(None, map(request.get, names)), 20)
+        self.tokens = self._input_tokens + self._output_tokens
+        self._text, calls = _next_turn(request.get("messages") or request["input"])
+        self._words = re.findall(r"\s*\S+", self._text)
+        self._calls = {
+            f"call_{self._id}{index}": {"name": name, "arguments": json.dumps(args)}
+            for index, (name, args) in enumerate(calls)
+        }
+
+    def completion(self) -> Json:
+        calls = [
+            {"index": index, "id": call_id, "type": "function", "function": function}
+            for index, (call_id, function) in enumerate(self._calls.items())
+        ]
+        message = {"role": "assistant", "content": self._text or None, "tool_calls": calls or None}
+        reason = "tool_calls" if calls else "stop"
+        return {
+            "id": f"chatcmpl-{self._id}",
+            "object": "chat.completion",
+            "created": 1,
+            "model": self._request["model"],
+            "choices": [{"index": 0, "message": message, "finish_reason": reason}],
+            "usage": {
+                "prompt_tokens": self._input_tokens,
+                "completion_tokens": self._output_tokens,
+                "total_tokens": self.tokens,
+            },
+        }
+
+    def chunks(self) -> Iterator[Json | None]:
+        whole = self.completion() | {"object": "chat.completion.chunk"}
+        (choice,) = whole["choices"]
+
+        def chunk(delta: Json, reason: str | None = None) -> Json:
+            choices = [{"index": 0, "delta": delta, "finish_reason": reason}]
+            return whole | {"choices": choices, "usage": None}
+
+        yield chunk({"role": "assistant"})
+        deltas = [{"content": word} for word in self._words]
+        deltas += [{"tool_calls": [call]} for call in choice["message"]["tool_calls"] or ()]
+        for delta in deltas:
+            yield chunk(delta)
+            yield None
+        yield chunk({}, choice["finish_reason"])
+        if self._request.get("stream_options", {}).get("include_usage"):
+            yield whole | {"choices": []}
+
+    def response(self) -> Json:
+        calls: list[Json] = [
+            {"type": "function_call", "id": f"fc_{call_id}", "call_id": call_id, **function}
+            for call_id, function in self._calls.items()
+        ]
+        message = {
+            "type": "message",
+            "id": f"msg_{self._id}",
+            "role": "assistant",
+            "content": [{"type": "output_text", "text": self._text, "annotations": []}],
+        }
+        return {
+            "id": f"resp_{self._id}",
+            "object": "response",
+            "created_at": 1,
+            "model": self._request["model"],
+            "status": "completed",
+            "output": [item | {"status": "completed"} for item in calls or [message]],
+            "parallel_tool_calls": True,
+            "tool_choice": "auto",
+            "tools": [],
+            "usage": {
+                "input_tokens": self._input_tokens,
+                "input_tokens_details": {"cached_tokens": 0, "cache_write_tokens": 0},
+                "output_tokens": self._output_tokens,
+                "output_tokens_details": {"reasoning_tokens": 0},
+                "total_tokens": self.tokens,
+            },
+        }
+
+    def events(self) -> Iterator[Json | None]:
+        whole = self.response()
+        begun = whole | {"status": "in_progress", "output": [], "usage": None}
+        yield {"type": "response.created", "response": begun}
+        for index, item in enumerate(whole["output"]):
+            place = {"output_index": index, "item_id": item["id"], "content_index": 0}
+            added = item if self._calls else item | {"content": []}
+            yield {"type": "response.output_item.added", "item": added, **place}
+            for word in self._words:
+                yield {"type": "response.output_text.delta", "delta": word, **place}
+                yield None
+            yield {"type": "response.output_item.done", "item": item, **place}
+            yield None
+        yield {"type": "response.completed", "response": whole}
+
+
+def _next_turn(messages: str | list[Json]) -> tuple[str, list[ToolCall]]:
+    """Returns the model's text, or else its calls of tools."""
+    if isinstance(messages, str):
+        messages = [{"role": "user", "content": messages}]
+    prompt = ""
+    results: list[str] = []
+    for message in messages:
+        if message.get("role") == "user":
+            prompt = _text_of(message["content"])
+            results.clear()
+        elif message.get("role") == "tool":
+            results.append(_text_of(message["content"]))
+        elif message.get("type") == "function_call_output":
+            results.append(_text_of(message["output"]))
+    if not prompt.startswith("script "):
+        return prompt, []
+    asked = 0
+    for calls in json.loads(prompt.removeprefix("script ")):
+        asked += len(calls)
+        if asked > len(results):
+            return "", calls
+    return "Done: " + ", ".join(results), []
+
+
+def _text_of(content: str | list[Json]) -> str:
+    if isinstance(content, str):
+        return content
+    return "".join(part.get("text", f"<{part['type']}>") for part in content)

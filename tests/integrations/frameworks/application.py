@@ -1,0 +1,152 @@
+"""The same agent in each framework. To add one, write its function and list it in `FRAMEWORKS`."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import coordq
+from coordq.errors import ApprovalRejected
+
+agent = coordq.Agent("frameworks")
+INSTRUCTIONS = "Be brief."
+MODEL = "first"
+
+
+@dataclass
+class Job:
+    """The input of a run, and its two tools. `refund` needs an approval."""
+
+    url: str
+    prompt: str
+    folder: Path
+    limits: list[str]
+
+    async def search(self, n: int) -> str:
+        """Finds a number."""
+        self._note(f"search {n}")
+        if self._takes(f"hold {n}"):
+            await asyncio.Event().wait()
+        if self._takes(f"throttle {n}"):
+            raise coordq.RateLimited(0.01)
+        return f"found {n}"
+
+    def refund(self, n: int) -> str:
+        """Refunds an order."""
+        self._note(f"refund {n}")
+        return f"refunded {n}"
+
+    def _note(self, effect: str) -> None:
+        with (self.folder / "effects").open("a") as file:
+            file.write(effect + "\n")
+
+    def _takes(self, order: str) -> bool:
+        """Returns whether the test has left this file, and removes it."""
+        path = self.folder / order
+        exists = path.exists()
+        path.unlink(missing_ok=True)
+        return exists
+
+
+def new_client(job: Job) -> Any:
+    """Returns a client with the SDK's default retries. Loading certificates would be slow."""
+    import openai
+
+    http = openai.DefaultAsyncHttpxClient(verify=False, trust_env=False)
+    return openai.AsyncOpenAI(base_url=job.url, api_key="none", http_client=http)
+
+
+async def with_plain_sdk(job: Job, client: Any) -> str:
+    import openai
+
+    ctx = coordq.current_context()
+    completions = client.with_options(max_retries=0).chat.completions
+    messages: list[Any] = [
+        {"role": "system", "content": INSTRUCTIONS},
+        {"role": "user", "content": job.prompt},
+    ]
+
+    async def think() -> Any:
+        usage = {"include_usage": True}
+        try:
+            async with completions.stream(
+                model=MODEL, messages=messages, stream_options=usage
+            ) as events:
+                async for event in events:
+                    if event.type == "content.delta":
+                        await ctx.emit(event.delta)
+                completion = await events.get_final_completion()
+        except openai.RateLimitError as error:
+            if error.code == "insufficient_quota":
+                raise
+            raise coordq.RateLimited(float(error.response.headers["retry-after"])) from error
+        ctx.spend(completion.usage.total_tokens)
+        return completion.choices[0].message.to_dict(mode="json")
+
+    async def use_tool(call: Any) -> Any:
+        name, args = call["function"]["name"], json.loads(call["function"]["arguments"])
+        try:
+            if name == "refund":
+                await ctx.wait_approval(call["id"], proposal={"tool": name, "args": args})
+            result = await ctx.step(call["id"], getattr(job, name), **args)
+        except ApprovalRejected as error:
+            result = error.message
+        return {"role": "tool", "tool_call_id": call["id"], "content": result}
+
+    step = ctx.step.options(retry_on=(openai.InternalServerError, openai.APIConnectionError))
+    if job.limits:
+        step = step.options(limits=job.limits, cost=300)
+    while True:
+        reply = await step("think", think)
+        if not reply.get("tool_calls"):
+            return str(reply["content"])
+        messages += [reply, *await asyncio.gather(*map(use_tool, reply["tool_calls"]))]
+
+
+async def with_pydantic_ai(job: Job, client: Any) -> str:
+    from pydantic_ai import Agent, Tool
+    from pydantic_ai.models.openai import OpenAIChatModel
+    from pydantic_ai.providers.openai import OpenAIProvider
+
+    from coordq.integrations.pydantic_ai import CoordqDurability
+
+    clerk = Agent(
+        OpenAIChatModel(MODEL, provider=OpenAIProvider(openai_client=client)),
+        name="clerk",
+        instructions=INSTRUCTIONS,
+        tools=[Tool(job.search), Tool(job.refund, requires_approval=True)],
+        capabilities=[CoordqDurability(limits=job.limits)],
+    )
+    return (await clerk.run(job.prompt)).output
+
+
+async def with_openai_agents(job: Job, client: Any) -> str:
+    from agents import OpenAIProvider, RunConfig, function_tool
+
+    from coordq.integrations.openai_agents import DurableAgent, DurableRunner
+
+    tools: Any = [function_tool(job.search), function_tool(job.refund, needs_approval=True)]
+    clerk = DurableAgent[None]("clerk", instructions=INSTRUCTIONS, model=MODEL, tools=tools)
+    config = RunConfig(model_provider=OpenAIProvider(openai_client=client), tracing_disabled=True)
+    result = await DurableRunner(limits=job.limits).run(clerk, job.prompt, run_config=config)
+    return str(result.final_output)
+
+
+FRAMEWORKS = {
+    "openai": with_plain_sdk,
+    "pydantic_ai": with_pydantic_ai,
+    "agents": with_openai_agents,
+}
+"""By the package that each needs."""
+
+
+@agent.task(backoff=coordq.Backoff.fixed(0), max_attempts=3)
+async def serve(framework: str, url: str, prompt: str, folder: str, limits: list[str]) -> str:
+    job = Job(url, prompt, Path(folder), limits)
+    (job.folder / "pid").write_text(str(os.getpid()))
+    async with new_client(job) as client:
+        return await FRAMEWORKS[framework](job, client)

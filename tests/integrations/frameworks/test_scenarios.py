@@ -1,0 +1,209 @@
+"""Each agent framework, and a plain loop, in the same scenarios with its real HTTP client."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from benchmarks.provider import HttpRefusal, LocalProvider, ToolCall, script
+from coordq import Client
+from coordq.errors import TaskFailed
+from coordq.testing import InProcessWorker
+from tests.integrations.frameworks import application
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("exact_replays")]
+
+
+@dataclass
+class AgentRuns:
+    """Starts the agent of one framework, and tells what it has done."""
+
+    client: Client
+    provider: LocalProvider
+    framework: str
+    folder: Path
+
+    def start(self, *turns: list[ToolCall], limit: str = "", **options: Any) -> Any:
+        args = {
+            "framework": self.framework,
+            "url": self.provider.url,
+            "prompt": script(*turns),
+            "folder": str(self.folder),
+            "limits": [limit] if limit else [],
+        }
+        return self.client.tasks.enqueue("serve", args, **options)
+
+    def effects(self) -> list[str]:
+        file = self.folder / "effects"
+        return sorted(file.read_text().splitlines()) if file.exists() else []
+
+    def next_request(self, handle: Any) -> Any:
+        return wait_until(lambda: self.client.tasks.approvals(handle.id), what="a request")[0]
+
+    def spent(self, handle: Any) -> float:
+        return sum(step.cost for step in self.client.tasks.steps(handle.id))
+
+
+@pytest.fixture(params=application.FRAMEWORKS)
+def runs(
+    request: pytest.FixtureRequest, client: Client, provider: LocalProvider, tmp_path: Path
+) -> AgentRuns:
+    pytest.importorskip("openai")
+    pytest.importorskip(request.param)
+    return AgentRuns(client, provider, request.param, tmp_path)
+
+
+@pytest.fixture
+def worker(client: Client) -> Iterator[None]:
+    with InProcessWorker(client, application.agent):
+        yield
+
+
+def search(n: int) -> ToolCall:
+    return "search", {"n": n}
+
+
+def refund(n: int) -> ToolCall:
+    return "refund", {"n": n}
+
+
+def shown_chunks(handle: Any) -> list[str]:
+    """Returns what a reader shows who applies the drops."""
+    kept: list[Any] = []
+    for item in handle.stream():
+        if item.kind == "chunk":
+            kept.append(item)
+        elif item.kind == "drop":
+            kept = [one for one in kept if one.step != item.step or one.index < item.index]
+    return [one.chunk for one in kept]
+
+
+def test_after_a_kill_only_the_interrupted_call_or_tool_runs_again(
+    runs: AgentRuns, new_worker: Any
+) -> None:
+    """One kill hits two tasks, since a process takes seconds to import a framework."""
+    new_worker(targets=(application.__file__,), lease_s=60, stall_after_s=60)
+    runs.provider.held_call = 2
+    in_call = runs.start([search(1)])
+    next(item for item in in_call.stream() if item.kind == "chunk")
+    hold = runs.folder / "hold 3"
+    hold.touch()
+    in_tool = runs.start([search(2), search(3)])
+    wait_until(lambda: not hold.exists() and len(runs.client.tasks.steps(in_tool.id)) == 2)
+
+    os.kill(int((runs.folder / "pid").read_text()), signal.SIGKILL)
+
+    assert in_call.result(120) == "".join(shown_chunks(in_call)) == "Done: found 1"
+    assert in_tool.result(120) == "Done: found 2, found 3"
+    assert runs.effects() == ["search 1", "search 2", "search 3", "search 3"]
+    assert len(runs.provider.calls) == 2 + 2 + 1
+
+
+@pytest.mark.usefixtures("worker")
+def test_a_tool_runs_after_an_approval_and_not_after_a_rejection(runs: AgentRuns) -> None:
+    """The model hears the reviewer's note."""
+    handle = runs.start([search(1), refund(2)], [refund(3)])
+
+    request = runs.next_request(handle)
+    assert request.proposal == {"tool": "refund", "args": {"n": 2}}
+    assert "refund 2" not in runs.effects()
+    runs.client.tasks.approve(handle.id, request=request.id)
+    runs.client.tasks.reject(handle.id, request=runs.next_request(handle).id, note="too much")
+
+    assert "refunded 2" in handle.result(60)
+    assert "too much" in handle.result(60)
+    assert runs.effects() == ["refund 2", "search 1"]
+    assert len(runs.provider.calls) == 3
+
+
+@pytest.mark.usefixtures("worker")
+def test_text_is_streamed_while_the_model_writes(runs: AgentRuns) -> None:
+    """A streamed call reports its tokens only if the client asks for them."""
+    runs.provider.held_call = 2
+    handle = runs.start([search(1)])
+
+    assert next(item.chunk for item in handle.stream() if item.kind == "chunk") == "Done:"
+    runs.provider.release.set()
+
+    assert shown_chunks(handle) == ["Done:", " found", " 1"]
+    assert runs.spent(handle) == sum(call.tokens for call in runs.provider.calls)
+
+
+@pytest.mark.usefixtures("worker")
+def test_a_used_up_budget_stops_the_agent(runs: AgentRuns) -> None:
+    """The error comes in a tool, where a framework could hand it to the model."""
+    handle = runs.start([search(1)], budget=10)
+
+    with pytest.raises(TaskFailed, match="budget"):
+        handle.result(60)
+
+    assert (len(runs.provider.calls), runs.effects()) == (1, [])
+
+
+@pytest.mark.usefixtures("worker")
+def test_a_rate_limit_uses_up_no_attempt(runs: AgentRuns) -> None:
+    """Neither that of the provider, nor one that a tool reports."""
+    runs.provider.refuse_next = [HttpRefusal(429, headers={"retry-after": "0.01"})] * 3
+    (runs.folder / "throttle 1").touch()
+
+    handle = runs.start([search(1), search(2)], max_attempts=1)
+
+    assert handle.result(60) == "Done: found 1, found 2"
+    assert runs.effects() == ["search 1", "search 1", "search 2"]
+    assert len(runs.provider.calls) == 2
+
+
+@pytest.mark.usefixtures("worker")
+@pytest.mark.parametrize(
+    ("status", "code", "requests"),
+    [(400, "bad_prompt", 1), (429, "insufficient_quota", 1), (503, "overloaded", 3)],
+)
+def test_only_an_error_that_may_pass_is_retried(
+    runs: AgentRuns, status: int, code: str, requests: int
+) -> None:
+    """The step has three attempts, and the SDK must not add its own."""
+    runs.provider.refuse_next = [HttpRefusal(status, code, {"retry-after": "0.01"})] * 10
+
+    with pytest.raises(TaskFailed, match=code):
+        runs.start().result(60)
+
+    assert runs.provider.refused == [status] * requests
+
+
+@pytest.mark.usefixtures("worker")
+def test_a_cancel_ends_the_agent_inside_a_tool(runs: AgentRuns) -> None:
+    """A framework could take it for a failure of the tool, and ask the model again."""
+    (runs.folder / "hold 1").touch()
+    handle = runs.start([search(1)])
+    wait_until(runs.effects)
+
+    runs.client.tasks.cancel(handle.id)
+
+    wait_until(lambda: handle.get().state == "cancelled")
+    assert len(runs.provider.calls) == 1
+
+
+def test_a_run_continues_with_the_model_and_instructions_of_a_deploy(
+    runs: AgentRuns, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It keeps the answers that it has paid for."""
+    with InProcessWorker(runs.client, application.agent):
+        handle = runs.start([search(1)], [refund(2)])
+        request = runs.next_request(handle)
+    monkeypatch.setattr(application, "MODEL", "second")
+    monkeypatch.setattr(application, "INSTRUCTIONS", "Be polite.")
+
+    with InProcessWorker(runs.client, application.agent):
+        runs.client.tasks.approve(handle.id, request=request.id)
+        assert handle.result(60) == "Done: found 1, refunded 2"
+
+    assert [call.request["model"] for call in runs.provider.calls] == ["first", "first", "second"]
+    assert "Be polite." in str(runs.provider.calls[-1].request)
+    assert runs.effects() == ["refund 2", "search 1"]
