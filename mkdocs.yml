@@ -120,6 +120,7 @@ nav:
           - agents/sagas.md
           - agents/chats.md
           - agents/budgets.md
+          - agents/token-limits.md
           - agents/streaming.md
           - agents/circuit-breakers.md
           - agents/pydantic-ai.md

@@ -107,6 +107,13 @@ class FakeBackend:
     async def find_missing(self, ids: Sequence[str], /) -> list[str]:
         return []
 
+    @property
+    def permits(self) -> None:
+        """None, since it has no limits."""
+
+    def extend_timeout(self, claim: Any, seconds: float, /) -> None:
+        pass
+
     async def check_budget(self, claim: Any, what: str, /) -> None:
         """Does nothing: it has no budget."""
 

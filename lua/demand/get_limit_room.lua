@@ -11,7 +11,7 @@ Returns  {{is_paused, free_slots, free_starts, quota, spent}, ...} for the first
          free_slots   how many more tasks may run at once; -1 without a concurrency
          free_starts  how many the rate lets start now, up to 1,000; -1 without a rate
          quota        the units for each period, as text; "0" without a quota
-         spent        the units that were spent in this period, as text
+         spent        the units that are missing from it, as text
 ]]
 --- @include lib/work
 --- @include limits/lib/limit_state
@@ -41,7 +41,7 @@ for _, slot in ipairs(ARGV) do
     free_slots(slot, limit),
     free_starts(slot, limit),
     tostring(limit.quota),
-    tostring(limit.quota > 0 and limits.units_spent(slot) or 0),
+    tostring(limit.quota > 0 and limits.quota.spent(slot, limit) or 0),
   }
   spend_work(6)
   if work_left <= 0 then break end

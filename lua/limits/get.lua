@@ -11,8 +11,8 @@ Returns  {now_ms, {slot, own, text, paused_ms, held, spent, waiting, starts, wak
          text      of the limit that applies, see limits/lib/limit_state; false when there is none
          paused_ms how long it is still paused; 0 when it is not, -1 when without an end
          held      how many slots are taken
-         spent     units spent in the current period, as text
-         waiting   how many tasks wait for it
+         spent     units that are missing from its quota, as text
+         waiting   how many tasks and steps wait for it
          starts    how many may start now by its rate, up to 1,000; -1 when it has none
          wake_ms   from now until the next one may start; 0 at once, -1 when a task must end first
 ]]

@@ -152,7 +152,7 @@ handlers['cancel-child'] = function(id, parent)
   get_retention().cancel_child({ id = parent }, id, cancel_task)
 end
 
--- Limits: the others are in limits/lib/shared_limits
+-- Limits: the others are in limits/lib/shared_limits and limits/lib/step_limits
 
 handlers['give-way'] = function(id, slot)
   local task = load_record(id)
@@ -167,7 +167,9 @@ end
 local function apply(text)
   local entry = cjson.decode(text)
   local kind = entry[2]
-  local handler = handlers[kind] or get_limits().shared().handlers[kind]
+  local handler = handlers[kind]
+    or get_limits().shared().handlers[kind]
+    or get_limits().steps().handlers[kind]
   handler(unpack(entry, 3))
   propagate_completions()
 end

@@ -26,7 +26,7 @@ ARGV[8...] outcomes  of about 256 KiB with their records, each:
                    CONTINUE: the new arguments
                    RATE_LIMITED: the slot to pause, see limits/lib/limit_state
                    SET_LIMITS: the value for OPTION.LIMITS
-                   SNOOZE, RELEASE: the reason as text, see tasks/lib/put_backs
+                   SNOOZE, PARK, RELEASE: the reason as text, see tasks/lib/put_backs
 
 Returns  {{status, ...}, {id, record, ...}, next_due_ms, more, routes, waited_ms[, {request, ...}]}
          status    "ok" stored | "duplicate" stored before by this claim |
@@ -224,6 +224,9 @@ local function finish()
       hold_task(task, delay_ms, body)
     elseif kind == OUTCOME.CONTINUE then
       start_next_round(task, body)
+    elseif kind == OUTCOME.PARK then
+      get_limits().steps().park_task(task, delay_ms)
+      snooze_or_release(task, delay_ms, OUTCOME.SNOOZE, body)
     elseif kind == OUTCOME.RATE_LIMITED then
       local slot = body
       get_limits().pause(slot, now + delay_ms)

@@ -22,6 +22,7 @@ from coordq.work.explain.sentences import (
     explain_step_retries,
     explain_suspended,
     explain_waiting,
+    explain_waiting_steps,
 )
 from coordq.work.explain.sentences import explain_task as explain
 from coordq.work.explain.wait_graph import explain_deadlock, find_awaited_held_tasks
@@ -29,6 +30,7 @@ from coordq.work.flows.lookup import get_flow_view
 from coordq.work.limits.api import list_limits
 from coordq.work.limits.calls import LimitWait, OrderedPlace
 from coordq.work.limits.model import encode_limit_name
+from coordq.work.limits.step_calls import get_waiting_steps
 from coordq.work.tasks.blobs.api import read_records
 from coordq.work.tasks.calls import queries
 from coordq.work.tasks.calls.read_only import parse_read_only
@@ -99,6 +101,9 @@ async def _explain_state(engine: AsyncEngine, details: queries.TaskDetails) -> s
         return explain_suspended(details.task, fields, now_ms=clock.redis_now_ms())
     if process := await _handed_over_to(engine, details.task):
         return explain_handed_over(process)
+    waiting_steps = await _explain_waiting_steps(engine, details.task)
+    if waiting_steps and details.task.state is TaskState.SCHEDULED:
+        return f"It holds no worker while it waits.{waiting_steps}"
     if engine.shards > 1 and details.limit_wait:
         wait = await _among_all_shards(engine, shard_of(task_id), details.limit_wait)
         details = replace(details, limit_wait=wait)
@@ -114,7 +119,13 @@ async def _explain_state(engine: AsyncEngine, details: queries.TaskDetails) -> s
     advice = await read_advice(engine, task_id) if details.task.state.ended else ""
     read_only = parse_read_only(stopped)
     sentence = explain(details, workers, claimants=claimants, stopped=read_only, advice=advice)
-    return sentence + await _explain_step_retries(engine, details.task)
+    return sentence + waiting_steps + await _explain_step_retries(engine, details.task)
+
+
+async def _explain_waiting_steps(engine: AsyncEngine, task: Task) -> str:
+    if task.state not in {TaskState.RUNNING, TaskState.SCHEDULED} or task.held:
+        return ""
+    return explain_waiting_steps(await engine.run(get_waiting_steps(task.id)))
 
 
 async def _handed_over_to(engine: AsyncEngine, task: Task) -> str | None:

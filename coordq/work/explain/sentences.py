@@ -114,6 +114,18 @@ def explain_step_retries(task: Task, steps: Sequence[StepRecord]) -> str:
     return f"{text} `coordq show {task.id}` has all errors and their tracebacks."
 
 
+def explain_waiting_steps(waits: Mapping[str, LimitWait]) -> str:
+    """Returns further sentences about the steps of a task that wait for a limit, by their keys."""
+    text = ""
+    for key, wait in sorted(waits.items(), key=lambda item: item[1].position):
+        view = wait.view
+        allows = f", which allows {view.limit.describe()}" if view.limit is not None else ""
+        position = f"it is number {wait.position + 1} of {view.waiting} that wait there"
+        when = _when_limit_allows(wait)
+        text += f" Step {key!r} waits for limit {view.slot!r}{allows}: {position}; {when}."
+    return text
+
+
 def explain_place(place: OrderedPlace, first_name: str, first_reason: str) -> str:
     """Explains that a task is behind others in its ordered key.
 
@@ -437,12 +449,15 @@ def _when_limit_allows(wait: LimitWait) -> str:
     if view.paused_ms:
         return f"the limit is paused for another {format_duration(view.paused_ms)}"
     if view.next_start_ms is None:
-        return f"{view.running} running tasks hold all its slots, and one has to end first"
+        return f"{view.running} running tasks or steps hold all its slots, and one has to end first"
     if limit is not None and limit.quota is not None:
         quota_units, _period = limit.quota
+        next_start = format_duration(view.next_start_ms)
+        if limit.refills and view.next_start_ms:
+            left = f"{max(0.0, quota_units - view.spent):,.0f} units are left"
+            return f"{left}, and the first may start in about {next_start}"
         if view.spent >= quota_units:
-            next_period = format_duration(view.next_start_ms)
-            return f"the quota is spent, and its next period begins in {next_period}"
+            return f"the quota is spent, and its next period begins in {next_start}"
     wait_ms = wait.starts_in_ms
     return (
         f"it may start in about {format_duration(wait_ms)}"

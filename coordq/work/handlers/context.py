@@ -412,9 +412,10 @@ class Context(Generic[ClientT]):
     def spend(self, units: float) -> None:
         """Reports units (tokens, cents) that were spent, for the task's budgets and quotas.
 
-        It does not block. The first report replaces the cost that the task declared. Call it inside
-        the step that spent the units: outside a step it counts again in each run. The tasks of a
-        batch share the units equally. Raises InvalidInput (invalid-limit) for an invalid amount.
+        It does not block. The reports replace the `cost` that the task or the step has declared,
+        once that has ended. Call it inside the step that spent the units: outside a step it counts
+        again in each run. The tasks of a batch share the units equally. Raises InvalidInput
+        (invalid-limit) for an invalid amount.
         """
         from coordq.work.limits.model import check_units
 
@@ -426,7 +427,7 @@ class Context(Generic[ClientT]):
         with _SPENDING:
             self.spent = check_units("spend", (self.spent or 0.0) + units)
             if step := self._step:
-                step.cost += units
+                step.scope.run.steps.note_spending(step, units)
             if self._on_spend is not None:
                 self._on_spend(self._claim, self.spent)
         budget = getattr(self._claim.spec, "budget", None)
@@ -463,7 +464,7 @@ class Context(Generic[ClientT]):
     def step(self) -> StepCaller[ClientT]:
         """Runs a function once, and stores its outcome: `await ctx.step("draft", write, topic)`.
 
-        `ctx.step.options(...)` changes how it is retried. See `coordq.StepCaller`.
+        `ctx.step.options(...)` changes how it is retried and limited. See `coordq.StepCaller`.
         """
         handler = self._handler
         options = StepOptions(

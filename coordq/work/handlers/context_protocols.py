@@ -13,6 +13,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 from coordq.work.tasks.result_refs import ParentOutcome
 
 if TYPE_CHECKING:
+    from asyncio import Future
+
+    from coordq.work.limits.step_calls import Pause, StepRequest, StepWait
     from coordq.work.tasks.calls.enqueue import TaskRequest
     from coordq.work.tasks.journal.model import Entry, WriteLabel
     from coordq.work.tasks.output.model import Chunk
@@ -41,6 +44,24 @@ class ClaimLike(Protocol):
     def key(self) -> str: ...
 
 
+class PermitsProtocol(Protocol):
+    """Gets the permits of limited steps. Only `ask` has to be awaited."""
+
+    async def ask(self, request: StepRequest, on_turn: Callable[[], object], /) -> StepWait | None:
+        """Returns None with the permit. Otherwise `on_turn` is called when it should ask again."""
+
+    def give_back(
+        self, claim: Any, request: StepRequest, spent: Mapping[str, float], pause: Pause, /
+    ) -> Future[None]:
+        """Ends a permit. `spent` has, by slot, what replaces the units that it has taken."""
+
+    def withdraw(self, request: StepRequest, /) -> Future[None]:
+        """Ends the wait of a step that will not start."""
+
+    def park(self, requests: Sequence[StepRequest], /) -> Future[None]:
+        """Lets the waiting steps of a run keep their places without it."""
+
+
 class ContextBackendProtocol(Protocol):
     """Sends to Redis what a handler asks for, on the worker's event loop.
 
@@ -50,6 +71,13 @@ class ContextBackendProtocol(Protocol):
 
     buffers_chunks: bool
     """Whether `ctx.emit` may return before its chunk is stored."""
+
+    @property
+    def permits(self) -> PermitsProtocol | None:
+        """None if steps run without their limits."""
+
+    def extend_timeout(self, claim: Any, seconds: float, /) -> None:
+        """Gives a run more time, since it has waited so long for the limits of its steps."""
 
     async def append(self, claim: Any, label: WriteLabel, entries: Sequence[Entry], /) -> None:
         """Adds entries to the task's journal."""

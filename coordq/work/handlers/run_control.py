@@ -102,6 +102,12 @@ async def close_writer(ctx: Context, *, may_write: bool) -> None:
         await ctx._run.writer.close(may_write=may_write)
 
 
+async def settle_step_limits(ctx: Context) -> None:
+    """Waits a moment for the limits of steps to be corrected. Their shard may be another one."""
+    if ctx._run is not None and ctx._run.steps.limits is not None:
+        await ctx._run.steps.limits.wait_for_redis(timeout_s=1.0)
+
+
 def stop_reason(ctx: Context) -> Suspended | None:
     """Returns the wait that has ended the run, even if the handler caught it and went on."""
     return None if ctx._run is None else ctx._run.ended_by

@@ -30,11 +30,11 @@ class LimitView(JSONFields):
     paused_ms: int | None
     """0: not paused. None: until somebody resumes it."""
     running: int
-    """How many tasks hold a slot; also those that run again after a crash."""
+    """How many tasks and steps hold a slot; also tasks that run again after a crash."""
     spent: float
-    """Units spent in the current period of the quota."""
+    """Units that are spent or reserved: in this period, or less what a bucket has refilled."""
     waiting: int
-    """How many tasks wait for it."""
+    """How many tasks and steps wait for it."""
     tokens: int | None
     """How many may start now by the rate; None: it has no rate."""
     next_start_ms: int | None

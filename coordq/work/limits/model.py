@@ -153,12 +153,18 @@ class Limit(JSONFields):
     on_conflict: str = "queue"
     """What happens to a task when that many run: queue, cancel-oldest, cancel-newest or skip."""
     quota: Rate | None = None
-    """How many units may be spent in how many seconds; periods are counted from 1970, UTC."""
+    """How many units may be spent in how many seconds. Below a day they refill evenly, and longer
+    periods are counted from 1970, UTC."""
     ordered: bool = False
     """Whether the tasks of a key run one at a time, each after all earlier ones have ended."""
 
     def __post_init__(self) -> None:
         _check_limit(self)
+
+    @property
+    def refills(self) -> bool:
+        """Whether its quota is a token bucket, and has no calendar periods."""
+        return self.quota is not None and self.quota[1] < _UNITS["day"]
 
     def non_default_settings(self) -> dict[str, Any]:
         """Returns the settings that differ from their defaults."""

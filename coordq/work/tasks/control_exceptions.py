@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from coordq.base.durations import Duration, as_seconds
-from coordq.base.names import check_is_text, check_name
+from coordq.base.names import check_is_text
 from coordq.base.number_validation import is_number
 from coordq.errors import InvalidOption
 
@@ -60,14 +60,16 @@ class RateLimited(ControlException):
 
     Args:
         key: A limit, such as `openai` or `openai:gpt-4`, that is paused for the whole fleet
-            meanwhile. By default the first one that the task names.
+            meanwhile. By default the first one that the step names, or else the task.
     """
 
     def __init__(self, retry_after: Duration, key: str = "") -> None:
         self.seconds = _to_seconds("RateLimited", retry_after)
         self.key = check_is_text("key", key)
         if key:
-            check_name("limit", self.key.partition(":")[0])
+            from coordq.work.limits.model import encode_limit_name
+
+            encode_limit_name(self.key)
         super().__init__(f"rate limited for {self.seconds:g} s{key and ': ' + key}")
 
 
@@ -106,7 +108,7 @@ class Suspended(BaseException):
         occurrence: int = 1,
     ) -> None:
         self.kind = kind
-        """tasks, approval, signal, time or first; or retry, if a step needs another attempt."""
+        """tasks, approval, signal, time or first; for a step, retry or limit."""
         self.key = key
         """The name of this wait within the task, for people."""
         self.occurrence = occurrence
@@ -126,7 +128,7 @@ class Suspended(BaseException):
         self.interrupted = ""
         """The work outside steps that was still going on, for people."""
         self.name = name
-        """Of a signal."""
+        """Of a signal or a limit."""
         self.timeout_s = None if timeout is None else _to_seconds(f"the wait {key!r}", timeout)
         """None: no timeout."""
         super().__init__(f"suspended until its {kind} {key!r}")
@@ -166,3 +168,16 @@ class StepRetry(Suspended):
         self.delay_s = delay_s
         self.attempt = attempt
         self.max_attempts = max_attempts
+        self.has_paused_limit = False
+        """Whether the step has limits of its own, one of which its `RateLimited` has paused."""
+
+
+class Parked(Suspended):
+    """Ends the run like a wait, until the limit `name` has room for the step `key`.
+
+    After `delay_s`, the step asks again even if nobody has woken its task.
+    """
+
+    def __init__(self, step_key: str, limit: str, delay_s: float) -> None:
+        super().__init__("limit", step_key, name=limit)
+        self.delay_s = delay_s

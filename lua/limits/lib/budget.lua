@@ -4,6 +4,7 @@ limits/lib/budget: stores what the runs of a task have spent.
 HASH budget:<id>, which lives as long as the record, and exists while that has FLAG.HAS_BUDGET:
   paid          when its limits were charged its declared cost, in milliseconds, if that was in an
                 earlier run
+  reserved      the part of its declared cost that it has not reported yet
   <fence>       what this run has booked against its limits
   cap           of the task's own budget, if it differs from OPTION.BUDGET
   spent         what the task and its descendants have booked against that budget

@@ -37,6 +37,7 @@ local function get_admission()
   local held_back = {} -- slot -> the refused tasks, until they are written
   local admitted = {} -- id -> a task that this call starts, whose record is not written yet
   local cancelled_ids = {} -- the tasks that a policy has cancelled in this call
+  local has_steps = {} -- the slots for which steps wait
   local charged = {} -- the slots that this call has charged
 
   local has_shared = false
@@ -58,10 +59,18 @@ local function get_admission()
       if starts == 0 then return next_ms end
       if starts <= kept then return math.min(next_ms, now + INVITED_MS) end
     end
-    if limit.quota > 0 and not limits.fits_quota(slot, limit, limits.cost_of(task)) then
-      return limits.period_end(limit)
-    end
-    return nil
+    return limit.quota > 0 and limits.quota.fits_at(slot, limit, limits.cost_of(task)) or nil
+  end
+
+  -- Returns whether a task has to leave the room of a limit to somebody who has waited longer. A
+  -- bucket would never fill up for a large task or step if small ones could pass it.
+  local function is_behind_others(task, slot, limit)
+    local rank = limits.first_step_rank(slot)
+    has_steps[slot] = rank
+    if rank and limits.shared().is_invited(slot, task.id) then rank = nil end
+    if limit.refills then rank = math.min(rank or limits.FOR_EVER, limits.first_task_rank(slot)) end
+    if not rank or rank == limits.FOR_EVER then return false end
+    return rank < tonumber(task.rank or limits.waiting_rank(task, task.ready_entry or task.id))
   end
 
   -- Returns when to ask again, and whether a slot is missing; nil when the task may start.
@@ -74,8 +83,9 @@ local function get_admission()
     if free_slots <= 0 then return limits.FOR_EVER, true end
     local kept = limit.is_shared and limits.shared().places_kept(slot, task.id) or 0
     if free_slots <= kept and limit.policy == LIMIT_POLICY.QUEUE then return now + INVITED_MS end
+    local is_behind = is_behind_others(task, slot, limit)
     if has_flag(task, FLAG.PAID_LIMITS) then return nil end
-    return rate_or_quota_refusal(task, slot, limit, kept)
+    return rate_or_quota_refusal(task, slot, limit, kept) or is_behind and now + INVITED_MS or nil
   end
 
   -- Returns the refusal: slot, limit, when to ask again, whether a slot is missing; nil when there
@@ -96,7 +106,7 @@ local function get_admission()
   -- Counts a start against the rate and the quota of a limit. Returns whether the limit has either.
   local function pay(task, slot, limit)
     if limit.rate > 0 then limits.use_start(slot, limit) end
-    if limit.quota > 0 then limits.spend(slot, limit, limits.cost_of(task)) end
+    if limit.quota > 0 then limits.quota.take(slot, limit, limits.cost_of(task)) end
     return limit.rate > 0 or limit.quota > 0
   end
 
@@ -121,6 +131,7 @@ local function get_admission()
           holds = true
         end
         if must_pay and pay(task, slot, limit) then has_paid = true end
+        if has_steps[slot] then limits.wake_at(slot, now) end -- they may have let it go first
       end
     end
     if holds then add_flag(task, FLAG.HOLDS_SLOTS) end
@@ -303,12 +314,13 @@ local function get_admission()
   end
 
   -- Returns whether a slot that has refused one task will refuse all that follow. The rest of a
-  -- quota may do for a cheaper task, and an invited task has its place.
+  -- period's quota may do for a cheaper task, and an invited task has its place.
   local function refuses_all(slot, limit)
     if not limit then return true end
     if string.sub(slot, 1, 5) == 'once:' then return false end -- not its earlier call
-    local has_invited = limit.is_shared and limits.shared().places_kept(slot) > 0
-    return limit.quota == 0 and not has_invited
+    local has_invited = (limit.is_shared or has_steps[slot])
+      and limits.shared().places_kept(slot) > 0
+    return (limit.quota == 0 or limit.refills) and not has_invited
   end
 
   local function has_ordered_key(task)
@@ -353,6 +365,10 @@ local function get_admission()
     return 'parked'
   end
 
+  local function keeps_invitations()
+    return limits.is_shard_0 and (has_shared or next(has_steps))
+  end
+
   local function let_start(task)
     admission.charge(task)
     admitted[task.id] = task
@@ -369,8 +385,9 @@ local function get_admission()
       local decision = admit_by_order(task)
       if decision ~= true then return decision end
     end
+    task.ready_entry = entry
     local slot, limit, wake_ms, needs_slot = admission.find_refusal(task)
-    if has_shared and limits.is_shard_0 then
+    if keeps_invitations() then
       limits.shared().end_invitations(task)
     elseif has_shared and not slot then
       local slots = limits.shared().permit_slots(task)

@@ -13,17 +13,18 @@ state. The limit that applies to it has the same name, or else the name before i
   ZSET slots:<slot>          ids that hold a slot, scored by when they were created
   STRING bucket:<slot>       when the bucket is full again, in microseconds
   LIST window:<slot>         the last starts, in microseconds, no more than the rate
-  STRING spent:<slot>        units spent in this period; expires with it
+  STRING spent:<slot>        see limits/lib/quota
   ZSET limit-waiting:<slot>  entries of ready lists that may not start yet, best first
-  SET limits-with-waiting    slots that have any
+  SET limits-with-waiting    slots for which tasks or steps wait
   ZSET pauses                slot or limit -> until when nothing starts, in milliseconds
 
 A task that waits for a limit is still ready: state, counters and version are as in its ready list.
 DUE.LIMIT_ROOM says when to look at a slot again; the end of a task that holds a slot lets the next
 one start at once. FLAG.HOLDS_SLOTS and FLAG.PAID_LIMITS survive a crash, so recovery waits for no
 limit. But slots are kept for a minute only, until DUE.KEPT_SLOTS, so that a task which nobody
-starts does not hold up others. Once a task has reported what it spends, its declared cost no longer
-counts. For ordered limits, see limits/lib/ordered_waiting.
+starts does not hold up others. What a task reports as spent is first taken from its declared cost,
+whose rest stays reserved as long as the task has FLAG.PAID_LIMITS. For ordered limits, see
+limits/lib/ordered_waiting, and for the limits of steps limits/lib/step_limits.
 
 Nearly every script includes this and few calls need it, so its functions are made on first use.
 ]]
@@ -44,6 +45,11 @@ local function get_limits()
     --- @include limits/lib/ordered_waiting
     return make_ordered_waiting
   end
+  local function load_step_limits()
+    --- @include limits/lib/step_limits
+    return make_step_limits
+  end
+  local DAY_MS = 86400000
   local WAKE_MAX = 20
   local LATE_MS = 1000
   local STARTS_SHOWN = 1000
@@ -55,6 +61,8 @@ local function get_limits()
   limits_module = limits
   --- @include limits/lib/budget
   --- @include limits/lib/comparable_rank
+  --- @include limits/lib/quota
+  limits.quota = quota
   limits.is_shard_0 = string.sub(KEYS[1], -4) == '.0}:'
 
   local function key(kind, slot)
@@ -80,7 +88,7 @@ local function get_limits()
   end
 
   local function read_limit(text)
-    local rate, period, burst, window, concurrency, policy, quota, quota_ms =
+    local rate, period, burst, window, concurrency, policy, units, quota_ms =
       string.match(text, '^(%d+) (%d+) (%d+) (%a) (%d+) (%l) ([%d.]+) (%d+) ')
     if not rate then return false end
     local limit = {
@@ -91,9 +99,10 @@ local function get_limits()
       is_shared = window == LIMIT_WINDOW.SHARED_BUCKET or window == LIMIT_WINDOW.SHARED_SLIDING,
       is_ordered = policy == LIMIT_POLICY.ORDERED,
       policy = policy == LIMIT_POLICY.ORDERED and LIMIT_POLICY.QUEUE or policy,
-      quota = tonumber(quota),
+      quota = tonumber(units),
       quota_ms = tonumber(quota_ms),
     }
+    limit.refills = limit.quota > 0 and limit.quota_ms < DAY_MS
     limit.is_remote = limit.is_shared and not limits.is_shard_0
     if limit.rate > 0 then
       limit.step_us = limit.period_us / limit.rate
@@ -134,6 +143,7 @@ local function get_limits()
   -- Returns how many slots are taken. `task` is the one that wants a slot, if that is known.
   function limits.count_held(slot, task)
     local held = read_or_nil('ZCARD', key('slots:', slot)) or 0
+    held = held + (read_or_nil('SCARD', key('step-slots:', slot)) or 0)
     local digest = held == 0 and string.match(slot, '^once:(.*)')
     if not digest then return held end
     -- An earlier call of the unique key may be between two runs, see tasks/lib/supersede.
@@ -144,41 +154,10 @@ local function get_limits()
 
   -- Returns the units that a task's start takes from quotas.
   function limits.cost_of(task)
-    return has_flag(task, FLAG.REPORTED_SPENDING) and 0
-      or tonumber(option(task, OPTION.COST) or '1')
-  end
-
-  function limits.units_spent(slot)
-    return tonumber(read_or_nil('GET', key('spent:', slot)) or '0') or 0
-  end
-
-  -- Returns the end of the current period of a quota.
-  function limits.period_end(limit)
-    return (math.floor(now / limit.quota_ms) + 1) * limit.quota_ms
-  end
-
-  -- A task that costs more than the whole quota may start in a new period.
-  function limits.fits_quota(slot, limit, cost)
-    local spent = limits.units_spent(slot)
-    return spent == 0 or spent < limit.quota and spent + cost <= limit.quota
-  end
-
-  function limits.spend(slot, limit, units)
-    if units == 0 then return end
-    -- INCRBYFLOAT makes Redis 6.2 write behind its arguments when the script had a longer command
-    -- before
-    local spent = string.gsub(
-      string.format('%.6f', math.max(0, limits.units_spent(slot) + units)),
-      '%.?0+$',
-      ''
-    )
-    redis.call(
-      'SET',
-      key('spent:', slot),
-      spent,
-      'PXAT',
-      string.format('%.0f', limits.period_end(limit))
-    )
+    if has_flag(task, FLAG.REPORTED_SPENDING) and not task.is_remote then
+      return budget_field(task, 'reserved') or 0
+    end
+    return tonumber(option(task, OPTION.COST) or '1')
   end
 
   -- Returns when a bucket is full again. After a change of the limit the stored value may be far
@@ -240,8 +219,33 @@ local function get_limits()
     limits.next_wake_ms = math.min(limits.next_wake_ms or at_ms, at_ms)
   end
 
-  local function waiting_rank(task, entry)
+  function limits.waiting_rank(task, entry)
     return comparable_rank(entry, ready_list_of(task), get_queue_settings(task.queue).strict)
+  end
+
+  -- Returns the first member of a ZSET of waiting tasks or steps and its rank; nil if it is empty.
+  local function first_with_rank(zset_key)
+    local member, rank = unpack(read_or_nil('ZRANGE', zset_key, 0, 0, 'WITHSCORES') or {})
+    return member, rank and tonumber(rank)
+  end
+
+  -- Returns the rank of the best step that waits for a slot, or nil.
+  function limits.first_step_rank(slot)
+    local _, rank = first_with_rank(key('step-queue:', slot))
+    return rank
+  end
+
+  -- Returns the rank of the best task of any shard that waits for a slot, or FOR_EVER.
+  function limits.first_task_rank(slot)
+    local _, local_rank = first_with_rank(key('limit-waiting:', slot))
+    local _, remote_rank = first_with_rank(key('limit-remote:', slot))
+    return math.min(local_rank or FOR_EVER, remote_rank or FOR_EVER)
+  end
+
+  -- Returns whether a step of this rank has to let tasks go first.
+  function limits.has_tasks_ahead(slot, rank)
+    local invited = read_or_nil('ZCOUNT', key('limit-invited:', slot), now + 1, '+inf') or 0
+    return invited > 0 or limits.first_task_rank(slot) < tonumber(rank)
   end
 
   -- Lets tasks wait for a slot until `wake_ms`, which is FOR_EVER if a task must end first.
@@ -250,7 +254,7 @@ local function get_limits()
     local scored = {}
     for i = 1, #entries, 2 do
       local task = entries[i]
-      scored[i], scored[i + 1] = waiting_rank(task, entries[i + 1]), entries[i + 1]
+      scored[i], scored[i + 1] = limits.waiting_rank(task, entries[i + 1]), entries[i + 1]
       change_counter(task.queue, 'parked', 1)
       if not again then add_event(task.id, 'waiting-for-limit', task, slot) end
     end
@@ -282,9 +286,11 @@ local function get_limits()
     return nil
   end
 
-  -- Returns whether no task of this shard waits for a slot, and then stops watching the slot.
+  -- Returns whether no task of this shard waits for a slot. If no step does either, it stops
+  -- watching the slot.
   local function clean_up_if_empty(slot)
     if read_or_nil('ZCARD', key('limit-waiting:', slot)) ~= 0 then return false end
+    if limits.first_step_rank(slot) then return true end
     redis.call('SREM', KEYS[1] .. 'limits-with-waiting', slot)
     if
       (limits.get(slot) or {}).is_shared and redis.call('EXISTS', key('limit-remote:', slot)) == 1
@@ -313,12 +319,17 @@ local function get_limits()
     end
   end
 
-  -- Returns whether a quota is too small for `first`, the best task that waits on this shard, or
-  -- nil.
-  local function is_quota_used_up(slot, limit, first)
-    if limit.quota == 0 then return false end
-    if first then return not limits.fits_quota(slot, limit, limits.cost_of(first)) end
-    return limit.is_shared and not limits.fits_quota(slot, limit, 0)
+  -- Narrows what free_places_for returns to the quota. `first` is the best task that waits on this
+  -- shard, or nil.
+  local function within_quota(slot, limit, first, room, later)
+    local cost = first and limits.cost_of(first) or 0
+    local fits_ms = quota.fits_at(slot, limit, cost)
+    if fits_ms then return 0, fits_ms end
+    if not limit.refills or cost == 0 then return room, later end
+    -- A bucket gets room for one task after the other. Those behind `first` may cost the same.
+    local fitting = math.floor((limit.quota - quota.spent(slot, limit)) / cost)
+    room = math.max(1, math.min(room, fitting))
+    return room, math.min(later, quota.fits_at(slot, limit, cost, room * cost) or later)
   end
 
   -- Returns how many waiting tasks of a slot may run now, and when to look again: FOR_EVER when a
@@ -343,7 +354,7 @@ local function get_limits()
       room = math.min(room, starts)
       later = math.min(later, next_ms)
     end
-    if is_quota_used_up(slot, limit, first) then return 0, limits.period_end(limit) end
+    if limit.quota > 0 then return within_quota(slot, limit, first, room, later) end
     return room, later
   end
 
@@ -366,14 +377,23 @@ local function get_limits()
     return math.max(0, at_ms - now)
   end
 
+  -- Returns when the next task or step may start; FOR_EVER if another one must end first.
+  local function next_start(slot)
+    local step_ms = limits.first_step_rank(slot) and limits.steps().next_start(slot)
+    if step_ms then return step_ms end
+    local best = first_with_rank(key('limit-waiting:', slot))
+    local room, later =
+      limits.free_places(slot, best and load_record(string.sub(best, 1, LENGTH.ID)))
+    return room > 0 and now or later
+  end
+
   -- Returns the state of a slot as limits/get returns it.
   function limits.describe(slot)
     local texts = read_or_nil('HMGET', KEYS[1] .. 'limits', slot, string.match(slot, '^[^:]*'))
     local own_definition, general_definition = unpack(texts or {})
     local limit = limits.get(slot)
-    local best = (read_or_nil('ZRANGE', key('limit-waiting:', slot), 0, 0) or {})[1]
-    local room, later =
-      limits.free_places(slot, best and load_record(string.sub(best, 1, LENGTH.ID)))
+    local waiting_tasks = read_or_nil('ZCARD', key('limit-waiting:', slot)) or 0
+    local waiting_steps = read_or_nil('ZCARD', key('step-queue:', slot)) or 0
     local free_starts = -1
     if limit and limit.rate > 0 then free_starts = limits.free_starts(slot, limit, STARTS_SHOWN) end
     return {
@@ -382,10 +402,10 @@ local function get_limits()
       own_definition or general_definition or false,
       ms_until(limits.paused_until(slot) or now),
       limits.count_held(slot),
-      tostring(limits.units_spent(slot)),
-      read_or_nil('ZCARD', key('limit-waiting:', slot)) or 0,
+      tostring(limit and limit.quota > 0 and quota.spent(slot, limit) or 0),
+      waiting_tasks + waiting_steps,
       free_starts,
-      room > 0 and 0 or ms_until(later),
+      ms_until(next_start(slot)),
     }
   end
 
@@ -421,12 +441,14 @@ local function get_limits()
   local function move_back(slot, amount)
     local popped = read_or_nil('ZPOPMIN', key('limit-waiting:', slot), amount) or {}
     local moved = 0
+    -- Other shards and steps would otherwise take the room before these tasks are claimed.
+    local keeps_places = (limits.get(slot) or {}).is_shared or limits.first_step_rank(slot)
     for i = #popped - 1, 1, -2 do -- the best one last, so that it finds its place quickly
       local task = load_record(string.sub(popped[i], 1, LENGTH.ID))
       if task and task.state == STATE.READY then
         push_by_age(task, popped[i])
         change_counter(task.queue, 'invited', 1)
-        if (limits.get(slot) or {}).is_shared then limits.shared().invite(slot, task.id) end
+        if keeps_places then limits.shared().invite(slot, task.id) end
         moved = moved + 1
       end
     end
@@ -441,7 +463,7 @@ local function get_limits()
       read_or_nil = read_or_nil,
       move_back = move_back,
       clean_up_if_empty = clean_up_if_empty,
-      waiting_rank = waiting_rank,
+      first_with_rank = first_with_rank,
       WAKE_MAX = WAKE_MAX,
       LATE_MS = LATE_MS,
     })
@@ -458,6 +480,26 @@ local function get_limits()
     return limits.order_module
   end
 
+  function limits.steps()
+    if limits.step_module then return limits.step_module end
+    limits.step_module = load_step_limits()(limits, {
+      key = key,
+      read_or_nil = read_or_nil,
+      clean_up_if_empty = clean_up_if_empty,
+    })
+    return limits.step_module
+  end
+
+  -- Invites waiting steps. Returns true if one of them goes before all waiting tasks.
+  local function wake_steps(slot)
+    local step_rank = limits.first_step_rank(slot)
+    if not step_rank then return false end
+    limits.steps().wake(slot)
+    local task_rank = limits.first_task_rank(slot)
+    if task_rank < FOR_EVER then limits.wake_at(slot, now + LATE_MS) end
+    return step_rank <= task_rank
+  end
+
   -- Returns true if a slot is an ordered key, for which nothing is left to do then.
   local function wake_in_order(slot)
     if not keeps_order(slot) then return false end
@@ -466,7 +508,7 @@ local function get_limits()
 
   -- Puts waiting tasks that may run now back into their ready lists, the best ones first.
   function limits.wake(slot)
-    if wake_in_order(slot) then return end
+    if wake_steps(slot) or wake_in_order(slot) then return end
     if slot == '~asking' or (limits.get(slot) or {}).is_shared then
       return limits.shared().wake(slot)
     end
@@ -499,7 +541,7 @@ local function get_limits()
     redis.pcall('ZREM', KEYS[1] .. 'pauses', slot)
     pauses = {}
     any_pause = nil
-    if not clean_up_if_empty(slot) then limits.wake(slot) end
+    if not clean_up_if_empty(slot) or limits.first_step_rank(slot) then limits.wake(slot) end
   end
 
   -- DUE.LIMIT_ROOM was reached.
@@ -508,8 +550,7 @@ local function get_limits()
     limits.wake(slot)
   end
 
-  -- Books `extra` units against a quota. Negative ones give back what was charged at `started_ms`,
-  -- but only within the same period.
+  -- Books `extra` units against a quota. Negative ones give back what was charged at `started_ms`.
   function limits.correct_spent(slot, extra, started_ms)
     local limit = limits.get(slot)
     if not limit or limit.quota == 0 then return end
@@ -522,10 +563,8 @@ local function get_limits()
         string.format('%.0f', started_ms)
       )
     end
-    local is_same_period = math.floor(now / limit.quota_ms)
-      == math.floor(started_ms / limit.quota_ms)
-    if extra > 0 or is_same_period then limits.spend(slot, limit, extra) end
-    if extra < 0 and is_same_period then limits.wake(slot) end
+    local has_changed = quota.take(slot, limit, extra, started_ms)
+    if has_changed and extra < 0 then limits.wake(slot) end
   end
 
   local function has_quota(task)
@@ -535,37 +574,45 @@ local function get_limits()
     return false
   end
 
-  -- Books what a run has spent so far. The first report of a task replaces the declared cost that
-  -- it has paid. The caller writes the record.
-  function limits.book(task, fence, total)
-    if not has_quota(task) then return end
-    local units = raise_total(task, fence, total)
-    local refund = has_flag(task, FLAG.PAID_LIMITS) and limits.cost_of(task) or 0
-    local paid_ms = refund > 0 and (budget_field(task, 'paid') or tonumber(task.since))
-    add_flag(task, FLAG.REPORTED_SPENDING)
+  -- Gives back a part of the cost that a task has paid at its start.
+  local function refund(task, units)
+    if units == 0 or not has_flag(task, FLAG.PAID_LIMITS) then return end
+    local paid_ms = budget_field(task, 'paid') or tonumber(task.since)
     for _, slot in ipairs(limits.slots_of(task)) do
-      if units > 0 then limits.correct_spent(slot, units, now) end
-      if paid_ms then limits.correct_spent(slot, -refund, paid_ms) end
+      limits.correct_spent(slot, -units, paid_ms)
     end
   end
 
-  -- A run ends, and the next one does not pay again: notes the period to which a later report gives
-  -- the cost back.
+  -- Notes when a running task has paid, since its record forgets that. The caller writes that.
   function limits.keep_paid(task)
-    if
-      not has_flag(task, FLAG.PAID_LIMITS)
-      or has_flag(task, FLAG.REPORTED_SPENDING)
-      or not has_quota(task)
-    then
-      return
-    end
+    if not has_flag(task, FLAG.PAID_LIMITS) or not has_quota(task) then return end
     if not budget_field(task, 'paid') then set_budget_field(task, 'paid', tonumber(task.since)) end
+  end
+
+  -- Books what a run has spent so far, in place of as much of its declared cost. The caller writes
+  -- the record.
+  function limits.book(task, fence, total)
+    if not has_quota(task) then return end
+    local units = raise_total(task, fence, total)
+    local reserved = limits.cost_of(task)
+    if units > 0 then
+      for _, slot in ipairs(limits.slots_of(task)) do
+        limits.correct_spent(slot, units, now)
+      end
+    end
+    add_flag(task, FLAG.REPORTED_SPENDING)
+    if reserved == 0 then return end
+    limits.keep_paid(task)
+    refund(task, math.min(units, reserved))
+    set_budget_field(task, 'reserved', math.max(0, reserved - units))
   end
 
   -- Releases the slots of a claim that has ended. With `keep_paid`, the next run pays nothing.
   function limits.release(task, keep_paid)
     local held = has_flag(task, FLAG.HOLDS_SLOTS)
-    if not keep_paid and has_flag(task, FLAG.HAS_BUDGET) then
+    if not keep_paid and has_flag(task, FLAG.HAS_BUDGET) and not task.is_remote then
+      -- A task that has reported nothing is taken to have spent all of its cost.
+      if has_flag(task, FLAG.REPORTED_SPENDING) then refund(task, limits.cost_of(task)) end
       redis.pcall('HDEL', key('budget:', task.id), 'paid')
     end
     remove_flag(task, FLAG.HOLDS_SLOTS)
@@ -606,6 +653,7 @@ local function get_limits()
     if units then limits.book(task, task.fence, units) end
     local keep_paid = kind == OUTCOME.RELEASE
       or kind == OUTCOME.SUSPEND
+      or kind == OUTCOME.PARK
       or kind == OUTCOME.REROUTE
       or kind == OUTCOME.HOLD
     if keep_paid then limits.keep_paid(task) end

@@ -45,7 +45,8 @@ local function make_shared_limits(limits, internals)
   local read_or_nil = internals.read_or_nil
   local move_back = internals.move_back
   local clean_up_if_empty = internals.clean_up_if_empty
-  local waiting_rank = internals.waiting_rank
+  local first_with_rank = internals.first_with_rank
+  local waiting_rank = limits.waiting_rank
   local WAKE_MAX = internals.WAKE_MAX
   local LATE_MS = internals.LATE_MS
 
@@ -72,6 +73,8 @@ local function make_shared_limits(limits, internals)
   local function is_invited(slot, id)
     return read_or_nil('ZSCORE', key('limit-invited:', slot), id) ~= nil
   end
+
+  shared.is_invited = is_invited
 
   -- Returns how many places are kept for others than the task `id`; none if it is invited itself.
   function shared.places_kept(slot, id)
@@ -162,12 +165,6 @@ local function make_shared_limits(limits, internals)
   -- Wakes a worker to learn of a time that this call has set: shard 0 may have no tasks for it.
   function shared.announce_wake_time(task)
     if limits.next_wake_ms then add_markers(task.queue, '*', 1) end
-  end
-
-  -- Returns the first member of a ZSET of waiting tasks and its rank, or nil if there is none.
-  local function first_with_rank(zset_key)
-    local member, rank = unpack(read_or_nil('ZRANGE', zset_key, 0, 0, 'WITHSCORES') or {})
-    return member, rank and tonumber(rank)
   end
 
   -- Gives the free places of a slot to the waiting tasks with the lowest ranks. Tasks of other
@@ -295,8 +292,8 @@ local function make_shared_limits(limits, internals)
   -- Adds a task's request to `shared.requests`, and lets its ready list entry wait for the
   -- decision.
   function shared.add_request(task, entry)
-    local options = ''
-    for _, letter in ipairs({ OPTION.TENANT, OPTION.LIMITS, OPTION.COST }) do
+    local options = ' ' .. OPTION.COST .. '=' .. limits.cost_of(task)
+    for _, letter in ipairs({ OPTION.TENANT, OPTION.LIMITS }) do
       if option(task, letter) then
         options = options .. ' ' .. letter .. '=' .. option(task, letter)
       end

@@ -94,6 +94,7 @@ function clean_up_run.after_run(task, kind, has_clean_up)
   local UNFINISHED = OUTCOME.RETRY_STEP
     .. OUTCOME.RETRY
     .. OUTCOME.SNOOZE
+    .. OUTCOME.PARK
     .. OUTCOME.RATE_LIMITED
     .. OUTCOME.REROUTE
     .. OUTCOME.HOLD

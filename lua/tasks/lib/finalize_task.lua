@@ -272,6 +272,9 @@ local function remove_from_backlog(task)
   change_counter(task.queue, 'bytes', -task_bytes(task))
   redis.call('ZREM', KEYS[1] .. 'due', task.id)
   if task.state == STATE.READY and get_limits().any_set() then get_limits().remove_waiting(task) end
+  if task.state == STATE.SCHEDULED and has_flag(task, FLAG.WAS_PUT_BACK) then
+    get_limits().steps().unpark_task(task)
+  end
 end
 
 local function get_clean_up_run()

@@ -25,7 +25,7 @@ local function run_due()
   local WORK_MIN = 10 * WORK.PER_TRANSITION -- also after outcomes that have left no work
   set_work_left(math.max(work_left, WORK_MIN))
 
-  local function promote_one(task)
+  local function promote_one(task, goes_first)
     -- a flow's node that only had to wait
     if task.options ~= '' and option(task, OPTION.WAITS_FOR) then
       remove_from_backlog(task)
@@ -38,8 +38,15 @@ local function run_due()
     change_counter(task.queue, 'scheduled', -1)
     change_counter(task.queue, 'bytes', -task_bytes(task))
     local hold_back = has_flag(task, FLAG.HAS_PLACE) and get_limits().order().hold_back
-    make_ready(task, has_flag(task, FLAG.CACHED), hold_back)
+    make_ready(task, goes_first or has_flag(task, FLAG.CACHED), hold_back)
     add_event(task.id, 'ready', task)
+  end
+
+  -- It goes first, because a limit is keeping room for its step.
+  local function resume_parked(task)
+    if not get_limits().steps().take_turn(task) then return end
+    redis.call('ZREM', KEYS[1] .. 'due', task.id)
+    promote_one(task, true)
   end
 
   local function expire_in_queue(task)
@@ -123,6 +130,8 @@ local function run_due()
       fail_for_cycle(task, get_waits().next_page(task))
     elseif kind == DUE.KEPT_SLOTS then
       get_limits().stop_keeping(task)
+    elseif kind == DUE.STEP_TURN then
+      resume_parked(task)
     elseif task.state == STATE.SCHEDULED then
       promote_one(task)
     end
@@ -137,6 +146,8 @@ local function run_due()
       get_limits().handle_due(string.sub(member, 2))
     elseif kind == DUE.PERMIT_CHECK then
       get_limits().shared().check_permit(id)
+    elseif kind == DUE.STEP_CHECK then
+      get_limits().steps().check(string.sub(member, 2))
     elseif kind == DUE.REMOTE_WAIT then
       get_waits().check_remote(id, task)
     elseif kind == DUE.CYCLE_SEARCH then

@@ -22,6 +22,7 @@ local function ends_by_itself(kind, subject)
   if kind == DUE.RETENTION or kind == DUE.FLOW_CANCEL or kind == DUE.WAIT_EDGES then
     return #subject == LENGTH.ID
   end
+  if kind == DUE.STEP_CHECK or kind == DUE.STEP_TURN then return true end
   return kind == DUE.PERMIT_CHECK or kind == DUE.REMOTE_WAIT or kind == DUE.CYCLE_SEARCH
 end
 
@@ -29,7 +30,7 @@ local function is_limit_awaited(slot)
   if zset_has('pauses', slot) then return true end
   local waiting_key = KEYS[1] .. 'limit-waiting:' .. slot
   local remote_key = KEYS[1] .. 'limit-remote:' .. slot
-  return redis.call('EXISTS', waiting_key, remote_key) > 0
+  return redis.call('EXISTS', waiting_key, remote_key, KEYS[1] .. 'step-queue:' .. slot) > 0
 end
 
 -- Whether a due member with a prefix still has something to do. `task` is nil if it has none.

@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 from coordq.engine.call import Call
-from coordq.work.limits import calls, model
+from coordq.work.limits import calls, model, step_calls
 from coordq.work.tasks.calls import budgets, claim, finish
 from coordq.work.tasks.calls import enqueue as ordering
 from coordq.work.tasks.calls.finish import TaskOutcome
 from tests.work.consistency.lost_reply_cases import Check, case
-from tests.work.limits.limit_helpers import enqueue_limited, get_limit, pass_time
+from tests.work.limits.limit_helpers import enqueue_limited, get_limit, pass_time, step_request
 from tests.work.limits.limit_helpers import set_limit as allow
 from tests.work.shard_client import ShardClient, claim_request, task_request
 
@@ -126,9 +126,9 @@ def spend_under_limits(shard: ShardClient) -> tuple[Call[Any], Check]:
     held, _ = shard.claim(2).claims
 
     def check(_: Any) -> None:
-        assert get_limit(shard, "openai").spent == 130
+        assert get_limit(shard, "openai").spent == 230
 
-    return budgets.spend(held.key, 30), check
+    return budgets.spend(held.key, 130), check
 
 
 @case
@@ -240,3 +240,72 @@ def order_older_tasks(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert [place.decode() for place in places] == ids
 
     return calls.order_tasks("chat", ids), check
+
+
+def limited_steps(shard: ShardClient, started: int) -> list[step_calls.StepRequest]:
+    """Returns two steps of a running task for one slot, of which so many have asked."""
+    allow(shard, "openai", quota="1000/365days", concurrency=1)
+    shard.enqueue()
+    held = shard.claim_only()
+    requests = [step_request(held, key, "openai", cost=100) for key in ("first", "second")]
+    for request in requests[:started]:
+        shard.run(step_calls.start_step(request, "process"))
+    return requests
+
+
+@case
+def start_step(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """It does not wait for its own slot, and pays once."""
+    first, _ = limited_steps(shard, started=0)
+
+    def check(answer: Any) -> None:
+        view = get_limit(shard, "openai")
+        assert (answer, view.running, view.spent) == (step_calls.Granted([]), 1, 100)
+
+    return step_calls.start_step(first, "process"), check
+
+
+@case
+def end_step(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The estimate is corrected once, and the next step is invited."""
+    first, second = limited_steps(shard, started=2)
+
+    def check(_: Any) -> None:
+        assert get_limit(shard, "openai").spent == 150
+        assert shard.run(step_calls.poll_steps("process")) == [second.ticket]
+
+    return step_calls.end_step(first, {"openai": 150}, step_calls.Pause()), check
+
+
+@case
+def park_steps(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The step keeps its place."""
+    _, second = limited_steps(shard, started=2)
+
+    def check(_: Any) -> None:
+        assert get_limit(shard, "openai").waiting == 1
+
+    return step_calls.park_steps(second.fence, [second.ticket]), check
+
+
+@case
+def poll_steps(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """A step whose invitation is lost gets its permit when it asks by itself."""
+    first, second = limited_steps(shard, started=2)
+    shard.run(step_calls.end_step(first, {}, step_calls.Pause()))
+
+    def check(_: Any) -> None:
+        assert shard.run(step_calls.start_step(second, "process")) == step_calls.Granted([])
+
+    return step_calls.poll_steps("process"), check
+
+
+@case
+def get_waiting_steps(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """It only reads."""
+    _, second = limited_steps(shard, started=2)
+
+    def check(waits: Any) -> None:
+        assert list(waits) == ["second"]
+
+    return step_calls.get_waiting_steps(second.ticket.removeprefix("second")), check

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from coordq.work.limits import calls, model
 from coordq.work.limits.calls import LimitView
+from coordq.work.limits.step_calls import StepNeed, StepRequest
 from coordq.work.tasks.calls.claim import Claim
 from tests.work.shard_client import ShardClient
 
@@ -64,3 +65,10 @@ _MOVE_INTO_PAST: Final[dict[str, Callable[[ShardClient, str, int], None]]] = {
     "due": _scores,
     "spent": lambda shard, key, _: shard.execute("DEL", key),
 }
+
+
+def step_request(claim: Claim, key: str, *slots: str, cost: float = 1) -> StepRequest:
+    """Returns the request of a step with normal priority. Its key has only letters and digits."""
+    needs = [StepNeed(slot, cost) for slot in slots]
+    permit = f"{key}{claim.fence}{claim.id}"
+    return StepRequest(key + claim.id, permit, key, cost, claim.queue, 2, claim.fence, needs)

@@ -120,7 +120,7 @@ def test_the_declared_cost_is_replaced_once_across_waits_and_retries(client: Cli
 
 def test_spending_is_booked_while_the_task_runs(client: Client) -> None:
     """So a crash does not lose it."""
-    handle = client.tasks.enqueue("slow", tenant="acme", cost=50, budget=100)
+    handle = client.tasks.enqueue("slow", tenant="acme", cost=2, budget=100)
 
     expect_spent(client, "acme", 5)
 

@@ -22,12 +22,14 @@ from coordq.work.explain.sentences import (
     explain_step_retries,
     explain_suspended,
     explain_waiting,
+    explain_waiting_steps,
 )
 from coordq.work.explain.sentences import explain_task as explain
 from coordq.work.flows._sync.lookup import get_flow_view
 from coordq.work.limits._sync.api import list_limits
 from coordq.work.limits.calls import LimitWait, OrderedPlace
 from coordq.work.limits.model import encode_limit_name
+from coordq.work.limits.step_calls import get_waiting_steps
 from coordq.work.tasks.blobs._sync.api import read_records
 from coordq.work.tasks.calls import queries
 from coordq.work.tasks.calls.read_only import parse_read_only
@@ -98,6 +100,9 @@ def _explain_state(engine: Engine, details: queries.TaskDetails) -> str:
         return explain_suspended(details.task, fields, now_ms=clock.redis_now_ms())
     if process := _handed_over_to(engine, details.task):
         return explain_handed_over(process)
+    waiting_steps = _explain_waiting_steps(engine, details.task)
+    if waiting_steps and details.task.state is TaskState.SCHEDULED:
+        return f"It holds no worker while it waits.{waiting_steps}"
     if engine.shards > 1 and details.limit_wait:
         wait = _among_all_shards(engine, shard_of(task_id), details.limit_wait)
         details = replace(details, limit_wait=wait)
@@ -113,7 +118,13 @@ def _explain_state(engine: Engine, details: queries.TaskDetails) -> str:
     advice = read_advice(engine, task_id) if details.task.state.ended else ""
     read_only = parse_read_only(stopped)
     sentence = explain(details, workers, claimants=claimants, stopped=read_only, advice=advice)
-    return sentence + _explain_step_retries(engine, details.task)
+    return sentence + waiting_steps + _explain_step_retries(engine, details.task)
+
+
+def _explain_waiting_steps(engine: Engine, task: Task) -> str:
+    if task.state not in {TaskState.RUNNING, TaskState.SCHEDULED} or task.held:
+        return ""
+    return explain_waiting_steps(engine.run(get_waiting_steps(task.id)))
 
 
 def _handed_over_to(engine: Engine, task: Task) -> str | None:

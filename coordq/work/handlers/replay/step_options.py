@@ -1,8 +1,9 @@
-"""`ctx.step`, and the options that decide how a step is retried."""
+"""`ctx.step`, and the options that decide how a step is retried and limited."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Coroutine
+import re
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, ParamSpec, TypeVar, overload
 
 from coordq.base.durations import Duration
@@ -31,6 +32,9 @@ class StepOptions(NamedTuple):
     no_retry_on: tuple[type[Exception], ...] = ()
     timeout_s: float | None = None
     cleanup: bool = False
+    limits: tuple[str, ...] = ()
+    """As Redis stores their names."""
+    cost: float = 1.0
 
     def retry_delay(self, attempt: int, error: Exception) -> float | None:
         """Returns the seconds until the attempt after a failed one, or None if there is none."""
@@ -91,8 +95,8 @@ class StepCaller(Generic[ClientT]):
 
         Raises:
             Exception: A copy of the error of the last attempt. The task is not retried for it.
-            InvalidInput: Parallel steps use the same key (`ambiguous-key`), or the result cannot be
-                stored (`result-not-json`).
+            InvalidInput: Parallel steps use the same key (`ambiguous-key`), the result cannot be
+                stored (`result-not-json`), or a limit can never admit the step (`invalid-limit`).
             PayloadTooLarge: The result is too large, or the task's journal is full.
             BudgetExceeded: A budget of the task is used up.
         """
@@ -107,10 +111,12 @@ class StepCaller(Generic[ClientT]):
         no_retry_on: ErrorClasses | None = None,
         timeout: Duration | None = None,
         cleanup: bool | None = None,
+        limits: Sequence[str] | None = None,
+        cost: float | None = None,
     ) -> StepCaller[ClientT]:
         """Returns a `step` with other options: `ctx.step.options(max_attempts=1)("card", charge)`.
 
-        All options but `timeout` and `cleanup` default to those of the task.
+        The four options for retries default to those of the task.
 
         Args:
             max_attempts: How often the function is called before the handler gets its error. The
@@ -123,9 +129,16 @@ class StepCaller(Generic[ClientT]):
                 interrupted, so the function should check `ctx.cancelled`.
             cleanup: Whether the step cleans up. A cancel does not interrupt such a step, and it
                 may start after a cancel, or when a budget is used up. Use it in `finally` blocks.
+            limits: Up to 8 limits, such as `["openai"]` or `[f"account:{account}"]`. Each attempt
+                waits until all of them have room, which counts against no timeout but the task's
+                total timeout. It takes one start of a rate, one slot of a concurrency, and `cost`
+                units of a quota.
+            cost: An estimate of the units, such as tokens, that an attempt spends. Defaults to 1.
+                What the function reports with `ctx.spend` replaces it when the attempt ends.
 
         Raises:
-            InvalidOption: A value is not valid.
+            InvalidOption: A value is not valid, or there is a `cost` without `limits`.
+            InvalidInput: A limit's name or the cost is not valid (`invalid-limit`, `invalid-name`).
         """
         changes: dict[str, Any] = {}
         if max_attempts is not None:
@@ -140,7 +153,35 @@ class StepCaller(Generic[ClientT]):
             changes["timeout_s"] = to_seconds("timeout", timeout) or None
         if cleanup is not None:
             changes["cleanup"] = bool(cleanup)
+        if limits is not None or cost is not None:
+            changes |= _check_limit_options(limits, cost, self._options)
         return StepCaller(self._run_step, self._options._replace(**changes))
+
+
+def _check_limit_options(
+    limits: Sequence[str] | None, cost: float | None, earlier: StepOptions
+) -> dict[str, Any]:
+    from coordq.work.limits.model import check_limits, check_units, encode_limit_name
+
+    changes: dict[str, Any] = {}
+    if cost is not None:
+        changes["cost"] = check_units("cost", cost)
+    if limits is None:
+        if not earlier.limits:
+            raise InvalidOption(
+                "cost= is taken from the limits of the step, which has none. Add limits=[...], or "
+                "report what the step has spent with ctx.spend.",
+                option="cost",
+            )
+        return changes
+    check_limits(limits)
+    for name in limits:
+        if re.search(r"\{[\w.]+\}", name):
+            raise InvalidOption(
+                f"limits={name!r}: a step does not fill the keys of its limits. Use an f-string.",
+                option="limits",
+            )
+    return changes | {"limits": tuple(map(encode_limit_name, limits))}
 
 
 def _check_backoff(value: object) -> Backoff:

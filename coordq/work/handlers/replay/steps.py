@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
 from coordq.base.signatures import read_signature
-from coordq.errors import BudgetExceeded, CoordqError
+from coordq.errors import BudgetExceeded, CoordqError, InvalidInput
 from coordq.work.handlers.replay import activity
 from coordq.work.handlers.replay.final_errors import is_final, mark_final
 from coordq.work.handlers.replay.identity import Occurrences, current_step
@@ -42,6 +42,7 @@ from coordq.work.tasks.stored_error import error_body, own_frames
 
 if TYPE_CHECKING:
     from coordq.work.handlers.replay.run import DurableRun
+    from coordq.work.handlers.replay.step_limits import LimitedAttempt, StepLimits
     from coordq.work.handlers.replay.step_options import StepOptions
 
 Ending = Entry | BaseException
@@ -50,6 +51,9 @@ Ending = Entry | BaseException
 
 class StepCall(DurableCall):
     """One call of `ctx.step`."""
+
+    limited: LimitedAttempt | None = None
+    """What it holds in its limits, or waits for."""
 
     def __init__(
         self,
@@ -90,6 +94,7 @@ class StepCall(DurableCall):
         for made_on_first_use in ("inner_scope", "occurrences", "published"):
             vars(step).pop(made_on_first_use, None)
         step.attempt = 0
+        step.limited = None
         step.cost = 0.0
         step.is_over_budget = False
         step.is_abandoned = False
@@ -157,6 +162,26 @@ class Steps:
         """Of the steps that need another attempt, the one with the longest delay."""
         self.in_threads: set[StepCall] = set()
         """The steps whose function runs in a thread of its own, which a cancel cannot stop."""
+        self.timeouts: dict[StepCall, asyncio.Timeout] = {}
+        """Those of the running steps."""
+        self.spent = 0.0
+        """What the steps have reported in this run."""
+        self.limits: StepLimits | None = None
+        """It is made for the first step that has limits."""
+
+    def note_spending(self, step: StepCall, units: float) -> None:
+        """Notes what the function of a step has reported."""
+        step.cost += units
+        self.spent += units
+        if self.limits is not None:
+            self.limits.note_spending(step, units)
+
+    def _step_limits(self) -> StepLimits:
+        if self.limits is None:
+            from coordq.work.handlers.replay.step_limits import StepLimits
+
+            self.limits = StepLimits(self._run)
+        return self.limits
 
     @property
     def current(self) -> StepCall | None:
@@ -168,6 +193,8 @@ class Steps:
 
     def identify(self, key: str, function: partial[Any], options: StepOptions) -> StepCall:
         """Gives a call its identity, which is its key and its occurrence."""
+        if options.limits and self._run.backend.permits is None:
+            options = options._replace(limits=())
         step = StepCall(self._run, key, function, options, self.current)
         # A handler's own retry loop makes new steps, but must not make a new payment each time.
         failed, arguments = self._last_failed.pop((step.scope, key), (None, ""))
@@ -246,10 +273,14 @@ class Steps:
             if outcome is None:
                 await self._start(step)
                 return None
+            if step.options.limits:
+                self._step_limits().note_replay(step)
             is_in_thread = isinstance(step.caller, threading.Thread)
             if is_in_thread and outcome.parallel and outcome.status == SUCCEEDED:
                 await self._check_type(step, outcome)
         except BaseException as error:
+            if step.limited is not None and not isinstance(error, GeneratorExit):
+                self._step_limits().release(step)
             self._close(step, error)
             raise
         self._close(step, outcome)
@@ -281,12 +312,29 @@ class Steps:
         await run.waits.suspension.before_step(step)
         if run.output.earlier_emitters:
             await run.output.restart(step.id)
+        step.task = asyncio.current_task()
+        if step.options.limits and not step.scope.is_closed:
+            await self._wait_for_limits(step)
         if step.scope.is_closed:
             raise await step.scope.unwind()
         step.scope.running.add(step)
-        step.task = asyncio.current_task()
         step.attempt = max([step.last_failed_attempt, *run.history.retries.get(step.name, ())]) + 1
         step.began_at = clock.monotonic()
+
+    async def _wait_for_limits(self, step: StepCall) -> None:
+        limits = self._step_limits()
+        try:
+            has_waited = await limits.acquire(step)
+            if has_waited:  # other steps may have used up the budget meanwhile
+                await self._check_budget(step)
+        except Exception as error:
+            limits.release(step)
+            if isinstance(error, InvalidInput):
+                mark_final(error)
+            await step.scope.refuse(step, error)
+            raise
+        if limits.must_stop(step) and not step.scope.is_closed:
+            raise asyncio.CancelledError
 
     async def _check_budget(self, step: StepCall) -> None:
         run = self._run
@@ -325,11 +373,14 @@ class Steps:
 
         try:
             async with timeout:
+                self.timeouts[step] = timeout
                 return await self._call(step, partial(loop.call_soon_threadsafe, start_timeout))
         except TimeoutError as error:
             if timeout.expired():
                 error.args = (f"Step {step.key!r} ran longer than its timeout of {timeout_s:g} s.",)
             raise
+        finally:
+            del self.timeouts[step]
 
     async def _call(self, step: StepCall, on_start: Callable[[], object]) -> Any:
         if inspect.iscoroutinefunction(step.function):
@@ -350,6 +401,9 @@ class Steps:
 
     async def _end(self, step: StepCall, result: bytes | BaseException) -> Ending | None:
         """Ends an attempt. Returns None if the next one is due in this run."""
+        if step.limited is not None:
+            request = None if isinstance(result, bytes) else _control_exception_in(result)
+            self._step_limits().release(step, request)
         if step.is_over_budget and step.cost:
             self._run.clean_up.has_overspent = True
         try:
@@ -447,6 +501,7 @@ class Steps:
     def _retry(self, step: StepCall, error: Exception, delay_s: float) -> StepRetry:
         max_attempts = step.options.max_attempts
         retry = StepRetry(step.id, error, delay_s, attempt=step.attempt, max_attempts=max_attempts)
+        retry.has_paused_limit = bool(step.options.limits) and isinstance(error, RateLimited)
         # The next run tries all of them again, and none may be early.
         if self.latest_retry is None or delay_s > self.latest_retry.delay_s:
             self.latest_retry = retry

@@ -38,7 +38,8 @@ class LimitsAPI(APIBase):
 
     A task counts against the limits that it names, such as `limits=["openai:gpt-4"]`, and always
     against `queue:<queue>`, `task:<name>` and `tenant:<tenant>`. A limit without a key, such as
-    `openai` or `queue`, holds for each key separately.
+    `openai` or `queue`, holds for each key separately. Steps count against the limits that they
+    name in `ctx.step.options(limits=...)`, just as tasks do.
     """
 
     def set(self, name: str, /, **options: Any) -> LimitView:
@@ -55,8 +56,9 @@ class LimitsAPI(APIBase):
             concurrency (int): How many tasks may run at once. Those that run already do not count.
             on_conflict (str): What happens at `concurrency`: "queue" (wait), "cancel-oldest",
                 "cancel-newest" or "skip" (cancel the new task).
-            quota (str | tuple): Units in a period, such as "50000/day"; see `cost=` and
-                `ctx.spend`.
+            quota (str | tuple): Units in a period, such as "90000/min"; see `cost=` and
+                `ctx.spend`. Below a day it is a token bucket, which holds one quota and refills
+                evenly. Longer periods follow the calendar, in UTC.
             ordered (bool): Runs the tasks of each key one at a time, in the order in which Redis
                 accepted them. A task keeps its key through retries and waits, until it has ended.
                 Tasks that exist already are ordered by their age, for which this call reads all

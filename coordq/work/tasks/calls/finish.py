@@ -33,6 +33,7 @@ LETTERS: Final = {
     "suspend": OUTCOME.SUSPEND,
     "continue": OUTCOME.CONTINUE,
     "rate-limited": OUTCOME.RATE_LIMITED,
+    "park": OUTCOME.PARK,
     "reroute": OUTCOME.REROUTE,
     "hold": OUTCOME.HOLD,
     "set-limits": OUTCOME.SET_LIMITS,
@@ -50,7 +51,8 @@ class TaskOutcome:
     `body` names the limit. reroute is a snooze that workers of one code version may cut short;
     `body` is an error that names it in "rerouted_to". continue starts the task again, with `body`
     as its arguments. set-limits is a release that gives the task the limits in `body`. hold keeps
-    the task for a worker whose code fits its journal; `body` is an error."""
+    the task for a worker whose code fits its journal; `body` is an error. park is a snooze that
+    ends when a limit has room for one of the task's steps."""
     id: str
     fence: int
     body: bytes = b""

@@ -70,6 +70,7 @@ from coordq.work.worker.executor.stop_reasons import LOST, SUSPENDED, WRITES_LOS
 
 if TYPE_CHECKING:
     from coordq.work.flows.model import CompiledNode, Edge
+    from coordq.work.worker.executor.step_permits import StepPermits
 
 T = TypeVar("T")
 GrownEdge = tuple[str, "Edge"]
@@ -94,6 +95,7 @@ class ContextBackend:
         is_running: Returns whether the run of a claim has not ended, given its key.
         may_cache: Returns whether the run of a claim may stay in memory for so many seconds.
         wait_in_cache: Keeps the run of a claim in memory, and returns whether it may go on.
+        extend_timeout: Gives the run of a claim so many more seconds.
     """
 
     buffers_chunks = True
@@ -107,7 +109,9 @@ class ContextBackend:
         is_running: Callable[[str], bool],
         may_cache: Callable[[Any, float], bool],
         wait_in_cache: Callable[[Any], Coroutine[Any, Any, bool]],
+        extend_timeout: Callable[[Any, float], None],
     ) -> None:
+        self.extend_timeout = extend_timeout
         self.may_cache = may_cache
         self.wait_in_cache = wait_in_cache
         self._get = engine
@@ -130,6 +134,19 @@ class ContextBackend:
     @cached_property
     def _chunk_sender(self) -> ChunkSender:
         return ChunkSender(self._engine)
+
+    @cached_property
+    def permits(self) -> StepPermits:
+        """Gets the permits of limited steps."""
+        from coordq.work.worker.executor.step_permits import StepPermits
+
+        return StepPermits(lambda call: _outlast_outage(self._engine.run, call), self.spending.book)
+
+    async def close(self, timeout_s: float) -> None:
+        """Waits until Redis knows what the runs have spent and given back."""
+        await self.spending.close(timeout_s)
+        if "permits" in vars(self):
+            await self.permits.close(timeout_s)
 
     # -- writes --------------------------------------------------------------------------------
 

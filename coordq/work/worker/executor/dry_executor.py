@@ -86,6 +86,7 @@ class _DryBackend(ContextBackend):
             is_running=is_running,
             may_cache=executor.may_cache,
             wait_in_cache=executor.wait_in_cache,
+            extend_timeout=executor.extend_timeout,
         )
         self.spending = _NoSpending(_no_engine, is_running)
 

@@ -88,7 +88,7 @@ class Execution:
         self._queued_at: float | None = None
         """Since when it waits for a free thread, in monotonic seconds."""
         self._uncounted_s = 0.0
-        """How long its earlier waits took, for a thread or for a missing call of its replay."""
+        """How long its earlier waits took, for a thread, a limit or a missing call."""
         self._total_deadline = math.inf
 
     @property
@@ -143,10 +143,11 @@ class Execution:
 
     def resume_timeout(self) -> None:
         """Counts the time again. It is called in the thread that the run has waited for."""
-        self._extend_timeout(self._current_wait_s())
+        self.extend_timeout(self._current_wait_s())
         self._queued_at = None
 
-    def _extend_timeout(self, waited_s: float) -> None:
+    def extend_timeout(self, waited_s: float) -> None:
+        """Does not count a time in which the run has only waited."""
         self._uncounted_s += waited_s
         if self.ctx is not None and self.ctx.deadline is not None:
             self.ctx.deadline = min(self.ctx.deadline + waited_s, self._total_deadline)
@@ -167,7 +168,7 @@ class Execution:
             self.stop(SUSPENDED)
             return
         if self.ctx is not None:
-            self._extend_timeout(run_control.idle_wait_s(self.ctx))
+            self.extend_timeout(run_control.idle_wait_s(self.ctx))
         waited_s = self._current_wait_s() + self._uncounted_s
         if waited_s <= added_s:
             self.stop(TIMEOUT)

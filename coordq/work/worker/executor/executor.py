@@ -184,6 +184,8 @@ class Executor:
         """Keeps waiting runs in memory; None: each wait ends its run."""
         self.on_failure: Callable[[Claim, TaskOutcome, BaseException], None] | None = None
         """Gets the exception of each failed attempt, for tests."""
+        self.on_extended_timeout: Callable[[float], None] | None = None
+        """Gets the seconds, in an isolated process, whose worker also watches the timeout."""
         self._provider = provider
         self._isolation = isolation or Isolation()
         self._result_max = result_max
@@ -201,6 +203,7 @@ class Executor:
                 is_running=self.is_running,
                 may_cache=self.may_cache,
                 wait_in_cache=self.wait_in_cache,
+                extend_timeout=self.extend_timeout,
             )
         self._batcher = TaskBatcher(
             self._middleware,
@@ -235,6 +238,14 @@ class Executor:
         """Returns whether the claim with this key runs here."""
         return member in self._running
 
+    def extend_timeout(self, claim: Claim, seconds: float) -> None:
+        """Gives a run more time, since it has waited so long for the limits of its steps."""
+        run = self._running.get(claim.key)
+        if run is not None and run.timeout_ms:
+            run.extend_timeout(seconds)
+            if self.on_extended_timeout is not None:
+                self.on_extended_timeout(seconds)
+
     def is_cleaning_up(self, member: str) -> bool:
         """Returns whether the run of a claim was stopped, and has begun its clean-up steps."""
         return member in self._running and self._running[member].clean_up_left_s() > 0
@@ -261,7 +272,7 @@ class Executor:
         await self._batcher.close()
         await self._middleware.close()
         if self._context_backend:
-            await self._context_backend.spending.close(self.grace_s)
+            await self._context_backend.close(self.grace_s)
         self._pool.close()
 
     def _all_hooks(self) -> list[Hooks]:
@@ -358,6 +369,7 @@ class Executor:
     ) -> None:
         may_write = run.reason not in (stop_reasons.LOST, stop_reasons.WRITES_LOST)
         await run_control.close_writer(ctx, may_write=may_write)
+        await run_control.settle_step_limits(ctx)
         if self._context_backend is not None:
             await self._context_backend.spending.end_run(run.claim)
         if outcome is not None:

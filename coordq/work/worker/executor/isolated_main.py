@@ -141,6 +141,7 @@ async def _run(
         engine=lambda: clients.get(True).engine,
     )
     executor.threads.waits_only_for_clean_up = True
+    executor.on_extended_timeout = lambda seconds: pipe.send("extends-timeout", seconds)
     if job["has_journal"]:
         claim.history = await get_history(clients.get(True).engine, claim.id)
     await executor.boot()
@@ -171,6 +172,7 @@ def _claim(job: dict[str, Any]) -> Claim:
         saved_state=saved_state,
         stop_reason=job["stop_reason"],
         is_held=job["is_held"],
+        holds_slots=job["holds_slots"],
     )
 
 

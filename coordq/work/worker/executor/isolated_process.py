@@ -175,6 +175,7 @@ def _job(
         "saved_state": claim.saved_state.to_json() if claim.saved_state else None,
         "stop_reason": claim.stop_reason,
         "is_held": claim.is_held,
+        "holds_slots": claim.holds_slots,
         "has_journal": claim.has_journal,
         "result_max": result_max,
         "targets": list(isolation.targets),
@@ -206,6 +207,8 @@ async def _listen(  # noqa: C901 - one case for each message
                 reporter.log(run.claim, line)
             case ["wait", change, queue]:
                 report_wait(change, queue)
+            case ["extends-timeout", seconds]:
+                run.extend_timeout(seconds)
             case ["metrics", changes]:
                 metrics.add_changes(changes)
             case ["unloadable", text]:

@@ -27,7 +27,6 @@ from typing import TYPE_CHECKING, Final
 from coordq.base.json_fields import read_json
 from coordq.errors import (
     CoordqError,
-    InvalidInput,
     PayloadTooLarge,
     Refused,
 )
@@ -39,6 +38,7 @@ from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.tasks.control_exceptions import (
     ControlException,
     JournalMismatch,
+    Parked,
     RateLimited,
     Reject,
     Retry,
@@ -120,6 +120,8 @@ def still_held(claim: Claim, *, may_pass: bool = False) -> TaskOutcome:
 
 def of_step_retry(claim: Claim, retry: StepRetry) -> TaskOutcome:
     """Returns an outcome that runs the task again for one of its steps, at no attempt."""
+    if retry.has_paused_limit:
+        return snoozed(claim, retry.delay_s, because=f"its step {retry.key!r} raised RateLimited")
     if isinstance(retry.error, Snooze | RateLimited):
         return _postponed(claim, retry.error, raised_by=f"its step {retry.key!r}")
     facts = {"step": retry.key, "attempt": retry.attempt, "max_attempts": retry.max_attempts}
@@ -128,7 +130,10 @@ def of_step_retry(claim: Claim, retry: StepRetry) -> TaskOutcome:
 
 
 def of_wait(claim: Claim, wait: Suspended) -> TaskOutcome:
-    """Returns the outcome of a run that has to wait, perhaps for the retry of a step."""
+    """Returns the outcome of a run that has to wait, perhaps for the retry or limit of a step."""
+    if isinstance(wait, Parked):
+        reason = f"its step {wait.key!r} had to wait for limit {wait.name!r}".encode()
+        return TaskOutcome("park", claim.id, claim.fence, reason, _ms(wait.delay_s))
     return of_step_retry(claim, wait) if isinstance(wait, StepRetry) else suspended(claim, wait)
 
 
@@ -182,13 +187,7 @@ def _postponed(
     """Returns an outcome that postpones the task. `RateLimited` also pauses a limit."""
     if isinstance(error, Snooze):
         return snoozed(claim, error.seconds, because=f"{raised_by} raised Snooze")
-    if error.key:
-        try:
-            limit = encode_limit_name(error.key)
-        except InvalidInput as invalid_name:
-            return failed(claim, invalid_name, "exception")
-    else:
-        limit = next(iter(claim.spec.limits), "")
+    limit = encode_limit_name(error.key) if error.key else next(iter(claim.spec.limits), "")
     if not limit:
         return snoozed(claim, error.seconds, because=f"{raised_by} raised RateLimited")
     return TaskOutcome("rate-limited", claim.id, claim.fence, limit.encode(), _ms(error.seconds))

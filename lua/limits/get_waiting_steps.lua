@@ -1,0 +1,19 @@
+--[[
+limits/get_waiting_steps: returns up to five steps of a task that wait for a limit; shard 0 only.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  id        the task, which may be of any shard
+
+Returns  {{key, position, ...}, ...}  the step's key, how many steps are before it, and the fields
+         of its limit as limits/get returns them
+]]
+--- @include limits/lib/limit_state
+local limits = get_limits()
+local fields = redis.call('HRANDFIELD', KEYS[1] .. 'waiting-steps:' .. ARG.id, 5, 'WITHVALUES')
+local reply = {}
+for at = 1, #fields, 2 do
+  local slot, position = limits.steps().find_waiting(fields[at])
+  if slot then reply[#reply + 1] = { fields[at + 1], position, unpack(limits.describe(slot)) } end
+end
+return reply

@@ -1,0 +1,446 @@
+--[[
+limits/lib/step_limits: gives permits to the steps of running tasks, and queues those that wait.
+
+Workers ask shard 0 for a permit before each attempt of a limited step, wherever its task is. A step
+gets one if each of its limits has room for it and for all steps that wait ahead of it. So small
+steps cannot starve a large one. Otherwise it waits in the queues of the limits that lack room.
+
+When there is room for a waiting step, it is invited to ask again. Its process polls for that. If
+the step is parked, which means that its run has ended, its task is made ready instead. A step that
+does not come in time leaves the queues, but keeps its rank for when it does come.
+
+A ticket names a step in all runs of its task, and a permit names one attempt. Both end with the id
+of the task. Nothing depends on a worker giving them back: at DUE.STEP_CHECK, the task's shard is
+asked whether the task of a ticket, or the claim of a permit, still exists.
+
+  On shard 0
+  STRING step:<ticket>         JSON of a step that waits: fence, rank, entries (by slot, its member
+                               of step-queue), obstacle (the slot with the longest wait), process
+                               (unless it is parked), invited_ms, keeps_turn_ms, was_late
+  STRING step:<permit>         JSON of an attempt that runs: fence, needs, granted_ms, holds_slots
+  ZSET step-queue:<slot>       "<ticket> <units> <needs_slot> <is_of_holder>" by rank, see `needs`
+                               of limits/start_step
+  SET step-slots:<slot>        the permits that hold a slot
+  SET step-invitations:<process>  tickets that should ask again
+  HASH waiting-steps:<id>      ticket -> the key of the step, for `coordq why`
+  On the task's shard
+  STRING step-turn:<id>        "parked <fence>", or "invited <fence>" once a step has room
+
+limits/lib/limit_state includes this, and makes it on first use.
+]]
+--- @include lib/clock
+--- @include lib/work
+--- @include shards/lib/outbox
+--- @include tasks/lib/ready_lists
+--- @include tasks/lib/record
+-- `limits` is the table of limits/lib/limit_state, and `internals` are its private parts.
+local function make_step_limits(limits, internals)
+  local key = internals.key
+  local read_or_nil = internals.read_or_nil
+  local quota = limits.quota
+
+  local PAGE = 40 -- how many steps of a queue are looked at; those behind them wait
+  local INVITED_MS = 1000 -- how long room is kept for an invited step
+  local KEPT_TURN_MS = 5000 -- after this, a step that keeps a turn has to ask again
+  local NEXT_MAX_MS = 60000 -- the longest wait for one limit in which it keeps its turn in another
+  local STAY_MAX_MS = 3600000 -- the longest wait for which a step that was late is not parked
+  local HOLDER_CHECK_MS = 5000 -- between two checks of a permit that holds slots
+  local CHECK_MS = 60000 -- of other permits, and of tickets
+  local FRONT = 2 ^ 40 -- lowers a rank below all others
+  local NO_LIMIT = { rate = 0, concurrency = 0, quota = 0 }
+  local handlers = {}
+  local steps = { handlers = handlers }
+
+  local function id_of(name)
+    return string.sub(name, -LENGTH.ID)
+  end
+
+  local function load_step(name)
+    local is_json, step = pcall(cjson.decode, read_or_nil('GET', key('step:', name)) or '')
+    return is_json and type(step) == 'table' and step or nil
+  end
+
+  local function save_step(name, step)
+    redis.call('SET', key('step:', name), cjson.encode(step))
+  end
+
+  local function check_later(name, step)
+    local at_ms = now + (step.holds_slots and HOLDER_CHECK_MS or CHECK_MS)
+    redis.call('ZADD', KEYS[1] .. 'due', string.format('%.0f', at_ms), DUE.STEP_CHECK .. name)
+  end
+
+  local function tell_task_shard(handler, name, fence)
+    if not is_on_other_shard(id_of(name)) then return handlers[handler](name, fence) end
+    send_to_shard(id_of(name), handler, name, fence)
+  end
+
+  local function tell_shard_0(handler, name, fence)
+    if limits.is_shard_0 then return handlers[handler](name, fence) end
+    send_to_shard(0, handler, name, fence)
+  end
+
+  -- Queues
+
+  local function format_entry(ticket, need)
+    local units = need.units and string.format('%.6f', need.units) or '-'
+    local words = { ticket, units, need.needs_slot and 1 or 0, need.is_of_holder and 1 or 0 }
+    return table.concat(words, ' ')
+  end
+
+  local function parse_entry(entry)
+    local ticket, units, needs_slot, is_of_holder = string.match(entry, '^(%w+) (%S+) (.) (.)$')
+    return {
+      ticket = ticket or '',
+      units = tonumber(units or ''),
+      needs_slot = needs_slot == '1',
+      is_of_holder = is_of_holder == '1',
+    }
+  end
+
+  local function enter_queue(ticket, step, need)
+    step.entries[need.slot] = format_entry(ticket, need)
+    redis.call('ZADD', key('step-queue:', need.slot), need.rank, step.entries[need.slot])
+    redis.call('SADD', KEYS[1] .. 'limits-with-waiting', need.slot)
+  end
+
+  -- Takes a step out of all queues, and returns its former entries. The caller saves it.
+  local function leave_queues(step)
+    local entries = step.entries or {}
+    for slot, entry in pairs(entries) do
+      redis.pcall('ZREM', key('step-queue:', slot), entry)
+      if not internals.clean_up_if_empty(slot) or limits.first_step_rank(slot) then
+        limits.wake_at(slot, now)
+      end
+    end
+    step.entries = {}
+    step.invited_ms = nil
+    return entries
+  end
+
+  local function add_to_sum(sum, need)
+    sum.starts = sum.starts + 1
+    sum.slots = sum.slots + (need.needs_slot and 1 or 0)
+    sum.units = sum.units + (need.units or 0)
+  end
+
+  -- Returns what the steps with a better rank need together. Beyond a page, it is an estimate.
+  local function needs_ahead(slot, rank)
+    local sum = { starts = 0, slots = 0, units = 0 }
+    local count = read_or_nil('ZCOUNT', key('step-queue:', slot), '-inf', '(' .. rank) or 0
+    if count == 0 then return sum end
+    local page = redis.call('ZRANGE', key('step-queue:', slot), 0, math.min(count, PAGE) - 1)
+    for _, entry in ipairs(page) do
+      add_to_sum(sum, parse_entry(entry))
+    end
+    return { starts = count, slots = sum.slots * count / #page, units = sum.units * count / #page }
+  end
+
+  local function rate_allows_at(slot, limit, starts_ahead)
+    local starts, next_us = limits.free_starts(slot, limit, math.min(starts_ahead, PAGE) + 1)
+    if starts > starts_ahead then return nil end
+    return math.ceil((next_us + (starts_ahead - starts) * limit.step_us) / 1000)
+  end
+
+  -- Returns nil if a limit has room for a step and those `ahead` of it. Otherwise it returns the
+  -- earliest time for that, which is `now` if it depends on others.
+  local function room_at(slot, need, ahead)
+    local limit = limits.get(slot) or NO_LIMIT
+    local at_ms = limits.paused_until(slot) or 0
+    if limit.rate > 0 then
+      at_ms = math.max(at_ms, rate_allows_at(slot, limit, ahead.starts) or 0)
+    end
+    if limit.quota > 0 and need.units then
+      at_ms = math.max(at_ms, quota.fits_at(slot, limit, need.units, ahead.units) or 0)
+    end
+    if at_ms > 0 then return at_ms end
+    local needs_slot = limit.concurrency > 0 and need.needs_slot
+    if needs_slot and limits.count_held(slot) + ahead.slots >= limit.concurrency then return now end
+    if ahead.starts >= PAGE then return now end
+    -- A holder must not wait for tasks, since they may be waiting for what it holds.
+    if not need.is_of_holder and limits.has_tasks_ahead(slot, need.rank) then
+      return now + INVITED_MS
+    end
+    return nil
+  end
+
+  -- Returns when the first step of a queue may start, or nil if time is not what it waits for.
+  function steps.next_start(slot)
+    local need = parse_entry(redis.call('ZRANGE', key('step-queue:', slot), 0, 0)[1])
+    need.rank = limits.first_step_rank(slot)
+    local at_ms = room_at(slot, need, { starts = 0, slots = 0, units = 0 })
+    return at_ms ~= now and at_ms or nil
+  end
+
+  -- Invitations
+
+  -- Invites a step, unless that was done. Returns until when it may come, or nil if it has not.
+  local function invite(slot, entry, ticket)
+    local step = load_step(ticket)
+    if not step or (step.entries or {})[slot] ~= entry then
+      redis.call('ZREM', key('step-queue:', slot), entry)
+      return nil
+    end
+    -- It only keeps its turn here. The limit for which it waits will invite it.
+    local keeps_turn = step.obstacle ~= slot and now < (step.keeps_turn_ms or 0)
+    if keeps_turn then return step.keeps_turn_ms end
+    if step.invited_ms and now < step.invited_ms + INVITED_MS then
+      return step.invited_ms + INVITED_MS
+    end
+    spend_work(WORK.PER_TRANSITION)
+    if step.invited_ms then
+      leave_queues(step)
+      step.was_late = true
+    else
+      step.invited_ms = now
+    end
+    save_step(ticket, step)
+    if step.process and step.invited_ms then
+      redis.pcall('SADD', key('step-invitations:', step.process), ticket)
+      redis.call('PEXPIRE', key('step-invitations:', step.process), CHECK_MS)
+    else -- also if it is late, since its process may have died before it could park the step
+      tell_task_shard('invite-step', ticket, step.fence)
+    end
+    return step.invited_ms and now + INVITED_MS
+  end
+
+  -- Invites the first steps of a queue, as far as its limit has room.
+  function steps.wake(slot)
+    local ahead = { starts = 0, slots = 0, units = 0 }
+    local page = redis.call('ZRANGE', key('step-queue:', slot), 0, PAGE - 1, 'WITHSCORES')
+    for i = 1, #page, 2 do
+      local need = parse_entry(page[i])
+      need.rank = page[i + 1]
+      local at_ms = room_at(slot, need, ahead)
+      if at_ms == now then return end -- the release of a slot wakes it
+      if at_ms then return limits.wake_at(slot, at_ms) end
+      local until_ms = invite(slot, page[i], need.ticket)
+      if not limits.first_step_rank(slot) then return internals.clean_up_if_empty(slot) end
+      if until_ms then add_to_sum(ahead, need) end
+      limits.wake_at(slot, work_left > 0 and until_ms or now)
+      if work_left <= 0 then return end
+    end
+  end
+
+  -- Notes that a waiting step has no process any more.
+  function steps.park(ticket, fence)
+    local step = load_step(ticket)
+    if step and step.fence ~= fence then return end
+    if step then
+      step.process = nil
+      save_step(ticket, step)
+    end
+    local is_waiting = step and not step.invited_ms and next(step.entries or {})
+    if not is_waiting then tell_task_shard('invite-step', ticket, fence) end
+  end
+
+  -- Permits
+
+  -- Deletes a ticket or a permit, and frees what it has held.
+  local function forget(name, step)
+    redis.call('DEL', key('step:', name))
+    redis.call('ZREM', KEYS[1] .. 'due', DUE.STEP_CHECK .. name)
+    if step.entries then
+      redis.pcall('HDEL', key('waiting-steps:', id_of(name)), name)
+      leave_queues(step)
+    end
+    for _, need in ipairs(step.holds_slots and step.needs or {}) do
+      if read_or_nil('SREM', key('step-slots:', need.slot), name) == 1 then
+        limits.wake(need.slot)
+      end
+    end
+  end
+
+  local function grant(request)
+    local permit = { fence = request.fence, needs = request.needs, granted_ms = now }
+    for _, need in ipairs(request.needs) do
+      local limit = limits.get(need.slot) or NO_LIMIT
+      if limit.rate > 0 then limits.use_start(need.slot, limit) end
+      if limit.quota == 0 then need.units = false end
+      if need.units then quota.take(need.slot, limit, need.units) end
+      if limit.concurrency > 0 and need.needs_slot then
+        redis.call('SADD', key('step-slots:', need.slot), request.permit)
+        permit.holds_slots = true
+      end
+    end
+    save_step(request.permit, permit)
+    check_later(request.permit, permit)
+  end
+
+  -- Returns the reply for a step that waiting cannot help, or nil.
+  local function find_refusal(request)
+    for _, need in ipairs(request.needs) do
+      local limit = limits.get(need.slot)
+      if limit and (limit.is_ordered or limit.policy ~= LIMIT_POLICY.QUEUE) then
+        return { 'only-for-tasks', need.slot }
+      end
+      if limit and limit.quota > 0 and request.cost > limit.quota then
+        return { 'too-large', need.slot, tostring(limit.quota) }
+      end
+    end
+    return nil
+  end
+
+  -- Ranks a step as a task that becomes ready now. The fraction orders those of one millisecond.
+  local function new_rank(request)
+    local entry = id_of(request.ticket) .. encode_ms(now)
+    return string.format('%.3f', ready_rank(entry, request.priority) + now_us % 1000 / 1000)
+  end
+
+  -- While all slots are taken, the steps ahead wait for their holders, so those go first.
+  local function rank_in(need, step)
+    local concurrency = (limits.get(need.slot) or NO_LIMIT).concurrency
+    if need.needs_slot or concurrency == 0 or limits.count_held(need.slot) < concurrency then
+      return step.rank
+    end
+    return string.format('%.3f', step.rank - FRONT)
+  end
+
+  -- Sets `room_ms` in the needs that lack room. Returns the one with the latest time, or nil, and
+  -- whether the step is the next to start in all of them, and soon.
+  local function find_obstacle(request, step)
+    local obstacle, is_next = nil, true
+    for _, need in ipairs(request.needs) do
+      need.rank = rank_in(need, step)
+      local ahead = needs_ahead(need.slot, need.rank)
+      need.room_ms = room_at(need.slot, need, ahead)
+      if need.room_ms then
+        if not obstacle or need.room_ms > obstacle.room_ms then obstacle = need end
+        if ahead.starts > 0 or need.room_ms > now + NEXT_MAX_MS then is_next = false end
+      end
+    end
+    return obstacle, is_next
+  end
+
+  local function granted(request)
+    local answer = { 'granted' }
+    for _, need in ipairs(request.needs) do
+      if not limits.get(need.slot) then answer[#answer + 1] = need.slot end
+    end
+    return answer
+  end
+
+  -- Gives a step its permit, or lets it wait. See limits/start_step for the request and the reply.
+  function steps.start(request)
+    if load_step(request.permit) then return granted(request) end
+    local refusal = find_refusal(request)
+    if refusal then return refusal end
+    local known = load_step(request.ticket)
+    local step = known or { rank = new_rank(request) }
+    local waited_in = leave_queues(step)
+    local obstacle, is_next = find_obstacle(request, step)
+    if not obstacle then
+      grant(request)
+      if known then forget(request.ticket, step) end
+      return granted(request)
+    end
+    for _, need in ipairs(request.needs) do
+      -- If it gave up each turn that it has waited for, two busy limits could pass it to and fro.
+      if need.room_ms or is_next and waited_in[need.slot] then
+        enter_queue(request.ticket, step, need)
+        limits.wake_at(need.slot, now)
+      end
+    end
+    step.obstacle = obstacle.slot
+    step.keeps_turn_ms = is_next and obstacle.room_ms + KEPT_TURN_MS or nil
+    step.fence = request.fence
+    step.process = request.process
+    save_step(request.ticket, step)
+    check_later(request.ticket, step)
+    redis.pcall('HSET', key('waiting-steps:', id_of(request.ticket)), request.ticket, request.key)
+    -- Its workers are too busy to replay it in time, so parking it again could starve it.
+    local should_stay = step.was_late and obstacle.room_ms <= now + STAY_MAX_MS
+    return { 'wait', obstacle.slot, obstacle.room_ms - now, should_stay and 1 or 0 }
+  end
+
+  -- Takes back a ticket or a permit. `spent` has, by slot, what replaces the units it has taken.
+  function steps.finish(name, fence, spent)
+    local step = load_step(name)
+    if not step or step.fence ~= fence then return end
+    for _, need in ipairs(step.needs or {}) do
+      if spent[need.slot] then
+        limits.correct_spent(need.slot, spent[need.slot] - (need.units or 0), step.granted_ms)
+      end
+    end
+    forget(name, step)
+  end
+
+  -- Returns the slot for which a step waits and how many steps are before it, or nil.
+  function steps.find_waiting(ticket)
+    local step = load_step(ticket) or {}
+    local entry = (step.entries or {})[step.obstacle]
+    local position = entry and read_or_nil('ZRANK', key('step-queue:', step.obstacle), entry)
+    return position and step.obstacle, position
+  end
+
+  -- DUE.STEP_CHECK was reached.
+  function steps.check(name)
+    local step = load_step(name)
+    if not step then return end
+    check_later(name, step)
+    tell_task_shard(step.entries and 'check-ticket' or 'check-step-permit', name, step.fence)
+  end
+
+  handlers['forget-step'] = function(name, fence)
+    steps.finish(name, fence, {})
+  end
+
+  -- Any beyond a page go when they are invited or checked.
+  handlers['forget-parked-steps'] = function(id, fence)
+    for _, ticket in ipairs(read_or_nil('HRANDFIELD', key('waiting-steps:', id), PAGE) or {}) do
+      steps.finish(ticket, fence, {})
+      spend_work(WORK.PER_TRANSITION)
+    end
+  end
+
+  -- On the task's shard
+
+  handlers['check-ticket'] = function(ticket, fence)
+    local task = load_record(id_of(ticket))
+    if not task or has_ended(task) then tell_shard_0('forget-step', ticket, fence) end
+  end
+
+  handlers['check-step-permit'] = function(permit, fence)
+    local has_lease = read_or_nil('ZSCORE', KEYS[1] .. 'lease', id_of(permit) .. '|' .. fence)
+    if not has_lease then tell_shard_0('forget-step', permit, fence) end
+  end
+
+  -- Through ZSET due, since the caller may have a record of the task that is not written yet.
+  local function resume_now(task)
+    redis.call('ZADD', KEYS[1] .. 'due', now, DUE.STEP_TURN .. task.id)
+    add_markers(task.queue, '*', 1)
+  end
+
+  handlers['invite-step'] = function(ticket, fence)
+    local task = load_record(id_of(ticket))
+    if not task or has_ended(task) then return tell_shard_0('forget-step', ticket, fence) end
+    if task.fence ~= fence then return end
+    local turn_key = key('step-turn:', task.id)
+    local is_parked = read_or_nil('GET', turn_key) == 'parked ' .. fence
+    -- If it still runs, the outcome that parks it is on the way.
+    if not is_parked and task.state ~= STATE.RUNNING then return end
+    redis.call('SET', turn_key, 'invited ' .. fence, 'PX', CHECK_MS)
+    if is_parked then resume_now(task) end
+  end
+
+  -- A run has ended for its waiting steps, and its task is scheduled for `delay_ms`.
+  function steps.park_task(task, delay_ms)
+    local turn_key = key('step-turn:', task.id)
+    if read_or_nil('GET', turn_key) == 'invited ' .. task.fence then return resume_now(task) end
+    redis.call('SET', turn_key, 'parked ' .. task.fence, 'PX', math.max(1, delay_ms))
+  end
+
+  -- A scheduled task is stopped. If it is parked, its steps must not hold up those behind them.
+  function steps.unpark_task(task)
+    if redis.call('DEL', key('step-turn:', task.id)) == 0 then return end
+    tell_shard_0('forget-parked-steps', task.id, task.fence)
+    add_markers(task.queue, '*', 1) -- a worker has to invite those
+  end
+
+  -- DUE.STEP_TURN was reached. Returns whether the task is still parked for the invited step.
+  function steps.take_turn(task)
+    local turn = read_or_nil('GETDEL', key('step-turn:', task.id))
+    return task.state == STATE.SCHEDULED and turn == 'invited ' .. task.fence
+  end
+
+  return steps
+end
