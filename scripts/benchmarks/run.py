@@ -36,7 +36,7 @@ from benchmarks.coordination import (
     thousand_agents,
     verdicts,
 )
-from benchmarks.realistic import idle_fleet, long_run, network, streams, task_costs
+from benchmarks.realistic import idle_fleet, long_run, network, streams, task_costs, token_limit
 from benchmarks.redis_server import BenchmarkServer
 from benchmarks.state import (
     claims,
@@ -65,6 +65,7 @@ STEPS: dict[str, Step] = {
     "long-run": long_run.long_run,
     "streams": lambda server: streams.many_streams(server, 1_000),
     "streams-5000": lambda server: streams.many_streams(server, 5_000),
+    "token-limit": token_limit.token_limit,
     "answers": streams.answers,
     "startup": startup.startup,
     "scale": scaling.cost_by_backlog,
@@ -105,7 +106,7 @@ STEPS: dict[str, Step] = {
     "thousand-agents": thousand_agents.thousand_agents,
 }
 ONCE = (
-    *("idle", "spread", "network", "long-run", "streams", "streams-5000"),
+    *("idle", "spread", "network", "long-run", "streams", "streams-5000", "token-limit"),
     "clocks",
     "claims",
     "gossip",

@@ -132,13 +132,16 @@ def _due(redis: Redis, root: str, tasks: dict[str, Task]) -> None:
     assert plain == scheduled, "each scheduled task has one due time"
     for member in members:
         if member[0] == "l":
-            waits = redis("EXISTS", f"{root}limit-waiting:{member[1:]}")
+            queues = [f"{root}{kind}:{member[1:]}" for kind in ("limit-waiting", "step-queue")]
+            waits = redis("EXISTS", *queues)
             paused = redis("ZSCORE", f"{root}pauses", member[1:])
             assert waits or paused is not None, f"{member} has a waiting or paused limit"
         elif not is_id(member) and member[0] == "e":
             assert redis("HEXISTS", f"{root}edge-progress", member[1:]), f"{member} has more edges"
         elif not is_id(member) and member[0] == "r":
             assert redis("HEXISTS", f"{root}flow:{member[1:]}", "partial"), f"{member} is retried"
+        elif member[0] == "p":
+            assert redis("EXISTS", f"{root}step:{member[1:]}"), f"{member} is a ticket or permit"
         elif member[0] == "v":
             assert redis("EXISTS", f"{root}cycle-search:{member[1:]}"), f"{member} is a search"
         elif member[0] in "sfw":
@@ -187,8 +190,9 @@ def _limits(
 ) -> None:
     waiting = _limit_waiting(redis, root, names)
     known = {slot.decode() for slot in redis("SMEMBERS", f"{root}limits-with-waiting")}
-    assert known == {slot for slot, _ in waiting}, (
-        "limits-with-waiting lists the limits with waiting tasks"
+    with_steps = {name.partition(":")[2] for name in names if name.startswith("step-queue:")}
+    assert known == {slot for slot, _ in waiting} | with_steps, (
+        "limits-with-waiting lists the limits with waiting tasks or steps"
     )
     for slot, entry in waiting:
         task = tasks.get(entry[:22].decode())

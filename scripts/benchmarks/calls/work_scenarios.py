@@ -26,6 +26,7 @@ from coordq.testing import InProcessWorker
 from coordq.work.claims.calls import list_external_claims
 from coordq.work.handlers.replay.writer import BUFFER_CHUNKS
 from coordq.work.handlers.spawn import SPAWNS_PER_CALL
+from coordq.work.limits import step_calls
 from coordq.work.tasks.audit import calls as audit
 from coordq.work.tasks.audit.api import Audit
 from coordq.work.tasks.blobs.api import SWEEP_PAGE
@@ -257,6 +258,39 @@ async def cached_runs(run: ScenarioRun) -> None:
     await run.call(run_cache.renew([claim.key for claim in claims[-SMALL_PAGE:]]))
     await run.call(run_cache.read_answer(claims[-1].key))
     await run.call(run_cache.evict(claims[-1].key, has_clean_up=True))
+    await run.client.tasks.cancel_many(queue=run.name, force=True)
+
+
+@with_values
+async def limited_steps(run: ScenarioRun) -> None:
+    """Many steps that wait for a limit, and then all have room at once."""
+    claim, *_ = await run.claim(f"{run.name}/0.0:a")
+    await run.client.limits.set(run.name, rate="100000/s", quota="1000/h", concurrency=1000)
+    needs = [step_calls.StepNeed(run.name, 1000)]
+    first, *others = requests = [
+        step_calls.StepRequest(
+            f"t{index}{claim.id}",
+            f"p{index}{claim.id}",
+            "ask",
+            1000,
+            run.name,
+            2,
+            claim.fence,
+            needs,
+        )
+        for index in range(SMALL_PAGE)
+    ]
+    for request in requests:
+        await run.call(step_calls.start_step(request, run.name))
+    await run.call(step_calls.get_waiting_steps(claim.id))
+    parked = [request.ticket for request in others[: step_calls.PARK_PAGE]]
+    await run.call(step_calls.park_steps(claim.fence, parked))
+    await run.client.limits.set(run.name, quota="1000000/h")
+    await run.call(step_calls.poll_steps(run.name))
+    await run.call(step_calls.end_step(first, {run.name: 1}, step_calls.Pause()))
+    for request in others:
+        await run.call(step_calls.withdraw_step(request))
+    await run.client.limits.delete(run.name)
     await run.client.tasks.cancel_many(queue=run.name, force=True)
 
 

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import os
+import random
 import time
 from pathlib import Path
 from typing import Final
 
-from coordq import Agent, Context
+from coordq import Agent, Context, RateLimited
 from coordq.base import clock
 
 TOOL_S: Final = 0.1
+ANSWER_TOKENS_MAX: Final = 1000
 agent = Agent("realistic")
 
 
@@ -106,3 +108,25 @@ async def time_spawns(ctx: Context, children: int, *, gathered: bool) -> float:
         for spawn in spawns:
             await spawn
     return clock.monotonic() - began
+
+
+async def _call_provider(ctx: Context, port: int, prompt: int, answer_tokens: int) -> None:
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    writer.write(b"%d\n" % (prompt + answer_tokens))
+    retry_after_s = float(await reader.readline())
+    writer.close()
+    if retry_after_s:
+        raise RateLimited(retry_after_s)
+    await asyncio.sleep(0.2 + answer_tokens / ANSWER_TOKENS_MAX)
+    ctx.spend(prompt + answer_tokens)
+
+
+@agent.task
+async def research(ctx: Context, seed: int, port: int, calls: int, limits: list[str]) -> None:
+    """Makes calls of uneven size to the provider of `token_limit.py`."""
+    sizes = random.Random(seed)
+    for _ in range(calls):
+        prompt = max(100, min(20_000, round(sizes.lognormvariate(7, 1.2))))
+        estimate = prompt * sizes.uniform(0.9, 1.1) + ANSWER_TOKENS_MAX
+        step = ctx.step.options(limits=limits, cost=estimate)
+        await step("ask", _call_provider, ctx, port, prompt, sizes.randint(1, ANSWER_TOKENS_MAX))
