@@ -194,6 +194,25 @@ asyncio.run(main())
 import subprocess
 assert "coordq_redis_up 1.0" in subprocess.check_output(["coordq", "metrics", "--once"], text=True)
 """,
+    "openai-agents": """
+import agents, coordq, coordq.testing
+from coordq.integrations.openai_agents import DurableAgent, DurableRunner
+class Model(agents.Model):
+    stream_response = None
+    async def get_response(self, **request):
+        text = {"type": "output_text", "text": "hi", "annotations": []}
+        message = dict(type="message", id="1", role="assistant", status="completed", content=[text])
+        return agents.ModelResponse([message], agents.Usage(total_tokens=7), None)
+agents.set_tracing_disabled(True)
+agent = coordq.Agent("a")
+@agent.task
+async def write() -> None:
+    await DurableRunner(emit=False).run(DurableAgent("writer", model=Model()), "hello")
+with coordq.connect() as client:
+    handle = write.enqueue(client)
+    coordq.testing.run_burst(client, agent)
+    assert client.tasks.steps(handle.id)[0].cost == 7
+""",
     "otel": """
 import coordq
 from coordq.integrations.opentelemetry import instrument

@@ -195,7 +195,7 @@ async def ask_provider(request: Awaitable[Any]) -> Any:
             mark_final(error)
         elif status == HTTPStatus.TOO_MANY_REQUESTS:
             headers = getattr(getattr(answer, "response", None), "headers", {})
-            seconds = _retry_after_s(headers)
+            seconds = retry_after_s(headers)
             # Without a time it counts as an attempt, since nothing says that it will ever pass.
             if seconds > 0:
                 raise RateLimited(min(seconds, WAIT_MAX_S)) from error
@@ -208,7 +208,8 @@ def is_hopeless_429(error: BaseException) -> bool:
     return is_429 and any(words in str(error) for words in _HOPELESS_429)
 
 
-def _retry_after_s(headers: Mapping[str, str]) -> float:
+def retry_after_s(headers: Mapping[str, str]) -> float:
+    """Returns for how long the headers of a response ask to wait; 0 or less if they do not."""
     with suppress(KeyError, ValueError):
         return float(headers["retry-after-ms"]) / 1000
     with suppress(KeyError, ValueError):

@@ -18,6 +18,7 @@ import pydantic_ai as ai
 from pydantic_ai import durable_exec as durable
 from pydantic_ai.agent import EventStreamHandler
 from pydantic_ai.models import Model
+from pydantic_ai.models.wrapper import WrapperModel
 from pydantic_ai.output import OutputContext
 
 from coordq.base.durations import Duration
@@ -343,7 +344,17 @@ def _estimate(request: Any) -> int:
 
 def _without_sdk_retries(request: Any) -> Any:
     """Returns a request that only its step retries, unless the user has set `max_retries`."""
+    if not _takes_max_retries(request.run_context.model):
+        return request
     return replace(request, model_settings={"max_retries": 0, **(request.model_settings or {})})
+
+
+def _takes_max_retries(model: Any) -> bool:
+    """Returns False if a model, or one inside it, would warn of that setting."""
+    if isinstance(model, WrapperModel):
+        return _takes_max_retries(model.wrapped)
+    members = getattr(model, "models", ())
+    return "max_retries" not in model.unsupported_settings and all(map(_takes_max_retries, members))
 
 
 def _key(agent: str, run: ai.RunContext[Any] | None, label: str) -> str:

@@ -10,7 +10,7 @@ from pydantic_ai import RunContext, exceptions
 from pydantic_ai.capabilities import TRANSIENT_MODEL_ERRORS, ModelFallback
 from pydantic_ai.durable_exec import is_non_retryable
 
-from coordq.integrations.agent_steps import REFUSING_STATUSES, is_hopeless_429
+from coordq.integrations.agent_steps import REFUSING_STATUSES, is_hopeless_429, retry_after_s
 from coordq.work.tasks.control_exceptions import WAIT_MAX_S
 
 _CONTROL_EXCEPTIONS: Final = (
@@ -51,7 +51,9 @@ def rate_limit_s(error: Exception) -> float:
         return 0
     is_429 = getattr(error, "status_code", None) == HTTPStatus.TOO_MANY_REQUESTS
     if is_429 or isinstance(error, exceptions.ModelRateLimitError):
-        return min(error.retry_after or 0, WAIT_MAX_S)
+        # Pydantic AI reads only whole seconds from Retry-After.
+        seconds = error.retry_after or retry_after_s(getattr(error, "headers", None) or {})
+        return min(seconds, WAIT_MAX_S) if seconds > 0 else 0
     return 0
 
 

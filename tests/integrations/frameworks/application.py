@@ -52,12 +52,12 @@ class Job:
         return exists
 
 
-def new_client(job: Job) -> Any:
+def new_client(url: str) -> Any:
     """Returns a client with the SDK's default retries. Loading certificates would be slow."""
     import openai
 
     http = openai.DefaultAsyncHttpxClient(verify=False, trust_env=False)
-    return openai.AsyncOpenAI(base_url=job.url, api_key="none", http_client=http)
+    return openai.AsyncOpenAI(base_url=url, api_key="none", http_client=http)
 
 
 async def with_plain_sdk(job: Job, client: Any) -> str:
@@ -148,5 +148,5 @@ FRAMEWORKS = {
 async def serve(framework: str, url: str, prompt: str, folder: str, limits: list[str]) -> str:
     job = Job(url, prompt, Path(folder), limits)
     (job.folder / "pid").write_text(str(os.getpid()))
-    async with new_client(job) as client:
+    async with new_client(url) as client:
         return await FRAMEWORKS[framework](job, client)

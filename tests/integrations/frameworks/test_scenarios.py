@@ -207,3 +207,46 @@ def test_a_run_continues_with_the_model_and_instructions_of_a_deploy(
     assert [call.request["model"] for call in runs.provider.calls] == ["first", "first", "second"]
     assert "Be polite." in str(runs.provider.calls[-1].request)
     assert runs.effects() == ["refund 2", "search 1"]
+
+
+@pytest.mark.usefixtures("worker")
+def test_a_model_call_reserves_its_estimate_and_then_pays_what_it_has_used(runs: AgentRuns) -> None:
+    """A replay, here for a throttled tool, takes nothing."""
+    runs.client.limits.set("model", quota="100000/365days")
+    (runs.folder / "throttle 1").touch()
+    runs.provider.held_call = 1
+    handle = runs.start([search(1)], limit="model")
+
+    wait_until(lambda: runs.provider.calls)
+    assert 300 <= runs.client.limits.get("model").spent < 1000
+    runs.provider.release.set()
+    handle.result(60)
+
+    paid = sum(call.tokens for call in runs.provider.calls)
+    wait_until(lambda: runs.client.limits.get("model").spent == paid)
+
+
+@pytest.mark.usefixtures("worker")
+def test_a_429_holds_back_the_other_agents_of_its_limit(runs: AgentRuns) -> None:
+    """They give up their slots meanwhile, although they are deep inside their framework."""
+    runs.client.limits.set("model", concurrency=5)
+    runs.provider.refuse_next = [HttpRefusal(429, headers={"retry-after": "3600"})]
+    first = runs.start(limit="model")
+    wait_until(lambda: first.get().state == "scheduled")
+
+    second = runs.start([search(1)], limit="model", max_attempts=1)
+    wait_until(lambda: second.get().state not in {"ready", "running"})
+
+    assert not runs.provider.calls
+    runs.client.limits.resume("model")
+    assert second.result(60) == "Done: found 1"
+
+
+@pytest.mark.usefixtures("worker")
+def test_an_estimate_above_the_whole_quota_does_not_refuse_a_call(runs: AgentRuns) -> None:
+    """The adapters guess 500 tokens for the answer alone, but these calls fit."""
+    runs.client.limits.set("model", quota="450/0.2s")
+    (runs.folder / "throttle 1").touch()
+
+    assert runs.start([search(1)], limit="model").result(60) == "Done: found 1"
+    assert len(runs.provider.calls) == 2

@@ -40,7 +40,7 @@ _SLEEP: Final = "asyncio.tasks.sleep"
 _SYNCHRONISATION: Final = ("asyncio.locks.", "asyncio.queues.")
 _BLOCKED_THREAD: Final = ("threading.", "queue.", "selectors.", "asyncio.")
 _IDLE_THREAD: Final = (*_BLOCKED_THREAD, "concurrent.futures.", "coordq.", "redis.")
-_FRAMEWORKS: Final = ("pydantic_ai.", "pydantic_graph.", "langgraph.")
+_FRAMEWORKS: Final = ("pydantic_ai.", "pydantic_graph.", "langgraph.", "agents.run_internal.")
 """They take their branches as these end, but wait for all of them."""
 _LOCKS: Final = ("Lock", "Semaphore", "CapacityLimiter")
 """How their class names end, also in anyio, filelock and redis-py."""

@@ -1,0 +1,11 @@
+"""Runs agents of the OpenAI Agents SDK in steps. Needs `pip install 'coordq[openai-agents]'`."""
+
+try:
+    from coordq.integrations.openai_agents.runner import DurableAgent, DurableRunner
+    from coordq.integrations.openai_agents.tools import without_step
+except ImportError as missing:
+    raise ImportError(
+        "DurableRunner needs the OpenAI Agents SDK 0.30: pip install 'coordq[openai-agents]'"
+    ) from missing
+
+__all__ = ["DurableAgent", "DurableRunner", "without_step"]

@@ -1,0 +1,139 @@
+"""Makes each call of a model a step."""
+
+from __future__ import annotations
+
+import copy
+from contextlib import aclosing
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final, NoReturn
+
+import agents
+from agents.usage import deserialize_usage, serialize_usage
+from openai.types.responses import Response
+
+from coordq.integrations import agent_steps
+from coordq.integrations.openai_agents.run import AgentRun, current_run, tracing_to, unsupported
+from coordq.work.handlers.replay.final_errors import mark_final
+
+_ORIGINAL: Final = "_coordq_original"
+_PLAIN_FIELDS: Final = ("response_id", "request_id", "raw_usage", "checkpoint_reason", "end_turn")
+
+
+def durable_model(model: Any) -> Any:
+    """Returns a model whose calls are steps. A name is left to `DurableProvider`."""
+    if not isinstance(model, agents.Model):
+        return model
+    original = vars(model).get(_ORIGINAL, model)
+    # A copy and no wrapper, since the SDK prepares a request by the class of its model.
+    durable = copy.copy(original)
+    vars(durable)[_ORIGINAL] = original
+    durable.get_response = partial(_get_response, original)
+    durable.stream_response = partial(_stream_response, original)
+    return durable
+
+
+class DurableProvider(agents.ModelProvider):
+    """Gives out the models of another provider as durable ones."""
+
+    def __init__(self, provider: agents.ModelProvider) -> None:
+        self._provider = provider
+
+    def get_model(self, model_name: str | None) -> Any:
+        return durable_model(self._provider.get_model(model_name))
+
+
+def _stream_response(model: agents.Model, *args: Any, **request: Any) -> Any:
+    if current_run.get() is not None:
+        raise unsupported("as_tool(on_stream=...)", "Call ctx.emit from the agent's tools instead")
+    return model.stream_response(*args, **request)
+
+
+async def _get_response(model: agents.Model, **request: Any) -> agents.ModelResponse:
+    run = current_run.get()
+    if run is None:
+        return await model.get_response(**request)
+    if run.limits and request["model_settings"].timeout:
+        advice = "It would count the wait for the limits. Give the model's client a timeout"
+        raise unsupported("ModelSettings(timeout=...) with limits", advice)
+    run.turn += 1
+    estimate = _estimate(request) if run.limits else 0
+    call = partial(_call, run, model, request)
+    key = run.key("model")
+    stored = await agent_steps.model_step(run.ctx, key, call, limits=run.limits, estimate=estimate)
+    return _load(stored)
+
+
+def _estimate(request: dict[str, Any]) -> int:
+    sent = [request["system_instructions"], request["input"]]
+    for tool in request["tools"]:
+        if isinstance(tool, agents.FunctionTool):
+            sent += [tool.name, tool.description, tool.params_json_schema]
+    for handoff in request["handoffs"]:
+        sent += [handoff.tool_name, handoff.tool_description, handoff.input_json_schema]
+    if _is_structured(request):
+        sent.append(request["output_schema"].json_schema())
+    return agent_steps.estimate_tokens(sent, request["model_settings"].max_tokens)
+
+
+def _is_structured(request: dict[str, Any]) -> bool:
+    schema = request["output_schema"]
+    return schema is not None and not schema.is_plain_text()
+
+
+async def _call(run: AgentRun, model: agents.Model, request: dict[str, Any]) -> Any:
+    with tracing_to(run.trace):
+        if run.emits and not _is_structured(request):
+            response = await agent_steps.ask_provider(_stream(run, model, request))
+        else:
+            response = await agent_steps.ask_provider(model.get_response(**request))
+    _spend(run, model, response)
+    return {
+        "output": [item.to_dict(mode="json", warnings=False) for item in response.output],
+        "usage": serialize_usage(response.usage),
+        **{name: getattr(response, name) for name in _PLAIN_FIELDS},
+    }
+
+
+def _load(stored: dict[str, Any]) -> agents.ModelResponse:
+    fields = {name: stored[name] for name in _PLAIN_FIELDS}
+    response = agents.ModelResponse([], deserialize_usage(stored["usage"]), **fields)
+    # Without validation, as OpenAI's client reads them: other providers leave out fields.
+    response.output = Response.construct(output=stored["output"]).output
+    return response
+
+
+def _spend(run: AgentRun, model: agents.Model, response: agents.ModelResponse) -> None:
+    units = run.cost(response) if run.cost else None
+    run.spending.report(run.ctx, getattr(model, "model", None), response.usage.total_tokens, units)
+
+
+async def _stream(run: AgentRun, model: Any, request: dict[str, Any]) -> agents.ModelResponse:
+    """Emits the text of an answer while it arrives, and returns the whole answer."""
+    settings = request["model_settings"]
+    if settings.include_usage is None:  # by default, the SDK asks only OpenAI itself for it
+        request = request | {"model_settings": replace(settings, include_usage=True)}
+    items = []
+    response = None
+    async with aclosing(model.stream_response(**request)) as events:
+        async for event in events:
+            if event.type == "response.output_text.delta":
+                await run.ctx.emit(event.delta)
+            elif event.type == "response.output_item.done":
+                items.append(event.item)
+            elif event.type == "response.completed":
+                response = _from_stream(event.response, items)
+            elif event.type == "response.incomplete":
+                _spend(run, model, _from_stream(event.response, items))
+                problem = f"The model's answer is incomplete: {event.response.incomplete_details}."
+                raise mark_final(agents.ModelBehaviorError(problem))
+    if response is None:
+        raise agents.ModelBehaviorError("The model's stream ended before its answer was complete.")
+    return response
+
+
+def _from_stream(final: Response, items: list[Any]) -> agents.ModelResponse:
+    usage = final.usage.to_dict(warnings=False) if final.usage else {}
+    response = agents.ModelResponse([], deserialize_usage({**usage, "requests": 1}), final.id)
+    response.output = final.output or items  # some providers do not repeat them at the end
+    return response

@@ -1,0 +1,76 @@
+"""The state of one run of an agent, and the keys of its steps.
+
+A key is `<run>/<turn>/<what>`, such as `clerk/2/model` or `clerk/2/search[call_7]`. The run is the
+name of the first agent, and the turn counts the calls of models, also across handoffs. Stored tasks
+depend on these keys, so they must not change.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Final
+
+import agents
+from agents.tracing.scope import Scope
+
+from coordq.errors import Refused
+from coordq.integrations.agent_steps import Spending, short_key
+from coordq.work.handlers.context import Context
+
+current_run: Final[ContextVar[AgentRun | None]] = ContextVar("coordq_agent_run", default=None)
+
+
+@dataclass(eq=False)
+class AgentRun:
+    """One call of `DurableRunner.run`, or of a tool, in which further agents may run."""
+
+    ctx: Context
+    name: str
+    trace: agents.Trace
+    """The SDK's trace, which is current only inside steps, so that a replay adds nothing to it."""
+    limits: tuple[str, ...]
+    cost: Callable[[agents.ModelResponse], float] | None
+    emits: bool = False
+    turn: int = 0
+    owner: object = None
+    """Identifies the call of the SDK's runner whose agents belong to this run."""
+    spending: Spending = field(default_factory=Spending)
+    tools_begun: int = 0
+    tools_ended: int = 0
+    _counts: Counter[str] = field(default_factory=Counter)
+    _inner: dict[str, AgentRun] = field(default_factory=dict)
+
+    def key(self, label: str) -> str:
+        """Returns a new key. The SDK changes asyncio tasks, so `ctx.step` cannot count them."""
+        key = f"{self.name}/{self.turn}/{label}"
+        self._counts[key] += 1
+        number = self._counts[key]
+        return short_key(key if number == 1 else f"{key} {number}")
+
+    def inside(self, label: str) -> AgentRun:
+        """Returns the run inside a tool, which goes on when an approval resumes that tool."""
+        name = f"{self.name}/{self.turn}/{label}"
+        new = AgentRun(self.ctx, name, self.trace, self.limits, self.cost)
+        return self._inner.setdefault(name, new)
+
+
+@contextmanager
+def tracing_to(trace: agents.Trace) -> Iterator[None]:
+    """Makes a trace the parent of the SDK's spans, without starting or ending it."""
+    trace_token = Scope.set_current_trace(trace)
+    span_token = Scope.set_current_span(None)
+    try:
+        yield
+    finally:
+        Scope.reset_current_span(span_token)
+        Scope.reset_current_trace(trace_token)
+
+
+def unsupported(what: str, advice: str) -> Refused:
+    """Returns the error for a feature that would go wrong in a replay."""
+    message = f"{what} is not supported for a durable agent. {advice}."
+    return Refused(message, code="no-durable-context", what=what)

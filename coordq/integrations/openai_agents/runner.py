@@ -1,0 +1,246 @@
+"""`DurableAgent` and `DurableRunner`, which take the places of the SDK's `Agent` and `Runner`."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final, NoReturn
+
+import agents
+from agents import TContext
+from agents.tracing.traces import NoOpTrace
+
+from coordq.base.durations import Duration
+from coordq.integrations import agent_steps
+from coordq.integrations.openai_agents.models import DurableProvider, durable_model
+from coordq.integrations.openai_agents.run import AgentRun, current_run, tracing_to, unsupported
+from coordq.integrations.openai_agents.sessions import DurableSession
+from coordq.integrations.openai_agents.tools import coordq_cause, durable_tool, without_step
+from coordq.work.handlers.context import Context
+from coordq.work.handlers.current import find_async_context
+from coordq.work.handlers.replay.final_errors import mark_final
+from coordq.work.handlers.replay.steps import set_temporarily
+
+_NO_RETRIES: Final = agents.ModelSettings(retry=agents.ModelRetrySettings(max_retries=0))
+_REPEATED_BY_REPLAYS: Final = (
+    agents.InputGuardrailTripwireTriggered,
+    agents.MaxTurnsExceeded,
+    agents.ModelBehaviorError,
+    agents.ModelRefusalError,
+    agents.OutputGuardrailTripwireTriggered,
+    agents.ToolInputGuardrailTripwireTriggered,
+    agents.ToolOutputGuardrailTripwireTriggered,
+)
+
+
+class DurableAgent(agents.Agent[TContext]):
+    """An `agents.Agent` whose model calls and tools are steps when `DurableRunner` runs it.
+
+    It takes the same arguments. Outside a task it is an ordinary agent.
+    """
+
+    @property
+    def model(self) -> Any:
+        model = vars(self)["model"]
+        return durable_model(model) if current_run.get() else model
+
+    @model.setter
+    def model(self, model: Any) -> None:
+        vars(self)["model"] = model
+
+    async def get_all_tools(
+        self, run_context: agents.RunContextWrapper[TContext]
+    ) -> list[agents.Tool]:
+        """Returns the tools for the next turn, including those of MCP servers."""
+        tools = await super().get_all_tools(run_context)
+        if find_async_context() is None:
+            return tools
+        run = current_run.get()
+        # Each call of the SDK's runner has its own `usage`, also one that a guardrail makes.
+        if run is not None and run.owner is None:
+            run.owner = run_context.usage
+        if run is None or run.owner is not run_context.usage:
+            raise unsupported("agents.Runner", "Use DurableRunner, also in tools and guardrails")
+        return [durable_tool(run, tool) for tool in tools]
+
+    def as_tool(  # type: ignore[override]
+        self, tool_name: str | None, tool_description: str | None, **options: Any
+    ) -> agents.FunctionTool:
+        """Returns a tool in which this agent has steps and approvals of its own.
+
+        It takes the options of `agents.Agent.as_tool` as keywords, except for `on_stream`.
+        """
+        tool = super().as_tool(tool_name, tool_description, **_durable_options(options))
+        return without_step(tool)
+
+
+class DurableRunner:
+    """Runs a `DurableAgent` in the steps of the running task. One runner can serve all tasks.
+
+    Args:
+        limits: Each model call waits for room in these limits, with an estimate of its tokens.
+        emit: Whether the model's text is streamed to the task's output. Defaults to True.
+        cost: Returns the units that a response spends of the task's budget. By default its tokens.
+        approval_timeout: The time after which the wait for an approval raises WaitExpired.
+
+    Raises:
+        InvalidOption: Both `limits` and `cost` are given.
+    """
+
+    def __init__(
+        self,
+        *,
+        limits: Sequence[str] = (),
+        emit: bool = True,
+        cost: Callable[[agents.ModelResponse], float] | None = None,
+        approval_timeout: Duration | None = None,
+    ) -> None:
+        self._limits = agent_steps.check_model_limits(limits, cost)
+        self._emits = emit
+        self._cost = cost
+        self._approval_timeout = approval_timeout
+
+    async def run(
+        self,
+        starting_agent: agents.Agent[Any],
+        input: str | list[agents.TResponseInputItem] | agents.RunState[Any],  # noqa: A002 - as in the SDK
+        *,
+        run_id: str | None = None,
+        **options: Any,
+    ) -> agents.RunResult:
+        """Runs an agent to its end, and waits for the approvals that its tools need.
+
+        Outside a task it only calls `agents.Runner.run`.
+
+        Args:
+            run_id: Tells parallel runs of one agent apart. It must be the same in every replay.
+            **options: Those of `agents.Runner.run`, such as `context` and `session`.
+
+        Raises:
+            BudgetExceeded: A budget of the task is used up.
+            InvalidInput: Parallel runs have no `run_id` (`ambiguous-key`).
+            Refused: The run uses something that cannot be replayed (`no-durable-context`).
+        """
+        ctx = find_async_context()
+        if ctx is None:
+            agent_steps.warn_if_in_listener(starting_agent.name)
+            return await agents.Runner.run(starting_agent, input, **options)
+        outer = current_run.get()
+        name = starting_agent.name if run_id is None else f"{starting_agent.name}[{run_id}]"
+        name = f"{outer.name}/{name}" if outer else name
+        name = agent_steps.name_run(ctx, name, example="runner.run(agent, prompt, run_id=url)")
+        given_config = options.get("run_config")
+        config = _as_config(given_config or {})
+        options = _durable_options(options | {"run_config": config})
+        emits = self._emits and outer is None  # a guardrail's or a tool's agent is not for readers
+        try:
+            with _trace_for(ctx, config, outer) as trace, tracing_to(NoOpTrace()):
+                run = AgentRun(ctx, name, trace, self._limits, self._cost, emits=emits)
+                with set_temporarily(current_run, run):
+                    return await self._run_to_its_end(run, starting_agent, input, options)
+        finally:
+            if given_config is None:
+                await config.model_provider.aclose()
+
+    def run_streamed(self, *_args: Any, **_options: Any) -> NoReturn:
+        """Raises Refused, since a replay has no events."""
+        raise unsupported("run_streamed", "Await run, and read its text with handle.stream()")
+
+    def run_sync(self, *_args: Any, **_options: Any) -> NoReturn:
+        """Raises Refused, since steps cannot be awaited on another event loop."""
+        raise unsupported("run_sync", "Make the handler async, and await run")
+
+    async def _run_to_its_end(
+        self, run: AgentRun, agent: agents.Agent[Any], given: Any, options: dict[str, Any]
+    ) -> agents.RunResult:
+        while True:
+            run.owner = None
+            result = await _run_until_interrupted(agent, given, options)
+            if not result.interruptions:
+                return result
+            given = result.to_state()
+            for item in result.interruptions:
+                denial = await self._ask_approval(run, item)
+                if denial is None:
+                    given.approve(item)
+                else:
+                    given.reject(item, rejection_message=denial)
+
+    async def _ask_approval(self, run: AgentRun, item: agents.ToolApprovalItem) -> str | None:
+        """Returns None if the call may run, or else what the model is told."""
+        args: Any = item.arguments
+        with suppress(TypeError, ValueError):
+            args = json.loads(args)
+        key = f"{run.name}/{run.turn}/{item.name}[{item.call_id}]"
+        decision = await agent_steps.ask_approval(
+            run.ctx, key, tool=str(item.name), args=args, timeout=self._approval_timeout
+        )
+        if decision.args is not None:  # the SDK can approve a call only as it is
+            return agent_steps.ask_for_change({"args": decision.args})
+        return decision.denial
+
+
+async def _run_until_interrupted(
+    agent: agents.Agent[Any], given: Any, options: dict[str, Any]
+) -> agents.RunResult:
+    try:
+        return await agents.Runner.run(agent, given, **options)
+    except agents.UserError as error:
+        # The SDK wraps what a tool raises, but a handler may want to catch BudgetExceeded.
+        cause = coordq_cause(error)
+        if cause is None:
+            raise
+    except _REPEATED_BY_REPLAYS as error:
+        mark_final(error)
+        raise
+    raise cause
+
+
+def _as_config(config: agents.RunConfig | dict[str, Any]) -> agents.RunConfig:
+    return agents.RunConfig(**config) if isinstance(config, dict) else config
+
+
+def _durable_options(options: dict[str, Any]) -> dict[str, Any]:
+    """Returns the options of a run, with its session and its models in steps."""
+    changes: dict[str, Any] = {}
+    if options.get("session") is not None:
+        changes["session"] = DurableSession(options["session"])
+    if options.get("run_config") is not None:
+        config = _as_config(options["run_config"])
+        for name in ("sandbox", "input_queue"):
+            if getattr(config, name) is not None:
+                raise unsupported(f"RunConfig({name}=...)", "Run a plain Agent inside one ctx.step")
+        changes["run_config"] = replace(
+            config,
+            model=durable_model(config.model),
+            model_provider=DurableProvider(config.model_provider),
+            model_settings=(config.model_settings or _NO_RETRIES).resolve(_NO_RETRIES),
+            call_model_input_filter=partial(_check_agent, config.call_model_input_filter),
+        )
+    return options | changes
+
+
+def _check_agent(users_filter: Any, call: Any) -> Any:
+    """Refuses a plain agent before its first model call, also after a handoff."""
+    if current_run.get() and not isinstance(call.agent, DurableAgent):
+        raise unsupported(f"The plain Agent {call.agent.name!r}", "Make it a DurableAgent")
+    return users_filter(call) if users_filter else call.model_data
+
+
+def _trace_for(
+    ctx: Context, config: agents.RunConfig, outer: AgentRun | None
+) -> AbstractContextManager[agents.Trace]:
+    if config.tracing_disabled:
+        return nullcontext(NoOpTrace())
+    if existing := outer.trace if outer else agents.get_current_trace():
+        return nullcontext(existing)
+    return agents.trace(
+        config.workflow_name,
+        trace_id=config.trace_id,
+        group_id=config.group_id or ctx.task_id,
+        metadata=config.trace_metadata,
+        tracing=config.tracing,
+    )

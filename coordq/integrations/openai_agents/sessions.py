@@ -1,0 +1,38 @@
+"""Makes each read and write of a session a step, so that a replay neither sees nor adds more."""
+
+from __future__ import annotations
+
+from functools import wraps
+from typing import Any, Final
+
+import agents
+
+from coordq.integrations.openai_agents.run import current_run, unsupported
+
+_METHODS: Final = ("get_items", "add_items", "pop_item", "clear_session")
+
+
+class DurableSession:
+    """Has the methods of the SDK's `Session`."""
+
+    def __init__(self, session: agents.Session) -> None:
+        # The SDK calls these two kinds in further ways, which are private.
+        is_remote = isinstance(session, agents.OpenAIConversationsSession)
+        if is_remote or hasattr(session, "run_compaction"):
+            raise unsupported(type(session).__name__, "Use another session, or conversation_id=")
+        self.session_id = session.session_id
+        self.session_settings = getattr(session, "session_settings", None)
+        for name in _METHODS:
+            setattr(self, name, _as_step(name, getattr(session, name)))
+
+
+def _as_step(name: str, method: Any) -> Any:
+    @wraps(method)  # the SDK passes the run's context if the signature asks for it
+    async def durable(*args: Any, **kwargs: Any) -> Any:
+        async def call() -> Any:
+            return await method(*args, **kwargs)
+
+        run = current_run.get()
+        return await (run.ctx.step(run.key(f"session.{name}"), call) if run else call())
+
+    return durable

@@ -1,0 +1,228 @@
+"""Makes each call of a function tool or an MCP tool a step."""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import inspect
+import json
+import logging
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+import agents
+from agents import tool as sdk
+from agents.tool_context import ToolContext
+from pydantic import BaseModel
+from pydantic_core import to_jsonable_python
+
+from coordq.base.json_fields import read_json
+from coordq.base.wording import warn_once
+from coordq.errors import CoordqError, InvalidInput
+from coordq.integrations.openai_agents.run import AgentRun, current_run, tracing_to, unsupported
+from coordq.work.handlers.context import Context
+from coordq.work.handlers.replay.final_errors import causes
+from coordq.work.handlers.replay.step_results import codec_of
+from coordq.work.handlers.replay.steps import set_temporarily
+from coordq.work.tasks import type_codec
+from coordq.work.tasks.control_exceptions import ControlException
+
+_log: Final = logging.getLogger("coordq.worker")
+_WITHOUT_STEP: Final = "_coordq_without_step"
+_HOSTED: Final = (
+    agents.CodeInterpreterTool,
+    agents.FileSearchTool,
+    agents.HostedMCPTool,
+    agents.ImageGenerationTool,
+    agents.ProgrammaticToolCallingTool,
+    agents.ToolSearchTool,
+    agents.WebSearchTool,
+)
+"""The provider runs them, so they are part of the model's step."""
+_MEDIA: Final = (agents.ToolOutputText, agents.ToolOutputImage, agents.ToolOutputFileContent)
+_CONTEXT_DEPTH: Final = 4
+
+
+def without_step(tool: agents.FunctionTool) -> agents.FunctionTool:
+    """Returns a copy of a tool that runs again in each replay, as the code of a handler does.
+
+    Such a tool may wait and may change the run's context. It has to put its other effects into
+    `ctx.step`. As a decorator, it stands above `@function_tool`.
+
+    Raises:
+        InvalidInput: It is no `FunctionTool`.
+    """
+    if not isinstance(tool, agents.FunctionTool):
+        raise InvalidInput("without_step takes a FunctionTool. Put it above @function_tool.")
+    marked = copy.copy(tool)
+    vars(marked)[_WITHOUT_STEP] = True
+    return marked
+
+
+def durable_tool(run: AgentRun, tool: agents.Tool) -> agents.Tool:
+    """Returns what the SDK calls in place of a tool. Raises Refused."""
+    if isinstance(tool, _HOSTED) or (isinstance(tool, agents.ShellTool) and not tool.executor):
+        return tool
+    if not isinstance(tool, agents.FunctionTool):
+        raise unsupported(type(tool).__name__, "Do its work in a function tool")
+    if _runs_agent(tool) and _WITHOUT_STEP not in vars(tool):
+        raise unsupported(
+            f"The plain Agent behind the tool {tool.name!r}", "Make it a DurableAgent"
+        )
+    durable = _raising(tool)
+    durable.on_invoke_tool = partial(_invoke, run, tool)
+    durable.timeout_seconds = None  # it applies inside the step, which stores its outcome
+    if callable(tool.needs_approval):
+        durable.needs_approval = partial(_needs_approval, tool)
+    return durable
+
+
+def coordq_cause(error: BaseException) -> BaseException | None:
+    """Returns the error or control exception of coordq that an error is, or wraps."""
+    wrapped = causes(error, only_wrapped=True)
+    return next((one for one in wrapped if isinstance(one, CoordqError | ControlException)), None)
+
+
+def _runs_agent(tool: agents.FunctionTool) -> bool:
+    origin = sdk.get_function_tool_origin(tool)
+    return origin is not None and origin.type == agents.ToolOriginType.AGENT_AS_TOOL
+
+
+def _raising(tool: agents.FunctionTool) -> agents.FunctionTool:
+    """Returns a copy that does not turn errors and cancels into text for the model."""
+    return sdk.set_function_tool_failure_error_function(copy.copy(tool), None)
+
+
+async def _ask(predicate: Any, *args: Any) -> bool:
+    answer = predicate(*args) if callable(predicate) else predicate
+    return bool(await answer if inspect.isawaitable(answer) else answer)
+
+
+async def _needs_approval(tool: agents.FunctionTool, context: Any, args: Any, call_id: str) -> bool:
+    # The SDK does not trust the predicate if validation would change the arguments that it sees,
+    # such as "7" to 7. But it checks that only for tools that nobody has wrapped.
+    prepare = getattr(tool.on_invoke_tool, "prepare_arguments", None)
+    prepared = prepare(json.dumps(args), tool.name) if prepare else None
+    if prepared is not None and not prepared.unchanged:
+        return True
+    return await _ask(tool.needs_approval, context, args, call_id)
+
+
+async def _invoke(
+    run: AgentRun, tool: agents.FunctionTool, call: ToolContext[Any], arguments: str
+) -> Any:
+    label = f"{tool.name}[{call.tool_call_id}]"
+    inner = run.inside(label)
+    # Only `as_tool` may use the SDK's own runner, since it passes our configuration on.
+    inner.owner = None if _runs_agent(tool) else tool
+    try:
+        with set_temporarily(current_run, inner):
+            if _WITHOUT_STEP in vars(tool):
+                return await _call(run, tool, call, arguments)
+            tells_model = sdk.resolve_function_tool_failure_error_function(tool, call) is not None
+            step = run.ctx.step.options(retry_on=()) if tells_model else run.ctx.step
+            stored = await step(run.key(label), partial(_call_in_step, run, tool, call, arguments))
+            return _load(tool, stored)
+    except Exception as error:
+        if coordq_cause(error) or isinstance(error, agents.ToolTimeoutError):
+            raise
+        text = await sdk.maybe_invoke_function_tool_failure_error_function(
+            function_tool=tool, context=call, error=error
+        )
+        if text is None:
+            raise
+        return text
+
+
+async def _call(
+    run: AgentRun, tool: agents.FunctionTool, call: ToolContext[Any], arguments: str
+) -> Any:
+    # The SDK repeats this check before a call, but again not for a wrapped tool.
+    if not await _ask(tool.is_enabled, call, call.agent):
+        raise agents.ModelBehaviorError(f"The tool {tool.name!r} has been disabled.")
+    run.tools_begun += 1
+    try:
+        return await sdk.invoke_function_tool(
+            function_tool=_raising(tool), context=call, arguments=arguments
+        )
+    finally:
+        run.tools_ended += 1
+
+
+async def _call_in_step(
+    run: AgentRun, tool: agents.FunctionTool, call: ToolContext[Any], arguments: str
+) -> Any:
+    context_before = _state_of(call.context)
+    ended_before = run.tools_ended
+    with tracing_to(run.trace), agents.function_span(tool.name) as span:
+        try:
+            result = await _call(run, tool, call, arguments)
+        except InvalidInput as error:
+            if error.code != "inside-step":
+                raise
+            advice = f"The tool {tool.name!r} is a step: to let it wait, add @without_step."
+            raise InvalidInput(f"{error.message} {advice}", code=error.code) from error
+        if call.run_config and call.run_config.trace_include_sensitive_data:
+            span.span_data.input = arguments
+            span.span_data.output = result
+    if _state_of(call.context) != context_before:
+        what = f"Changing the run's context in the tool {tool.name!r}"
+        refusal = unsupported(what, "A replay would skip the change. Add @without_step")
+        if run.tools_begun == ended_before + 1:
+            raise refusal
+        warn_once(_log, f"{refusal.message} Ignore this if a parallel tool or hook has changed it")
+    return _dump(tool, result)
+
+
+def _state_of(value: Any, depth: int = 0) -> object:
+    """Returns a copy of the plain data in a context. Clients and the like change by themselves."""
+    if isinstance(value, str | bytes | int | float):
+        return repr(value)
+    if depth > _CONTEXT_DEPTH:
+        return None
+    if isinstance(value, dict):
+        return {key: _state_of(item, depth + 1) for key, item in list(value.items())}
+    if isinstance(value, list | tuple | set):
+        return [_state_of(item, depth + 1) for item in list(value)]
+    if dataclasses.is_dataclass(value):
+        names = [field.name for field in dataclasses.fields(value)]
+    elif isinstance(value, BaseModel) or (depth == 0 and not isinstance(value, Context)):
+        names = list(getattr(value, "__dict__", ()))
+    else:
+        return id(value)
+    public = {name: getattr(value, name, None) for name in names if not name.startswith("_")}
+    return _state_of(public, depth)
+
+
+def _codec(tool: agents.FunctionTool) -> type_codec.ResultCodec | None:
+    function = getattr(tool, "__wrapped__", None)
+    return codec_of(function) if function else None
+
+
+def _dump(tool: agents.FunctionTool, result: Any) -> dict[str, Any]:
+    """Returns a result as it is stored. If it has no other form, that is what the model reads."""
+    with suppress(TypeError, ValueError):
+        type_codec.check_json(result, exact=True)
+        return {"value": result}
+    with suppress(TypeError, ValueError):
+        if codec := _codec(tool):
+            plain = read_json(codec.dump(result))
+            if codec.load(plain) == result:
+                return {"value": plain, "typed": True}
+    parts = result if isinstance(result, list | tuple) else [result]
+    if tool.output_json_schema or any(isinstance(part, _MEDIA) for part in parts):
+        return {"value": to_jsonable_python(result)}
+    return {"value": str(result)}
+
+
+def _load(tool: agents.FunctionTool, stored: dict[str, Any]) -> Any:
+    codec = _codec(tool) if stored.get("typed") else None
+    try:
+        return codec.load(stored["value"]) if codec else stored["value"]
+    except ValueError as error:
+        raise InvalidInput(
+            f"The stored result of the tool {tool.name!r} does not fit its new return type. Let "
+            "that type accept the old results while tasks are in flight.",
+            code="result-not-json",
+        ) from error

@@ -1,0 +1,439 @@
+"""The features of the OpenAI Agents SDK survive a replay, or are refused by name."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from typing import Any
+
+import pytest
+
+import coordq
+from benchmarks.provider import HttpRefusal, LocalProvider, script
+from coordq import Client
+from coordq.errors import BudgetExceeded, TaskFailed
+from coordq.testing import InProcessWorker
+from tests.integrations.frameworks.application import new_client
+from tests.waiting import wait_until
+
+pytest.importorskip("agents")
+
+import agents
+from agents import RunContextWrapper, function_tool
+from agents.mcp import MCPServerStdio
+
+from coordq.integrations.openai_agents import DurableAgent, DurableRunner, without_step
+
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("exact_replays")]
+
+tasks = coordq.Agent("service")
+runner = DurableRunner()
+effects: list[str] = []
+results: list[Any] = []
+spans: list[Any] = []
+deployed: dict[str, Any] = {}
+SEARCH = ("search", {"n": 1})
+REFUND = ("refund", {"n": 2})
+
+
+@tasks.task(backoff=coordq.Backoff.fixed(0), max_attempts=3)
+async def twice(ctx: coordq.Context) -> None:
+    """Replays the handler of a test once after its end."""
+    async with new_client(deployed["url"]) as deployed["client"]:
+        results.append(await deployed["handler"]())
+    if ctx.attempt == 1:
+        raise coordq.Retry
+
+
+class SpanRecorder:
+    def on_span_end(self, span: Any) -> None:
+        spans.append(span.span_data)
+
+    def __getattr__(self, name: str) -> Any:
+        return lambda *_, **__: None
+
+
+@pytest.fixture(autouse=True)
+def worker(client: Client, provider: LocalProvider) -> Iterator[None]:
+    for noted in (effects, results, spans):
+        noted.clear()
+    deployed["url"] = provider.url
+    recorder: Any = SpanRecorder()
+    agents.set_trace_processors([recorder])
+    with InProcessWorker(client, tasks):
+        yield
+
+
+@dataclass
+class Cart:
+    items: list[int] = field(default_factory=list)
+
+
+@function_tool
+async def search(n: int) -> str:
+    effects.append(f"search {n}")
+    return f"found {n}"
+
+
+@function_tool(needs_approval=True)
+async def refund(n: int) -> str:
+    effects.append(f"refund {n}")
+    return f"refunded {n}"
+
+
+@function_tool
+async def add(run: RunContextWrapper[Cart]) -> None:
+    run.context.items.append(1)
+
+
+@function_tool
+async def wait() -> str:
+    return str((await coordq.current_context().wait_approval("go")).value)
+
+
+def new_agent(*tools: Any, name: str = "clerk", kind: Any = DurableAgent, **options: Any) -> Any:
+    model = agents.OpenAIChatCompletionsModel("m", deployed["client"])
+    return kind(name, tools=[search, refund, *tools], **{"model": model} | options)
+
+
+async def answer(agent: Any, *turns: Any, **options: Any) -> Any:
+    return (await runner.run(agent, script(*turns), **options)).final_output
+
+
+def start(client: Client, handler: Callable[[], Any], **options: Any) -> Any:
+    deployed["handler"] = handler
+    return client.tasks.enqueue("twice", **options)
+
+
+def result_of(handle: Any) -> Any:
+    handle.result(60)
+    first, replayed = results
+    assert first == replayed
+    return first
+
+
+def approve(client: Client, handle: Any, **options: Any) -> None:
+    def requests() -> Any:
+        assert handle.get().state != "dead", handle.get().error
+        return client.tasks.approvals(handle.id)
+
+    client.tasks.approve(handle.id, request=wait_until(requests)[0].id, **options)
+
+
+def test_a_handoff_continues_the_turns_of_its_run(client: Client, provider: LocalProvider) -> None:
+    """The keys are spelled out, because tasks that wait across an upgrade depend on them."""
+
+    async def handler() -> int:
+        billing = new_agent(name="billing")
+        clerk = new_agent(handoffs=[billing])
+        billing.handoffs.append(agents.handoff(clerk))
+        result = await runner.run(clerk, script([("transfer_to_billing", {})], [REFUND]))
+        assert result.last_agent is billing
+        return result.context_wrapper.usage.total_tokens
+
+    handle = start(client, handler)
+    approve(client, handle)
+
+    assert result_of(handle) == sum(call.tokens for call in provider.calls)
+    assert effects == ["refund 2"]
+    call_id = provider.calls[-1].request["messages"][-1]["tool_call_id"]
+    assert {step.key for step in client.tasks.steps(handle.id)} == {
+        "clerk/1/model",
+        "clerk/2/model",
+        f"clerk/2/refund[{call_id}]",
+        "clerk/3/model",
+    }
+    assert [span.type for span in spans] == ["generation", "generation", "function", "generation"]
+
+
+@pytest.mark.parametrize("has_config", [False, True])
+def test_parallel_agents_as_tools_have_their_own_steps_and_approvals(
+    client: Client, provider: LocalProvider, *, has_config: bool
+) -> None:
+    """Their text is for the outer agent, and not for the task's readers."""
+
+    async def handler() -> Any:
+        config = {"model": new_agent().model} if has_config else None
+        helper = new_agent(name="helper").as_tool("ask", "", run_config=config)
+        call = ("ask", {"input": script([SEARCH], [REFUND])})
+        return await answer(new_agent(helper), [call, call])
+
+    handle = start(client, handler)
+    approve(client, handle)
+    provider.refuse_next.append(HttpRefusal(503))
+    approve(client, handle)
+
+    assert result_of(handle) == "Done: Done: found 1, refunded 2, Done: found 1, refunded 2"
+    assert "".join(item.chunk for item in handle.stream() if item.kind == "chunk") == results[0]
+    assert effects == ["search 1", "search 1", "refund 2", "refund 2"]
+    assert len(provider.calls) == 2 + 3 + 3
+
+
+@pytest.mark.parametrize("place", ["as_tool", "step", "guardrail"])
+def test_an_inner_agent_waits_for_the_limit_and_is_retried(
+    client: Client, provider: LocalProvider, place: str
+) -> None:
+    """The exception that ends the run has to pass through two runners."""
+    client.limits.set("model", concurrency=1)
+    limited = DurableRunner(limits=["model"])
+    provider.held_call = 1
+
+    @function_tool
+    async def ask(input: str) -> Any:  # noqa: A002 - as in as_tool
+        return (await limited.run(new_agent(), input)).final_output
+
+    async def handler() -> Any:
+        if place == "guardrail":
+            return (await limited.run(guarded(limited.run), "Done: a, a")).final_output
+        clerk = new_agent(ask if place == "step" else new_agent().as_tool("ask", ""))
+        return (await limited.run(clerk, script([("ask", {"input": "a"})] * 2))).final_output
+
+    handle = start(client, handler)
+    wait_until(lambda: provider.calls)
+    provider.refuse_next = [HttpRefusal(503), HttpRefusal(429, headers={"retry-after": "0.01"})]
+    provider.release.set()
+
+    assert result_of(handle) == "Done: a, a"
+    assert len(provider.calls) == (2 if place == "guardrail" else 4)
+
+
+def test_runs_in_sequence_and_in_parallel_keep_their_answers(
+    client: Client, provider: LocalProvider
+) -> None:
+    """The replay starts the parallel ones in the opposite order."""
+
+    async def handler() -> list[str]:
+        clerk = new_agent()
+        parallel = [runner.run(clerk, word, run_id=word) for word in ("ba" if results else "ab")]
+        runs = [*await asyncio.gather(*parallel), *[await runner.run(clerk, w) for w in "cd"]]
+        return sorted(f"{run.input}{run.final_output}" for run in runs)
+
+    assert result_of(start(client, handler)) == ["aa", "bb", "cc", "dd"]
+    assert len(provider.calls) == 4
+
+
+@pytest.mark.parametrize("kind", ["OpenAIResponsesModel", "OpenAIChatCompletionsModel"])
+def test_structured_output_keeps_its_type_and_is_not_streamed(client: Client, kind: str) -> None:
+    """Half a JSON document is of no use to a reader."""
+
+    async def handler() -> Any:
+        clerk = new_agent(output_type=Cart, model=getattr(agents, kind)("m", deployed["client"]))
+        return (await runner.run(clerk, '{"response": {"items": [7]}}')).final_output
+
+    handle = start(client, handler)
+
+    assert result_of(handle) == Cart([7])
+    assert "chunk" not in {item.kind for item in handle.stream()}
+
+
+def test_the_model_reads_the_same_results_as_outside_a_task(
+    client: Client, provider: LocalProvider
+) -> None:
+    """They pass through JSON, which knows neither classes, images nor errors."""
+    image = agents.ToolOutputImage(image_url="https://example.com/a.png")
+    values = [None, {"b": 1, "a": []}, {1: 2}, Cart([1]), image, [image], float("nan")]
+
+    @function_tool(failure_error_function=lambda _, error: repr(error))
+    def get(index: int) -> Any:
+        effects.append("get")
+        return values[index]
+
+    @function_tool(timeout=0.01)
+    async def hang() -> None:
+        await asyncio.Event().wait()
+
+    @function_tool
+    def typed() -> Cart:
+        return Cart([2])
+
+    async def handler() -> Any:
+        model = agents.OpenAIResponsesModel("m", deployed["client"])
+        calls = [("get", {"index": index}) for index in range(len(values) + 1)]
+        prompt = script(calls, [("hang", {}), ("search", {}), ("typed", {})])
+        result: Any = await runner.run(new_agent(get, hang, typed, model=model), prompt)
+        return result.final_output, result.new_items[-2].output
+
+    async def outside() -> Any:
+        async with new_client(provider.url) as deployed["client"]:
+            return await handler()
+
+    assert result_of(start(client, handler)) == asyncio.run(outside())
+    assert len(effects) == 2 * (len(values) + 1)
+
+
+def test_a_tool_that_does_not_tell_the_model_is_retried(client: Client) -> None:
+    """Its attempts share an idempotency key."""
+
+    @function_tool(failure_error_function=None)
+    def flaky() -> int:
+        effects.append(coordq.current_context().idempotency_key)
+        return 1 // (len(effects) - 1)
+
+    assert result_of(start(client, lambda: answer(new_agent(flaky), [("flaky", {})]))) == "Done: 1"
+    assert effects == [effects[0]] * 2
+
+
+def test_a_tool_without_a_step_may_wait_and_change_the_context(client: Client) -> None:
+    """The SDK must take neither the wait nor the cancel of its branches for a tool's failure."""
+
+    async def handler() -> Any:
+        cart = Cart()
+        clerk = new_agent(without_step(add), without_step(wait))
+        turns = [("add", {}), ("wait", {}), SEARCH], [REFUND], [("add", {})]
+        return await answer(clerk, *turns, context=cart), cart.items
+
+    handle = start(client, handler)
+    approve(client, handle, value="yes")
+    approve(client, handle)
+
+    assert result_of(handle) == ("Done: None, yes, found 1, refunded 2, None", [1, 1])
+    assert effects == ["search 1", "refund 2"]
+
+
+def test_an_approval_cannot_be_passed_by_with_other_arguments(client: Client) -> None:
+    """The predicate would miss "7", and a reviewer who edits a call has not agreed to it."""
+
+    async def is_seven(_run: Any, args: Any, _call_id: str) -> bool:
+        return bool(args["n"] == 7)
+
+    @function_tool(needs_approval=is_seven)
+    def pay(n: int) -> None:
+        effects.append(f"pay {n}")
+
+    handle = start(client, lambda: answer(new_agent(pay), [("pay", {"n": 1}), ("pay", {"n": "7"})]))
+    approve(client, handle, value={"args": {"n": 3}})
+
+    assert "asks for this change: {'args': {'n': 3}}" in result_of(handle)
+    assert effects == ["pay 1"]
+
+
+def test_a_session_gets_each_item_once(client: Client, provider: LocalProvider) -> None:
+    """A replay must not read what its own first run has added."""
+    session = agents.SQLiteSession("chat")
+    provider.refuse_next.append(HttpRefusal(503))
+
+    async def handler() -> Any:
+        await runner.run(new_agent(), "hello", session=session)
+        return await answer(new_agent(), [REFUND], session=session)
+
+    handle = start(client, handler)
+    approve(client, handle)
+
+    assert result_of(handle) == "Done: refunded 2"
+    assert len(asyncio.run(session.get_items())) == 6
+    assert [len(call.request["messages"]) for call in provider.calls] == [1, 3, 5]
+    session.close()
+
+
+def guarded(run: Any) -> Any:
+    @agents.input_guardrail
+    async def judge(_context: Any, _agent: Any, text: Any) -> agents.GuardrailFunctionOutput:
+        verdict = (await run(new_agent(name="judge"), text)).final_output
+        return agents.GuardrailFunctionOutput(verdict, tripwire_triggered=verdict == "bad")
+
+    return new_agent(input_guardrails=[judge])
+
+
+@pytest.mark.parametrize("word", ["good", "bad"])
+def test_the_agent_of_a_guardrail_is_paid_once(
+    client: Client, provider: LocalProvider, word: str
+) -> None:
+    """It runs beside the first model call, which its tripwire cancels."""
+
+    async def handler() -> Any:
+        try:
+            return (await runner.run(guarded(runner.run), word)).final_output
+        except agents.InputGuardrailTripwireTriggered:
+            return (await runner.run(new_agent(), "sorry")).final_output
+
+    assert result_of(start(client, handler)) == {"good": "good", "bad": "sorry"}[word]
+    assert sum(word in str(call.request) for call in provider.calls) <= 2
+
+
+MCP_SERVER = """
+import json, sys, uuid
+for line in sys.stdin:
+    request = json.loads(line)
+    result = {
+        "initialize": {
+            "protocolVersion": "2025-06-18",
+            "capabilities": {"tools": {}},
+            "serverInfo": {"name": "dice", "version": "1"},
+        },
+        "tools/list": {"tools": [{"name": "roll", "inputSchema": {"type": "object"}}]},
+        "tools/call": {"content": [{"type": "text", "text": f"rolled {uuid.uuid4()}"}]},
+    }.get(request["method"])
+    reply = {"result": result} if result else {"error": {"code": -32601, "message": "unknown"}}
+    if "id" in request:
+        print(json.dumps({"jsonrpc": "2.0", "id": request["id"], **reply}), flush=True)
+"""
+
+
+def test_the_tools_of_an_mcp_server_are_steps(client: Client) -> None:
+    """The task is suspended for the approval although its connection is open."""
+
+    async def handler() -> Any:
+        async with MCPServerStdio(
+            {"command": sys.executable, "args": ["-c", MCP_SERVER]},
+            require_approval="always",
+            client_session_timeout_seconds=60,
+        ) as server:
+            clerk = new_agent(mcp_servers=[server], tool_use_behavior="stop_on_first_tool")
+            return await answer(clerk, [("roll", {})])
+
+    handle = start(client, handler)
+    approve(client, handle)
+
+    assert "rolled" in result_of(handle)
+
+
+def test_a_handler_can_catch_the_budget_error_of_an_inner_agent(client: Client) -> None:
+    """The SDK would tell the model, or wrap it."""
+
+    async def handler() -> None:
+        with pytest.raises(BudgetExceeded):
+            await answer(new_agent(new_agent().as_tool("ask", "")), [("ask", {"input": "a"})])
+        effects.append("caught")
+
+    start(client, handler, budget=1)
+
+    wait_until(lambda: effects)
+
+
+def plain() -> Any:
+    return new_agent(name="other", kind=agents.Agent)
+
+
+REFUSED: dict[str, Callable[[], Any]] = {
+    "plain Agent 'other'": lambda: answer(
+        new_agent(handoffs=[plain()]), [("transfer_to_other", {})]
+    ),
+    "plain Agent behind": lambda: answer(new_agent(plain().as_tool("ask", ""))),
+    "agents.Runner": lambda: agents.Runner.run(new_agent(), "a"),
+    "also in tools and guardrails": lambda: answer(guarded(agents.Runner.run)),
+    "LocalShellTool": lambda: answer(new_agent(agents.LocalShellTool(str))),
+    "context in the tool 'add'": lambda: answer(new_agent(add), [("add", {})], context=Cart()),
+    "to let it wait": lambda: answer(new_agent(wait), [("wait", {})]),
+    "run_id=": lambda: asyncio.gather(answer(new_agent()), answer(new_agent())),
+    "run_streamed": lambda: runner.run_streamed(new_agent(), "a"),
+    "on_stream": lambda: answer(
+        new_agent(new_agent().as_tool("ask", "", on_stream=id)), [("ask", {"input": "a"})]
+    ),
+    "OpenAIConversationsSession": lambda: answer(
+        new_agent(), session=agents.OpenAIConversationsSession(openai_client=deployed["client"])
+    ),
+    "Max turns": lambda: answer(new_agent(), [SEARCH], max_turns=1),
+}
+
+
+@pytest.mark.parametrize("message", REFUSED)
+def test_what_cannot_be_replayed_ends_the_task_at_once(client: Client, message: str) -> None:
+    """Otherwise it would be paid or done again after each wait, and nobody would know."""
+    handle = start(client, REFUSED[message])
+
+    with pytest.raises(TaskFailed, match=message):
+        handle.result(60)
+
+    assert handle.get().attempt == 1
