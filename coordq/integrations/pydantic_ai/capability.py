@@ -126,6 +126,19 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
                 mark_final(error)
             raise
 
+    async def wrap_model_request(self, ctx: ai.RunContext[Any], **request: Any) -> Any:
+        """Tells the request's span whether it was a replay, in which case it is not exported.
+
+        The step cannot do so, since Pydantic AI opens a stream in another asyncio task.
+        """
+        calls = _current_steps().model_calls
+        before = len(calls)
+        try:
+            return await super().wrap_model_request(ctx, **request)
+        finally:
+            for has_run in calls[before:]:
+                durable.record_durable_unit(executed=has_run)
+
     async def wrap_tool_execute(self, ctx: ai.RunContext[Any], **call: Any) -> Any:
         """Runs a tool. If it is no step, agents inside it get its key as their prefix."""
         is_step = call["tool_def"].durable is not False
@@ -273,6 +286,8 @@ class _AgentSteps:
         self._counts: Counter[str] = Counter()
         self._failed_in: dict[str, object] = {}
         """By key: the asyncio task in which the last operation has failed."""
+        self.model_calls: list[bool] = []
+        """For each request to a model, whether it ran in this run."""
         self.spending = agent_steps.Spending()
 
     async def run(self, ctx: Context, key: str, operation: _Operation) -> Any:
@@ -295,6 +310,8 @@ class _AgentSteps:
         finally:
             self._counts[key] = number
             durable.record_durable_unit(executed=operation.ran)
+            if operation.model_run:
+                self.model_calls.append(operation.ran)
 
 
 def _current_steps() -> _AgentSteps:

@@ -88,6 +88,24 @@ def find_async_context() -> Context | None:
     return ctx
 
 
+def find_sync_context() -> Context[Any] | None:
+    """Returns the context for an agent whose steps block; None outside tasks and in listeners.
+
+    Raises:
+        Refused: The caller would have to await them (`no-durable-context`).
+    """
+    ctx = find_context()
+    if ctx is None or _is_of_listener(ctx):
+        return None
+    if ctx._is_awaited():  # noqa: SLF001 - it is ours
+        raise Refused(
+            f"Task {ctx.name!r} is async, but calls an agent or a model without await, so its "
+            "steps cannot be stored. Await the async form of that call.",
+            code="no-durable-context",
+        )
+    return ctx
+
+
 def _is_of_listener(ctx: Context[Any]) -> bool:
     handler = ctx._handler  # noqa: SLF001 - it is ours
     return handler is not None and handler.handles_messages

@@ -2,7 +2,7 @@
 
 Stored data is never trusted: nothing is unpickled or imported, and no constructor of an exception
 class is called. The rebuilt error has the nearest class that the process has loaded already, the
-same message and cause, and those arguments and attributes that `_pack` can store.
+same message and cause, and those arguments and attributes that `pack_value` can store.
 """
 
 from __future__ import annotations
@@ -133,7 +133,7 @@ def _pack_as_text(value: object) -> list[Any]:
 
 def _try_pack(value: object, depth: int) -> list[Any] | None:
     with suppress(Exception):  # any object may be an attribute, also one that contains itself
-        packed = _pack(value, depth)
+        packed = pack_value(value, depth)
         text = json.dumps(packed)
         if len(text) <= VALUE_MAX:
             read_json("[" * 50 + text + "]" * 50)  # it must be readable inside other errors
@@ -141,23 +141,26 @@ def _try_pack(value: object, depth: int) -> list[Any] | None:
     return None
 
 
-def _pack(value: Any, depth: int) -> list[Any]:  # noqa: C901, PLR0911 - one for each type
+def pack_value(value: Any, depth: int) -> list[Any]:  # noqa: C901, PLR0911 - one for each type
     """Returns `[type, JSON]` for a value. Raises TypeError if it cannot be stored."""
     if isinstance(value, Enum):
-        return ["enum", [_name_of(type(value)), value.name, _pack(value.value, depth)]]
+        return ["enum", [_name_of(type(value)), value.name, pack_value(value.value, depth)]]
     if value is None or isinstance(value, str | int | float):
         return ["json", value]
     if isinstance(value, bytes):
         return ["bytes", value.decode("latin-1")]
     if isinstance(value, dict):
-        return ["dict", [[_pack(key, depth), _pack(item, depth)] for key, item in value.items()]]
+        return [
+            "dict",
+            [[pack_value(key, depth), pack_value(item, depth)] for key, item in value.items()],
+        ]
     if isinstance(value, timedelta):
         return ["timedelta", value.total_seconds()]
     if isinstance(value, Exception) and depth > 0:
         return ["error", _describe(value, depth - 1)]
     for name, collection in _COLLECTIONS.items():
         if isinstance(value, collection):
-            return [name, [_pack(item, depth) for item in value]]
+            return [name, [pack_value(item, depth) for item in value]]
     for name, (kind, _) in _FROM_TEXT.items():
         if isinstance(value, kind):
             return [name, str(value)]
@@ -185,7 +188,7 @@ def _pack_http(message: Any) -> list[Any]:
         "reason": getattr(message, "reason", None),
         "headers": headers,
         "body": body[:TEXT_MAX].decode("latin-1"),
-        "request": _pack(request, 0),
+        "request": pack_value(request, 0),
     }
     return ["response", response]
 
@@ -197,7 +200,7 @@ def _rebuild(record: dict[str, Any]) -> Exception:
     if "invalid" in record:
         return _rebuild_validation_error(record)
     for name in record["classes"]:
-        kind = _loaded_class(name, Exception)
+        kind = loaded_class(name, Exception)
         if kind is not None:
             # Some libraries give a subclass the name of its base.
             namesakes = (sub for sub in kind.__subclasses__() if _lineage(sub) == record["classes"])
@@ -207,7 +210,7 @@ def _rebuild(record: dict[str, Any]) -> Exception:
     return _with_message(Exception, record)
 
 
-def _loaded_class(name: str, base: type) -> Any:
+def loaded_class(name: str, base: type) -> Any:
     """Returns the subclass of `base` with this name, or None if it is not loaded."""
     module_name, _, class_name = name.partition(":")
     # Not getattr, which makes some modules import others.
@@ -248,14 +251,14 @@ def _instantiate(kind: type[Exception], record: dict[str, Any]) -> Exception:
         members = [_rebuild(member) for member in record["members"]]
         return create(kind, record["title"], members)
     error = create(kind)
-    BaseException.__init__(error, *[_unpack(*argument) for argument in record["args"]])
+    BaseException.__init__(error, *[unpack_value(*argument) for argument in record["args"]])
     for name, packed in record["attributes"].items():
         slot = getattr(kind, name, None)
         if isinstance(slot, MemberDescriptorType):
             with suppress(AttributeError, TypeError):  # it is read-only
-                slot.__set__(error, _unpack(*packed))
+                slot.__set__(error, unpack_value(*packed))
         else:
-            vars(error)[name] = _unpack(*packed)
+            vars(error)[name] = unpack_value(*packed)
     if "cause" in record:
         BaseException.__setattr__(error, "__cause__", _rebuild(record["cause"]))
     return error
@@ -266,28 +269,29 @@ def _rebuild_validation_error(record: dict[str, Any]) -> Exception:
         pydantic_core.InitErrorDetails(
             type=pydantic_core.PydanticCustomError(detail["type"], detail["message"]),
             loc=tuple(detail["loc"]),
-            input=_unpack(*detail["input"]),
+            input=unpack_value(*detail["input"]),
         )
         for detail in record["invalid"]
     ]
     return pydantic_core.ValidationError.from_exception_data(record["title"], details)
 
 
-def _unpack(kind: str, stored: Any) -> Any:  # noqa: C901, PLR0911 - one for each type
+def unpack_value(kind: str, stored: Any) -> Any:  # noqa: C901, PLR0911 - one for each type
+    """Returns the value for which `pack_value` has returned `[kind, stored]`."""
     if kind in _COLLECTIONS:
-        return _COLLECTIONS[kind](_unpack(*item) for item in stored)
+        return _COLLECTIONS[kind](unpack_value(*item) for item in stored)
     if kind in _FROM_TEXT:
         _, parse = _FROM_TEXT[kind]
         return parse(stored)
     match kind:
         case "enum":
             class_name, member, value = stored
-            members = getattr(_loaded_class(class_name, Enum), "__members__", {})
-            return members.get(member, _unpack(*value))
+            members = getattr(loaded_class(class_name, Enum), "__members__", {})
+            return members.get(member, unpack_value(*value))
         case "bytes":
             return stored.encode("latin-1")
         case "dict":
-            return {_unpack(*key): _unpack(*item) for key, item in stored}
+            return {unpack_value(*key): unpack_value(*item) for key, item in stored}
         case "timedelta":
             return timedelta(seconds=stored)
         case "error":
@@ -304,7 +308,7 @@ def _unpack_http(kind: str, stored: dict[str, Any]) -> Any:
     if kind == "request":
         return client.Request(stored["method"], stored["url"])
     body = stored["body"].encode("latin-1")
-    request = _unpack(*stored["request"])
+    request = unpack_value(*stored["request"])
     if stored["client"] != "requests":
         headers = {name: text.encode() for name, text in stored["headers"].items()}
         return client.Response(stored["status"], headers=headers, content=body, request=request)

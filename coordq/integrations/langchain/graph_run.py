@@ -1,0 +1,206 @@
+"""Follows one run of a graph, to give its calls keys and to refuse those outside steps.
+
+The key of a step is `<run>/<nodes>`, with a number from its second use on: `clerk/model 2`,
+`clerk/refund[call_7]`, or `clerk/ask[call_8]/model` for a sub-agent. Stored tasks depend on these
+keys, so they must not change.
+
+LangGraph calls the place of a running node its namespace, such as `tools:<id>|model:<id>`. These
+ids differ in each run.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any, Final, NoReturn
+from uuid import UUID
+
+from langchain_core.callbacks import BaseCallbackHandler
+from langchain_core.runnables import ensure_config
+from langgraph.errors import GraphInterrupt
+
+from coordq.errors import CoordqError, InvalidInput, Refused
+from coordq.integrations import agent_steps
+from coordq.integrations.langchain.blocking import BlockingContext
+from coordq.work.handlers.context import Context
+from coordq.work.handlers.current import find_async_context, find_sync_context
+from coordq.work.handlers.replay.identity import running_task
+
+RUN_ID_EXAMPLE: Final = 'arun_agent(agent, state, run_id=f"summary {url}")'
+NO_CHECKPOINTER: Final = (
+    "A replay would add its messages to the thread again. Leave it out: approvals work without it, "
+    "and earlier messages can be passed as input"
+)
+_NAMESPACE: Final = "langgraph_checkpoint_ns"
+
+active_run: Final[ContextVar[GraphRun | None]] = ContextVar("coordq_graph_run", default=None)
+run_name: Final = ContextVar("coordq_graph_name", default="")
+
+
+def task_context(*, blocking: bool) -> Any:
+    """Returns the task's context with methods to await, or None outside tasks."""
+    if not blocking:
+        return find_async_context()
+    ctx = find_sync_context()
+    return ctx and BlockingContext(ctx)
+
+
+def current_run() -> GraphRun:
+    """Returns the run to which a call of a model or a tool belongs. Raises Refused."""
+    run = active_run.get()
+    if run is None:
+        advice = "Start the agent with arun_agent or run_agent of coordq.integrations.langchain"
+        raise unsupported("A direct call of invoke, ainvoke, stream or batch", advice)
+    return run
+
+
+def current_namespace() -> str:
+    """Returns the namespace of the node that is calling."""
+    return str(ensure_config()["metadata"].get(_NAMESPACE, ""))
+
+
+def unsupported(what: str, advice: str) -> Refused:
+    """Returns the error for a feature that would go wrong in a replay."""
+    message = f"{what} is not supported for a durable agent. {advice}."
+    return Refused(message, code="no-durable-context", what=what)
+
+
+class GraphRun(BaseCallbackHandler):
+    """One call of `run_agent` or `arun_agent`, with all its sub-agents."""
+
+    raise_error = True
+    run_inline = True
+
+    def __init__(self, ctx: Context, thread_id: object) -> None:
+        self.ctx = ctx
+        self.spending = agent_steps.Spending()
+        self.fatal_error: CoordqError | None = None
+        """It ends the run, even if middleware has turned it into an answer."""
+        self.interrupt_keys: dict[str, str] = {}
+        """By the id of the interrupt."""
+        self._thread_id = thread_id
+        self._labels: dict[str, str] = {}
+        self._parent_nodes: set[str] = set()
+        self._namespaces: dict[UUID, str] = {}
+        self._counts: Counter[object] = Counter()
+        self._running: dict[object, object] = {}
+        self._failed_in: dict[object, object] = {}
+
+    @property
+    def step(self) -> Any:
+        """The step inside which the caller runs, or None."""
+        return self.ctx._step  # noqa: SLF001 - it is ours
+
+    def has_run_subgraph(self) -> bool:
+        """Returns whether the calling node has started a graph, such as a sub-agent."""
+        return current_namespace().rpartition("|")[2] in self._parent_nodes
+
+    # -- keys ------------------------------------------------------------------------------------
+
+    @contextmanager
+    def new_key(self, *, is_tool: bool = False) -> Iterator[str]:
+        """Yields the key of the calling node's next step, which runs inside the block.
+
+        coordq cannot count the uses of a key itself, since each node has its own asyncio task.
+        """
+        key = self._key_of(current_namespace())
+        place = self.step, key  # a replay skips the calls inside a step, so these count apart
+        caller = running_task() or threading.current_thread()
+        if self._running.setdefault(place, caller) is not caller:
+            self.fatal_error = InvalidInput(
+                f"Several calls run in parallel in {key!r}, so a later attempt could mix them up. "
+                f"Give each a node or a step of its own, or an id such as {RUN_ID_EXAMPLE}.",
+                code="ambiguous-key",
+                key=key,
+            )
+            raise self.fatal_error
+        # Middleware that retries a tool uses the same key, so the tool keeps its idempotency key.
+        if self._failed_in.pop(place, None) is not caller:
+            self._counts[place] += 1
+        number = self._counts[place]
+        try:
+            yield key if number == 1 else f"{key} {number}"
+        except Exception:
+            if is_tool:
+                self._failed_in[place] = caller
+            raise
+        finally:
+            del self._running[place]
+
+    def _key_of(self, namespace: str) -> str:
+        nodes = [node for node in namespace.split("|") if ":" in node]
+        labels = [self._labels.get(node, node.partition(":")[0]) for node in nodes]
+        return "/".join([run_name.get(), *labels])
+
+    # -- callbacks -------------------------------------------------------------------------------
+
+    def on_chain_start(self, serialized: Any, inputs: Any, *, run_id: UUID, **facts: Any) -> None:
+        """Notes the start of a node, or of something inside one."""
+        metadata = facts.get("metadata") or {}
+        if facts.get("run_type") == "llm":  # a decision model
+            self.on_llm_start(**facts)
+        namespace = self._namespaces[run_id] = metadata.get(_NAMESPACE, "")
+        *parents, node = namespace.split("|")
+        if not node or node in self._labels:
+            return
+        self._labels[node] = _label(metadata, inputs)
+        self._parent_nodes.update(parents)
+        if node.startswith("ShellToolMiddleware."):
+            self._refuse("ShellToolMiddleware", "Its session would be lost at each wait or retry")
+        # With checkpointer=True, LangGraph leaves the ids out of the namespace.
+        keeps_state = any(":" not in parent and not parent.isdigit() for parent in parents)
+        if keeps_state or metadata.get("thread_id", self._thread_id) != self._thread_id:
+            self._refuse("A sub-agent's own checkpointer or thread_id", NO_CHECKPOINTER)
+
+    def on_chain_end(self, outputs: Any, *, run_id: UUID, **_: Any) -> None:
+        self._namespaces.pop(run_id, None)
+
+    def on_chain_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
+        """Gives an interrupt the key of the innermost node that it passes."""
+        namespace = self._namespaces.pop(run_id, "")
+        if isinstance(error, GraphInterrupt):
+            for interrupt in error.args[0]:
+                self.interrupt_keys.setdefault(interrupt.id, self._key_of(namespace))
+
+    def on_llm_start(self, *_: Any, **facts: Any) -> None:
+        """Refuses a call of a model that each replay would pay for again."""
+        if self.step is None:
+            metadata = facts.get("metadata") or {}
+            source = metadata.get("lc_source") or metadata.get("langgraph_node")
+            self._refuse(
+                f"The model call of {source!r} outside steps",
+                "Make CoordqMiddleware the last middleware of each agent. Give other middleware "
+                "and your own nodes a chat model from CoordqMiddleware.wrap_model, or use ctx.step",
+            )
+
+    on_chat_model_start = on_llm_start
+
+    def on_tool_start(self, serialized: Any, *_: Any, **facts: Any) -> None:
+        """Refuses a call of a tool that each replay would repeat."""
+        if self.step is None and is_durable(facts.get("metadata")):
+            self._refuse(
+                f"The call of the tool {serialized['name']!r} outside steps",
+                "Let an agent with CoordqMiddleware call it, or use ctx.step",
+            )
+
+    def _refuse(self, what: str, advice: str) -> NoReturn:
+        self.fatal_error = unsupported(what, advice)
+        raise self.fatal_error
+
+
+def is_durable(tool_metadata: Mapping[str, Any] | None) -> bool:
+    """Returns whether the calls of a tool are steps."""
+    return (tool_metadata or {}).get("durable") is not False
+
+
+def _label(metadata: Mapping[str, Any], inputs: Any) -> str:
+    """Returns a name for a running node that is the same in each run."""
+    match inputs:
+        case [{"type": "tool_call", "name": tool, "id": call_id}]:
+            return f"{tool}[{call_id}]"
+    # Several `Send`s may start the same node at once. Their path has their position.
+    positions = [f"[{part}]" for part in metadata["langgraph_path"] if type(part) is int]
+    return "".join([metadata["langgraph_node"], *positions])

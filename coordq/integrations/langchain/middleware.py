@@ -1,0 +1,121 @@
+"""Makes the model calls and tools of an agent steps of the running task."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, TypeVar
+
+from langchain.agents.middleware import AgentMiddleware, ModelRequest, ToolCallRequest
+from langchain_core.language_models import BaseChatModel
+from langchain_core.messages import AIMessage
+from langgraph.errors import GraphInterrupt, ParentCommand
+from langgraph.types import Command, interrupt
+
+from coordq.errors import InvalidInput
+from coordq.integrations import agent_steps
+from coordq.integrations.langchain.blocking import as_async, call_blocking
+from coordq.integrations.langchain.graph_run import current_run, is_durable, task_context
+from coordq.integrations.langchain.models import ModelOptions, in_steps
+from coordq.integrations.langchain.stored_values import StoredValues
+
+ModelT = TypeVar("ModelT", bound=BaseChatModel)
+
+
+class CoordqMiddleware(AgentMiddleware[Any, Any, Any]):
+    """Runs an agent's model calls and tools as steps. Outside a task it does nothing.
+
+    Make it the last middleware, and start the agent with `arun_agent` or `run_agent`.
+
+    Args:
+        limits: Each model call waits for room in these limits, with an estimate of its tokens.
+        emit: Whether the model's text is streamed to the task's output. Defaults to True.
+        cost: Returns the units that an answer spends of the task's budget, instead of its tokens.
+
+    Raises:
+        InvalidOption: Both `limits` and `cost` are given.
+    """
+
+    def __init__(
+        self,
+        *,
+        limits: Sequence[str] = (),
+        emit: bool = True,
+        cost: Callable[[AIMessage], float] | None = None,
+    ) -> None:
+        self._options = ModelOptions(agent_steps.check_model_limits(limits, cost), emit, cost)
+
+    def wrap_model(self, model: ModelT) -> ModelT:
+        """Returns a copy of a chat model whose `invoke` and `ainvoke` are steps with these options.
+
+        Use it for the models that other middleware, a tool or a node of your own calls.
+
+        Raises:
+            Refused: It is no chat model (`no-durable-context`).
+        """
+        durable: ModelT = in_steps(model, self._options)
+        return durable
+
+    def wrap_model_call(self, request: ModelRequest[Any], handler: Any) -> Any:
+        if task_context(blocking=True) is None:
+            return handler(request)
+        return handler(request.override(model=self.wrap_model(request.model)))
+
+    async def awrap_model_call(self, request: ModelRequest[Any], handler: Any) -> Any:
+        if task_context(blocking=False) is None:
+            return await handler(request)
+        return await handler(request.override(model=self.wrap_model(request.model)))
+
+    def wrap_tool_call(self, request: ToolCallRequest, handler: Any) -> Any:
+        return call_blocking(_run_tool, task_context(blocking=True), request, as_async(handler))
+
+    async def awrap_tool_call(self, request: ToolCallRequest, handler: Any) -> Any:
+        return await _run_tool(task_context(blocking=False), request, handler)
+
+
+async def _run_tool(ctx: Any, request: ToolCallRequest, handler: Any) -> Any:
+    if ctx is None or not is_durable(getattr(request.tool, "metadata", None)):
+        return await handler(request)
+    call = _ToolStep(request, handler)
+    with current_run().new_key(is_tool=True) as key:
+        outcome = call.values.load(await ctx.step(key, _ToolStep.attempt, call))
+    # `interrupt` returns the answers to the tool's earlier questions, and then raises. Once this
+    # one has its answer, LangGraph calls the tool again, which is a new step.
+    while "question" in outcome:
+        interrupt(outcome["question"])
+    return outcome["result"]
+
+
+@dataclass(init=False)  # without fields
+class _ToolStep:
+    """The function of a step. All are equal, so that one after a failure counts as its retry."""
+
+    def __init__(self, request: ToolCallRequest, handler: Any) -> None:
+        self._request = request
+        self._handler = handler
+        self._name = request.tool_call["name"]
+        self.values = StoredValues(f"the tool {self._name!r}", request.state["messages"])
+
+    async def attempt(self) -> Any:
+        try:
+            outcome = {"result": await self._handler(self._request)}
+        except ParentCommand as handoff:  # from a sub-agent, to the graph of this tool
+            command = handoff.args[0]
+            is_for_this_graph = command.graph != Command.PARENT
+            outcome = {"result": replace(command, graph=None) if is_for_this_graph else command}
+        except GraphInterrupt as pause:
+            run = current_run()
+            if run.has_run_subgraph() or run.step.has_inner_calls:
+                problem = "An interrupt would repeat the work of a sub-agent or of inner steps."
+                raise self._cannot_wait(problem) from None
+            outcome = {"question": pause.args[0][0].value}
+        except InvalidInput as error:
+            if error.code != "inside-step":
+                raise
+            raise self._cannot_wait(error.message) from error
+        return self.values.dump(outcome)
+
+    def _cannot_wait(self, problem: str) -> InvalidInput:
+        advice = 'to let it wait, set its metadata to {"durable": False}'
+        message = f"{problem} The tool {self._name!r} is a step: {advice}."
+        return InvalidInput(message, code="inside-step")

@@ -1,0 +1,169 @@
+"""Makes the calls of a chat model steps."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import aclosing, closing
+from dataclasses import dataclass
+from functools import cache
+from typing import Any, Final
+
+from langchain_core.exceptions import ModelError
+from langchain_core.language_models import BaseChatModel
+from langchain_core.messages import AIMessage, BaseMessage, message_chunk_to_message
+from langchain_core.runnables import RunnableBinding, ensure_config
+from langgraph.constants import TAG_NOSTREAM
+
+from coordq.errors import BudgetExceeded
+from coordq.integrations import agent_steps
+from coordq.integrations.langchain.blocking import call_blocking
+from coordq.integrations.langchain.graph_run import current_run, task_context, unsupported
+from coordq.integrations.langchain.stored_values import StoredValues
+from coordq.work.handlers.replay.final_errors import mark_final
+
+_OPTIONS: Final = "_coordq_options"
+_MAX_TOKENS: Final = ("max_tokens", "max_completion_tokens", "max_output_tokens")
+_ANSWERS: Final = StoredValues("the model")
+
+
+@dataclass(frozen=True)
+class ModelOptions:
+    """See `CoordqMiddleware`."""
+
+    limits: tuple[str, ...]
+    emit: bool
+    cost: Callable[[AIMessage], float] | None
+
+
+def in_steps(model: Any, options: ModelOptions) -> Any:
+    """Returns a copy of a model whose `invoke` and `ainvoke` are steps inside tasks."""
+    if isinstance(model, RunnableBinding):
+        return model.model_copy(update={"bound": in_steps(model.bound, options)})
+    if not isinstance(model, BaseChatModel):
+        advice = "Use a chat model, and middleware for retries, fallbacks and the choice of models"
+        raise unsupported(f"The model {type(model).__name__}", advice)
+    if _OPTIONS in vars(model):
+        return model
+    copy = model.model_copy()
+    copy.__class__ = _subclass(type(model))
+    vars(copy)[_OPTIONS] = options
+    return copy
+
+
+@cache
+def _subclass(base: Any) -> Any:
+    """A wrapper would not do, since LangChain decides by a model's class and attributes."""
+
+    class ModelInSteps(base):  # type: ignore[misc]
+        def invoke(self, input: Any, config: Any = None, **kwargs: Any) -> Any:  # noqa: A002
+            if (ctx := task_context(blocking=True)) is None:
+                return super().invoke(input, config, **kwargs)
+            return call_blocking(_ModelCall(ctx, self, input, config, kwargs, blocking=True).run)
+
+        async def ainvoke(self, input: Any, config: Any = None, **kwargs: Any) -> Any:  # noqa: A002
+            if (ctx := task_context(blocking=False)) is None:
+                return await super().ainvoke(input, config, **kwargs)
+            return await _ModelCall(ctx, self, input, config, kwargs, blocking=False).run()
+
+    return ModelInSteps
+
+
+@dataclass(eq=False)
+class _ModelCall:
+    ctx: Any
+    model: Any
+    messages: Any
+    config: Any
+    settings: dict[str, Any]
+    blocking: bool
+
+    @property
+    def _options(self) -> ModelOptions:
+        options: ModelOptions = vars(self.model)[_OPTIONS]
+        return options
+
+    async def run(self) -> Any:
+        run = current_run()
+        limits = self._options.limits
+        estimate = self._estimate() if limits else 0
+        try:
+            with run.new_key() as key:
+                stored = await agent_steps.model_step(
+                    self.ctx, key, self._attempt, limits=limits, estimate=estimate
+                )
+        except BudgetExceeded as error:
+            run.fatal_error = error
+            raise
+        return _ANSWERS.load(stored)
+
+    def _estimate(self) -> int:
+        messages = self.messages if isinstance(self.messages, list) else [self.messages]
+        settings = vars(self.model) | self.settings
+        max_tokens = next(filter(None, map(settings.get, _MAX_TOKENS)), None)
+        return agent_steps.estimate_tokens([*map(_sent_part, messages), self.settings], max_tokens)
+
+    async def _attempt(self) -> Any:
+        try:
+            answer = await agent_steps.ask_provider(self._ask())
+        except ModelError as error:
+            if not error.is_retryable:
+                mark_final(error)
+            raise
+        tokens = (answer.usage_metadata or {}).get("total_tokens", 0)
+        units = self._options.cost(answer) if self._options.cost else None
+        name = answer.response_metadata.get("model_name")
+        current_run().spending.report(self.ctx, name, tokens, units)
+        return _ANSWERS.dump(answer)
+
+    async def _ask(self) -> Any:
+        model = _for_one_request(self.model)
+        if self._options.emit and TAG_NOSTREAM not in ensure_config(self.config)["tags"]:
+            return await self._stream(model)
+        if self.blocking:
+            return model.invoke(self.messages, self.config, **self.settings)
+        return await model.ainvoke(self.messages, self.config, **self.settings)
+
+    async def _stream(self, model: Any) -> Any:
+        chunks = []
+
+        async def add(chunk: Any) -> None:
+            chunks.append(chunk)
+            if chunk.text:
+                await self.ctx.emit(str(chunk.text))
+
+        if self.blocking:
+            with closing(model.stream(self.messages, self.config, **self.settings)) as stream:
+                for chunk in stream:
+                    await add(chunk)
+        else:
+            async with aclosing(
+                model.astream(self.messages, self.config, **self.settings)
+            ) as stream:
+                async for chunk in stream:
+                    await add(chunk)
+        first, *others = chunks  # a model that cannot stream yields its whole message
+        return message_chunk_to_message(first + others if others else first)
+
+
+def _sent_part(message: object) -> object:
+    """Leaves out metadata and artifacts, which the provider does not get."""
+    if isinstance(message, BaseMessage):
+        return message.type, message.content, getattr(message, "tool_calls", None)
+    return message
+
+
+def _for_one_request(durable: Any) -> Any:
+    """Returns the plain model. Unless the user has said otherwise, it reports usage and never retries."""
+    model = durable.model_copy()
+    model.__class__ = type(durable).__base__
+    if getattr(model, "stream_usage", False) is None:  # as with OpenAI's client on other servers
+        model.stream_usage = True
+    if hasattr(model, "max_retries") and "max_retries" not in model.model_fields_set:
+        model.max_retries = 0
+        # The models of langchain-openai have made their clients already.
+        for name in ("client", "async_client"):
+            if root := getattr(model, f"root_{name}", None):
+                without_retries = root.with_options(max_retries=0)
+                setattr(model, f"root_{name}", without_retries)
+                setattr(model, name, without_retries.chat.completions)
+    return model

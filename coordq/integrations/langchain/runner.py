@@ -1,0 +1,168 @@
+"""Runs an agent to its end, and answers its interrupts with approvals."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from langchain_core.runnables import RunnableConfig
+from langchain_core.runnables.config import merge_configs
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.pregel import Pregel
+from langgraph.types import Command
+
+from coordq.base.durations import Duration
+from coordq.integrations import agent_steps
+from coordq.integrations.langchain import graph_run
+from coordq.integrations.langchain.blocking import call_blocking
+from coordq.integrations.langchain.graph_run import GraphRun, active_run, run_name, unsupported
+from coordq.work.handlers.replay.steps import set_temporarily
+
+
+async def arun_agent(
+    agent: Pregel[Any, Any, Any, Any],
+    state: Any,
+    config: RunnableConfig | None = None,
+    *,
+    context: Any = None,
+    run_id: str | None = None,
+    approval_timeout: Duration | None = None,
+) -> Any:
+    """Runs an agent durably, in place of `agent.ainvoke`, which it calls outside tasks.
+
+    Args:
+        agent: One with `CoordqMiddleware`, or a compiled graph of such agents.
+        state: Its input, such as `{"messages": [...]}`.
+        config: As for `ainvoke`.
+        context: As for `ainvoke`.
+        run_id: Tells parallel runs of agents with the same name apart. It must be the same in
+            every attempt of the task.
+        approval_timeout: How long each approval may take, in seconds. None means no limit. For a
+            sub-agent, that of the outermost call applies.
+
+    Returns:
+        The agent's final state, such as `{"messages": [...], "structured_response": ...}`.
+
+    Raises:
+        Refused: The agent uses something that a replay would repeat, such as a checkpointer or a
+            model call outside steps (`no-durable-context`).
+        InvalidInput: Parallel runs lack a `run_id` (`ambiguous-key`).
+        BudgetExceeded: A budget of the task is used up.
+        ApprovalRejected: The question of your own `interrupt()` was rejected.
+        WaitExpired: An approval has not come in time.
+    """
+    runner = _AgentRunner(context, run_id, approval_timeout, blocking=False)
+    return await runner.run(agent, state, config)
+
+
+def run_agent(
+    agent: Pregel[Any, Any, Any, Any],
+    state: Any,
+    config: RunnableConfig | None = None,
+    *,
+    context: Any = None,
+    run_id: str | None = None,
+    approval_timeout: Duration | None = None,
+) -> Any:
+    """Runs an agent durably in a sync handler, in place of `agent.invoke`. See `arun_agent`."""
+    runner = _AgentRunner(context, run_id, approval_timeout, blocking=True)
+    return call_blocking(runner.run, agent, state, config)
+
+
+@dataclass(frozen=True)
+class _AgentRunner:
+    context: Any
+    run_id: str | None
+    approval_timeout: Duration | None
+    blocking: bool
+
+    async def run(self, agent: Any, state: Any, config: Any) -> Any:
+        ctx = graph_run.task_context(blocking=self.blocking)
+        if ctx is None:
+            agent_steps.warn_if_in_listener(agent.name)
+            return await self._invoke(agent, state, config)
+        _check(agent)
+        name = agent.name if self.run_id is None else f"{agent.name}[{self.run_id}]"
+        outer = active_run.get()
+        if outer is not None and outer.ctx.task_id == ctx.task_id:
+            # LangGraph makes it a part of the outer graph, which gets its interrupts.
+            with set_temporarily(run_name, f"{run_name.get()}/{name}"):
+                return await self._invoke(agent, state, config)
+
+        name = agent_steps.name_run(ctx, name, example=graph_run.RUN_ID_EXAMPLE)
+        config = merge_configs({"configurable": {"thread_id": ctx.task_id}}, config)
+        run = GraphRun(ctx, config["configurable"]["thread_id"])
+        config = merge_configs(config, {"callbacks": [run]})
+        agent = agent.copy({"checkpointer": InMemorySaver(serde=_KeptObjects())})
+        with set_temporarily(active_run, run), set_temporarily(run_name, name):
+            while True:
+                output = await self._invoke(agent, state, config, durability="exit", version="v2")
+                if run.fatal_error is not None:
+                    raise run.fatal_error
+                if not output.interrupts:
+                    return output.value
+                state = Command(resume=await self._answer_all(run, output.interrupts))
+
+    async def _invoke(self, agent: Any, state: Any, config: Any, **options: Any) -> Any:
+        if self.blocking:
+            return agent.invoke(state, config, context=self.context, **options)
+        return await agent.ainvoke(state, config, context=self.context, **options)
+
+    async def _answer_all(self, run: GraphRun, interrupts: Any) -> dict[str, Any]:
+        keys = run.interrupt_keys
+        questions = {interrupt.id: interrupt.value for interrupt in interrupts}
+        answers = {}
+        # Parallel nodes may end in another order in the next run.
+        for interrupt_id in sorted(questions, key=keys.__getitem__):
+            key = agent_steps.short_key(keys[interrupt_id])
+            answers[interrupt_id] = await self._answer(run.ctx, key, questions[interrupt_id])
+        return answers
+
+    async def _answer(self, ctx: Any, key: str, question: Any) -> Any:
+        match question:  # the two modes of HumanInTheLoopMiddleware
+            case {"action_requests": calls, "review_configs": _}:
+                agent = key.rpartition("/")[0]
+                decisions = [
+                    await self._decide(ctx, f"{agent}/{one['name']}", one) for one in calls
+                ]
+                return {"decisions": decisions}
+            case {"type": "tool_approval", "name": _, "args": _}:
+                return await self._decide(ctx, key, question)
+        approval = await ctx.wait_approval(key, proposal=question, timeout=self.approval_timeout)
+        return True if approval.value is None else approval.value
+
+    async def _decide(self, ctx: Any, key: str, call: Any) -> dict[str, Any]:
+        decision = await agent_steps.ask_approval(
+            ctx, key, tool=call["name"], args=call["args"], timeout=self.approval_timeout
+        )
+        if decision.denial is not None:
+            return {"type": "reject", "message": decision.denial}
+        if decision.args is not None:
+            return {"type": "edit", "edited_action": {"name": call["name"], "args": decision.args}}
+        return {"type": "approve"}
+
+
+def _check(agent: Any) -> None:
+    if not isinstance(agent, Pregel):
+        raise unsupported(type(agent).__name__, "Pass what create_agent or compile has returned")
+    if agent.checkpointer:
+        raise unsupported("A checkpointer", graph_run.NO_CHECKPOINTER)
+    if agent.interrupt_before_nodes or agent.interrupt_after_nodes:
+        raise unsupported("interrupt_before or interrupt_after", "Use HumanInTheLoopMiddleware")
+    if agent.cache is not None:
+        raise unsupported("A cache of nodes", "A replay would skip their steps, so leave it out")
+
+
+class _KeptObjects:
+    """A serializer for checkpoints that never leave the process, so a state may hold anything."""
+
+    def __init__(self) -> None:
+        self._objects: dict[int, Any] = {}
+
+    def dumps_typed(self, obj: Any) -> tuple[str, bytes]:
+        self._objects[id(obj)] = obj
+        return "kept", b"%d" % id(obj)
+
+    def loads_typed(self, data: tuple[str, bytes]) -> Any:
+        kept = self._objects[int(data[1])]
+        return kept.copy() if isinstance(kept, list | dict) else kept  # LangGraph adds to these
