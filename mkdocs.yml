@@ -124,6 +124,7 @@ nav:
           - agents/circuit-breakers.md
           - agents/pydantic-ai.md
           - agents/langgraph.md
+          - agents/langchain.md
       - Agents that work together:
           - agents/teamwork.md
           - agents/messages.md

@@ -137,6 +137,21 @@ with coordq.connect(redis_timeout=1) as client:
     except coordq.errors.BlobStoreUnavailable as error:
         assert "127.0.0.1:1" in error.message
 """,
+    "langchain": """
+import coordq, coordq.testing
+from coordq.integrations.langchain import CoordqMiddleware, arun_agent
+from langchain.agents import create_agent
+from langchain_core.language_models import FakeListChatModel
+writer = create_agent(FakeListChatModel(responses=["hi"]), middleware=[CoordqMiddleware()])
+agent = coordq.Agent("a")
+@agent.task
+async def write() -> str:
+    return (await arun_agent(writer, {"messages": ["hello"]}))["messages"][-1].content
+with coordq.connect() as client:
+    handle = write.enqueue(client)
+    coordq.testing.run_burst(client, agent)
+    assert handle.result() == "hi" and client.tasks.steps(handle.id)
+""",
     "plans": """
 import coordq
 with coordq.connect() as client:

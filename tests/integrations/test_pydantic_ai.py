@@ -13,7 +13,7 @@ import pytest
 import coordq
 from coordq import Client, Context
 from coordq.errors import TaskFailed
-from coordq.testing import InProcessWorker
+from coordq.testing import FakeContext, InProcessWorker
 from tests.waiting import wait_until
 
 pytest.importorskip("pydantic_ai")
@@ -570,3 +570,31 @@ def test_an_agent_in_a_listener_warns_that_it_is_not_durable(
         client.bus.publish("asked", {"text": "hello"})
 
         wait_until(lambda: "the agent clerk runs in a listener" in caplog.text)
+
+
+def test_a_replay_reports_no_spans_for_streamed_calls(client: Client) -> None:
+    """Tracing tools compute the cost from them."""
+    sdk = pytest.importorskip("opentelemetry.sdk.trace")
+    from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+    from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+    from pydantic_ai import InstrumentationSettings
+
+    spans, provider = InMemorySpanExporter(), sdk.TracerProvider(shutdown_on_exit=False)
+    provider.add_span_processor(SimpleSpanProcessor(spans))
+    agent = new_agent(("search", 1))
+    agent.instrument = InstrumentationSettings(tracer_provider=provider)
+
+    async def handler(_: Context) -> str:
+        return (await agent.run("hello")).output
+
+    replayed(client, handler)
+
+    kinds = [span.name.split()[0] for span in spans.get_finished_spans()]
+    assert (kinds.count("chat"), kinds.count("execute_tool")) == (2, 1)
+
+
+async def test_a_fake_context_answers_the_approvals_of_an_agent() -> None:
+    deployed[:] = [lambda _: new_agent(("delete", 1)).run("hello")]
+    ctx = FakeContext(approval=coordq.Approval())
+
+    assert (await run(ctx)).output == "".join(ctx.emitted) == "deleted 1 (3)"

@@ -1,4 +1,4 @@
-"""Runs the agents of LangChain's `create_agent` in steps. Needs `pip install 'coordq[langchain]'`."""
+"""Runs LangChain's agents in steps. Needs `pip install 'coordq[langchain]'`."""
 
 try:
     from coordq.integrations.langchain.middleware import CoordqMiddleware

@@ -81,13 +81,14 @@ class GraphRun(BaseCallbackHandler):
         """It ends the run, even if middleware has turned it into an answer."""
         self.interrupt_keys: dict[str, str] = {}
         """By the id of the interrupt."""
+        self.failed_tools: dict[object, str] = {}
+        """By tool call: the key of its first step that has failed."""
         self._thread_id = thread_id
         self._labels: dict[str, str] = {}
         self._parent_nodes: set[str] = set()
         self._namespaces: dict[UUID, str] = {}
         self._counts: Counter[object] = Counter()
         self._running: dict[object, object] = {}
-        self._failed_in: dict[object, object] = {}
 
     @property
     def step(self) -> Any:
@@ -101,11 +102,12 @@ class GraphRun(BaseCallbackHandler):
     # -- keys ------------------------------------------------------------------------------------
 
     @contextmanager
-    def new_key(self, *, is_tool: bool = False) -> Iterator[str]:
+    def new_key(self) -> Iterator[str]:
         """Yields the key of the calling node's next step, which runs inside the block.
 
         coordq cannot count the uses of a key itself, since each node has its own asyncio task.
         """
+        self._check_thread()
         key = self._key_of(current_namespace())
         place = self.step, key  # a replay skips the calls inside a step, so these count apart
         caller = running_task() or threading.current_thread()
@@ -117,18 +119,20 @@ class GraphRun(BaseCallbackHandler):
                 key=key,
             )
             raise self.fatal_error
-        # Middleware that retries a tool uses the same key, so the tool keeps its idempotency key.
-        if self._failed_in.pop(place, None) is not caller:
-            self._counts[place] += 1
+        self._counts[place] += 1
         number = self._counts[place]
         try:
-            yield key if number == 1 else f"{key} {number}"
-        except Exception:
-            if is_tool:
-                self._failed_in[place] = caller
-            raise
+            yield agent_steps.short_key(key if number == 1 else f"{key} {number}")
         finally:
             del self._running[place]
+
+    def _check_thread(self) -> None:
+        # With checkpointer=True, LangGraph leaves the ids out of the namespace.
+        parents = current_namespace().split("|")[:-1]
+        keeps_state = any(":" not in parent and not parent.isdigit() for parent in parents)
+        thread_id = ensure_config()["configurable"].get("thread_id", self._thread_id)
+        if keeps_state or str(thread_id) != str(self._thread_id):
+            self._refuse("A sub-agent's own checkpointer or thread_id", NO_CHECKPOINTER)
 
     def _key_of(self, namespace: str) -> str:
         nodes = [node for node in namespace.split("|") if ":" in node]
@@ -150,10 +154,6 @@ class GraphRun(BaseCallbackHandler):
         self._parent_nodes.update(parents)
         if node.startswith("ShellToolMiddleware."):
             self._refuse("ShellToolMiddleware", "Its session would be lost at each wait or retry")
-        # With checkpointer=True, LangGraph leaves the ids out of the namespace.
-        keeps_state = any(":" not in parent and not parent.isdigit() for parent in parents)
-        if keeps_state or metadata.get("thread_id", self._thread_id) != self._thread_id:
-            self._refuse("A sub-agent's own checkpointer or thread_id", NO_CHECKPOINTER)
 
     def on_chain_end(self, outputs: Any, *, run_id: UUID, **_: Any) -> None:
         self._namespaces.pop(run_id, None)

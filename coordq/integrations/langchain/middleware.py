@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any, TypeVar
 
 from langchain.agents.middleware import AgentMiddleware, ModelRequest, ToolCallRequest
@@ -15,7 +15,12 @@ from langgraph.types import Command, interrupt
 from coordq.errors import InvalidInput
 from coordq.integrations import agent_steps
 from coordq.integrations.langchain.blocking import as_async, call_blocking
-from coordq.integrations.langchain.graph_run import current_run, is_durable, task_context
+from coordq.integrations.langchain.graph_run import (
+    current_namespace,
+    current_run,
+    is_durable,
+    task_context,
+)
 from coordq.integrations.langchain.models import ModelOptions, in_steps
 from coordq.integrations.langchain.stored_values import StoredValues
 
@@ -76,9 +81,7 @@ class CoordqMiddleware(AgentMiddleware[Any, Any, Any]):
 async def _run_tool(ctx: Any, request: ToolCallRequest, handler: Any) -> Any:
     if ctx is None or not is_durable(getattr(request.tool, "metadata", None)):
         return await handler(request)
-    call = _ToolStep(request, handler)
-    with current_run().new_key(is_tool=True) as key:
-        outcome = call.values.load(await ctx.step(key, _ToolStep.attempt, call))
+    outcome = await _ToolStep(request, handler).run(ctx)
     # `interrupt` returns the answers to the tool's earlier questions, and then raises. Once this
     # one has its answer, LangGraph calls the tool again, which is a new step.
     while "question" in outcome:
@@ -86,17 +89,30 @@ async def _run_tool(ctx: Any, request: ToolCallRequest, handler: Any) -> Any:
     return outcome["result"]
 
 
-@dataclass(init=False)  # without fields
 class _ToolStep:
-    """The function of a step. All are equal, so that one after a failure counts as its retry."""
+    """One call of a tool. Its outcome has the "result", or the "question" of an interrupt."""
 
     def __init__(self, request: ToolCallRequest, handler: Any) -> None:
         self._request = request
         self._handler = handler
         self._name = request.tool_call["name"]
-        self.values = StoredValues(f"the tool {self._name!r}", request.state["messages"])
+        self._values = StoredValues(f"the tool {self._name!r}", request.state["messages"])
 
-    async def attempt(self) -> Any:
+    async def run(self, ctx: Any) -> Any:
+        run = current_run()
+        call = current_namespace(), repr(self._request.tool_call)
+        with run.new_key() as key:
+            try:
+                stored = await ctx.step(key, self._attempt, run.failed_tools.get(call))
+            except Exception:
+                run.failed_tools.setdefault(call, key)
+                raise
+        return self._values.load(stored)
+
+    async def _attempt(self, failed_key: str | None) -> Any:
+        run = current_run()
+        if failed_key is not None:  # other middleware retries it, which must not pay twice
+            run.step.take_idempotency_key_of(failed_key)
         try:
             outcome = {"result": await self._handler(self._request)}
         except ParentCommand as handoff:  # from a sub-agent, to the graph of this tool
@@ -104,7 +120,6 @@ class _ToolStep:
             is_for_this_graph = command.graph != Command.PARENT
             outcome = {"result": replace(command, graph=None) if is_for_this_graph else command}
         except GraphInterrupt as pause:
-            run = current_run()
             if run.has_run_subgraph() or run.step.has_inner_calls:
                 problem = "An interrupt would repeat the work of a sub-agent or of inner steps."
                 raise self._cannot_wait(problem) from None
@@ -113,7 +128,7 @@ class _ToolStep:
             if error.code != "inside-step":
                 raise
             raise self._cannot_wait(error.message) from error
-        return self.values.dump(outcome)
+        return self._values.dump(outcome)
 
     def _cannot_wait(self, problem: str) -> InvalidInput:
         advice = 'to let it wait, set its metadata to {"durable": False}'

@@ -153,7 +153,7 @@ def _sent_part(message: object) -> object:
 
 
 def _for_one_request(durable: Any) -> Any:
-    """Returns the plain model. Unless the user has said otherwise, it reports usage and never retries."""
+    """Returns the plain model, which by default reports its usage and leaves retries to coordq."""
     model = durable.model_copy()
     model.__class__ = type(durable).__base__
     if getattr(model, "stream_usage", False) is None:  # as with OpenAI's client on other servers

@@ -160,9 +160,18 @@ class _KeptObjects:
         self._objects: dict[int, Any] = {}
 
     def dumps_typed(self, obj: Any) -> tuple[str, bytes]:
-        self._objects[id(obj)] = obj
-        return "kept", b"%d" % id(obj)
+        kept = _snapshot(obj)
+        self._objects[id(kept)] = kept
+        return "kept", b"%d" % id(kept)
 
     def loads_typed(self, data: tuple[str, bytes]) -> Any:
-        kept = self._objects[int(data[1])]
-        return kept.copy() if isinstance(kept, list | dict) else kept  # LangGraph adds to these
+        return _snapshot(self._objects[int(data[1])])
+
+
+def _snapshot(value: Any) -> Any:
+    """Copies the containers in a value, since LangGraph changes them in place."""
+    if type(value) is dict:
+        return {key: _snapshot(item) for key, item in value.items()}
+    if type(value) in (list, set, tuple):
+        return type(value)(map(_snapshot, value))
+    return value

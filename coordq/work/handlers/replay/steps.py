@@ -103,6 +103,10 @@ class StepCall(DurableCall):
             return True
         return self.parent is not None and self.parent.cleans_up()
 
+    def take_idempotency_key_of(self, key: str) -> None:
+        """Makes it repeat the first step with another key, for a retry in another asyncio task."""
+        self.effect_path = f"{self.parent.effect_path}/{key}#1" if self.parent else f"{key}#1"
+
     @property
     def effect_id(self) -> str:
         """What its idempotency key is made from."""

@@ -1,0 +1,460 @@
+"""What only LangChain has. Each task that succeeds is replayed, and must pay nothing more."""
+
+# ruff: noqa: ARG001 - LangChain passes arguments by their names
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Callable, Iterator
+from datetime import date
+from typing import Any, cast
+
+import pytest
+from pydantic import BaseModel
+
+import coordq
+from coordq import Client, Context
+from coordq.errors import TaskFailed
+from coordq.testing import FakeContext, InProcessWorker
+from tests.waiting import wait_until
+
+pytest.importorskip("langchain")
+
+from langchain.agents import create_agent, middleware
+from langchain.tools import ToolRuntime, tool
+from langchain_core.decisions import BaseDecisionModel
+from langchain_core.documents import Document
+from langchain_core.exceptions import ModelInvalidRequestError
+from langchain_core.language_models import BaseChatModel
+from langchain_core.messages import AIMessage, RemoveMessage, ToolMessage
+from langchain_core.outputs import ChatGeneration, ChatResult
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.types import Command, Send, interrupt
+
+from coordq.integrations.langchain import CoordqMiddleware, arun_agent, run_agent
+
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("exact_replays")]
+
+tasks = coordq.Agent("service")
+paid: list[str] = []
+results: list[Any] = []
+deployed: list[Any] = []
+call_ids = itertools.count()
+Start = Callable[..., Any]
+
+
+def prompt(text: str = "hi") -> Any:
+    return {"messages": [("user", text)]}
+
+
+def replay_once(state: Any) -> list[str]:
+    results.append(state)
+    if len(results) == 1:
+        paid.append("replay")
+        raise coordq.Retry
+    return [message.text for message in state["messages"] if message.text]
+
+
+@tasks.task(backoff=coordq.Backoff.fixed(0), max_attempts=2)
+async def awaiting(ctx: Context) -> list[str]:
+    agent = deployed[0]
+    return replay_once(await (agent() if callable(agent) else arun_agent(agent, prompt())))
+
+
+@tasks.task(backoff=coordq.Backoff.fixed(0), max_attempts=2)
+def blocking() -> list[str]:
+    state = run_agent(deployed[0], prompt())
+    return replay_once(state)
+
+
+@pytest.fixture(params=["awaiting", "blocking"])
+def start(client: Client, request: pytest.FixtureRequest) -> Iterator[Start]:
+    """Enqueues a task that runs an agent, in each kind of handler."""
+    paid.clear()
+    results.clear()
+
+    def enqueue(agent: Any, **options: Any) -> Any:
+        deployed[:] = [agent]
+        return client.tasks.enqueue(request.param, **options)
+
+    with InProcessWorker(client, tasks):
+        yield enqueue
+    assert "replay" not in paid[:-1]
+
+
+only_async = pytest.mark.parametrize("start", ["awaiting"], indirect=True)
+
+
+class Scripted(BaseChatModel):
+    """Answers a prompt with its calls, and otherwise quotes the last message."""
+
+    calls: list[tuple[str, Any]] = []  # noqa: RUF012 - pydantic copies it
+    refuses: bool = False
+
+    @property
+    def _llm_type(self) -> str:
+        return "scripted"
+
+    def bind_tools(self, *_: Any, **__: Any) -> Any:
+        return self.bind()
+
+    def _generate(self, messages: Any, *_: Any, **__: Any) -> ChatResult:
+        paid.append("model")
+        if self.refuses:
+            raise ModelInvalidRequestError("no")
+        answer = AIMessage(f"<{messages[-1].text[:70]}>")
+        if self.calls and messages[-1].type == "human":
+            calls = [
+                {"name": name, "args": args, "id": f"c{next(call_ids)}"}
+                for name, args in self.calls
+            ]
+            answer = AIMessage("", tool_calls=calls)
+        answer.usage_metadata = {"input_tokens": 7, "output_tokens": 3, "total_tokens": 10}
+        return ChatResult(generations=[ChatGeneration(message=answer)])
+
+
+@tool
+def pay(n: int) -> str:
+    """Fails at first for a negative amount."""
+    paid.append(f"pay {n}")
+    if n < 0 and coordq.current_context().attempt == 1:
+        raise ConnectionError
+    return f"paid {n}"
+
+
+def new_agent(*numbers: int, uses: Any = pay, before: Any = None, **options: Any) -> Any:
+    model = Scripted(calls=[(uses.name, {"n": n}) for n in numbers])
+    layers = [*filter(None, [before]), CoordqMiddleware()]
+    return create_agent(model, [uses], middleware=layers, **{"name": "clerk", **options})
+
+
+def next_request(client: Client, handle: Any) -> Any:
+    wait_until(lambda: client.tasks.approvals(handle.id) or handle.get().state.ended)
+    assert not handle.get().state.ended, handle.get().error
+    return client.tasks.approvals(handle.id)[0]
+
+
+def approve(client: Client, handle: Any, value: Any = None) -> Any:
+    request = next_request(client, handle)
+    client.tasks.approve(handle.id, request=request.id, value=value)
+    return request.proposal
+
+
+def as_tool(expert: Any) -> Any:
+    @tool
+    def ask(n: int) -> str:
+        """Asks the expert."""
+        return str(expert.invoke(prompt(str(n)))["messages"][-1].text)
+
+    return ask
+
+
+def test_of_parallel_tools_only_the_failed_one_runs_again(client: Client, start: Start) -> None:
+    """Tasks in progress depend on these keys."""
+    handle = start(new_agent(1, -2))
+
+    assert handle.result(60) == ["hi", "paid 1", "paid -2", "<paid -2>"]
+    assert sorted(paid) == ["model", "model", "pay -2", "pay -2", "pay 1", "replay"]
+    tools = {f"clerk/pay[{call['id']}]" for call in results[1]["messages"][1].tool_calls}
+    assert {step.key for step in client.tasks.steps(handle.id)} == {
+        "clerk/model",
+        "clerk/model 2",
+        *tools,
+    }
+
+
+def test_sub_agents_continue_with_the_call_that_failed(start: Start) -> None:
+    handle = start(new_agent(1, 2, uses=as_tool(new_agent(-5))))
+
+    assert handle.result(60)[-1] == "<<paid -5>>"
+    assert (paid.count("model"), paid.count("pay -5")) == (6, 4)
+
+
+@pytest.mark.parametrize("mode", ["batched", "per_call"])
+def test_each_call_is_approved_edited_or_rejected(client: Client, start: Start, mode: Any) -> None:
+    review: Any = middleware.HumanInTheLoopMiddleware({"pay": True}, interrupt_mode=mode)
+    handle = start(new_agent(1, 2, 3, before=review))
+
+    for _ in range(3):
+        request = next_request(client, handle)
+        if request.proposal == {"tool": "pay", "args": {"n": 3}}:
+            client.tasks.reject(handle.id, request=request.id, note="too much")
+        else:
+            approve(
+                client, handle, {"args": {"n": 7}} if request.proposal["args"]["n"] == 2 else None
+            )
+
+    assert "too much" in str(handle.result(60))
+    assert sorted(paid) == ["model", "model", "pay 1", "pay 7", "replay"]
+
+
+@tool
+def confirm(n: int) -> str:
+    """Asks twice."""
+    answers = f"{interrupt('sure?')} {interrupt('really?')}"
+    paid.append(answers)
+    return answers
+
+
+def test_each_interrupt_of_a_tool_gets_its_own_answer(client: Client, start: Start) -> None:
+    handle = start(new_agent(1, 2, uses=confirm))
+
+    asked = [approve(client, handle, value) for value in ("a", None, "c", "d")]
+
+    assert asked == ["sure?", "sure?", "really?", "really?"]
+    assert sorted(handle.result(60)[1:3]) == ["True d", "a c"]
+    assert len(paid) == 5
+
+
+def test_a_tool_does_not_go_on_after_a_rejected_interrupt(client: Client, start: Start) -> None:
+    handle = start(new_agent(1, uses=confirm))
+    client.tasks.reject(handle.id, request=next_request(client, handle).id)
+
+    with pytest.raises(TaskFailed, match="ApprovalRejected"):
+        handle.result(60)
+    assert paid == ["model"]
+
+
+def test_a_sub_agent_asks_for_approval_through_a_tool_that_is_no_step(
+    client: Client, start: Start
+) -> None:
+    expert = new_agent(5, before=middleware.HumanInTheLoopMiddleware({"pay": True}))
+
+    async def ask_async(n: int) -> str:
+        return str((await expert.ainvoke(prompt(str(n))))["messages"][-1].text)
+
+    ask = as_tool(expert)
+    ask.coroutine = ask_async
+    with pytest.raises(TaskFailed, match="The tool 'ask' is a step"):
+        start(new_agent(1, uses=ask)).result(60)
+    paid.clear()
+
+    ask.metadata = {"durable": False}
+    handle = start(new_agent(1, uses=ask))
+    approve(client, handle)
+
+    assert handle.result(60)[-1] == "<<paid 5>>"
+    assert paid == ["model", "model", "pay 5", "model", "model", "replay"]
+
+
+def test_a_handoff_passes_on_messages_whose_ids_change_in_each_run(start: Start) -> None:
+    """With its old id, the prompt would be in the conversation twice."""
+
+    @tool
+    def transfer(n: int, runtime: ToolRuntime) -> Command[Any]:
+        """Hands over."""
+        paid.append("transfer")
+        note = ToolMessage("over", tool_call_id=runtime.tool_call_id)
+        update = {"messages": [*runtime.state["messages"], note]}
+        return Command(goto="second", update=update, graph=Command.PARENT)
+
+    team = StateGraph(MessagesState).add_edge(START, "first")
+    team.add_node("first", new_agent(1, uses=transfer)).add_node("second", new_agent())
+
+    assert start(team.compile()).result(60) == ["hi", "over", "<over>"]
+
+
+class Delivery(BaseModel):
+    day: date
+
+
+@only_async
+def test_commands_and_artifacts_keep_their_types(start: Start) -> None:
+    artifact = [Document("a"), Delivery(day=date.min), (1, {2: b"\xff", "$": {3}}), Send("a", 1)]
+
+    @tool
+    def tidy(n: int, runtime: ToolRuntime) -> Command[Any]:
+        """Removes the prompt."""
+        note = ToolMessage("done", tool_call_id=runtime.tool_call_id, artifact=artifact)
+        return Command(update={"messages": [RemoveMessage(runtime.state["messages"][0].id), note]})
+
+    assert start(new_agent(1, uses=tidy)).result(60) == ["done", "<done>"]
+    assert results[1]["messages"][1].artifact == artifact
+
+    paid.clear()
+    artifact.append(object())
+    with pytest.raises(TaskFailed, match="the tool 'tidy' has a builtins:object"):
+        start(new_agent(1, uses=tidy)).result(60)
+
+
+def test_a_structured_response_has_its_type_in_a_replay(start: Start) -> None:
+    model = Scripted(calls=[("Delivery", {"day": "0001-01-01"})])
+
+    start(create_agent(model, response_format=Delivery, middleware=[CoordqMiddleware()])).result(60)
+
+    assert [state["structured_response"] for state in results] == [Delivery(day=date.min)] * 2
+
+
+@only_async
+def test_runs_in_sequence_and_in_parallel_keep_their_own_answers(start: Start) -> None:
+    clerk = new_agent()
+    fan_out = StateGraph(MessagesState).add_node("one", clerk)
+    fan_out.add_conditional_edges(START, lambda _: [Send("one", prompt(text)) for text in "ef"])
+
+    async def both(*_: object) -> Any:
+        states = await asyncio.gather(*[arun_agent(clerk, prompt(one), run_id=one) for one in "cd"])
+        return {"messages": [state["messages"][-1] for state in states]}
+
+    async def handler() -> Any:
+        nested = StateGraph(MessagesState).add_node("both", both).add_edge(START, "both")
+        states = [await arun_agent(clerk, prompt(text)) for text in "ab"] + [await both()]
+        states += [await arun_agent(graph.compile(), prompt()) for graph in (fan_out, nested)]
+        return {
+            "messages": [one for state in states for one in state["messages"] if one.type == "ai"]
+        }
+
+    assert "".join(start(handler).result(60)) == "<a><b><c><d><e><f><c><d>"
+
+
+@only_async
+@pytest.mark.filterwarnings("ignore:.*beta")
+def test_the_tools_of_an_mcp_server_are_steps(client: Client, start: Start) -> None:
+    fastmcp = pytest.importorskip("fastmcp")
+    from langchain.mcp import MCPAdapter
+
+    server = fastmcp.FastMCP("bank")
+
+    @server.tool
+    def transfer(n: int) -> str:
+        paid.append("transfer")
+        return f"sent {n}"
+
+    async def handler() -> Any:
+        async with MCPAdapter(server) as bank:
+            (remote,) = await bank.list_tools()
+            review: Any = middleware.HumanInTheLoopMiddleware({"transfer": True})
+            return await arun_agent(new_agent(4, uses=remote, before=review), prompt())
+
+    handle = start(handler)
+    approve(client, handle)
+
+    assert handle.result(60)[-1] == "<sent 4>"
+    assert paid == ["model", "transfer", "model", "replay"]
+
+
+# -- other middleware ----------------------------------------------------------------------------
+
+
+def summarizing(model: BaseChatModel) -> Any:
+    return middleware.SummarizationMiddleware(model, trigger=("messages", 3), keep=("messages", 2))
+
+
+def test_a_summary_is_paid_once_and_is_not_streamed(client: Client, start: Start) -> None:
+    handle = start(new_agent(1, before=summarizing(CoordqMiddleware().wrap_model(Scripted()))))
+
+    assert "summary" in handle.result(60)[0]
+    assert sum(step.cost for step in client.tasks.steps(handle.id)) == 30
+    assert [item.chunk for item in handle.stream() if item.chunk] == ["<paid 1>"]
+
+
+def test_the_selection_of_tools_is_paid_once(start: Start) -> None:
+    model = Scripted(calls=[("ToolSelectionResponse", {"tools": ["pay"]})])
+    selector: Any = middleware.LLMToolSelectorMiddleware(model=CoordqMiddleware().wrap_model(model))
+
+    assert start(new_agent(1, before=selector)).result(60)[-1] == "<paid 1>"
+    assert paid.count("model") == 4
+
+
+def test_a_replay_falls_back_without_asking_the_first_model(start: Start) -> None:
+    layers: Any = [middleware.ModelFallbackMiddleware(Scripted()), CoordqMiddleware()]
+
+    assert start(create_agent(Scripted(refuses=True), middleware=layers)).result(60)[-1] == "<hi>"
+    assert paid == ["model", "model", "replay"]
+
+
+def test_middleware_cannot_turn_a_used_up_budget_into_an_answer(start: Start) -> None:
+    retry: Any = middleware.ModelRetryMiddleware(initial_delay=0)
+    clerk = new_agent(before=retry)
+    twice = StateGraph(MessagesState).add_sequence([("a", clerk), ("b", clerk)])
+
+    with pytest.raises(TaskFailed, match="BudgetExceeded"):
+        start(twice.add_edge(START, "a").compile(), budget=5).result(60)
+    assert paid == ["model"]
+
+
+def test_a_tool_keeps_its_idempotency_key_when_middleware_retries_it(start: Start) -> None:
+    keys = []
+
+    @tool
+    def charge(n: int) -> str:
+        """Needs more attempts than a step has."""
+        keys.append(coordq.current_context().idempotency_key)
+        return str(n / (len(keys) // 3))
+
+    start(new_agent(1, uses=charge, before=middleware.ToolRetryMiddleware(initial_delay=0))).result(
+        60
+    )
+
+    assert keys == [keys[0]] * 3
+
+
+# -- what is refused -----------------------------------------------------------------------------
+
+
+class Judge(BaseDecisionModel):
+    """A classifier, as AutoModeMiddleware has one."""
+
+    @property
+    def _provider(self) -> str:
+        return "test"
+
+    def _classify(self, request: Any) -> Any:
+        raise AssertionError(request)
+
+    async def _aclassify(self, request: Any) -> Any:
+        raise AssertionError(request)
+
+
+def in_node(function: Callable[[], Any]) -> Any:
+    async def node(state: MessagesState) -> None:
+        await function()
+
+    return StateGraph(MessagesState).add_node(node).add_edge(START, "node").compile()
+
+
+REFUSED: dict[str, Callable[[], Any]] = {
+    "A checkpointer": lambda: new_agent(checkpointer=InMemorySaver()),
+    "own checkpointer": lambda: in_node(lambda: new_agent(checkpointer=True).ainvoke(prompt())),
+    "or thread_id": lambda: in_node(
+        lambda: new_agent().ainvoke(prompt(), {"configurable": {"thread_id": "1"}})
+    ),
+    "interrupt_before": lambda: new_agent(interrupt_before=["tools"]),
+    "ShellToolMiddleware": lambda: new_agent(before=middleware.ShellToolMiddleware()),
+    "'tool_selection' outside": lambda: new_agent(before=middleware.LLMToolSelectorMiddleware()),
+    "'model' outside": lambda: create_agent(Scripted()),
+    "'pay' outside": lambda: in_node(lambda: pay.ainvoke({"n": 1})),
+    "'node' outside": lambda: in_node(
+        lambda: Judge(model="m").ainvoke({"state": "", "questions": {}})
+    ),
+    "RunnableWithFallbacks": lambda: create_agent(
+        cast("Any", Scripted().with_fallbacks([Scripted()])), middleware=[CoordqMiddleware()]
+    ),
+    "A direct call": lambda: lambda: new_agent().ainvoke(prompt()),
+    "without await": lambda: lambda: run_agent(new_agent(), prompt()),
+    "in parallel": lambda: in_node(lambda: new_agent().abatch([prompt("a"), prompt("b")])),
+    "run_id": lambda: lambda: asyncio.gather(*[arun_agent(new_agent(), prompt()) for _ in "ab"]),
+}
+
+
+@only_async
+@pytest.mark.filterwarnings("ignore:.*beta")
+@pytest.mark.parametrize("words", REFUSED)
+def test_what_a_replay_would_get_wrong_is_refused_by_name(start: Start, words: str) -> None:
+    handle = start(REFUSED[words]())
+
+    with pytest.raises(TaskFailed, match=words):
+        handle.result(60)
+    assert handle.get().error["reason"] in {"no-durable-context", "ambiguous-key"}
+
+
+async def test_an_agent_also_runs_outside_tasks_and_with_a_fake_context() -> None:
+    deployed[:] = [new_agent(-1, before=middleware.HumanInTheLoopMiddleware({"pay": True}))]
+    results[:] = ["no replay"]
+    ctx = FakeContext(approval=coordq.Approval())
+
+    assert await awaiting(ctx) == ["hi", "paid -1", "<paid -1>"]
+    assert ctx.emitted == ["<paid -1>"]
+    assert (await arun_agent(new_agent(1), prompt()))["messages"][-1].text == "<paid 1>"
+    assert run_agent(new_agent(1), prompt())["messages"][-1].text == "<paid 1>"
