@@ -126,7 +126,6 @@ async def with_pydantic_ai(job: Job, client: Any) -> str:
 
 async def with_openai_agents(job: Job, client: Any) -> str:
     from agents import OpenAIProvider, RunConfig, function_tool
-
     from coordq.integrations.openai_agents import DurableAgent, DurableRunner
 
     tools: Any = [function_tool(job.search), function_tool(job.refund, needs_approval=True)]
@@ -136,10 +135,32 @@ async def with_openai_agents(job: Job, client: Any) -> str:
     return str(result.final_output)
 
 
+async def with_langchain(job: Job, _client: Any) -> str:
+    from langchain.agents import create_agent
+    from langchain.agents.middleware import HumanInTheLoopMiddleware
+    from langchain.chat_models import init_chat_model
+
+    from coordq.integrations.langchain import CoordqMiddleware, arun_agent
+
+    clerk = create_agent(
+        init_chat_model(f"openai:{MODEL}", base_url=job.url, api_key="none"),
+        [job.search, job.refund],
+        name="clerk",
+        system_prompt=INSTRUCTIONS,
+        middleware=[
+            HumanInTheLoopMiddleware({"refund": True}),
+            CoordqMiddleware(limits=job.limits),
+        ],
+    )
+    state = await arun_agent(clerk, {"messages": [("user", job.prompt)]})
+    return str(state["messages"][-1].text)
+
+
 FRAMEWORKS = {
     "openai": with_plain_sdk,
     "pydantic_ai": with_pydantic_ai,
     "agents": with_openai_agents,
+    "langchain_openai": with_langchain,
 }
 """By the package that each needs."""
 

@@ -14,14 +14,18 @@ import pytest
 from pydantic import BaseModel
 
 import coordq
+from benchmarks.provider import HttpRefusal, LocalProvider, script
 from coordq import Client, Context
 from coordq.errors import TaskFailed
 from coordq.testing import FakeContext, InProcessWorker
+from tests.pages import DOCS
 from tests.waiting import wait_until
 
 pytest.importorskip("langchain")
 
 from langchain.agents import create_agent, middleware
+from langchain.agents.structured_output import ProviderStrategy
+from langchain.chat_models import init_chat_model
 from langchain.tools import ToolRuntime, tool
 from langchain_core.decisions import BaseDecisionModel
 from langchain_core.documents import Document
@@ -58,14 +62,14 @@ def replay_once(state: Any) -> list[str]:
 
 
 @tasks.task(backoff=coordq.Backoff.fixed(0), max_attempts=2)
-async def awaiting(ctx: Context) -> list[str]:
+async def awaiting(ctx: Context, text: str = "hi") -> list[str]:
     agent = deployed[0]
-    return replay_once(await (agent() if callable(agent) else arun_agent(agent, prompt())))
+    return replay_once(await (agent() if callable(agent) else arun_agent(agent, prompt(text))))
 
 
 @tasks.task(backoff=coordq.Backoff.fixed(0), max_attempts=2)
-def blocking() -> list[str]:
-    state = run_agent(deployed[0], prompt())
+def blocking(text: str = "hi") -> list[str]:
+    state = run_agent(deployed[0], prompt(text))
     return replay_once(state)
 
 
@@ -75,9 +79,9 @@ def start(client: Client, request: pytest.FixtureRequest) -> Iterator[Start]:
     paid.clear()
     results.clear()
 
-    def enqueue(agent: Any, **options: Any) -> Any:
+    def enqueue(agent: Any, args: Any = None, **options: Any) -> Any:
         deployed[:] = [agent]
-        return client.tasks.enqueue(request.param, **options)
+        return client.tasks.enqueue(request.param, args, **options)
 
     with InProcessWorker(client, tasks):
         yield enqueue
@@ -293,9 +297,9 @@ def test_runs_in_sequence_and_in_parallel_keep_their_own_answers(start: Start) -
     fan_out = StateGraph(MessagesState).add_node("one", clerk)
     fan_out.add_conditional_edges(START, lambda _: [Send("one", prompt(text)) for text in "ef"])
 
-    async def both(*_: object) -> Any:
+    async def both(state: Any = None) -> Any:
         states = await asyncio.gather(*[arun_agent(clerk, prompt(one), run_id=one) for one in "cd"])
-        return {"messages": [state["messages"][-1] for state in states]}
+        return {"messages": [one["messages"][-1] for one in states]}
 
     async def handler() -> Any:
         nested = StateGraph(MessagesState).add_node("both", both).add_edge(START, "both")
@@ -311,7 +315,8 @@ def test_runs_in_sequence_and_in_parallel_keep_their_own_answers(start: Start) -
 @only_async
 @pytest.mark.filterwarnings("ignore:.*beta")
 def test_the_tools_of_an_mcp_server_are_steps(client: Client, start: Start) -> None:
-    fastmcp = pytest.importorskip("fastmcp")
+    pytest.importorskip("fastmcp")
+    import fastmcp
     from langchain.mcp import MCPAdapter
 
     server = fastmcp.FastMCP("bank")
@@ -332,6 +337,45 @@ def test_the_tools_of_an_mcp_server_are_steps(client: Client, start: Start) -> N
 
     assert handle.result(60)[-1] == "<sent 4>"
     assert paid == ["model", "transfer", "model", "replay"]
+
+
+# -- with OpenAI's client ------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("emit", "responses"), [(True, False), (True, True), (False, False)])
+def test_a_providers_structured_response_is_counted_once(
+    client: Client, start: Start, provider: LocalProvider, *, emit: bool, responses: bool
+) -> None:
+    """The client has another path for these, and parses them itself. It must not retry."""
+    model = init_chat_model(
+        "openai:first", base_url=provider.url, api_key="none", use_responses_api=responses
+    )
+    layers = [CoordqMiddleware(emit=emit, limits=["model"])]
+    clerk = create_agent(model, response_format=ProviderStrategy(Delivery), middleware=layers)
+    client.limits.set("model", quota="100000/365d")
+    provider.refuse_next = [HttpRefusal(429, headers={"retry-after": "0.01"}), HttpRefusal(503)]
+
+    handle = start(clerk, args={"text": '{"day": "0001-01-01"}'})
+    handle.result(60)
+
+    assert [state["structured_response"] for state in results] == [Delivery(day=date.min)] * 2
+    (call,) = provider.calls
+    step = client.tasks.steps(handle.id)[-1]
+    assert (step.cost, step.attempt) == (call.tokens, 2)
+    wait_until(lambda: client.limits.get("model").spent >= call.tokens)
+
+
+def test_the_example_of_the_guide(
+    client: Client, provider: LocalProvider, new_thread_worker: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("OPENAI_BASE_URL", provider.url)
+    monkeypatch.setenv("OPENAI_API_KEY", "none")
+    new_thread_worker(targets=[str(DOCS / "examples/agents/langchain_support.py")])
+
+    handle = client.tasks.enqueue("help_customer", {"message": script([("refund", {"order": 7})])})
+
+    assert approve(client, handle) == {"tool": "refund", "args": {"order": 7}}
+    assert handle.result(60) == "Done: refunded"
 
 
 # -- other middleware ----------------------------------------------------------------------------
@@ -400,11 +444,11 @@ class Judge(BaseDecisionModel):
     def _provider(self) -> str:
         return "test"
 
-    def _classify(self, request: Any) -> Any:
-        raise AssertionError(request)
+    def _classify(self, *_: Any, **__: Any) -> Any:
+        raise AssertionError
 
-    async def _aclassify(self, request: Any) -> Any:
-        raise AssertionError(request)
+    async def _aclassify(self, *_: Any, **__: Any) -> Any:
+        raise AssertionError
 
 
 def in_node(function: Callable[[], Any]) -> Any:
