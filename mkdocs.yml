@@ -125,6 +125,7 @@ nav:
           - agents/circuit-breakers.md
           - agents/pydantic-ai.md
           - agents/langgraph.md
+          - agents/openai-agents.md
           - agents/langchain.md
       - Agents that work together:
           - agents/teamwork.md

@@ -1,1 +1,1 @@
-"""Optional support for Django, OpenTelemetry, Pydantic AI, RQ and Sentry."""
+"""Optional support for agent frameworks, Django, OpenTelemetry, RQ and Sentry."""

@@ -22,7 +22,7 @@ from coordq.base.content_hash import digest
 from coordq.base.durations import Duration
 from coordq.base.names import KEY_MAX
 from coordq.base.wording import warn_once
-from coordq.errors import ApprovalRejected, InvalidInput, InvalidOption
+from coordq.errors import ApprovalRejected, InvalidInput, InvalidOption, Refused
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.replay.final_errors import causes, mark_final
 from coordq.work.limits.model import check_limits
@@ -42,6 +42,12 @@ _FILE_TYPES: Final = ("audio", "document", "file", "image", "image_url", "video"
 REFUSING_STATUSES: Final = frozenset({400, 401, 402, 403, 404, 413, 422})
 _HOPELESS_429: Final = ("insufficient_quota", "Request too large")
 """How OpenAI says that the account has no credit, or that a request exceeds its whole limit."""
+
+
+def unsupported(what: str, advice: str) -> Refused:
+    """Returns the error for a feature that would go wrong in a replay."""
+    message = f"{what} is not supported for a durable agent. {advice}."
+    return Refused(message, code="no-durable-context", what=what)
 
 
 # -- keys ----------------------------------------------------------------------------------------

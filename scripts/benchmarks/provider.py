@@ -2,7 +2,7 @@
 
 It speaks OpenAI's Chat Completions and Responses, with and without streaming. Its model calls the
 tools that a prompt from `script` names, and then answers "Done:" with their results. It repeats
-any other prompt.
+any other prompt. In the Responses API, the answer to "cut off" is incomplete.
 """
 
 from __future__ import annotations
@@ -232,7 +232,7 @@ class _ModelAnswer:
             "object": "response",
             "created_at": 1,
             "model": self._request["model"],
-            "status": "completed",
+            "status": "incomplete" if self._text == "cut off" else "completed",
             "output": [item | {"status": "completed"} for item in calls or [message]],
             "parallel_tool_calls": True,
             "tool_choice": "auto",
@@ -259,7 +259,7 @@ class _ModelAnswer:
                 yield None
             yield {"type": "response.output_item.done", "item": item, **place}
             yield None
-        yield {"type": "response.completed", "response": whole}
+        yield {"type": f"response.{whole['status']}", "response": whole}
 
 
 def _next_turn(messages: str | list[Json]) -> tuple[str, list[ToolCall]]:

@@ -1,4 +1,4 @@
-"""The examples of the guides to Pydantic AI and LangGraph run as they are written."""
+"""The examples of the guides to agent frameworks run as they are written."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.provider import LocalProvider, script
 from coordq import Backoff, Client
 from coordq.errors import TaskFailed
 from tests.fixtures.processes import NewThreadWorker, NewWorker
@@ -65,6 +66,25 @@ def approve(client: Client, task_id: str, by: str = "") -> object:
     (request,) = wait_until(lambda: client.tasks.approvals(task_id), what="a request")
     client.tasks.approve(task_id, request=request.id, by=by)
     return request.proposal
+
+
+def test_the_guide_to_the_openai_agents_sdk(
+    client: Client, new_worker: NewWorker, provider: LocalProvider, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It needs a process, since the SDK's default client is global and is never closed."""
+    pytest.importorskip("agents")
+    monkeypatch.setenv("OPENAI_BASE_URL", provider.url)
+    monkeypatch.setenv("OPENAI_API_KEY", "none")
+    monkeypatch.setenv("OPENAI_AGENTS_DISABLE_TRACING", "1")
+    new_worker(targets=(str(EXAMPLES / "helpdesk.py"),), lease_s=60)
+
+    message = script([("transfer_to_billing", {})], [("refund", {"order": 7})])
+    handle = client.tasks.enqueue("help_customer", {"message": message})
+
+    assert approve(client, handle.id) == {"tool": "refund", "args": {"order": 7}}
+    assert handle.result(60).endswith("refunded")
+    assert client.tasks.enqueue("help_customer", {"message": "hello"}).result(60) == "hello"
+    assert len(provider.calls) == 4
 
 
 def test_the_guide_to_pydantic_ai(

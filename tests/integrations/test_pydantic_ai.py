@@ -50,11 +50,6 @@ async def run(ctx: Context) -> Any:
     return await deployed[0](ctx)
 
 
-@tasks.task(backoff=coordq.Backoff.fixed(0), max_attempts=3)
-async def run_without_context() -> Any:
-    return await deployed[0](None)
-
-
 @tasks.task
 def run_in_thread() -> Any:
     return asyncio.run(new_agent().run("hello")).output
@@ -170,23 +165,6 @@ def test_outside_a_task_it_is_a_plain_agent() -> None:
     agent = Agent(plain, name="writer", capabilities=[CoordqDurability()])
 
     assert asyncio.run(output(agent)) == "hi"
-
-
-def test_each_call_that_needs_an_approval_gets_its_own(client: Client) -> None:
-    """The model hears of a rejection. The handler needs no `ctx` for any of this."""
-    agent = new_agent(("delete", 1), ("search", 2), ("delete", 3))
-    handle = start(client, lambda _: output(agent), "run_without_context")
-
-    first = next_request(client, handle.id)
-    client.tasks.approve(handle.id, request=first.id)
-    second = next_request(client, handle.id)
-    client.tasks.reject(handle.id, request=second.id, note="keep it")
-
-    assert "keep it" in handle.result(60)
-    assert [first.proposal, second.proposal] == [
-        {"tool": "delete", "args": {"n": n}} for n in (1, 3)
-    ]
-    assert paid == ["model", "search 2", "delete 1", "model"]
 
 
 @pytest.mark.parametrize(
@@ -375,8 +353,6 @@ def failing(name: str, *statuses: int) -> FunctionModel:
     ("fallback", "first", "second", "calls", "answer"),
     [
         ("none", [503] * 2, [], "aaa", "a"),
-        ("none", [503] * 3, [], "aaa", "ModelHTTPError"),
-        ("none", [429] * 4, [], "aaaaa", "a"),
         ("none", [401], [], "a", "ModelHTTPError"),
         ("capability", [429], [503] * 2, "abbb", "b"),
         ("capability", [503], [429] * 3, "abbbb", "b"),

@@ -22,8 +22,9 @@ from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.runnables import ensure_config
 from langgraph.errors import GraphInterrupt
 
-from coordq.errors import CoordqError, InvalidInput, Refused
+from coordq.errors import CoordqError, InvalidInput
 from coordq.integrations import agent_steps
+from coordq.integrations.agent_steps import unsupported
 from coordq.integrations.langchain.blocking import BlockingContext
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.current import find_async_context, find_sync_context
@@ -60,12 +61,6 @@ def current_run() -> GraphRun:
 def current_namespace() -> str:
     """Returns the namespace of the node that is calling."""
     return str(ensure_config()["metadata"].get(_NAMESPACE, ""))
-
-
-def unsupported(what: str, advice: str) -> Refused:
-    """Returns the error for a feature that would go wrong in a replay."""
-    message = f"{what} is not supported for a durable agent. {advice}."
-    return Refused(message, code="no-durable-context", what=what)
 
 
 class GraphRun(BaseCallbackHandler):

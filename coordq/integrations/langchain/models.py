@@ -16,8 +16,9 @@ from langgraph.constants import TAG_NOSTREAM
 
 from coordq.errors import BudgetExceeded
 from coordq.integrations import agent_steps
+from coordq.integrations.agent_steps import unsupported
 from coordq.integrations.langchain.blocking import call_blocking
-from coordq.integrations.langchain.graph_run import current_run, task_context, unsupported
+from coordq.integrations.langchain.graph_run import current_run, task_context
 from coordq.integrations.langchain.stored_values import StoredValues
 from coordq.work.handlers.replay.final_errors import mark_final
 

@@ -13,9 +13,10 @@ from langgraph.types import Command
 
 from coordq.base.durations import Duration
 from coordq.integrations import agent_steps
+from coordq.integrations.agent_steps import unsupported
 from coordq.integrations.langchain import graph_run
 from coordq.integrations.langchain.blocking import call_blocking
-from coordq.integrations.langchain.graph_run import GraphRun, active_run, run_name, unsupported
+from coordq.integrations.langchain.graph_run import GraphRun, active_run, run_name
 from coordq.work.handlers.replay.steps import set_temporarily
 
 

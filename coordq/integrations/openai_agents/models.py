@@ -6,17 +6,19 @@ import copy
 from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, NoReturn
+from typing import Any, Final
 
 import agents
 from agents.usage import deserialize_usage, serialize_usage
 from openai.types.responses import Response
 
 from coordq.integrations import agent_steps
-from coordq.integrations.openai_agents.run import AgentRun, current_run, tracing_to, unsupported
+from coordq.integrations.agent_steps import unsupported
+from coordq.integrations.openai_agents.run import AgentRun, current_run, tracing_to
 from coordq.work.handlers.replay.final_errors import mark_final
 
 _ORIGINAL: Final = "_coordq_original"
+_CUT_OFF: Final = ("response.incomplete", "finish_reason='length'")
 _PLAIN_FIELDS: Final = ("response_id", "request_id", "raw_usage", "checkpoint_reason", "end_turn")
 
 
@@ -82,11 +84,15 @@ def _is_structured(request: dict[str, Any]) -> bool:
 
 
 async def _call(run: AgentRun, model: agents.Model, request: dict[str, Any]) -> Any:
-    with tracing_to(run.trace):
-        if run.emits and not _is_structured(request):
-            response = await agent_steps.ask_provider(_stream(run, model, request))
-        else:
-            response = await agent_steps.ask_provider(model.get_response(**request))
+    is_streamed = run.emits and not _is_structured(request)
+    answer = _stream(run, model, request) if is_streamed else model.get_response(**request)
+    try:
+        with tracing_to(run.trace):
+            response = await agent_steps.ask_provider(answer)
+    except agents.ModelBehaviorError as error:
+        if any(words in str(error) for words in _CUT_OFF):
+            mark_final(error)  # each attempt would pay for all of max_tokens again
+        raise
     _spend(run, model, response)
     return {
         "output": [item.to_dict(mode="json", warnings=False) for item in response.output],
@@ -125,8 +131,6 @@ async def _stream(run: AgentRun, model: Any, request: dict[str, Any]) -> agents.
                 response = _from_stream(event.response, items)
             elif event.type == "response.incomplete":
                 _spend(run, model, _from_stream(event.response, items))
-                problem = f"The model's answer is incomplete: {event.response.incomplete_details}."
-                raise mark_final(agents.ModelBehaviorError(problem))
     if response is None:
         raise agents.ModelBehaviorError("The model's stream ended before its answer was complete.")
     return response

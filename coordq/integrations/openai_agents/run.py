@@ -17,7 +17,6 @@ from typing import Final
 import agents
 from agents.tracing.scope import Scope
 
-from coordq.errors import Refused
 from coordq.integrations.agent_steps import Spending, short_key
 from coordq.work.handlers.context import Context
 
@@ -68,9 +67,3 @@ def tracing_to(trace: agents.Trace) -> Iterator[None]:
     finally:
         Scope.reset_current_span(span_token)
         Scope.reset_current_trace(trace_token)
-
-
-def unsupported(what: str, advice: str) -> Refused:
-    """Returns the error for a feature that would go wrong in a replay."""
-    message = f"{what} is not supported for a durable agent. {advice}."
-    return Refused(message, code="no-durable-context", what=what)

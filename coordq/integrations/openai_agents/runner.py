@@ -15,8 +15,9 @@ from agents.tracing.traces import NoOpTrace
 
 from coordq.base.durations import Duration
 from coordq.integrations import agent_steps
+from coordq.integrations.agent_steps import unsupported
 from coordq.integrations.openai_agents.models import DurableProvider, durable_model
-from coordq.integrations.openai_agents.run import AgentRun, current_run, tracing_to, unsupported
+from coordq.integrations.openai_agents.run import AgentRun, current_run, tracing_to
 from coordq.integrations.openai_agents.sessions import DurableSession
 from coordq.integrations.openai_agents.tools import coordq_cause, durable_tool, without_step
 from coordq.work.handlers.context import Context

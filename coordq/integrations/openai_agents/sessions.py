@@ -7,7 +7,8 @@ from typing import Any, Final
 
 import agents
 
-from coordq.integrations.openai_agents.run import current_run, unsupported
+from coordq.integrations.agent_steps import unsupported
+from coordq.integrations.openai_agents.run import current_run
 
 _METHODS: Final = ("get_items", "add_items", "pop_item", "clear_session")
 

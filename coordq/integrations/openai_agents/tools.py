@@ -20,7 +20,8 @@ from pydantic_core import to_jsonable_python
 from coordq.base.json_fields import read_json
 from coordq.base.wording import warn_once
 from coordq.errors import CoordqError, InvalidInput
-from coordq.integrations.openai_agents.run import AgentRun, current_run, tracing_to, unsupported
+from coordq.integrations.agent_steps import unsupported
+from coordq.integrations.openai_agents.run import AgentRun, current_run, tracing_to
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.replay.final_errors import causes
 from coordq.work.handlers.replay.step_results import codec_of

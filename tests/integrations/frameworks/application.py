@@ -126,6 +126,7 @@ async def with_pydantic_ai(job: Job, client: Any) -> str:
 
 async def with_openai_agents(job: Job, client: Any) -> str:
     from agents import OpenAIProvider, RunConfig, function_tool
+
     from coordq.integrations.openai_agents import DurableAgent, DurableRunner
 
     tools: Any = [function_tool(job.search), function_tool(job.refund, needs_approval=True)]

@@ -263,6 +263,22 @@ def test_the_model_reads_the_same_results_as_outside_a_task(
     assert len(effects) == 2 * (len(values) + 1)
 
 
+@pytest.mark.parametrize("emit", [True, False])
+def test_an_answer_that_is_cut_off_is_not_paid_again(
+    client: Client, provider: LocalProvider, *, emit: bool
+) -> None:
+    """It is the most expensive kind of call."""
+
+    async def handler() -> None:
+        clerk = new_agent(model=agents.OpenAIResponsesModel("m", deployed["client"]))
+        await DurableRunner(emit=emit).run(clerk, "cut off")
+
+    with pytest.raises(TaskFailed, match="incomplete"):
+        start(client, handler).result(60)
+
+    assert len(provider.calls) == 1
+
+
 def test_a_tool_that_does_not_tell_the_model_is_retried(client: Client) -> None:
     """Its attempts share an idempotency key."""
 

@@ -108,18 +108,20 @@ def test_after_a_kill_only_the_interrupted_call_or_tool_runs_again(
 
 @pytest.mark.usefixtures("worker")
 def test_a_tool_runs_after_an_approval_and_not_after_a_rejection(runs: AgentRuns) -> None:
-    """The model hears the reviewer's note."""
-    handle = runs.start([search(1), refund(2)], [refund(3)])
+    """Each call gets its own request, and the model hears the reviewer's note."""
+    handle = runs.start([refund(2), search(1), refund(3)], [search(4)])
 
-    request = runs.next_request(handle)
-    assert request.proposal == {"tool": "refund", "args": {"n": 2}}
-    assert "refund 2" not in runs.effects()
-    runs.client.tasks.approve(handle.id, request=request.id)
-    runs.client.tasks.reject(handle.id, request=runs.next_request(handle).id, note="too much")
+    for _ in range(2):
+        request = runs.next_request(handle)
+        if request.proposal == {"tool": "refund", "args": {"n": 2}}:
+            assert "refund 2" not in runs.effects()
+            runs.client.tasks.approve(handle.id, request=request.id)
+        else:
+            runs.client.tasks.reject(handle.id, request=request.id, note="too much")
 
     assert "refunded 2" in handle.result(60)
     assert "too much" in handle.result(60)
-    assert runs.effects() == ["refund 2", "search 1"]
+    assert runs.effects() == ["refund 2", "search 1", "search 4"]
     assert len(runs.provider.calls) == 3
 
 
