@@ -20,12 +20,18 @@ A repeated call books nothing. It only makes the pause end a little later.
 -- This must work on a full Redis, which allows this first write and then all later ones.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local limits = get_limits()
+local spent = cjson.decode(ARG.spent)
 if ARG.paused ~= '' then -- first, so that the freed slots go to nobody
   limits.pause(ARG.paused, now + ARG.pause_ms)
   limits.shared().spread_pause(ARG.paused, now + ARG.pause_ms)
+  -- The provider's bucket has less than ours. With a refund that would stay so, and many further
+  -- calls would be refused.
+  if (limits.get(ARG.paused) or {}).refills and spent[ARG.paused] == 0 then
+    spent[ARG.paused] = nil
+  end
 end
 if ARG.ticket ~= '' then limits.steps().finish(ARG.ticket, ARG.fence, {}) end
-limits.steps().finish(ARG.permit, ARG.fence, cjson.decode(ARG.spent))
+limits.steps().finish(ARG.permit, ARG.fence, spent)
 if limits.next_wake_ms then
   promote()
   add_markers(ARG.queue, '*', 1) -- an idle worker has to learn of that time

@@ -140,10 +140,8 @@ def _due(redis: Redis, root: str, tasks: dict[str, Task]) -> None:
             assert redis("HEXISTS", f"{root}edge-progress", member[1:]), f"{member} has more edges"
         elif not is_id(member) and member[0] == "r":
             assert redis("HEXISTS", f"{root}flow:{member[1:]}", "partial"), f"{member} is retried"
-        elif member[0] == "p":
-            assert redis("EXISTS", f"{root}step:{member[1:]}"), f"{member} is a ticket or permit"
-        elif member[0] == "v":
-            assert redis("EXISTS", f"{root}cycle-search:{member[1:]}"), f"{member} is a search"
+        elif kind := {"p": "step", "v": "cycle-search"}.get(member[0]):
+            assert redis("EXISTS", f"{root}{kind}:{member[1:]}"), f"{member} is a {kind}"
         elif member[0] in "sfw":
             owners = [f"{root}{kind}:{member[1:]}" for kind in ("t", "needs", "flow")]
             assert redis("EXISTS", *owners), f"{member} has something to review"

@@ -328,6 +328,16 @@ def test_rate_limited_holds_back_the_other_steps(client: Client) -> None:
     expect(client, "own", paused_ms=0)
 
 
+def test_a_bucket_keeps_the_estimate_of_a_refused_call(client: Client) -> None:
+    """The refusal shows that it has had more than the provider's."""
+    client.limits.set("api", quota=SLOW_BUCKET)
+
+    start(client, "ask", "refused", step={"cost": 300})
+
+    wait_until(lambda: client.limits.get("api").paused_ms)
+    assert client.limits.get("api").spent > 290
+
+
 def test_a_step_that_waits_for_one_limit_does_not_block_the_other(client: Client) -> None:
     """One customer's quota is used up, and the provider's only slot goes to the next."""
     client.limits.set("api", concurrency=1)
