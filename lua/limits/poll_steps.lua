@@ -9,10 +9,14 @@ Returns  {ticket, ...}  up to 100, each once. If the reply is lost, they ask lat
 
 It also handles what is due, since workers whose slots are full of waiting steps claim nothing.
 ]]
---- @include tasks/lib/finalize_task
---- @include tasks/lib/promote
+--- @include lib/clock
 -- This must work on a full Redis, which allows this first write and then all later ones.
 redis.call('PERSIST', KEYS[1] .. 'lease')
-promote()
-flush_changes()
+-- Most polls find nothing, and need not define all these functions.
+if redis.call('ZCOUNT', KEYS[1] .. 'due', '-inf', now) > 0 then
+  --- @include tasks/lib/finalize_task
+  --- @include tasks/lib/promote
+  promote()
+  flush_changes()
+end
 return redis.call('SPOP', KEYS[1] .. 'step-invitations:' .. ARG.process, 100)
