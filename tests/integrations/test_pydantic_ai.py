@@ -570,6 +570,7 @@ def test_a_replay_reports_no_spans_for_streamed_calls(client: Client) -> None:
 
 
 async def test_a_fake_context_answers_the_approvals_of_an_agent() -> None:
+    """So its unit test needs no Redis."""
     deployed[:] = [lambda _: new_agent(("delete", 1)).run("hello")]
     ctx = FakeContext(approval=coordq.Approval())
 

@@ -170,6 +170,7 @@ def test_of_parallel_tools_only_the_failed_one_runs_again(client: Client, start:
 
 
 def test_sub_agents_continue_with_the_call_that_failed(start: Start) -> None:
+    """Their tool is retried as a whole, but must not pay again."""
     handle = start(new_agent(1, 2, uses=as_tool(new_agent(-5))))
 
     assert handle.result(60)[-1] == "<<paid -5>>"
@@ -178,6 +179,7 @@ def test_sub_agents_continue_with_the_call_that_failed(start: Start) -> None:
 
 @pytest.mark.parametrize("mode", ["batched", "per_call"])
 def test_each_call_is_approved_edited_or_rejected(client: Client, start: Start, mode: Any) -> None:
+    """LangChain may ask about all calls in one interrupt."""
     review: Any = middleware.HumanInTheLoopMiddleware({"pay": True}, interrupt_mode=mode)
     handle = start(new_agent(1, 2, 3, before=review))
 
@@ -203,6 +205,7 @@ def confirm(n: int) -> str:
 
 
 def test_each_interrupt_of_a_tool_gets_its_own_answer(client: Client, start: Start) -> None:
+    """The questions are equal, and their ids change in each run."""
     handle = start(new_agent(1, 2, uses=confirm))
 
     asked = [approve(client, handle, value) for value in ("a", None, "c", "d")]
@@ -213,6 +216,7 @@ def test_each_interrupt_of_a_tool_gets_its_own_answer(client: Client, start: Sta
 
 
 def test_a_tool_does_not_go_on_after_a_rejected_interrupt(client: Client, start: Start) -> None:
+    """It might ignore a returned False."""
     handle = start(new_agent(1, uses=confirm))
     client.tasks.reject(handle.id, request=next_request(client, handle).id)
 
@@ -224,6 +228,7 @@ def test_a_tool_does_not_go_on_after_a_rejected_interrupt(client: Client, start:
 def test_a_sub_agent_asks_for_approval_through_a_tool_that_is_no_step(
     client: Client, start: Start
 ) -> None:
+    """Inside a step, the sub-agent would start over after the answer."""
     expert = new_agent(5, before=middleware.HumanInTheLoopMiddleware({"pay": True}))
 
     async def ask_async(n: int) -> str:
@@ -266,6 +271,7 @@ class Delivery(BaseModel):
 
 @only_async
 def test_commands_and_artifacts_keep_their_types(start: Start) -> None:
+    """The code after the agent reads them. What cannot be stored is refused."""
     artifact = [Document("a"), Delivery(day=date.min), (1, {2: b"\xff", "$": {3}}), Send("a", 1)]
 
     @tool
@@ -284,6 +290,7 @@ def test_commands_and_artifacts_keep_their_types(start: Start) -> None:
 
 
 def test_a_structured_response_has_its_type_in_a_replay(start: Start) -> None:
+    """Only the model's answer is stored."""
     model = Scripted(calls=[("Delivery", {"day": "0001-01-01"})])
 
     start(create_agent(model, response_format=Delivery, middleware=[CoordqMiddleware()])).result(60)
@@ -293,6 +300,7 @@ def test_a_structured_response_has_its_type_in_a_replay(start: Start) -> None:
 
 @only_async
 def test_runs_in_sequence_and_in_parallel_keep_their_own_answers(start: Start) -> None:
+    """They all have the same agent and the same nodes."""
     clerk = new_agent()
     fan_out = StateGraph(MessagesState).add_node("one", clerk)
     fan_out.add_conditional_edges(START, lambda _: [Send("one", prompt(text)) for text in "ef"])
@@ -315,6 +323,7 @@ def test_runs_in_sequence_and_in_parallel_keep_their_own_answers(start: Start) -
 @only_async
 @pytest.mark.filterwarnings("ignore:.*beta")
 def test_the_tools_of_an_mcp_server_are_steps(client: Client, start: Start) -> None:
+    """The connection is open when the task is suspended."""
     pytest.importorskip("fastmcp")
     import fastmcp
     from langchain.mcp import MCPAdapter
@@ -368,6 +377,7 @@ def test_a_providers_structured_response_is_counted_once(
 def test_the_example_of_the_guide(
     client: Client, provider: LocalProvider, new_thread_worker: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """It runs as it is written."""
     monkeypatch.setenv("OPENAI_BASE_URL", provider.url)
     monkeypatch.setenv("OPENAI_API_KEY", "none")
     new_thread_worker(targets=[str(DOCS / "examples/agents/langchain_support.py")])
@@ -386,6 +396,7 @@ def summarizing(model: BaseChatModel) -> Any:
 
 
 def test_a_summary_is_paid_once_and_is_not_streamed(client: Client, start: Start) -> None:
+    """Its model is called outside the hooks of our middleware."""
     handle = start(new_agent(1, before=summarizing(CoordqMiddleware().wrap_model(Scripted()))))
 
     assert "summary" in handle.result(60)[0]
@@ -394,6 +405,7 @@ def test_a_summary_is_paid_once_and_is_not_streamed(client: Client, start: Start
 
 
 def test_the_selection_of_tools_is_paid_once(start: Start) -> None:
+    """It shares its node with the agent's own call."""
     model = Scripted(calls=[("ToolSelectionResponse", {"tools": ["pay"]})])
     selector: Any = middleware.LLMToolSelectorMiddleware(model=CoordqMiddleware().wrap_model(model))
 
@@ -402,6 +414,7 @@ def test_the_selection_of_tools_is_paid_once(start: Start) -> None:
 
 
 def test_a_replay_falls_back_without_asking_the_first_model(start: Start) -> None:
+    """The stored error has to lead the middleware the same way."""
     layers: Any = [middleware.ModelFallbackMiddleware(Scripted()), CoordqMiddleware()]
 
     assert start(create_agent(Scripted(refuses=True), middleware=layers)).result(60)[-1] == "<hi>"
@@ -409,6 +422,7 @@ def test_a_replay_falls_back_without_asking_the_first_model(start: Start) -> Non
 
 
 def test_middleware_cannot_turn_a_used_up_budget_into_an_answer(start: Start) -> None:
+    """The task would succeed, with the error as its text."""
     retry: Any = middleware.ModelRetryMiddleware(initial_delay=0)
     clerk = new_agent(before=retry)
     twice = StateGraph(MessagesState).add_sequence([("a", clerk), ("b", clerk)])
@@ -419,6 +433,7 @@ def test_middleware_cannot_turn_a_used_up_budget_into_an_answer(start: Start) ->
 
 
 def test_a_tool_keeps_its_idempotency_key_when_middleware_retries_it(start: Start) -> None:
+    """The first attempts may have had their effect."""
     keys = []
 
     @tool
@@ -486,6 +501,7 @@ REFUSED: dict[str, Callable[[], Any]] = {
 @pytest.mark.filterwarnings("ignore:.*beta")
 @pytest.mark.parametrize("words", REFUSED)
 def test_what_a_replay_would_get_wrong_is_refused_by_name(start: Start, words: str) -> None:
+    """None of these is retried."""
     handle = start(REFUSED[words]())
 
     with pytest.raises(TaskFailed, match=words):
@@ -494,6 +510,7 @@ def test_what_a_replay_would_get_wrong_is_refused_by_name(start: Start, words: s
 
 
 async def test_an_agent_also_runs_outside_tasks_and_with_a_fake_context() -> None:
+    """Scripts and unit tests use the same code."""
     deployed[:] = [new_agent(-1, before=middleware.HumanInTheLoopMiddleware({"pay": True}))]
     results[:] = ["no replay"]
     ctx = FakeContext(approval=coordq.Approval())

@@ -106,12 +106,14 @@ def client(redis_url: str, namespace: str) -> Iterator[Client]:
 def test_steps_and_threads_find_the_context_of_a_handler_without_one(
     client: Client, name: str
 ) -> None:
+    """A framework calls its tools in all these places."""
     handle = client.tasks.enqueue(name)
 
     assert handle.result(timeout=60) == [handle.id, handle.id]
 
 
 def test_it_is_the_context_that_the_handler_has_got(client: Client) -> None:
+    """A second one would count the steps anew."""
     handles = [client.tasks.enqueue("batched", {"number": number}) for number in (1, 2)]
     handles += [client.tasks.enqueue(name) for name in ("with_parameter", "sync_with_parameter")]
 
@@ -119,6 +121,7 @@ def test_it_is_the_context_that_the_handler_has_got(client: Client) -> None:
 
 
 async def test_a_fake_context_is_current_only_during_its_call() -> None:
+    """Otherwise it would leak into the next test."""
     assert await with_parameter(FakeContext())
     assert sync_with_parameter(FakeContext())
     with pytest.raises(Refused, match="outside a running task"):
@@ -127,6 +130,7 @@ async def test_a_fake_context_is_current_only_during_its_call() -> None:
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 def test_a_missing_await_is_noticed_without_the_parameter_too(client: Client) -> None:
+    """The task would succeed without its work."""
     with pytest.raises(TaskFailed, match="await"):
         client.tasks.enqueue("forgets_await").result(timeout=60)
 
@@ -135,6 +139,7 @@ def test_a_missing_await_is_noticed_without_the_parameter_too(client: Client) ->
 def test_a_wrapped_error_of_the_budget_is_not_retried(
     client: Client, how: str, *, in_step: bool
 ) -> None:
+    """Each attempt would meet the same budget, and `why` needs the reason."""
     handle = client.tasks.enqueue("wraps", {"how": how, "in_step": in_step})
 
     with pytest.raises(TaskFailed, match="a tool has failed"):
@@ -145,5 +150,6 @@ def test_a_wrapped_error_of_the_budget_is_not_retried(
 
 
 def test_the_failure_of_a_fallback_and_an_explicit_retry_wrap_nothing(client: Client) -> None:
+    """The handler has dealt with the first error, so the second one may pass."""
     for asks in (False, True):
         assert client.tasks.enqueue("falls_back", {"asks_for_retry": asks}).result(timeout=60) == 2
