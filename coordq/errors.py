@@ -317,7 +317,8 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
             "A task cannot have an ordered key, as in a flow. The message says what to change."
         ),
         "id-conflict": (
-            "A task's id was enqueued before with other arguments. Use a new id. Facts: id."
+            "A task's id or an idempotency key was used before with other arguments. Use a new "
+            "one. Facts: id."
         ),
         "inside-step": "A step's function waits or sets a checkpoint. Do that in the handler.",
         "invalid-agent": (

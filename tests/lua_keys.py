@@ -239,6 +239,8 @@ LUA_KEYS = {
     "schedule-revision": "When those lists last changed: STRING, see lua/schedules/declare.lua.",
     "schedule-workers:<digest>": "The workers that declare such a list, and their starts: ZSET.",
     "schedule:<name>": "A schedule and its last runs: HASH, see lua/schedules/set.lua.",
+    "unread-signals:<id>": "Signals to a task's unique key that it has not read: HASH.",
+    "failed-receiver:<digest>": "A dead letter of this key with unread signals: STRING, its id.",
     "signal-value:<name>:<number>": "The value of a kept signal: STRING, JSON, expires.",
     "signal:<name>": (
         "Signals that are kept for tasks that wait later: ZSET of their numbers, expires."

@@ -92,6 +92,8 @@ class FLAG:
     """`journal:<id>` exists."""
     HAS_OUTPUT: Final = "f"
     """It has output, or readers that wait for some."""
+    GOT_OWN_SIGNALS: Final = "N"
+    """Signals were sent to its unique key, so `unread-signals:<id>` may exist."""
     HOLDS_SLOTS: Final = "h"
     """It holds slots of its limits."""
     HAS_PLACE: Final = "O"

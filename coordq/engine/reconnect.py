@@ -42,6 +42,7 @@ _WITHOUT_RECEIPT: Final = frozenset(
         "tasks/resolve_approval",
         "tasks/send_signal",
         "tasks/signal_task",
+        "tasks/signal_with_start",
         "work_history/forget",
     }
 )

@@ -19,7 +19,7 @@ from coordq.errors import CoordqError
 from coordq.testing.fake_backend import NOT_GIVEN, FakeBackend
 from coordq.testing.inline_threads import is_loop_running
 from coordq.work.handlers import run_control
-from coordq.work.handlers.context import Context, sending_method
+from coordq.work.handlers.context import Context, sending_method, waiting_method
 from coordq.work.handlers.handler import Handler
 from coordq.work.handlers.replay.identity import running_task
 from coordq.work.handlers.replay.loop_watch import LoopWatch
@@ -41,7 +41,7 @@ SIGNALS_MAX: Final = 1000
 class FakeContext(Context[Any]):
     """The `ctx` of a handler that a test calls: `assert resize(FakeContext(), "a.png") == 3`.
 
-    It records what the handler reports, spawns and publishes. `ctx.sleep` returns at once, and a
+    It records what the handler reports, spawns and publishes. Sleeps return at once, and a
     wait whose answer is not given raises coordq.Suspended. Use a new one for each call.
 
     A step that fails is retried as in a worker, but without delays: the task's function is called
@@ -254,8 +254,7 @@ class FakeContext(Context[Any]):
         async def answer(_: object) -> Any:
             return self._answer(wait)
 
-        method = "sleep" if wait.kind == "time" else f"wait_{wait.kind}"
-        return self._run_on_backend(method, answer)
+        return self._run_on_backend(waiting_method(wait), answer)
 
     def _is_around_sync_handler(self) -> bool:
         return False  # an async test calls a sync handler on its own event loop

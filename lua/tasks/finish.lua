@@ -34,6 +34,8 @@ Returns  {{status, ...}, {id, record, ...}, next_due_ms, more, routes, waited_ms
                    "dependency-cycle", "senseless-wait" for SUSPEND: the task is a dead letter
                      instead
 
+A task with unread signals does not succeed, see tasks/lib/unread_signals.
+
 The members of ZSET lease are id|fence, so being one is the proof of a claim. The first write is a
 ZREM, which Redis allows at maxmemory, and then it allows all that follows in the script.
 ]]
@@ -244,6 +246,9 @@ local function finish()
     local units
     if #kind > 1 then
       kind, units, body = read_long_kind(task, kind, body)
+    end
+    if kind == OUTCOME.SUCCEEDED and has_flag(task, FLAG.GOT_OWN_SIGNALS) then
+      kind, body = get_waits().unread_signals().after_return(task, body)
     end
     get_task_runs().note_run(task, ARG.release, units)
     local is_rate_limited = kind == OUTCOME.RATE_LIMITED

@@ -6,7 +6,7 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  id        the task
 
 Returns  {record, args, progress, lease_left_ms, due_in_ms, position, queue_fields, expires_in_ms,
-          total_left_ms, now_ms, turn, waiting, kept_ms, retention, put_backs, place}
+          total_left_ms, now_ms, turn, waiting, kept_ms, retention, put_backs, place, unread}
          {record}   it was not written by coordq
          {}         there is no such task
 
@@ -23,6 +23,7 @@ A value that does not apply is false.
   put_backs  {count, reason}, see tasks/lib/put_backs
   place      if it has a place in an ordered key: {the key, how many tasks are before it, how many
              the key has, the id of the first}
+  unread     how many signals to its unique key it has not read
 ]]
 --- @include tasks/lib/record
 --- @include tasks/lib/outcome
@@ -110,6 +111,12 @@ local function place_status()
   return { slot, before, redis.call('ZCARD', key), redis.call('ZRANGE', key, 0, 0)[1] }
 end
 
+local function count_unread()
+  if not has_flag(task, FLAG.GOT_OWN_SIGNALS) then return 0 end
+  --- @include tasks/lib/unread_signals
+  return unread_signals.count(task)
+end
+
 task.id = id
 local fair_list, tenant = string.match(ready_list_of(task), '^([^~]*~)(.+)$')
 return {
@@ -129,4 +136,5 @@ return {
   retention_status(),
   put_backs(),
   place_status(),
+  count_unread(),
 }

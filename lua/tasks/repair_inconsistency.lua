@@ -14,7 +14,7 @@ ARGV[3...] suspects  at most 1000, each: kind, subject
          dead      an id: whether it is a dead letter
          held      an id: whether it is held
          cancel    an id: whether it is running
-         payload, saved, budget, journal, output, need, children, spawned, needs
+         payload, saved, budget, journal, output, signals, need, children, spawned, needs
                    an id: whether its task exists
          flow      an id: whether its counters are right, unless it has more than 250 tasks, and
                    whether the right indexes list it
@@ -67,6 +67,7 @@ local repairs = {
   budget = repair_leftover('budget:', 'spending of a missing task'),
   journal = repair_leftover('journal:', 'journal of a missing task'),
   output = repair_leftover('output:', 'output of a missing task'),
+  signals = repair_leftover('unread-signals:', 'unread signals of a missing task'),
   need = repair_leftover('pending-parents:', 'dependency counters of a missing task'),
   spawned = repair_leftover('spawned:', 'spawn keys of a missing task'),
   needs = repair_needs,

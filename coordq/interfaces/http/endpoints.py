@@ -68,7 +68,13 @@ async def enqueue(policy: CallerPolicy, request: APIRequest) -> ASGIApp:
     wait_s = request.read_wait()
     key = request.read_idempotency_key()
     body = await request.read_body(model.EnqueueBody)
-    if key is None:
+    if body.signal is not None:
+        own_key = key and idempotency.key_of_caller(policy.caller, key)
+        handle = await policy.signal_with_start(
+            (name, body.args, body.options), body.signal.name, body.signal.value, key=own_key
+        )
+        task_id = handle.id
+    elif key is None:
         task_id = (await policy.enqueue(name, body.args, body.options)).id
     else:
         task_id = await idempotency.enqueue_once(policy, name, body, key)

@@ -22,16 +22,24 @@ EXPIRED: Final = "expired"
 
 
 class RequestBody(BaseModel):
-    """A JSON object in which every field is optional."""
+    """A JSON object that has only known fields."""
 
     model_config = ConfigDict(extra="forbid", strict=True, allow_inf_nan=False)
 
 
+class StartSignalBody(RequestBody):
+    """A signal for the new task, or for the one that holds its unique key."""
+
+    name: str
+    value: Any = None
+
+
 class EnqueueBody(RequestBody):
-    """The arguments of a task by name, and its options."""
+    """The arguments of a task by name, its options, and a signal for it."""
 
     args: dict[str, Any] = {}
     options: dict[str, Any] = {}
+    signal: StartSignalBody | None = None
 
 
 class CancelBody(RequestBody):

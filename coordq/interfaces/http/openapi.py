@@ -75,6 +75,7 @@ _COMMON_SCHEMAS: Final = {
         "additionalProperties": False,
         **_object({}, **_option_schemas(), depends_on=_TEXTS),
     },
+    "Signal": model.StartSignalBody.model_json_schema(),
 }
 _ID: Final = {"name": "id", "in": "path", "required": True, "schema": _TEXT}
 _SIGNAL_NAME: Final = {
@@ -136,6 +137,7 @@ def _enqueue_operation(task: TaskDefinition, schemas: Schema) -> Schema:
     result = _add_component(schemas, f"{task.name}.result", task.result_schema)
     body = _object({}, args=arguments, options={"$ref": f"{_COMPONENTS}Options"})
     body["additionalProperties"] = False
+    body["properties"]["signal"] = {"$ref": f"{_COMPONENTS}Signal"}
     if task.arguments_schema.get("required"):
         body["required"] = ["args"]
     retry_after = {"description": "Seconds to wait.", "schema": {"type": "integer"}}

@@ -93,6 +93,22 @@ class CallerPolicy:
             prepared[UNDECLARED] = GivenOptions(one for one in prepared if one != "result_ttl")
         return await self.client.tasks.enqueue(name, args, **prepared)
 
+    async def signal_with_start(
+        self,
+        task: tuple[str, Mapping[str, Any], Mapping[str, Any]],
+        name: str,
+        value: Any,
+        *,
+        key: str | None,
+    ) -> AsyncTaskHandle[Any]:
+        """Sends a signal to a unique key of the caller's tenant, if it may enqueue that task."""
+        task_name, args, options = task
+        prepared = await self.prepare(task_name, args, options)
+        _check_signal_name(name)
+        return await self.client.tasks.signal_with_start(
+            (task_name, args, prepared), name, value, idempotency_key=key
+        )
+
     async def prepare(
         self,
         name: str,
@@ -289,8 +305,7 @@ class CallerPolicy:
     async def check_signal(self, name: str, task_id: str | None = None) -> None:
         """Checks that the caller may send a signal to one task, or to all that wait for it."""
         self.require("write")
-        if name.startswith("a2a."):
-            raise permission_denied(f"Only the A2A caller of a task can send it {name!r:.80}.")
+        _check_signal_name(name)
         if task_id is not None:
             await self.get_task(task_id)
         elif self.caller.is_restricted:
@@ -298,3 +313,8 @@ class CallerPolicy:
                 "This token is limited to a tenant or to some tasks, so it cannot send a signal "
                 "to all tasks that wait for it."
             )
+
+
+def _check_signal_name(name: str) -> None:
+    if name.startswith("a2a."):
+        raise permission_denied(f"Only the A2A caller of a task can send it {name!r:.80}.")

@@ -21,6 +21,7 @@ from coordq.work.explain.sentences import (
     explain_place,
     explain_step_retries,
     explain_suspended,
+    explain_unread_signals,
     explain_waiting,
 )
 from coordq.work.explain.sentences import explain_task as explain
@@ -54,6 +55,7 @@ async def explain_task(engine: AsyncEngine, task_id: str) -> str:
     if deadlock:
         return deadlock
     sentence = await _explain_state_and_place(engine, details)
+    sentence += explain_unread_signals(details.task)
     return sentence + await _explain_awaited_held_tasks(engine, details.task)
 
 

@@ -584,6 +584,18 @@ def explain_suspended(task: Task, fields: Mapping[str, bytes], *, now_ms: int) -
     return sentence
 
 
+def explain_unread_signals(task: Task) -> str:
+    """Returns a further sentence if signals to the task's unique key are unread."""
+    if not task.unread_signals:
+        return ""
+    sentence = f" It has {pluralize(task.unread_signals, 'unread signal')}"
+    if not task.state.ended:
+        return f"{sentence}."
+    if task.state is TaskState.FAILED and task.reason != "unread-signals":
+        return f"{sentence}, kept for its retry or for the next signal to its unique key."
+    return f"{sentence}, which will be deleted with it unless you retry it."
+
+
 def read_wait(task: Task, fields: Mapping[str, bytes]) -> dict[str, Any]:
     """Returns the `kind` of a task's wait, with its `key`, `ids` or `name`; {} if unreadable."""
     waits_for = task.spec.waits_for
@@ -609,7 +621,12 @@ def _describe_wait(task: Task, wait: Mapping[str, Any], *, named: bool = False) 
             number = f" (#{wait['occurrence']})" if wait.get("occurrence", 1) != 1 else ""
             return f"for an approval{key}{number}: `coordq approve {task.id}{request}`"
         case "signal":
-            return f"for the signal {wait.get('name')!r}: `coordq signal {wait.get('name')}`"
+            name = wait.get("name")
+            command = f"`coordq signal {name}`"
+            if task.spec.unique:  # that command would also reach the chats of all other users
+                for_key = f"`coordq enqueue {task.name} ... --signal {name} VALUE`"
+                command = f"{for_key} for its unique key, or {command} for all tasks"
+            return f"for the signal {name!r}: {command}"
         case "tasks":
             ids = [str(task_id) for task_id in wait.get("ids", ())]
             noun = "task" if len(ids) == 1 else "tasks"

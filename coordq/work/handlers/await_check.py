@@ -13,7 +13,9 @@ from typing import Any, Final
 from coordq.errors import InvalidInput
 from coordq.work.handlers.replay.identity import running_task
 
-WAITS: Final = frozenset({"sleep", "wait_approval", "wait_first", "wait_for", "wait_signal"})
+WAITS: Final = frozenset(
+    {"sleep", "sleep_until", "wait_approval", "wait_first", "wait_for", "wait_signal"}
+)
 START_TURNS: Final = 10
 """Turns of the event loop in which a wait may start. Each asyncio task around it needs one."""
 
@@ -58,10 +60,12 @@ class AwaitCheck:
 
 def not_awaited(method: str) -> InvalidInput:
     """Returns the error for a call without `await`."""
-    return InvalidInput(
-        f"The handler called ctx.{method} and never awaited it. Write `await ctx.{method}(...)`.",
-        code="not-awaited",
+    message = (
+        f"The handler called ctx.{method} and never awaited it. Write `await ctx.{method}(...)`."
     )
+    if method == "emit":
+        message += " To emit from a thread, start it with ctx.step or asyncio.to_thread."
+    return InvalidInput(message, code="not-awaited")
 
 
 class _WatchedCall(Coroutine[Any, Any, Any]):

@@ -35,7 +35,7 @@ from typing import (
 from uuid import UUID
 from weakref import WeakSet
 
-from coordq.base import clock, tracing
+from coordq.base import clock, inline, tracing
 from coordq.base.blocking_waits import current_claims
 from coordq.base.content_hash import NonceOwner, digest, short_hash
 from coordq.base.durations import Duration
@@ -52,6 +52,7 @@ from coordq.errors import (
     InvalidOption,
     PayloadTooLarge,
     Refused,
+    invalid_time,
 )
 from coordq.work.handlers.agent_metadata import Persona
 from coordq.work.handlers.await_check import AwaitCheck, not_awaited
@@ -60,12 +61,14 @@ from coordq.work.handlers.hop_limit import MAX_HOPS, MAX_HOPS_RANGE, next_hop
 from coordq.work.handlers.replay.checkpoints import Checkpoints, dump_checkpoint
 from coordq.work.handlers.replay.final_errors import mark_replayed
 from coordq.work.handlers.replay.identity import ambiguous_key, running_task
+from coordq.work.handlers.replay.loop_watch import is_in_thread_of_async_handler
 from coordq.work.handlers.replay.step_options import StepCaller, StepOptions
 from coordq.work.handlers.sending import is_in_transaction
 from coordq.work.handlers.spawn import value_digest
 from coordq.work.tasks.backoff import Backoff
 from coordq.work.tasks.control_exceptions import ContinuedAsNew, Suspended
 from coordq.work.tasks.option_table import INSTEAD_OF, NAMES
+from coordq.work.tasks.option_values import to_unix_ms
 from coordq.work.tasks.progress import Progress, make_progress
 from coordq.work.tasks.secret_arguments import current_secrets
 from coordq.work.tasks.spec import MAX_ATTEMPTS
@@ -103,6 +106,7 @@ _WAIT_KINDS: Final = {
     "wait_signal": "signal",
     "wait_first": "first",
     "sleep": "time",
+    "sleep_until": "time",
 }
 _RESERVED: Final = ("sender", "causation_id", "id", "once", "hops", "via")
 """Options that follow from the agent and from what it handles, so a handler cannot set them."""
@@ -113,6 +117,13 @@ _log: Final = logging.getLogger("coordq.worker")
 def sending_method(topic: object) -> str:
     """Returns the name of the method that sends to a topic, for error messages."""
     return "send" if str(topic).startswith("@") else "publish"
+
+
+def waiting_method(wait: Suspended) -> str:
+    """Returns the name of the method that waits for a time, a signal or an approval."""
+    if wait.kind != "time":
+        return f"wait_{wait.kind}"
+    return "sleep" if wait.ends_at is None else "sleep_until"
 
 
 class ReporterProtocol(Protocol):
@@ -506,6 +517,8 @@ class Context(Generic[ClientT]):
         If a step fails or runs again, readers are told to drop its chunks. Outside steps, a chunk
         that an earlier run has emitted is not sent again.
 
+        In a function that runs in `asyncio.to_thread`, call it without `await`.
+
         Raises:
             InvalidInput: A value is not valid.
             PayloadTooLarge: The value is too large.
@@ -513,6 +526,9 @@ class Context(Generic[ClientT]):
         """
         step = self._step
         step_id = step.id if step else ""
+        if is_in_thread_of_async_handler():
+            run = self._durable_run("emit")
+            return run.backend.run_blocking(run.output.emit(step_id, chunk))
         return self._run_on_backend("emit", lambda run: run.output.emit(step_id, chunk))
 
     @overload
@@ -762,7 +778,9 @@ class Context(Generic[ClientT]):
         self: Context[Client], name: str, *, timeout: Duration | None = None, key: str = ""
     ) -> Any: ...
     def wait_signal(self, name: str, *, timeout: Duration | None = None, key: str = "") -> Any:
-        """Waits for `client.tasks.signal(name, value)`. Returns the value.
+        """Waits for `client.tasks.signal` or `signal_with_start`. Returns the value.
+
+        Signals that were sent to the task's unique key come first, in their order.
 
         Of the signals that were sent with a `ttl`, it is the oldest that this task has not had. A
         task that has spawned itself passes its place on to that child.
@@ -849,6 +867,35 @@ class Context(Generic[ClientT]):
                 a replay cannot notice when a deploy removes the first of two in a row.
         """
         return self._wait_until(self._wait("sleep", key, timeout=seconds))
+
+    @overload
+    def sleep_until(
+        self: Context[AsyncClient], when: datetime, *, key: str = ""
+    ) -> Coroutine[Any, Any, None]: ...
+    @overload
+    def sleep_until(self: Context[Client], when: datetime, *, key: str = "") -> None: ...
+    def sleep_until(self, when: datetime, *, key: str = "") -> Any:
+        """Waits until a point in time, without holding a slot.
+
+        Once the sleep has begun, a replay does not move its end or repeat it. So you may compute
+        the time from the clock, as for "tomorrow at nine".
+
+        Args:
+            when: A datetime with a time zone. If it has passed, the task goes on without delay.
+            key: The name of this sleep, as in `sleep`.
+
+        Raises:
+            InvalidOption: `when` is no datetime, or has no time zone (`invalid-time`).
+        """
+        if not isinstance(when, datetime):
+            message = f"when={when!r:.80} is no datetime. For a duration, use ctx.sleep."
+            raise invalid_time("when", message)
+        # An InlineRunner follows the clock that its test has frozen.
+        now_ms = clock.redis_now_ms() if inline.runner is None else clock.now_ms()
+        left_ms = to_unix_ms(when, "when") - now_ms
+        wait = self._wait("sleep_until", key, timeout=None)
+        wait.ends_at = clock.monotonic() + left_ms / 1000
+        return self._wait_until(wait)
 
     @overload
     def continue_as_new(
@@ -1152,8 +1199,7 @@ class Context(Generic[ClientT]):
         return Suspended(kind, key, name=name, timeout=timeout, subject=subject, occurrence=number)
 
     def _wait_until(self, wait: Suspended) -> Any:
-        method = "sleep" if wait.kind == "time" else f"wait_{wait.kind}"
-        return self._run_on_backend(method, lambda run: run.waits.value_of(wait))
+        return self._run_on_backend(waiting_method(wait), lambda run: run.waits.value_of(wait))
 
     def _winner_of(self, run: DurableRun, wait: Suspended) -> Work:
         """Returns the coroutine of `wait_first`. FakeContext overrides it."""

@@ -1023,6 +1023,8 @@ class AsyncTasksAPI(AsyncAPIBase):
     async def signal(self, name: str, value: Any = None, *, ttl: Duration | None = None) -> int:
         """Sends a signal to all tasks that wait for it. Returns their number.
 
+        To reach only one task, such as a chat, use `signal_with_start`.
+
         Args:
             value: JSON that the tasks receive.
             ttl: Seconds for which it is kept for later waits. Kept signals are a queue: each task
@@ -1050,6 +1052,53 @@ class AsyncTasksAPI(AsyncAPIBase):
                 name,
             )
         return woken
+
+    async def signal_with_start(
+        self, task: Item, name: str, value: Any = None, *, idempotency_key: str | None = None
+    ) -> AsyncTaskHandle[Any]:
+        """Sends a signal to the task that holds a unique key, and enqueues it if there is none.
+
+        The signal is kept until the task waits for its name. Each one goes to exactly one wait, in
+        the order of arrival. If the handler returns first, the task starts again with the arguments
+        of the last call, as after `ctx.continue_as_new`. If the task fails, unread signals wait for
+        its retry or for the next signal. If it is cancelled, they are cancelled with it.
+
+        Args:
+            task: `chat.item(...)`, `(name, args)` or `(name, args, options)`. It needs the option
+                `unique`, whose key belongs to the task's name and tenant.
+            name: The name of the signal, for `ctx.wait_signal` or `ctx.wait_first`.
+            value: JSON that the wait returns, up to 64 KiB.
+            idempotency_key: Such as the id of a message. For a day, another call with it and the
+                same unique key sends nothing. It is required inside a handler.
+
+        Returns:
+            The handle of the task that got the signal. `created` says whether this call started it.
+
+        Raises:
+            InvalidOption: The task has no unique key, or it has `unique_for`, `on_duplicate`, `id`,
+                `depends_on` or `on_full="shed"`.
+            InvalidInput: The idempotency key was used for another name or value (`id-conflict`).
+            PayloadTooLarge: The value is too large, or the arguments have more than 1 MiB.
+            Conflict: The task has 1,000 unread signals, or is stopping after a cancel or its total
+                timeout. Nothing was sent.
+            CoordqError: Any error of `enqueue`. After RedisUnreachable or NotReplicated, repeat
+                the call with the same idempotency key.
+        """
+        with features.loading:
+            from coordq.work.tasks.calls import signal_with_start as calls
+
+        signal = calls.make_signal(name, value, idempotency_key)
+        task_name, args, options = calls.split_receiver(task)
+        resolved = await self._catalog.resolve(task_name, options)
+        calls.check_receiver_options(resolved)
+        with tracing.sending("enqueue", resolved.get("queue", "default"), task_name) as note:
+            request = self._builder.build(task_name, args, resolved)
+            make_call = partial(calls.signal_with_start, signal)
+            result = await operations.enqueue(self._engine, request, make_call)
+            note([result])
+        if inline.runner is not None:
+            await inline.runner.after_enqueue_async(self._engine)
+        return AsyncTaskHandle(self, result)
 
     async def close(self) -> None:
         """Sends what is pending, and stops waiting for results."""

@@ -9,12 +9,15 @@ from __future__ import annotations
 
 from typing import Final
 
+from coordq.base import clock
 from coordq.base.durations import Duration, as_seconds
 from coordq.base.names import check_is_text, check_name
 from coordq.base.number_validation import is_number
 from coordq.errors import InvalidOption
 
 WAIT_MAX_S: Final = 366 * 86_400.0
+_ROUNDING_S: Final = 0.003
+"""Keeps a sleep from ending early, although its times are cut to whole milliseconds."""
 
 
 def _to_seconds(name: str, value: object) -> float:
@@ -127,9 +130,27 @@ class Suspended(BaseException):
         """The work outside steps that was still going on, for people."""
         self.name = name
         """Of a signal."""
-        self.timeout_s = None if timeout is None else _to_seconds(f"the wait {key!r}", timeout)
-        """None: no timeout."""
+        self._timeout_s = None if timeout is None else _to_seconds(f"the wait {key!r}", timeout)
+        self.ends_at: float | None = None
+        """Of `ctx.sleep_until`, by `clock.monotonic`. Parallel steps may delay its start."""
         super().__init__(f"suspended until its {kind} {key!r}")
+
+    @property
+    def timeout_s(self) -> float | None:
+        """How long the wait may take if it begins now; None: no timeout."""
+        if self.ends_at is None:
+            return self._timeout_s
+        # Never 0, since such a sleep is not stored, and a replay may compute a later time.
+        return max(0.0, self.ends_at - clock.monotonic()) + _ROUNDING_S
+
+    @property
+    def timeout_ms(self) -> int:
+        """The same for Redis. 0 means no timeout, or for a sleep that it ends at once."""
+        timeout_s = self.timeout_s
+        has_passed = self.ends_at is not None and self.ends_at <= clock.monotonic()
+        if timeout_s is None or has_passed:
+            return 0
+        return max(1, round(timeout_s * 1000))
 
 
 class WaitRefused(Suspended):

@@ -108,6 +108,8 @@ class Task(JSONFields):
     """Whether a later call of its unique key has come, so that it cannot be retried by hand."""
     held: bool = False
     """Whether it waits for code that fits its journal. `error` says what did not fit."""
+    unread_signals: int | None = None
+    """How many signals from `signal_with_start` it has not read. Only `tasks.get` counts them."""
 
     @property
     def uuid(self) -> UUID:

@@ -57,7 +57,7 @@ def _as_condition(condition: Suspended, call: Suspended) -> dict[str, Any]:
         # All of them have to end, so one is enough to tell when to look again.
         fields["name"] = condition.ids[-1]
     if call.timeout_s is not None:
-        fields["timeout_ms"] = max(1, round(call.timeout_s * 1000))
+        fields["timeout_ms"] = call.timeout_ms
     if call.alternatives:
         fields["is_alternative"] = True
     return fields

@@ -1,32 +1,50 @@
-from datetime import timedelta
+import sqlite3
+from contextlib import closing
 
 import coordq
 
 agent = coordq.Agent("assistant")
-TURNS_PER_ROUND = 2  # about 50 in a real chat
+IDLE_TIME = "1s"  # about "30m" in a real chat
+TURNS_PER_ROUND = 2  # about 50
 
 
-async def ask_model(history: list[str], message: str) -> str:
-    return f"{message}: I know {len(history)} earlier messages"
+def query(sql: str, *values: object) -> list[tuple[str]]:
+    with closing(sqlite3.connect("chats.db")) as database, database:
+        return database.execute(sql, values).fetchall()
 
 
-@agent.task
-async def chat(ctx: coordq.Context, chat_id: int, history: list[str]) -> None:
+def ask_model(chat_id: int, message: str) -> str:
+    history = query("SELECT turn FROM turns WHERE chat = ? ORDER BY rowid", chat_id)
+    return f"{message}: I know {len(history)} earlier turns"
+
+
+def save(ctx: coordq.Context, chat_id: int, turn: str) -> None:
+    query("INSERT OR IGNORE INTO turns VALUES (?, ?, ?)", ctx.idempotency_key, chat_id, turn)
+
+
+@agent.task(unique="chat:{chat_id}")
+async def chat(ctx: coordq.Context, chat_id: int) -> None:
     for _ in range(TURNS_PER_ROUND):
-        message = await ctx.wait_signal(f"chat.{chat_id}")
-        if message == "bye":
+        first = await ctx.wait_first(signals="message", timeout=IDLE_TIME)
+        if first.kind == "timeout":
             return
-        answer = await ctx.step("answer", ask_model, history, message)
-        await ctx.emit(answer)
-        history += [message, answer]
-    await ctx.continue_as_new({"chat_id": chat_id, "history": history[-100:]})
+        turn = await ctx.step("answer", ask_model, chat_id, first.value)
+        await ctx.step("save", save, ctx, chat_id, turn)
+        await ctx.emit(turn)
+    await ctx.continue_as_new({"chat_id": chat_id})
 
 
 if __name__ == "__main__":
-    with coordq.connect() as client:
-        handle = chat.options(unique="chat.7").enqueue(client, 7, [])
-        for text in ("one", "two", "three", "four", "five", "bye"):
-            client.tasks.signal("chat.7", text, ttl=timedelta(days=1))
-        for item in handle.stream():
+    query("CREATE TABLE IF NOT EXISTS turns (key TEXT UNIQUE, chat INTEGER, turn TEXT)")
+    tasks = coordq.get_client().tasks
+    cursors: dict[str, str] = {}
+    for text in ("one", "two", "three", "four", "five"):
+        handle = tasks.signal_with_start(chat.item(7), "message", text)
+        for item in handle.stream(after=cursors.get(handle.id)):
+            cursors[handle.id] = item.cursor
             if item.kind == "chunk":
                 print(item.chunk)
+                break
+        if text == "three":
+            handle.result(timeout=60)
+            print("(the idle chat has ended)")

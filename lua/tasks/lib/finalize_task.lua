@@ -107,6 +107,9 @@ end
 local function clean_up_options(task)
   local unique = option(task, OPTION.UNIQUE)
   if unique then get_release_unique_key()(task, unique) end
+  if unique and has_flag(task, FLAG.GOT_OWN_SIGNALS) then
+    get_waits().unread_signals().note_end(task, unique)
+  end
   if option(task, OPTION.QUEUE_TIMEOUT) then
     redis.call('ZREM', KEYS[1] .. 'due', DUE.QUEUE_TIMEOUT .. task.id)
   end

@@ -131,6 +131,7 @@ local function requeue_task(task, changes)
     .. FLAG.REPORTED_SPENDING
     .. FLAG.HAS_BUDGET
     .. FLAG.HAS_OUTPUT
+    .. FLAG.GOT_OWN_SIGNALS
     .. FLAG.BEGUN_BY_WORKER
     .. FLAG.HAS_PLACE
     .. FLAG.SUPERSEDED

@@ -70,6 +70,7 @@ local function write_expiring_record(task, text, ttl_ms)
         .. FLAG.NEEDS_OTHERS
         .. FLAG.HAS_BUDGET
         .. FLAG.HAS_OUTPUT
+        .. FLAG.GOT_OWN_SIGNALS
     )
   then
     on_task_keys(task.id, 'PEXPIRE', ttl_ms)
@@ -167,6 +168,7 @@ local function get_retention()
       key('checkpoint:', id),
       key('budget:', id),
       key('output:', id),
+      key('unread-signals:', id),
       key('o:', id),
       key('put-backs:', id),
       key('earlier-runs:', id),
@@ -178,9 +180,11 @@ local function get_retention()
     )
     if not task then return end
     remember_id(task, 0)
-    local unique = option(task, OPTION.UNIQUE) -- see tasks/lib/supersede
-    if unique and redis.pcall('GET', key('last-call:', unique)) == id then
-      redis.call('DEL', key('last-call:', unique))
+    local unique = option(task, OPTION.UNIQUE)
+    if not unique then return end
+    -- See tasks/lib/supersede and tasks/lib/unread_signals.
+    for _, kind in ipairs({ 'last-call:', 'failed-receiver:' }) do
+      if redis.pcall('GET', key(kind, unique)) == id then redis.call('DEL', key(kind, unique)) end
     end
   end
 

@@ -16,7 +16,7 @@ fails. What resumes a suspended task:
             in tasks/lib/checkpoints
   approval  tasks/resolve_approval; ZSET approvals lists the task, see tasks/list_approvals
   signal    tasks/send_signal, which finds the task in ZSET signal-waiters:<signal>; or
-            tasks/lib/signal_queue
+            tasks/lib/signal_queue and tasks/lib/unread_signals
   time      DUE.WAIT_TIMEOUT, which is also the timeout of the other waits; the field until says
             when
   first     whichever of several of these comes first, see tasks/lib/wait_conditions
@@ -54,6 +54,12 @@ local function make_waits()
     check_remote = check_remote,
     probe_sender = probe_sender,
   }
+
+  -- Few tasks get signals of their own, so the others do not pay for defining this.
+  function waits.unread_signals()
+    --- @include tasks/lib/unread_signals
+    return unread_signals
+  end
 
   -- Counts a wait that would close a cycle, and returns the error of its task.
   function waits.cycle_error(path)
@@ -407,6 +413,17 @@ local function make_waits()
     )
   end
 
+  -- Resumes a task with its oldest unread signal, if that was sent before `before_us`. Returns
+  -- whether it has.
+  function waits.resume_with_unread(task, wait, before_us)
+    if not has_flag(task, FLAG.GOT_OWN_SIGNALS) then return false end
+    local unread = waits.unread_signals()
+    local signal = unread.oldest(task, wait.conditions or { wait })
+    if not signal or signal.sent_us > before_us then return false end
+    waits.resume(task, signal.condition, unread.take(task, signal))
+    return true
+  end
+
   local function set_deadline(task, until_ms)
     redis.call('ZADD', KEYS[1] .. 'due', until_ms, DUE.WAIT_TIMEOUT .. task.id)
     save_checkpoint(task, 'until', until_ms)
@@ -414,7 +431,8 @@ local function make_waits()
 
   local function suspend_until_first(task, wait)
     begin_conditions(task, wait, waits.get(task))
-    local met, outcome, number = first_met(task, wait)
+    local met, outcome, number, met_us = first_met(task, wait)
+    if waits.resume_with_unread(task, wait, met_us) then return 'ok' end
     if met or #wait.conditions == 0 then
       if number then consume_signal(task, met.name, number, signal_positions(task)) end
       waits.resume(task, met, outcome)
@@ -448,6 +466,7 @@ local function make_waits()
       if path then return status, path end
       outcome = status == 'came' and NOTHING_CAME
     elseif wait.kind == 'signal' then
+      if waits.resume_with_unread(task, wait, math.huge) then return 'ok' end
       local value = find_or_await_signal(task, wait)
       outcome = value and '{"value":' .. value .. '}'
     elseif wait.kind == 'time' and timeout_ms == 0 then

@@ -154,8 +154,8 @@ local function timeout_outcome(condition)
   return condition.kind == 'time' and '{"value":null}' or '{"error":"timeout"}'
 end
 
--- Of the conditions that are met already, returns the one that was met first, its outcome, and the
--- number of a kept signal.
+-- Of the conditions that are met already, returns the one that was met first, its outcome, the
+-- number of a kept signal, and when it was met in microseconds.
 local function first_met(task, wait)
   local first, first_us, outcome, first_number = nil, math.huge, nil, nil
   local timed = next_to_time_out(wait)
@@ -177,5 +177,5 @@ local function first_met(task, wait)
   if first and not outcome then
     outcome = redis.call('HGET', KEYS[1] .. 'checkpoint:' .. task.id, 'answer:' .. first.id)
   end
-  return first, outcome, first_number
+  return first, outcome, first_number, first_us
 end

@@ -226,6 +226,15 @@ async def wait_first(run: ScenarioRun) -> None:
 
 
 @with_values
+async def own_signals(run: ScenarioRun) -> None:
+    """A task that reads many signals to its unique key, and returns after each of them."""
+    task = "first_of", {"things": {"signals": "message"}}, {"queue": run.name, "unique": run.name}
+    for _ in run.batch[:SMALL_PAGE]:
+        await run.client.tasks.signal_with_start(task, "message", run.value(60_000))
+    await run.work(durable)
+
+
+@with_values
 async def continue_as_new(run: ScenarioRun) -> None:
     """A task with a budget that leaves a long journal and many children behind."""
     args = {"amount": len(run.batch), "value": run.value(990_000)}

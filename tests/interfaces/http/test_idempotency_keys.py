@@ -205,3 +205,19 @@ async def test_a_signal_for_one_task_is_repeated_only_with_its_key(url: str) -> 
 
     assert [answer.status_code for answer in answers] == [204, 409]
     assert "content-length" not in answers[0].headers
+
+
+async def test_a_signal_to_a_unique_key_is_sent_once_and_stays_with_its_tenant(url: str) -> None:
+    """Unlike a signal by id, it is accepted while the task is not waiting."""
+    body = {"options": {"unique": "7"}, "signal": {"name": "reply", "value": "hello"}}
+    async with served(url) as (http, client):
+        ids = {}
+        for caller, key in (("ada", "1"), ("ada", "1"), ("ada", ""), ("acme", "1")):
+            answer = await http.post("/tasks/chat", json=body, headers=bearer(caller, key))
+            ids[caller] = answer.json()["id"]
+        assert [(await client.tasks.get(one)).unread_signals for one in ids.values()] == [2, 1]
+
+        for caller, name in (("reader", "reply"), ("ada", "a2a.input")):
+            forbidden = body | {"signal": {"name": name}}
+            answer = await http.post("/tasks/chat", json=forbidden, headers=bearer(caller))
+            assert problem(answer) == (403, "permission-denied")

@@ -14,11 +14,14 @@ from coordq.work.tasks.calls.approvals_and_signals import resolve_approval as an
 from coordq.work.tasks.calls.approvals_and_signals import send_signal as signalling
 from coordq.work.tasks.calls.claim import ClaimRequest, claim
 from coordq.work.tasks.calls.finish import TaskOutcome, finish
+from coordq.work.tasks.calls.signal_with_start import make_signal
+from coordq.work.tasks.calls.signal_with_start import signal_with_start as starting
 from coordq.work.tasks.calls.task_data import checkpoint as checkpointing
 from coordq.work.tasks.calls.task_data import get_checkpoints as reading
 from coordq.work.tasks.journal import calls as journal
 from coordq.work.tasks.journal.model import Entry, WriteLabel
 from coordq.work.tasks.output import calls as output
+from coordq.work.tasks.task_builder import TaskBuilder
 from tests.work.consistency.lost_reply_cases import Check, case
 from tests.work.flows.flow_client import FlowClient, node
 from tests.work.handlers.waits.wait_helpers import (
@@ -219,6 +222,23 @@ def signal_task(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert suspend(shard, again, wait("signal", "second", name="go")) == "ok"
         shard.run(call)
         assert shard.state(held.id) == "suspended"
+
+    return call, check
+
+
+@case
+def signal_with_start(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """There is one task with one signal, and a repeat after its end starts no other."""
+    request = TaskBuilder(1).build("job", {}, {"unique": "chat"})
+    call = starting(make_signal("go", 1, None), request)
+
+    def check(result: Any) -> None:
+        assert (result.id, result.created) == (request.id, True)
+        assert shard.task(request.id).unread_signals == 1
+        shard.cancel(request.id)
+        assert shard.run(call) == result
+        assert shard.task(request.id).unread_signals == 1
+        assert shard.queue().backlog == 0
 
     return call, check
 

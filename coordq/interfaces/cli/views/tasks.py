@@ -130,6 +130,7 @@ def task_fields(task: Task) -> Fields:
         "options": "enqueued before any worker had declared it" if task.was_undeclared else "",
         "schedule": _schedule(spec),
         "parent": spec.parent,
+        "signals": f"{format_number(task.unread_signals)} unread" if task.unread_signals else "",
         "progress": progress_line(task.progress),
         "cancel": "requested" if task.cancel_requested else "",
     }

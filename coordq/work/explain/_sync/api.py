@@ -21,6 +21,7 @@ from coordq.work.explain.sentences import (
     explain_place,
     explain_step_retries,
     explain_suspended,
+    explain_unread_signals,
     explain_waiting,
 )
 from coordq.work.explain.sentences import explain_task as explain
@@ -53,6 +54,7 @@ def explain_task(engine: Engine, task_id: str) -> str:
     if deadlock:
         return deadlock
     sentence = _explain_state_and_place(engine, details)
+    sentence += explain_unread_signals(details.task)
     return sentence + _explain_awaited_held_tasks(engine, details.task)
 
 

@@ -109,6 +109,15 @@ def current_watch() -> LoopWatch:
     return _current.get() or LoopWatch()
 
 
+def is_in_thread_of_async_handler() -> bool:
+    """Returns whether the caller has the context variables of an async handler, but no event loop.
+
+    That is so in `asyncio.to_thread`. In other threads, nothing shows which step has started them.
+    """
+    has_loop = asyncio._get_running_loop() is not None  # noqa: SLF001 - it does not raise
+    return not has_loop and _current.get() is not None
+
+
 def _wrap(loop: Any) -> None:
     create = loop.create_task
 

@@ -57,6 +57,7 @@ _KINDS_BY_PREFIX: Final = {
     "budget:": "budget",
     "journal:": "journal",
     "output:": "output",
+    "unread-signals:": "signals",
     "pending-parents:": "need",
     "children:": "children",
     "spawned:": "spawned",

@@ -114,7 +114,7 @@ def get_task(task_id: Id) -> Call[TaskDetails]:
         if len(reply) == 1:
             raise unrecognized_record(task_id, reply[0])
         record, args, progress, lease_left, due_in, position, fields, expires, total, *rest = reply
-        _now_ms, turn, limit_wait, slots_kept_ms, retention, put_back, place = rest
+        _now_ms, turn, limit_wait, slots_kept_ms, retention, put_back, place, unread = rest
         reported = parse_object(progress) if progress else None
         task = read_task(
             task_id,
@@ -124,6 +124,7 @@ def get_task(task_id: Id) -> Call[TaskDetails]:
             position=None if position in {None, -1} else position,
             lease_left_ms=lease_left,
             due_in_ms=due_in,
+            unread_signals=unread,
         )
         if task.held and (due_in or 0) > HELD_RETRY_MAX_MS:
             task = replace(task, due_in_ms=None)

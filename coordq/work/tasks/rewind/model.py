@@ -123,6 +123,9 @@ def _as_listed(step_id: str) -> str:
 
 def name_wait(wait: Entry, *, is_held: bool) -> str:
     """Returns a wait as a preview lists it, such as `approval deploy (rejected by ann)`."""
+    outcome = parse_object(wait.body)
+    if outcome.get("is_own_signal"):  # there is no other copy of it
+        return f"{read_wait_id(wait.id)} (received {outcome['value']!r:.80}, which is dropped)"
     # Nobody expects a rewind to drop a rejection, or an answer that the task has not had yet.
     # A held task has usually been woken by such an answer.
     has_news = wait.is_rejection or is_held or not wait.number

@@ -97,8 +97,7 @@ def suspended(claim: Claim, wait: Suspended) -> TaskOutcome:
     """Returns an outcome that frees the task's slot until its wait ends or times out."""
     text = dump_wait(wait, claim.id, claim.history)
     # 0 means no timeout, so the shortest real one is 1 ms.
-    limit_ms = 0 if wait.timeout_s is None else max(1, _ms(wait.timeout_s))
-    return TaskOutcome("suspend", claim.id, claim.fence, text, limit_ms)
+    return TaskOutcome("suspend", claim.id, claim.fence, text, wait.timeout_ms)
 
 
 def held(claim: Claim, mismatch: JournalMismatch) -> TaskOutcome:

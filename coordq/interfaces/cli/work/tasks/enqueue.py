@@ -12,7 +12,7 @@ from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.notices import explaining_wait, note_number_as_text, why_task_waits
 from coordq.interfaces.cli.param_types import DURATION
 from coordq.interfaces.cli.shared_options import TASK_SECTIONS
-from coordq.interfaces.cli.task_arguments import read_arguments
+from coordq.interfaces.cli.task_arguments import parse_value, read_arguments
 from coordq.interfaces.cli.task_names import complete_task_name, note_unknown_names
 from coordq.interfaces.cli.task_options import (
     arguments_options,
@@ -27,10 +27,12 @@ Examples:
   coordq enqueue echo text=hi --wait
   coordq enqueue crawl url=https://example.org depth=2 tags:='["a"]' body=@page.html
   coordq enqueue crawl --file urls.jsonl --queue slow --priority low
+  coordq enqueue chat chat_id=7 --signal message hello
 """
 _SECTIONS: Final = {
     "Everyday options": "--args --wait --wait-timeout --queue --priority --delay --at --after",
     "Many tasks at once": "--file --skip-invalid",
+    "Chats": "--signal",
     **TASK_SECTIONS,
 }
 
@@ -46,6 +48,12 @@ _SECTIONS: Final = {
     "arguments; without it, an object with name, args and options.",
 )
 @option("--skip-invalid", "With --file: skip invalid lines.", is_flag=True)
+@click.option(
+    "--signal",
+    nargs=2,
+    metavar="NAME VALUE",
+    help="Also send this signal to the task, or to the one that holds its unique key.",
+)
 @execution_options
 @enqueue_options
 def enqueue_command(
@@ -58,6 +66,7 @@ def enqueue_command(
     wait_timeout: float | None,
     file: str | None,
     skip_invalid: bool,
+    signal: tuple[str, str] | None,
     **chosen: Any,
 ) -> None:
     """Enqueue a task, or a file of tasks.
@@ -70,8 +79,10 @@ def enqueue_command(
     """
     options = to_options(chosen)
     if file is not None:
-        if pairs or args is not None or wait or wait_timeout or "id" in options:
-            raise click.UsageError("--file cannot be combined with arguments, --id or --wait.")
+        if pairs or args is not None or wait or wait_timeout or signal or "id" in options:
+            raise click.UsageError(
+                "--file cannot be combined with arguments, --id, --signal or --wait."
+            )
         from coordq.interfaces.cli.work.tasks.bulk_enqueue import enqueue_file
 
         enqueue_file(cli, file, name=name, options=options, skip_invalid=skip_invalid)
@@ -82,7 +93,7 @@ def enqueue_command(
     if skip_invalid:
         raise click.UsageError("--skip-invalid needs --file.")
     arguments, options = read_arguments(pairs, args, options)
-    handle = _enqueue(cli, name, arguments, options)
+    handle = _enqueue(cli, name, arguments, options, signal)
     _print_server(cli)
     for key, _, text in (pair.partition("=") for pair in pairs):
         note_number_as_text(cli, text, key)
@@ -92,18 +103,29 @@ def enqueue_command(
             result = handle.result(wait_timeout)
         cli.print({**answer, "result": result}, *result_lines(result))
         return
-    if not handle.created:
+    if not handle.created and not signal:
         cli.print_note("coordq: a task with this key or id exists already; this is its id.")
     cli.print(answer, handle.id)
 
 
 def _enqueue(
-    cli: GlobalOptions, name: str, args: Any, options: dict[str, Any]
+    cli: GlobalOptions,
+    name: str,
+    args: Any,
+    options: dict[str, Any],
+    signal: tuple[str, str] | None,
 ) -> coordq.TaskHandle[Any]:
     if "quorum" in options:
+        if signal:
+            raise click.UsageError("--signal cannot be combined with --quorum.")
         return cli.client.verdicts.enqueue(name, args, **options)
     cli.client.catalog.check_arguments(name, args, headers=options.get("headers"))
     note_unknown_names(cli, [name])
+    if signal:
+        signal_name, text = signal
+        note_number_as_text(cli, text)
+        task = name, args, options
+        return cli.client.tasks.signal_with_start(task, signal_name, parse_value(text))
     return cli.client.tasks.enqueue(name, args, **options)
 
 

@@ -1,0 +1,79 @@
+--[[
+tasks/signal_with_start: sends a signal to the holder of a unique key, which it creates if need be.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  name      of the signal
+ARGV[2]  value     JSON that the wait returns
+ARGV[3]  nonce     the same for each repeat of the call
+ARGV[4]  nonce_ms  for how long a repeat is recognised
+ARGV[5]  digest    of the name and the value, which tells a repeat from another use of the nonce
+ARGV[6]  on_full   as in tasks/enqueue
+ARGV[7...] groups  as in tasks/enqueue, with one task that has a unique key and no UNIQUE_MODE
+
+Returns  what tasks/enqueue returns. The signal is stored if the status is CREATED or DUPLICATE
+         {"too-many", id}  that task has 1,000 unread signals
+         {"ending", id}    the holder has to stop or has ended, so it would never read the signal
+         {"other", id}     the nonce was used for another signal
+         Nothing was changed in these three cases.
+
+See tasks/lib/unread_signals. tasks/finish starts a handler again that returns before it has them.
+]]
+--- @include lib/layout
+--- @include durability/lib/require_replica
+--- @include lib/read_only
+--- @include tasks/lib/finalize_task
+--- @include tasks/lib/create_tasks
+local UNREAD_MAX = 1000
+local waits = get_waits()
+local unread = waits.unread_signals()
+local groups = read_groups(ARGV, ARG_INDEX.groups)
+local unique = groups[1].unique
+local new_id, args = unpack(ARGV, groups[1].first, groups[1].last)
+local nonce_key = KEYS[1] .. 'answer-nonce:' .. ARG.nonce
+
+local function sent_to(id)
+  return { 'ok', id == new_id and ENQUEUED.CREATED or ENQUEUED.DUPLICATE .. id }
+end
+
+-- Returns the task that gets the signal, or nil and the reply.
+local function find_or_create_receiver()
+  local answer = create_tasks(ARG.on_full, groups)
+  if answer[1] ~= 'ok' then return nil, answer end
+  if answer[2] == ENQUEUED.CREATED then return load_record(new_id) end
+  if string.sub(answer[2], 1, 1) ~= ENQUEUED.DUPLICATE then return nil, answer end
+  local id = string.sub(answer[2], 2)
+  local holder = load_record(id)
+  local STOPS = FLAG.CANCEL_REQUESTED .. FLAG.TOTAL_TIMEOUT_PASSED
+  if not holder or has_ended(holder) or has_any_flag(holder, STOPS) then
+    return nil, { 'ending', id }
+  end
+  if unread.count(holder) >= UNREAD_MAX then return nil, { 'too-many', id } end
+  return holder
+end
+
+local receipt = redis.call('GET', nonce_key)
+if receipt then
+  local id = string.sub(receipt, 1, LENGTH.ID)
+  return receipt == id .. ARG.digest and sent_to(id) or { 'other', id }
+end
+local stopped = read_only_error(ARG.on_full)
+if stopped then return stopped end
+local dead_letter = unread.failed_receiver(unique)
+if dead_letter and unread.count(dead_letter) >= UNREAD_MAX then
+  return { 'too-many', dead_letter.id }
+end
+local task, refusal = find_or_create_receiver()
+if not task then return refusal end
+
+-- This comes first, since a full Redis refuses a script only at its first write.
+redis.call('SET', nonce_key, task.id .. ARG.digest, 'PX', ARG.nonce_ms)
+if dead_letter then unread.pass_on(dead_letter, task, unique) end
+unread.add(task, ARG.name, ARG.value, args)
+if task.id == new_id then unread.note_start(task) end
+
+local wait = task.state == STATE.SUSPENDED and waits.get(task)
+local is_resumed = wait and waits.resume_with_unread(task, wait, math.huge)
+if not is_resumed then redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task)) end
+flush_changes()
+return sent_to(task.id)
