@@ -27,6 +27,7 @@ KINDS = (
     *("outbox:*", "outboxes", "outbox-numbers", "remote-waits:*", "children:*"),
     *("permit:*", "permit-request:*", "limit-remote:*", "limit-invited:*", "limit-waiting:*"),
     *("needs:*", "needed-by:*", "spawned:*", "signal:*", "signal-value:*", "checkpoint:*"),
+    *("unread-signals:*", "failed-receiver:*"),
     *("bus:delivery-log", "bus:group-versions:*", "bus:group-members:*", "bus:question-waits:*"),
 )
 """Patterns of the keys that `store` makes."""
@@ -35,7 +36,7 @@ KINDS = (
 def store(shards: ShardedNamespace) -> Readers:
     """Stores some of each kind, and returns who reads them."""
     readers = _store_messages(shards.client) | _store_signals(shards) | _store_waits(shards)
-    readers |= _store_permits(shards)
+    readers |= _store_permits(shards) | _store_unread_signals(shards)
     readers["audit"] = lambda: Audit(shards.client.engine, 1).run()
     readers["other tasks"] = partial(_run_other_tasks, shards)
     return readers
@@ -90,6 +91,26 @@ def _store_waits(shards: ShardedNamespace) -> Readers:
         shards.deliver()
 
     return {"waits": end_all}
+
+
+def _store_unread_signals(shards: ShardedNamespace) -> Readers:
+    def send(key: str) -> str:
+        task = "chat", None, {"unique": key, "queue": "chats"}
+        return shards.client.tasks.signal_with_start(task, "message").id
+
+    def start(task_id: str) -> Claim:
+        return shards[shard_of(task_id)].claim_by_id(task_id, lease_ms=3_600_000)
+
+    waiting, returning, failing = (start(send(key)) for key in "abc")
+    shards.finish(failing, "failed")
+
+    def read_all() -> None:
+        _wait(shards, waiting, kind="signal", name="message")
+        shards.finish(returning)
+        for key in "abc":
+            shards.client.tasks.why(send(key))
+
+    return {"unread signals": read_all}
 
 
 def _store_permits(shards: ShardedNamespace) -> Readers:

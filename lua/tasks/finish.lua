@@ -194,6 +194,18 @@ local function finish()
     return kind, tonumber(units), body
   end
 
+  -- Returns the OUTCOME, the units and the body that count for any run.
+  local function outcome_that_counts(task, kind, body)
+    local units
+    if #kind > 1 then
+      kind, units, body = read_long_kind(task, kind, body)
+    end
+    if kind == OUTCOME.SUCCEEDED and has_flag(task, FLAG.GOT_OWN_SIGNALS) then
+      kind, body = get_waits().unread_signals().after_return(task, body)
+    end
+    return kind, units, body
+  end
+
   local function start_next_round(ended_run, arguments)
     --- @include journal/lib/continue
     -- Also if it is cancelled, since a later retry must not repeat the round that has ended.
@@ -244,12 +256,7 @@ local function finish()
     local may_run_again = kind ~= OUTCOME.SUCCEEDED or has_flag(task, FLAG.HAS_JOURNAL)
     if may_run_again and is_worker_child(task.worker) then add_flag(task, FLAG.BEGUN_BY_WORKER) end
     local units
-    if #kind > 1 then
-      kind, units, body = read_long_kind(task, kind, body)
-    end
-    if kind == OUTCOME.SUCCEEDED and has_flag(task, FLAG.GOT_OWN_SIGNALS) then
-      kind, body = get_waits().unread_signals().after_return(task, body)
-    end
+    kind, units, body = outcome_that_counts(task, kind, body)
     get_task_runs().note_run(task, ARG.release, units)
     local is_rate_limited = kind == OUTCOME.RATE_LIMITED
     if units or is_rate_limited or has_any_flag(task, FLAG.HOLDS_SLOTS .. FLAG.PAID_LIMITS) then

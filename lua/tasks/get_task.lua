@@ -23,7 +23,7 @@ A value that does not apply is false.
   put_backs  {count, reason}, see tasks/lib/put_backs
   place      if it has a place in an ordered key: {the key, how many tasks are before it, how many
              the key has, the id of the first}
-  unread     how many signals to its unique key it has not read
+  unread     how many signals to its unique key it has not read, see tasks/lib/unread_signals
 ]]
 --- @include tasks/lib/record
 --- @include tasks/lib/outcome
@@ -113,8 +113,8 @@ end
 
 local function count_unread()
   if not has_flag(task, FLAG.GOT_OWN_SIGNALS) then return 0 end
-  --- @include tasks/lib/unread_signals
-  return unread_signals.count(task)
+  local count = redis.pcall('HMGET', KEYS[1] .. 'unread-signals:' .. id, 'count')[1]
+  return tonumber(count or 0) or 0
 end
 
 task.id = id

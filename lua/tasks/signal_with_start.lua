@@ -15,7 +15,8 @@ Returns  what tasks/enqueue returns. The signal is stored if the status is CREAT
          {"too-many", id}  that task has 1,000 unread signals
          {"ending", id}    the holder has to stop or has ended, so it would never read the signal
          {"other", id}     the nonce was used for another signal
-         Nothing was changed in these three cases.
+         {"foreign", id}   the unread signals of that task were not written by coordq
+         Nothing was changed in these four cases.
 
 See tasks/lib/unread_signals. tasks/finish starts a handler again that returns before it has them.
 ]]
@@ -36,6 +37,12 @@ local function sent_to(id)
   return { 'ok', id == new_id and ENQUEUED.CREATED or ENQUEUED.DUPLICATE .. id }
 end
 
+-- Returns the reply if the signal cannot join the unread ones of a task.
+local function refuse_addition(task)
+  if unread.is_damaged(task, ARG.name) then return { 'foreign', task.id } end
+  if unread.count(task) >= UNREAD_MAX then return { 'too-many', task.id } end
+end
+
 -- Returns the task that gets the signal, or nil and the reply.
 local function find_or_create_receiver()
   local answer = create_tasks(ARG.on_full, groups)
@@ -48,8 +55,15 @@ local function find_or_create_receiver()
   if not holder or has_ended(holder) or has_any_flag(holder, STOPS) then
     return nil, { 'ending', id }
   end
-  if unread.count(holder) >= UNREAD_MAX then return nil, { 'too-many', id } end
+  local refusal = refuse_addition(holder)
+  if refusal then return nil, refusal end
   return holder
+end
+
+local function resume_or_write(task)
+  local wait = task.state == STATE.SUSPENDED and waits.get(task)
+  local is_resumed = wait and waits.resume_with_unread(task, wait, math.huge)
+  if not is_resumed then redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task)) end
 end
 
 local receipt = redis.call('GET', nonce_key)
@@ -60,9 +74,8 @@ end
 local stopped = read_only_error(ARG.on_full)
 if stopped then return stopped end
 local dead_letter = unread.failed_receiver(unique)
-if dead_letter and unread.count(dead_letter) >= UNREAD_MAX then
-  return { 'too-many', dead_letter.id }
-end
+local cannot_pass_on = dead_letter and refuse_addition(dead_letter)
+if cannot_pass_on then return cannot_pass_on end
 local task, refusal = find_or_create_receiver()
 if not task then return refusal end
 
@@ -71,9 +84,6 @@ redis.call('SET', nonce_key, task.id .. ARG.digest, 'PX', ARG.nonce_ms)
 if dead_letter then unread.pass_on(dead_letter, task, unique) end
 unread.add(task, ARG.name, ARG.value, args)
 if task.id == new_id then unread.note_start(task) end
-
-local wait = task.state == STATE.SUSPENDED and waits.get(task)
-local is_resumed = wait and waits.resume_with_unread(task, wait, math.huge)
-if not is_resumed then redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task)) end
+resume_or_write(task)
 flush_changes()
 return sent_to(task.id)

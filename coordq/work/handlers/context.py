@@ -888,8 +888,9 @@ class Context(Generic[ClientT]):
             InvalidOption: `when` is no datetime, or has no time zone (`invalid-time`).
         """
         if not isinstance(when, datetime):
-            message = f"when={when!r:.80} is no datetime. For a duration, use ctx.sleep."
-            raise invalid_time("when", message)
+            raise invalid_time(
+                "when", f"{when!r:.80} is no datetime. For a duration, use ctx.sleep."
+            )
         # An InlineRunner follows the clock that its test has frozen.
         now_ms = clock.redis_now_ms() if inline.runner is None else clock.now_ms()
         left_ms = to_unix_ms(when, "when") - now_ms

@@ -43,6 +43,15 @@ local function list_unread_names(task)
   return table.concat(names, ', ', 1, math.min(#names, SHOWN_MAX))
 end
 
+-- Whether `add` would fail half-way.
+function unread_signals.is_damaged(task, name)
+  local numbers = redis.pcall('HMGET', unread_key(task), 'count', name .. ' last')
+  for _, number in ipairs(numbers) do
+    if number and (#number > 14 or not string.find(number, '^[1-9]%d*$')) then return true end
+  end
+  return numbers.err ~= nil
+end
+
 -- The caller writes the record.
 function unread_signals.add(task, name, value, args)
   local key = unread_key(task)

@@ -19,7 +19,7 @@ agent = coordq.Agent("threads")
 async def talk(ctx: coordq.Context) -> None:
     await ctx.emit(1)
     _ = await asyncio.to_thread(ctx.emit, 2)
-    await ctx.step("inside", asyncio.to_thread, ctx.emit, 3)
+    _ = await ctx.step("inside", asyncio.to_thread, ctx.emit, 3)
     await ctx.sleep(0.001)
     await ctx.emit(4)
 

@@ -12,7 +12,14 @@ from coordq.base.json_fields import read_json
 from coordq.base.names import check_name
 from coordq.engine.call import Call
 from coordq.engine.codes import REPEAT
-from coordq.errors import Conflict, InvalidArguments, InvalidInput, InvalidOption, PayloadTooLarge
+from coordq.errors import (
+    Conflict,
+    InvalidArguments,
+    InvalidInput,
+    InvalidOption,
+    PayloadTooLarge,
+    UnrecognizedData,
+)
 from coordq.work.tasks.calls.approvals_and_signals import dump_value
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, enqueue
 from coordq.work.tasks.option_values import check_text
@@ -119,6 +126,12 @@ def _raise_if_refused(signal: SignalRequest, status: bytes, task_id: str) -> Non
             raise Conflict(
                 f"{not_sent}: task {task_id} is stopping or has ended, but still holds the unique "
                 "key. Send it again when the key is free.",
+                id=task_id,
+            )
+        case b"foreign":
+            raise UnrecognizedData(
+                f"{not_sent}: the unread signals of task {task_id} were not written by coordq. "
+                "Cancel that task, or purge it if it is a dead letter.",
                 id=task_id,
             )
         case b"other":
