@@ -108,7 +108,8 @@ def _store_unread_signals(shards: ShardedNamespace) -> Readers:
         _wait(shards, waiting, kind="signal", name="message")
         shards.finish(returning)
         for key in "abc":
-            shards.client.tasks.why(send(key))
+            with suppress_errors("unrecognized-data"):  # the sender has to learn of it
+                shards.client.tasks.why(send(key))
 
     return {"unread signals": read_all}
 
