@@ -20,6 +20,7 @@ FINAL_CODES: Final = (
     "budget-exceeded",
     "hop-limit-exceeded",
     "inside-step",
+    "invalid-limit",
     "no-blob-store",
     "no-durable-context",
     "not-awaited",

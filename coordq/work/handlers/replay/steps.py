@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 from coordq.base import clock, tracing
 from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
 from coordq.base.signatures import read_signature
-from coordq.errors import BudgetExceeded, CoordqError, InvalidInput
+from coordq.errors import BudgetExceeded, CoordqError
 from coordq.work.handlers.replay import activity
 from coordq.work.handlers.replay.final_errors import is_final, mark_final
 from coordq.work.handlers.replay.identity import Occurrences, current_step
@@ -333,8 +333,6 @@ class Steps:
                 await self._check_budget(step)
         except Exception as error:
             limits.release(step)
-            if isinstance(error, InvalidInput):
-                mark_final(error)
             await step.scope.refuse(step, error)
             raise
         if limits.must_stop(step) and not step.scope.is_closed:
