@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import dataclasses
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from email.utils import parsedate_to_datetime
 from http import HTTPStatus
 from typing import Any, Final
+from weakref import WeakSet
 
 from pydantic import BaseModel
 
@@ -24,11 +25,13 @@ from coordq.base.names import KEY_MAX
 from coordq.base.wording import warn_once
 from coordq.errors import ApprovalRejected, InvalidInput, InvalidOption, Refused
 from coordq.work.handlers.context import Context
+from coordq.work.handlers.current import current_context
 from coordq.work.handlers.replay.final_errors import causes, mark_final
 from coordq.work.limits.model import check_limits
 from coordq.work.tasks.control_exceptions import WAIT_MAX_S, ControlException, RateLimited
 
 _log: Final = logging.getLogger("coordq.worker")
+_warned_of_no_usage: Final[WeakSet[Context[Any]]] = WeakSet()
 
 BYTES_PER_TOKEN: Final = 4
 FILE_TOKENS: Final = 1500
@@ -50,12 +53,29 @@ def unsupported(what: str, advice: str) -> Refused:
     return Refused(message, code="no-durable-context", what=what)
 
 
+@contextmanager
+def explaining_waits(tool: str, advice: str) -> Iterator[None]:
+    """Adds the framework's remedy to the error of a tool that tries to wait inside its step."""
+    try:
+        yield
+    except InvalidInput as error:
+        if error.code != "inside-step":
+            raise
+        message = f"{error.message} The tool {tool!r} is a step: to let it wait, {advice}."
+        raise InvalidInput(message, code=error.code) from error
+
+
 # -- keys ----------------------------------------------------------------------------------------
 
 
 def short_key(key: str) -> str:
     """Returns the key, or if it is too long its beginning and a hash."""
     return key if len(key) <= KEY_MAX else f"{key[: KEY_MAX - 25]}~{digest(key)}"
+
+
+def numbered_key(key: str, number: int) -> str:
+    """Returns the key for a use of it that the adapter has counted: `key`, `key 2`, and so on."""
+    return short_key(key if number == 1 else f"{key} {number}")
 
 
 def name_run(ctx: Context, name: str, *, example: str) -> str:
@@ -93,16 +113,44 @@ def warn_if_in_listener(agent: str) -> None:
 # -- model calls ---------------------------------------------------------------------------------
 
 
-def check_model_limits(limits: Sequence[str], cost: object) -> tuple[str, ...]:
-    """Returns an adapter's option `limits`. `cost` is its function for other units, or None."""
-    check_limits(limits)
-    if limits and cost is not None:
-        raise InvalidOption(
-            "limits= and cost= cannot be combined: a call would reserve tokens, and then report "
-            "other units. Leave out cost=, and give the budget in tokens.",
-            option="cost",
-        )
-    return tuple(limits)
+class ModelOptions:
+    """The options that all adapters have. Raises InvalidOption."""
+
+    def __init__(
+        self, *, limits: Sequence[str], emit: bool, cost: Callable[[Any], float] | None
+    ) -> None:
+        check_limits(limits)
+        if limits and cost is not None:
+            raise InvalidOption(
+                "limits= and cost= cannot be combined: a call would reserve tokens, and then "
+                "report other units. Leave out cost=, and give the budget in tokens.",
+                option="cost",
+            )
+        self.limits = tuple(limits)
+        self.emit = emit
+        self._cost = cost
+
+    def spend(self, answer: object, *, model: str | None, tokens: int) -> None:
+        """Reports what an answer has cost: the result of the cost function, or else its tokens."""
+        ctx = current_context()
+        units = self._cost(answer) if self._cost else tokens
+        if tokens or units:
+            ctx.spend(units)
+        else:  # spending 0 would give the estimate back to the limits
+            _warn_of_no_usage(ctx, model)
+
+
+def _warn_of_no_usage(ctx: Context[Any], model: str | None) -> None:
+    has_budget = ctx._claim.spec.budget_owners(ctx.task_id)  # noqa: SLF001 - it is ours
+    if not has_budget or ctx in _warned_of_no_usage:
+        return
+    _warned_of_no_usage.add(ctx)
+    warning = (
+        f"the model {model!r} reports no usage, so the task's budget cannot stop it. "
+        "Estimate its usage with the adapter's option cost="
+    )
+    _log.warning("task %s: %s", ctx.task_id, warning)
+    ctx.log(f"warning: {warning}")
 
 
 def estimate_tokens(request: object, max_tokens: int | None = None) -> int:
@@ -143,9 +191,8 @@ async def model_step(
 ) -> Any:
     """Runs `call(*args)` as a step that takes `estimate` tokens from the limits.
 
-    The call should use `ask_provider` and `Spending.report`.
+    The call should use `ask_provider` and `ModelOptions.spend`.
     """
-    key = short_key(key)
     if not limits:
         return await ctx.step(key, call, *args)
     # An estimate above a whole quota may be wrong, and only the provider can tell. So such a call
@@ -158,29 +205,6 @@ async def model_step(
                 raise
             estimate = error.facts["quota"]
     return await ctx.step.options(limits=limits, cost=estimate)(key, call, *args)
-
-
-class Spending:
-    """Reports the cost of the model calls of one run of an agent."""
-
-    def __init__(self) -> None:
-        self._has_warned = False
-
-    def report(self, ctx: Context, model: str | None, tokens: int, units: float | None) -> None:
-        """Spends `units`, which come from the user's cost function, or else the tokens."""
-        if tokens or units:
-            ctx.spend(tokens if units is None else units)
-            return
-        # Spending 0 would give the estimate back to the limits.
-        has_budget = ctx._claim.spec.budget_owners(ctx.task_id)  # noqa: SLF001 - it is ours
-        if has_budget and not self._has_warned:
-            self._has_warned = True
-            warning = (
-                f"the model {model!r} reports no usage, so the task's budget cannot stop it. "
-                "Estimate its usage with the adapter's option cost="
-            )
-            _log.warning("task %s: %s", ctx.task_id, warning)
-            ctx.log(f"warning: {warning}")
 
 
 # -- errors of providers -------------------------------------------------------------------------

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coordq.errors import InvalidOption
-from coordq.integrations.agent_steps import check_model_limits, estimate_tokens, retry_after_s
+from coordq.integrations.agent_steps import ModelOptions, estimate_tokens, retry_after_s
 
 LARGE = "A" * 100_000
 
@@ -34,4 +34,4 @@ def test_each_form_of_retry_after_is_read() -> None:
 def test_limits_cannot_be_combined_with_other_units() -> None:
     """A quota of tokens that is charged in cents would limit nothing."""
     with pytest.raises(InvalidOption, match="cost="):
-        check_model_limits(["openai"], len)
+        ModelOptions(limits=["openai"], emit=True, cost=len)

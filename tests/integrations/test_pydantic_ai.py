@@ -568,6 +568,12 @@ def test_a_replay_reports_no_spans_for_streamed_calls(client: Client) -> None:
     kinds = [span.name.split()[0] for span in spans.get_finished_spans()]
     assert (kinds.count("chat"), kinds.count("execute_tool")) == (2, 1)
 
+    def total(name: str) -> Any:
+        facts: list[Any] = [span.attributes for span in spans.get_finished_spans()]
+        return sum(one.get(f"gen_ai.{name}.input_tokens", 0) for one in facts)
+
+    assert total("aggregated_usage") == total("usage") > 0
+
 
 async def test_a_fake_context_answers_the_approvals_of_an_agent() -> None:
     """So its unit test needs no Redis."""

@@ -71,7 +71,6 @@ class GraphRun(BaseCallbackHandler):
 
     def __init__(self, ctx: Context, thread_id: object) -> None:
         self.ctx = ctx
-        self.spending = agent_steps.Spending()
         self.fatal_error: CoordqError | None = None
         """It ends the run, even if middleware has turned it into an answer."""
         self.interrupt_keys: dict[str, str] = {}
@@ -115,9 +114,8 @@ class GraphRun(BaseCallbackHandler):
             )
             raise self.fatal_error
         self._counts[place] += 1
-        number = self._counts[place]
         try:
-            yield agent_steps.short_key(key if number == 1 else f"{key} {number}")
+            yield agent_steps.numbered_key(key, self._counts[place])
         finally:
             del self._running[place]
 

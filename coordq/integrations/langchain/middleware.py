@@ -16,12 +16,13 @@ from coordq.errors import InvalidInput
 from coordq.integrations import agent_steps
 from coordq.integrations.langchain.blocking import as_async, call_blocking
 from coordq.integrations.langchain.graph_run import (
+    GraphRun,
     current_namespace,
     current_run,
     is_durable,
     task_context,
 )
-from coordq.integrations.langchain.models import ModelOptions, in_steps
+from coordq.integrations.langchain.models import in_steps
 from coordq.integrations.langchain.stored_values import StoredValues
 
 ModelT = TypeVar("ModelT", bound=BaseChatModel)
@@ -48,7 +49,7 @@ class CoordqMiddleware(AgentMiddleware[Any, Any, Any]):
         emit: bool = True,
         cost: Callable[[AIMessage], float] | None = None,
     ) -> None:
-        self._options = ModelOptions(agent_steps.check_model_limits(limits, cost), emit, cost)
+        self._options = agent_steps.ModelOptions(limits=limits, emit=emit, cost=cost)
 
     def wrap_model(self, model: ModelT) -> ModelT:
         """Returns a copy of a chat model whose `invoke` and `ainvoke` are steps with these options.
@@ -113,24 +114,18 @@ class _ToolStep:
         run = current_run()
         if failed_key is not None:  # other middleware retries it, which must not pay twice
             run.step.take_idempotency_key_of(failed_key)
+        with agent_steps.explaining_waits(self._name, 'set its metadata to {"durable": False}'):
+            return self._values.dump(await self._call(run))
+
+    async def _call(self, run: GraphRun) -> dict[str, Any]:
         try:
-            outcome = {"result": await self._handler(self._request)}
+            return {"result": await self._handler(self._request)}
         except ParentCommand as handoff:  # from a sub-agent, to the graph of this tool
             command = handoff.args[0]
             is_for_this_graph = command.graph != Command.PARENT
-            outcome = {"result": replace(command, graph=None) if is_for_this_graph else command}
+            return {"result": replace(command, graph=None) if is_for_this_graph else command}
         except GraphInterrupt as pause:
             if run.has_run_subgraph() or run.step.has_inner_calls:
                 problem = "An interrupt would repeat the work of a sub-agent or of inner steps."
-                raise self._cannot_wait(problem) from None
-            outcome = {"question": pause.args[0][0].value}
-        except InvalidInput as error:
-            if error.code != "inside-step":
-                raise
-            raise self._cannot_wait(error.message) from error
-        return self._values.dump(outcome)
-
-    def _cannot_wait(self, problem: str) -> InvalidInput:
-        advice = 'to let it wait, set its metadata to {"durable": False}'
-        message = f"{problem} The tool {self._name!r} is a step: {advice}."
-        return InvalidInput(message, code="inside-step")
+                raise InvalidInput(problem, code="inside-step") from None
+            return {"question": pause.args[0][0].value}

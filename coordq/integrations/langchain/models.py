@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import aclosing, closing
 from dataclasses import dataclass
 from functools import cache
@@ -10,30 +9,21 @@ from typing import Any, Final
 
 from langchain_core.exceptions import ModelError
 from langchain_core.language_models import BaseChatModel
-from langchain_core.messages import AIMessage, BaseMessage, message_chunk_to_message
+from langchain_core.messages import BaseMessage, message_chunk_to_message
 from langchain_core.runnables import RunnableBinding, ensure_config
 from langgraph.constants import TAG_NOSTREAM
 
 from coordq.errors import BudgetExceeded
 from coordq.integrations import agent_steps
-from coordq.integrations.agent_steps import unsupported
+from coordq.integrations.agent_steps import ModelOptions, unsupported
 from coordq.integrations.langchain.blocking import call_blocking
-from coordq.integrations.langchain.graph_run import current_run, task_context
+from coordq.integrations.langchain.graph_run import current_namespace, current_run, task_context
 from coordq.integrations.langchain.stored_values import StoredValues
 from coordq.work.handlers.replay.final_errors import mark_final
 
 _OPTIONS: Final = "_coordq_options"
 _MAX_TOKENS: Final = ("max_tokens", "max_completion_tokens", "max_output_tokens")
 _ANSWERS: Final = StoredValues("the model")
-
-
-@dataclass(frozen=True)
-class ModelOptions:
-    """See `CoordqMiddleware`."""
-
-    limits: tuple[str, ...]
-    emit: bool
-    cost: Callable[[AIMessage], float] | None
 
 
 def in_steps(model: Any, options: ModelOptions) -> Any:
@@ -111,18 +101,27 @@ class _ModelCall:
                 mark_final(error)
             raise
         tokens = (answer.usage_metadata or {}).get("total_tokens", 0)
-        units = self._options.cost(answer) if self._options.cost else None
         name = answer.response_metadata.get("model_name")
-        current_run().spending.report(self.ctx, name, tokens, units)
+        self._options.spend(answer, model=name, tokens=tokens)
         return _ANSWERS.dump(answer)
 
     async def _ask(self) -> Any:
         model = _for_one_request(self.model)
-        if self._options.emit and TAG_NOSTREAM not in ensure_config(self.config)["tags"]:
+        if self._options.emit and self._is_for_readers():
             return await self._stream(model)
         if self.blocking:
             return model.invoke(self.messages, self.config, **self.settings)
         return await model.ainvoke(self.messages, self.config, **self.settings)
+
+    def _is_for_readers(self) -> bool:
+        """Returns False for text that is internal, or that middleware may still have to filter."""
+        if any(node.startswith("tools:") for node in current_namespace().split("|")):
+            return False
+        config = ensure_config(self.config)
+        # PIIMiddleware puts its tag on the callbacks, and a call's own callbacks replace those.
+        holders = self.model, config.get("callbacks"), ensure_config().get("callbacks")
+        tags = [tag for holder in holders for tag in getattr(holder, "tags", None) or ()]
+        return TAG_NOSTREAM not in [*config["tags"], *tags]
 
     async def _stream(self, model: Any) -> Any:
         chunks = []

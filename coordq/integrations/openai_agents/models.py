@@ -55,14 +55,15 @@ async def _get_response(model: agents.Model, **request: Any) -> agents.ModelResp
     run = current_run.get()
     if run is None:
         return await model.get_response(**request)
-    if run.limits and request["model_settings"].timeout:
+    limits = run.options.limits
+    if limits and request["model_settings"].timeout:
         advice = "It would count the wait for the limits. Give the model's client a timeout"
         raise unsupported("ModelSettings(timeout=...) with limits", advice)
     run.turn += 1
-    estimate = _estimate(request) if run.limits else 0
+    estimate = _estimate(request) if limits else 0
     call = partial(_call, run, model, request)
     key = run.key("model")
-    stored = await agent_steps.model_step(run.ctx, key, call, limits=run.limits, estimate=estimate)
+    stored = await agent_steps.model_step(run.ctx, key, call, limits=limits, estimate=estimate)
     return _load(stored)
 
 
@@ -110,8 +111,8 @@ def _load(stored: dict[str, Any]) -> agents.ModelResponse:
 
 
 def _spend(run: AgentRun, model: agents.Model, response: agents.ModelResponse) -> None:
-    units = run.cost(response) if run.cost else None
-    run.spending.report(run.ctx, getattr(model, "model", None), response.usage.total_tokens, units)
+    tokens = response.usage.total_tokens
+    run.options.spend(response, model=getattr(model, "model", None), tokens=tokens)
 
 
 async def _stream(run: AgentRun, model: Any, request: dict[str, Any]) -> agents.ModelResponse:

@@ -8,7 +8,7 @@ depend on these keys, so they must not change.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -17,7 +17,7 @@ from typing import Final
 import agents
 from agents.tracing.scope import Scope
 
-from coordq.integrations.agent_steps import Spending, short_key
+from coordq.integrations.agent_steps import ModelOptions, numbered_key
 from coordq.work.handlers.context import Context
 
 current_run: Final[ContextVar[AgentRun | None]] = ContextVar("coordq_agent_run", default=None)
@@ -31,13 +31,11 @@ class AgentRun:
     name: str
     trace: agents.Trace
     """The SDK's trace, which is current only inside steps, so that a replay adds nothing to it."""
-    limits: tuple[str, ...]
-    cost: Callable[[agents.ModelResponse], float] | None
+    options: ModelOptions
     emits: bool = False
     turn: int = 0
     owner: object = None
     """Identifies the call of the SDK's runner whose agents belong to this run."""
-    spending: Spending = field(default_factory=Spending)
     tools_begun: int = 0
     tools_ended: int = 0
     _counts: Counter[str] = field(default_factory=Counter)
@@ -47,13 +45,12 @@ class AgentRun:
         """Returns a new key. The SDK changes asyncio tasks, so `ctx.step` cannot count them."""
         key = f"{self.name}/{self.turn}/{label}"
         self._counts[key] += 1
-        number = self._counts[key]
-        return short_key(key if number == 1 else f"{key} {number}")
+        return numbered_key(key, self._counts[key])
 
     def inside(self, label: str) -> AgentRun:
         """Returns the run inside a tool, which goes on when an approval resumes that tool."""
         name = f"{self.name}/{self.turn}/{label}"
-        new = AgentRun(self.ctx, name, self.trace, self.limits, self.cost)
+        new = AgentRun(self.ctx, name, self.trace, self.options)
         return self._inner.setdefault(name, new)
 
 

@@ -99,9 +99,7 @@ class DurableRunner:
         cost: Callable[[agents.ModelResponse], float] | None = None,
         approval_timeout: Duration | None = None,
     ) -> None:
-        self._limits = agent_steps.check_model_limits(limits, cost)
-        self._emits = emit
-        self._cost = cost
+        self._options = agent_steps.ModelOptions(limits=limits, emit=emit, cost=cost)
         self._approval_timeout = approval_timeout
 
     async def run(
@@ -136,10 +134,10 @@ class DurableRunner:
         given_config = options.get("run_config")
         config = _as_config(given_config or {})
         options = _durable_options(options | {"run_config": config})
-        emits = self._emits and outer is None  # a guardrail's or a tool's agent is not for readers
+        emits = self._options.emit and outer is None  # not the agent of a guardrail or a tool
         try:
             with _trace_for(ctx, config, outer) as trace, tracing_to(NoOpTrace()):
-                run = AgentRun(ctx, name, trace, self._limits, self._cost, emits=emits)
+                run = AgentRun(ctx, name, trace, self._options, emits=emits)
                 with set_temporarily(current_run, run):
                     return await self._run_to_its_end(run, starting_agent, input, options)
         finally:

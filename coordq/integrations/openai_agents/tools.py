@@ -20,7 +20,7 @@ from pydantic_core import to_jsonable_python
 from coordq.base.json_fields import read_json
 from coordq.base.wording import warn_once
 from coordq.errors import CoordqError, InvalidInput
-from coordq.integrations.agent_steps import unsupported
+from coordq.integrations.agent_steps import explaining_waits, unsupported
 from coordq.integrations.openai_agents.run import AgentRun, current_run, tracing_to
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.replay.final_errors import causes
@@ -157,13 +157,8 @@ async def _call_in_step(
     context_before = _state_of(call.context)
     ended_before = run.tools_ended
     with tracing_to(run.trace), agents.function_span(tool.name) as span:
-        try:
+        with explaining_waits(tool.name, "add @without_step"):
             result = await _call(run, tool, call, arguments)
-        except InvalidInput as error:
-            if error.code != "inside-step":
-                raise
-            advice = f"The tool {tool.name!r} is a step: to let it wait, add @without_step."
-            raise InvalidInput(f"{error.message} {advice}", code=error.code) from error
         if call.run_config and call.run_config.trace_include_sensitive_data:
             span.span_data.input = arguments
             span.span_data.output = result

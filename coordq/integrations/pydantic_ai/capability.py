@@ -26,8 +26,9 @@ from coordq.errors import InvalidInput
 from coordq.integrations import agent_steps
 from coordq.integrations.pydantic_ai import retries
 from coordq.integrations.pydantic_ai.outputs import OutputFunction
+from coordq.integrations.pydantic_ai.span_usage import take_over_span_usage
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.current import find_async_context as current_context
+from coordq.work.handlers.current import find_async_context
 from coordq.work.handlers.replay.final_errors import is_marked_final, mark_final
 from coordq.work.handlers.replay.identity import running_task
 from coordq.work.handlers.replay.steps import set_temporarily
@@ -83,28 +84,26 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
     ) -> None:
         handler = self._emit_text if emit else event_stream_handler
         super().__init__(models=models, event_stream_handler=handler, name=name)
-        self._limits = agent_steps.check_model_limits(limits, cost)
-        self._emits = emit
+        self._options = agent_steps.ModelOptions(limits=limits, emit=emit, cost=cost)
         self._users_handler = event_stream_handler
-        self._cost = cost
         self._approvals = approvals
         self._approval_timeout = approval_timeout
 
     @property
     def in_durable_context(self) -> bool:
-        return current_context() is not None
+        return find_async_context() is not None
 
     @property
     def has_wrap_run_event_stream(self) -> bool:
-        return self._users_handler is not None or (self._emits and self.in_durable_context)
+        return self._users_handler is not None or (self._options.emit and self.in_durable_context)
 
     def get_durable_operation_backend(self) -> durable.DurableOperationBackend[Any]:
         stores_events = self._users_handler is not None
-        return _StepBackend(self.name, self._cost, limits=self._limits, stores_events=stores_events)
+        return _StepBackend(self.name, self._options, stores_events=stores_events)
 
     def get_default_run_id(self) -> str | None:
         """Identifies a run by the agent's name and its occurrence, as coordq identifies steps."""
-        ctx = current_context()
+        ctx = find_async_context()
         if ctx is None:
             return None
         example = 'agent.run(prompt, run_id=f"summary {url}")'
@@ -120,7 +119,11 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
             agent_steps.warn_if_in_listener(self.name)
             return await super().wrap_run(ctx, handler=handler)
         try:
-            with set_temporarily(_run_steps, _AgentSteps()), durable.replay_scope():
+            with (
+                take_over_span_usage() as usage,
+                set_temporarily(_run_steps, _AgentSteps(usage)),
+                durable.replay_scope(),
+            ):
                 return await super().wrap_run(ctx, handler=handler)
         except Exception as error:
             if durable.is_non_retryable(error):
@@ -142,22 +145,21 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
 
     async def wrap_tool_execute(self, ctx: ai.RunContext[Any], **call: Any) -> Any:
         """Runs a tool. If it is no step, agents inside it get its key as their prefix."""
-        is_step = call["tool_def"].durable is not False
-        prefix = "" if is_step else _key(self.name, ctx, f"{ctx.tool_name}[{ctx.tool_call_id}]/")
-        try:
+        if call["tool_def"].durable is False:
+            prefix = _key(self.name, ctx, f"{ctx.tool_name}[{ctx.tool_call_id}]/")
             with set_temporarily(_tool_call, prefix):
                 return await super().wrap_tool_execute(ctx, **call)
-        except InvalidInput as error:
-            if error.code != "inside-step" or not is_step:
-                raise
-            advice = f"The tool {ctx.tool_name!r} is a step: to let it wait, give it durable=False."
-            raise InvalidInput(f"{error.message} {advice}", code=error.code) from error
+        with (
+            set_temporarily(_tool_call, ""),
+            agent_steps.explaining_waits(call["tool_def"].name, "give it durable=False"),
+        ):
+            return await super().wrap_tool_execute(ctx, **call)
 
     async def wrap_output_process(
         self, ctx: ai.RunContext[Any], *, output_context: OutputContext, output: Any, handler: Any
     ) -> Any:
         """Runs an output function, together with the validators of its result, as a step."""
-        task = current_context()
+        task = find_async_context()
         function = OutputFunction(ctx, output_context)
         # How many partial outputs a stream has differs from run to run.
         if task is None or not function.exists or ctx.partial_output:
@@ -172,7 +174,7 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
         self, ctx: ai.RunContext[Any], *, requests: ai.DeferredToolRequests
     ) -> ai.DeferredToolResults | None:
         """Asks for one approval for each call. The model is told of a rejection, with its note."""
-        if not self._approvals or (task := current_context()) is None:
+        if not self._approvals or (task := find_async_context()) is None:
             return None
         results = ai.DeferredToolResults()
         for call in requests.approvals:
@@ -193,7 +195,7 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
         """Streams the model's text to the task's output, and the events to the user's handler."""
 
         async def emitting() -> AsyncIterator[ai.AgentStreamEvent]:
-            ctx = current_context()
+            ctx = find_async_context()
             async for event in events:
                 if ctx is not None and (text := _text_of(event)):
                     await ctx.emit(text)
@@ -211,18 +213,12 @@ class _StepBackend(durable.JournalCallableOperationBackend[Any]):
     """Runs each operation of an agent as a step."""
 
     def __init__(
-        self,
-        name: str,
-        cost: Callable[[ai.ModelResponse], float] | None,
-        *,
-        limits: tuple[str, ...],
-        stores_events: bool,
+        self, name: str, options: agent_steps.ModelOptions, *, stores_events: bool
     ) -> None:
         config = durable.RoleBasedOperationConfig[Any](model={}, event={}, capability={}, tool={})
         super().__init__(agent_name=name, config=config)
         self._name = name
-        self._cost = cost
-        self._limits = limits
+        self._options = options
         self._stores_events = stores_events
 
     def bind(self, operation: durable.DurableOperation[Any, Any, Any]) -> Any:
@@ -233,10 +229,10 @@ class _StepBackend(durable.JournalCallableOperationBackend[Any]):
                 params = _without_sdk_retries(params)
             result = await operation.handler(params)
             response = getattr(result, "response", result)
-            if isinstance(response, ai.ModelResponse) and (ctx := current_context()):
-                units = self._cost(response) if self._cost else None
-                tokens = response.usage.total_tokens
-                _current_steps().spending.report(ctx, response.model_name, tokens, units)
+            if isinstance(response, ai.ModelResponse) and find_async_context():
+                usage = response.usage
+                _current_steps().span_usage.incr(usage)
+                self._options.spend(response, model=response.model_name, tokens=usage.total_tokens)
             return result
 
         handler = spending if operation.config_role == "model" else operation.handler
@@ -258,7 +254,7 @@ class _StepBackend(durable.JournalCallableOperationBackend[Any]):
     ) -> object:
         """Runs one operation as a step, or returns the result that an earlier attempt stored."""
         run, event, params = cache_key
-        ctx = current_context()
+        ctx = find_async_context()
         if ctx is None or (event and not self._stores_events):
             return await body()
         label = name.removeprefix(f"{self._name}__")
@@ -270,8 +266,8 @@ class _StepBackend(durable.JournalCallableOperationBackend[Any]):
             label = run.tool_name
         key = _key(self._name, run, f"{label}[{call_id}]" if call_id else label)
         operation = _Operation(body, model_run=run if is_model_request else None)
-        if is_model_request and self._limits:
-            operation.limits = self._limits
+        if is_model_request and self._options.limits:
+            operation.limits = self._options.limits
             operation.estimate = _estimate(params)
         return await _current_steps().run(ctx, key, operation)
 
@@ -283,23 +279,23 @@ class _AgentSteps:
     occurrences of a key. So a repetition gets a number in its key.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, span_usage: ai.RunUsage) -> None:
         self._counts: Counter[str] = Counter()
         self._failed_in: dict[str, object] = {}
         """By key: the asyncio task in which the last operation has failed."""
         self.model_calls: list[bool] = []
         """For each request to a model, whether it ran in this run."""
-        self.spending = agent_steps.Spending()
+        self.span_usage = span_usage
+        """What the span of the agent reports."""
 
     async def run(self, ctx: Context, key: str, operation: _Operation) -> Any:
         # A hook that retries a tool uses the same key, so that the tool keeps its idempotency key.
         is_retry = self._failed_in.pop(key, None) is running_task() and not operation.model_run
         number = self._counts[key] + (0 if is_retry else 1)
-        numbered = key if number == 1 else f"{key} {number}"
         try:
             return await agent_steps.model_step(
                 ctx,
-                numbered,
+                agent_steps.numbered_key(key, number),
                 _Operation.run,
                 operation,
                 limits=operation.limits,
@@ -316,7 +312,7 @@ class _AgentSteps:
 
 
 def _current_steps() -> _AgentSteps:
-    return _run_steps.get(None) or _AgentSteps()
+    return _run_steps.get(None) or _AgentSteps(ai.RunUsage())
 
 
 @dataclass(init=False)  # without fields

@@ -886,7 +886,8 @@ class Context(Generic[ClientT]):
             key: The name of this sleep, as in `sleep`.
 
         Raises:
-            InvalidOption: `when` is no datetime, or has no time zone (`invalid-time`).
+            InvalidOption: `when` is not a datetime with a time zone in the years 1970 to 2241
+                (`invalid-time`).
         """
         if not isinstance(when, datetime):
             raise invalid_time(

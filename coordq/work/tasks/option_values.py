@@ -44,12 +44,15 @@ def to_seconds(option: str, value: object, *, zero: bool = True) -> float:
 
 def to_unix_ms(at: object, option: str = "at") -> int:
     """Converts a point in time to milliseconds since 1970. Raises InvalidOption (invalid-time)."""
+    latest_s = 2**33
     if isinstance(at, datetime):
         if at.tzinfo is None:
             advice = "use datetime.now(timezone.utc) or astimezone()"
             raise invalid_time(option, f"{option}={at!r} has no time zone: {advice}.")
+        if not 0 <= at.timestamp() <= latest_s:
+            raise invalid_time(option, f"{option}={at}: give a time in the years 1970 to 2241.")
         at = at.timestamp()
-    if not is_number(at, 0, 2**33):
+    if not is_number(at, 0, latest_s):
         raise invalid_time(
             option, f"{option}={at!r}: give seconds since 1970, or in Python an aware datetime."
         )

@@ -172,3 +172,13 @@ async def serve(framework: str, url: str, prompt: str, folder: str, limits: list
     (job.folder / "pid").write_text(str(os.getpid()))
     async with new_client(url) as client:
         return await FRAMEWORKS[framework](job, client)
+
+
+@agent.task
+async def chat(ctx: coordq.Context, framework: str, url: str, folder: str) -> None:
+    for _ in range(2):
+        if not (prompt := await ctx.wait_signal("message")):
+            return
+        async with new_client(url) as client:
+            await FRAMEWORKS[framework](Job(url, prompt, Path(folder), ["model"]), client)
+    await ctx.continue_as_new({"framework": framework, "url": url, "folder": folder})

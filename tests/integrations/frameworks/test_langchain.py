@@ -404,6 +404,16 @@ def test_a_summary_is_paid_once_and_is_not_streamed(client: Client, start: Start
     assert [item.chunk for item in handle.stream() if item.chunk] == ["<paid 1>"]
 
 
+@pytest.mark.parametrize("delegates", [False, True])
+def test_readers_get_no_text_that_is_yet_to_be_filtered(start: Start, *, delegates: bool) -> None:
+    """The filter sees an answer only when it is complete, and never that of a sub-agent."""
+    redact: Any = middleware.PIIMiddleware("amount", detector="4711", apply_to_output=True)
+    handle = start(new_agent(4711, uses=as_tool(new_agent()) if delegates else pay, before=redact))
+
+    assert "REDACTED" in handle.result(60)[-1]
+    assert not [item.chunk for item in handle.stream() if item.chunk]
+
+
 def test_the_selection_of_tools_is_paid_once(start: Start) -> None:
     """It shares its node with the agent's own call."""
     model = Scripted(calls=[("ToolSelectionResponse", {"tools": ["pay"]})])

@@ -192,6 +192,26 @@ def test_a_cancel_ends_the_agent_inside_a_tool(runs: AgentRuns) -> None:
     assert len(runs.provider.calls) == 1
 
 
+@pytest.mark.usefixtures("worker")
+def test_a_chat_answers_the_messages_that_came_while_its_agent_was_parked(runs: AgentRuns) -> None:
+    """The agent runs twice in a round, and the next round uses the same keys again."""
+    args = {"framework": runs.framework, "url": runs.provider.url, "folder": str(runs.folder)}
+    chat = "chat", args, {"unique": "chat", "tenant": "acme"}
+    runs.client.limits.set("model", concurrency=1)
+    runs.client.limits.pause("model", 3600)
+    handle = runs.client.tasks.signal_with_start(chat, "message", "One.")
+    wait_until(lambda: handle.get().state == "scheduled")
+
+    for message in ("Two.", script([refund(3)]), ""):
+        runs.client.tasks.signal_with_start(chat, "message", message)
+    runs.client.limits.resume("model")
+    runs.client.tasks.approve(handle.id, request=runs.next_request(handle).id)
+
+    handle.result(60)
+    assert "".join(shown_chunks(handle)) == "One.Two.Done: refunded 3"
+    assert (len(runs.provider.calls), runs.effects()) == (4, ["refund 3"])
+
+
 def test_a_run_continues_with_the_model_and_instructions_of_a_deploy(
     runs: AgentRuns, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -94,5 +94,8 @@ def test_only_a_datetime_with_a_time_zone_is_taken() -> None:
         times.append(wrong)
         with raises_code("invalid-time"):
             ring(FakeContext())
+    times.append(datetime.max.replace(tzinfo=UTC))
+    with pytest.raises(coordq.errors.InvalidOption, match="1970 to 2241"):
+        ring(FakeContext())
     times.append(IN_YEARS)
     assert ring(FakeContext(signals={"off": None})) == "rang"
