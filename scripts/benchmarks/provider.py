@@ -272,10 +272,8 @@ def _next_turn(messages: str | list[Json]) -> tuple[str, list[ToolCall]]:
         if message.get("role") == "user":
             prompt = _text_of(message["content"])
             results.clear()
-        elif message.get("role") == "tool":
-            results.append(_text_of(message["content"]))
-        elif message.get("type") == "function_call_output":
-            results.append(_text_of(message["output"]))
+        elif message.get("role") == "tool" or "output" in message:
+            results.append(_text_of(message.get("output", message.get("content"))))
     if not prompt.startswith("script "):
         return prompt, []
     asked = 0

@@ -25,6 +25,7 @@ from coordq.work.handlers.current import find_async_context
 from coordq.work.handlers.replay.final_errors import mark_final
 from coordq.work.handlers.replay.steps import set_temporarily
 
+_NO_TRACE: Final = NoOpTrace()  # type: ignore[no-untyped-call]
 _NO_RETRIES: Final = agents.ModelSettings(retry=agents.ModelRetrySettings(max_retries=0))
 _REPEATED_BY_REPLAYS: Final = (
     agents.InputGuardrailTripwireTriggered,
@@ -138,7 +139,7 @@ class DurableRunner:
         options = _durable_options(options | {"run_config": config})
         emits = self._emits and outer is None  # a guardrail's or a tool's agent is not for readers
         try:
-            with _trace_for(ctx, config, outer) as trace, tracing_to(NoOpTrace()):
+            with _trace_for(ctx, config, outer) as trace, tracing_to(_NO_TRACE):
                 run = AgentRun(ctx, name, trace, self._limits, self._cost, emits=emits)
                 with set_temporarily(current_run, run):
                     return await self._run_to_its_end(run, starting_agent, input, options)
@@ -235,7 +236,7 @@ def _trace_for(
     ctx: Context, config: agents.RunConfig, outer: AgentRun | None
 ) -> AbstractContextManager[agents.Trace]:
     if config.tracing_disabled:
-        return nullcontext(NoOpTrace())
+        return nullcontext(_NO_TRACE)
     if existing := outer.trace if outer else agents.get_current_trace():
         return nullcontext(existing)
     return agents.trace(

@@ -60,32 +60,35 @@ def new_client(url: str) -> Any:
     return openai.AsyncOpenAI(base_url=url, api_key="none", http_client=http)
 
 
+async def think(ctx: coordq.Context, client: Any, messages: list[Any]) -> Any:
+    import openai
+
+    completions = client.with_options(max_retries=0).chat.completions
+    usage = {"include_usage": True}
+    try:
+        async with completions.stream(
+            model=MODEL, messages=messages, stream_options=usage
+        ) as events:
+            async for event in events:
+                if event.type == "content.delta":
+                    await ctx.emit(event.delta)
+            completion = await events.get_final_completion()
+    except openai.RateLimitError as error:
+        if error.code == "insufficient_quota":
+            raise
+        raise coordq.RateLimited(float(error.response.headers["retry-after"])) from error
+    ctx.spend(completion.usage.total_tokens)
+    return completion.choices[0].message.to_dict(mode="json")
+
+
 async def with_plain_sdk(job: Job, client: Any) -> str:
     import openai
 
     ctx = coordq.current_context()
-    completions = client.with_options(max_retries=0).chat.completions
     messages: list[Any] = [
         {"role": "system", "content": INSTRUCTIONS},
         {"role": "user", "content": job.prompt},
     ]
-
-    async def think() -> Any:
-        usage = {"include_usage": True}
-        try:
-            async with completions.stream(
-                model=MODEL, messages=messages, stream_options=usage
-            ) as events:
-                async for event in events:
-                    if event.type == "content.delta":
-                        await ctx.emit(event.delta)
-                completion = await events.get_final_completion()
-        except openai.RateLimitError as error:
-            if error.code == "insufficient_quota":
-                raise
-            raise coordq.RateLimited(float(error.response.headers["retry-after"])) from error
-        ctx.spend(completion.usage.total_tokens)
-        return completion.choices[0].message.to_dict(mode="json")
 
     async def use_tool(call: Any) -> Any:
         name, args = call["function"]["name"], json.loads(call["function"]["arguments"])
@@ -101,7 +104,7 @@ async def with_plain_sdk(job: Job, client: Any) -> str:
     if job.limits:
         step = step.options(limits=job.limits, cost=300)
     while True:
-        reply = await step("think", think)
+        reply = await step("think", think, ctx, client, messages)
         if not reply.get("tool_calls"):
             return str(reply["content"])
         messages += [reply, *await asyncio.gather(*map(use_tool, reply["tool_calls"]))]

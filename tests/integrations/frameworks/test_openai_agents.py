@@ -115,11 +115,8 @@ def result_of(handle: Any) -> Any:
 
 
 def approve(client: Client, handle: Any, **options: Any) -> None:
-    def requests() -> Any:
-        assert handle.get().state != "dead", handle.get().error
-        return client.tasks.approvals(handle.id)
-
-    client.tasks.approve(handle.id, request=wait_until(requests)[0].id, **options)
+    request = wait_until(lambda: client.tasks.approvals(handle.id), what="a request")[0]
+    client.tasks.approve(handle.id, request=request.id, **options)
 
 
 def test_a_handoff_continues_the_turns_of_its_run(client: Client, provider: LocalProvider) -> None:
@@ -297,7 +294,7 @@ def test_a_tool_without_a_step_may_wait_and_change_the_context(client: Client) -
     async def handler() -> Any:
         cart = Cart()
         clerk = new_agent(without_step(add), without_step(wait))
-        turns = [("add", {}), ("wait", {}), SEARCH], [REFUND], [("add", {})]
+        turns: Any = [("add", {}), ("wait", {}), SEARCH], [REFUND], [("add", {})]
         return await answer(clerk, *turns, context=cart), cart.items
 
     handle = start(client, handler)
@@ -343,8 +340,8 @@ def test_a_session_gets_each_item_once(client: Client, provider: LocalProvider) 
     session.close()
 
 
-def guarded(run: Any) -> Any:
-    @agents.input_guardrail
+def guarded(run: Any, *, in_parallel: bool = True) -> Any:
+    @agents.input_guardrail(run_in_parallel=in_parallel)
     async def judge(_context: Any, _agent: Any, text: Any) -> agents.GuardrailFunctionOutput:
         verdict = (await run(new_agent(name="judge"), text)).final_output
         return agents.GuardrailFunctionOutput(verdict, tripwire_triggered=verdict == "bad")
@@ -357,15 +354,20 @@ def test_the_agent_of_a_guardrail_is_paid_once(
     client: Client, provider: LocalProvider, word: str
 ) -> None:
     """It runs beside the first model call, which its tripwire cancels."""
+    provider.held_call = 1 if word == "bad" else 0
+
+    async def run_second(judge: Any, text: str) -> Any:
+        await asyncio.to_thread(wait_until, lambda: provider.calls)
+        return await runner.run(judge, text)
 
     async def handler() -> Any:
         try:
-            return (await runner.run(guarded(runner.run), word)).final_output
+            return (await runner.run(guarded(run_second), word)).final_output
         except agents.InputGuardrailTripwireTriggered:
             return (await runner.run(new_agent(), "sorry")).final_output
 
     assert result_of(start(client, handler)) == {"good": "good", "bad": "sorry"}[word]
-    assert sum(word in str(call.request) for call in provider.calls) <= 2
+    assert sum(call.request["messages"][0]["content"] == word for call in provider.calls) == 2
 
 
 MCP_SERVER = """
@@ -418,6 +420,11 @@ def test_a_handler_can_catch_the_budget_error_of_an_inner_agent(client: Client) 
     wait_until(lambda: effects)
 
 
+async def in_two_asyncio_tasks() -> None:
+    for _ in range(2):
+        await asyncio.create_task(answer(new_agent()))
+
+
 def plain() -> Any:
     return new_agent(name="other", kind=agents.Agent)
 
@@ -428,11 +435,11 @@ REFUSED: dict[str, Callable[[], Any]] = {
     ),
     "plain Agent behind": lambda: answer(new_agent(plain().as_tool("ask", ""))),
     "agents.Runner": lambda: agents.Runner.run(new_agent(), "a"),
-    "also in tools and guardrails": lambda: answer(guarded(agents.Runner.run)),
+    "also in tools and guardrails": lambda: answer(guarded(agents.Runner.run, in_parallel=False)),
     "LocalShellTool": lambda: answer(new_agent(agents.LocalShellTool(str))),
     "context in the tool 'add'": lambda: answer(new_agent(add), [("add", {})], context=Cart()),
     "to let it wait": lambda: answer(new_agent(wait), [("wait", {})]),
-    "run_id=": lambda: asyncio.gather(answer(new_agent()), answer(new_agent())),
+    "run_id=": in_two_asyncio_tasks,
     "run_streamed": lambda: runner.run_streamed(new_agent(), "a"),
     "on_stream": lambda: answer(
         new_agent(new_agent().as_tool("ask", "", on_stream=id)), [("ask", {"input": "a"})]

@@ -85,6 +85,14 @@ def shown_chunks(handle: Any) -> list[str]:
     return [one.chunk for one in kept]
 
 
+@pytest.mark.parametrize(
+    "runs",
+    [
+        pytest.param(name, marks=() if name == "agents" else pytest.mark.long)
+        for name in application.FRAMEWORKS
+    ],
+    indirect=True,
+)
 def test_after_a_kill_only_the_interrupted_call_or_tool_runs_again(
     runs: AgentRuns, new_worker: Any
 ) -> None:
