@@ -14,7 +14,7 @@ from openai.types.responses import Response
 
 from coordq.integrations import agent_steps
 from coordq.integrations.agent_steps import unsupported
-from coordq.integrations.openai_agents.run import AgentRun, current_run, tracing_to
+from coordq.integrations.openai_agents.run import SdkRun, current_run, tracing_to
 from coordq.work.handlers.replay.final_errors import mark_final
 
 _ORIGINAL: Final = "_coordq_original"
@@ -83,7 +83,7 @@ def _is_structured(request: dict[str, Any]) -> bool:
     return schema is not None and not schema.is_plain_text()
 
 
-async def _call(run: AgentRun, model: agents.Model, request: dict[str, Any]) -> Any:
+async def _call(run: SdkRun, model: agents.Model, request: dict[str, Any]) -> Any:
     is_streamed = run.emits and not _is_structured(request)
     answer = _stream(run, model, request) if is_streamed else model.get_response(**request)
     try:
@@ -109,12 +109,12 @@ def _load(stored: dict[str, Any]) -> agents.ModelResponse:
     return response
 
 
-def _spend(run: AgentRun, model: agents.Model, response: agents.ModelResponse) -> None:
+def _spend(run: SdkRun, model: agents.Model, response: agents.ModelResponse) -> None:
     units = run.cost(response) if run.cost else None
     run.spending.report(run.ctx, getattr(model, "model", None), response.usage.total_tokens, units)
 
 
-async def _stream(run: AgentRun, model: Any, request: dict[str, Any]) -> agents.ModelResponse:
+async def _stream(run: SdkRun, model: Any, request: dict[str, Any]) -> agents.ModelResponse:
     """Emits the text of an answer while it arrives, and returns the whole answer."""
     settings = request["model_settings"]
     if settings.include_usage is None:  # by default, the SDK asks only OpenAI itself for it

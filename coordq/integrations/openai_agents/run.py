@@ -20,11 +20,11 @@ from agents.tracing.scope import Scope
 from coordq.integrations.agent_steps import Spending, short_key
 from coordq.work.handlers.context import Context
 
-current_run: Final[ContextVar[AgentRun | None]] = ContextVar("coordq_agent_run", default=None)
+current_run: Final[ContextVar[SdkRun | None]] = ContextVar("coordq_agent_run", default=None)
 
 
 @dataclass(eq=False)
-class AgentRun:
+class SdkRun:
     """One call of `DurableRunner.run`, or of a tool, in which further agents may run."""
 
     ctx: Context
@@ -41,7 +41,7 @@ class AgentRun:
     tools_begun: int = 0
     tools_ended: int = 0
     _counts: Counter[str] = field(default_factory=Counter)
-    _inner: dict[str, AgentRun] = field(default_factory=dict)
+    _inner: dict[str, SdkRun] = field(default_factory=dict)
 
     def key(self, label: str) -> str:
         """Returns a new key. The SDK changes asyncio tasks, so `ctx.step` cannot count them."""
@@ -50,10 +50,10 @@ class AgentRun:
         number = self._counts[key]
         return short_key(key if number == 1 else f"{key} {number}")
 
-    def inside(self, label: str) -> AgentRun:
+    def inside(self, label: str) -> SdkRun:
         """Returns the run inside a tool, which goes on when an approval resumes that tool."""
         name = f"{self.name}/{self.turn}/{label}"
-        new = AgentRun(self.ctx, name, self.trace, self.limits, self.cost)
+        new = SdkRun(self.ctx, name, self.trace, self.limits, self.cost)
         return self._inner.setdefault(name, new)
 
 

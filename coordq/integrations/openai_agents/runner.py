@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
@@ -14,10 +13,11 @@ from agents import TContext
 from agents.tracing.traces import NoOpTrace
 
 from coordq.base.durations import Duration
+from coordq.base.json_fields import read_json
 from coordq.integrations import agent_steps
 from coordq.integrations.agent_steps import unsupported
 from coordq.integrations.openai_agents.models import DurableProvider, durable_model
-from coordq.integrations.openai_agents.run import AgentRun, current_run, tracing_to
+from coordq.integrations.openai_agents.run import SdkRun, current_run, tracing_to
 from coordq.integrations.openai_agents.sessions import DurableSession
 from coordq.integrations.openai_agents.tools import coordq_cause, durable_tool, without_step
 from coordq.work.handlers.context import Context
@@ -140,7 +140,7 @@ class DurableRunner:
         emits = self._emits and outer is None  # a guardrail's or a tool's agent is not for readers
         try:
             with _trace_for(ctx, config, outer) as trace, tracing_to(_NO_TRACE):
-                run = AgentRun(ctx, name, trace, self._limits, self._cost, emits=emits)
+                run = SdkRun(ctx, name, trace, self._limits, self._cost, emits=emits)
                 with set_temporarily(current_run, run):
                     return await self._run_to_its_end(run, starting_agent, input, options)
         finally:
@@ -156,7 +156,7 @@ class DurableRunner:
         raise unsupported("run_sync", "Make the handler async, and await run")
 
     async def _run_to_its_end(
-        self, run: AgentRun, agent: agents.Agent[Any], given: Any, options: dict[str, Any]
+        self, run: SdkRun, agent: agents.Agent[Any], given: Any, options: dict[str, Any]
     ) -> agents.RunResult:
         while True:
             run.owner = None
@@ -171,11 +171,11 @@ class DurableRunner:
                 else:
                     given.reject(item, rejection_message=denial)
 
-    async def _ask_approval(self, run: AgentRun, item: agents.ToolApprovalItem) -> str | None:
+    async def _ask_approval(self, run: SdkRun, item: agents.ToolApprovalItem) -> str | None:
         """Returns None if the call may run, or else what the model is told."""
         args: Any = item.arguments
         with suppress(TypeError, ValueError):
-            args = json.loads(args)
+            args = read_json(args)
         key = f"{run.name}/{run.turn}/{item.name}[{item.call_id}]"
         decision = await agent_steps.ask_approval(
             run.ctx, key, tool=str(item.name), args=args, timeout=self._approval_timeout
@@ -233,7 +233,7 @@ def _check_agent(users_filter: Any, call: Any) -> Any:
 
 
 def _trace_for(
-    ctx: Context, config: agents.RunConfig, outer: AgentRun | None
+    ctx: Context, config: agents.RunConfig, outer: SdkRun | None
 ) -> AbstractContextManager[agents.Trace]:
     if config.tracing_disabled:
         return nullcontext(_NO_TRACE)

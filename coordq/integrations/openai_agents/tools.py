@@ -21,7 +21,7 @@ from coordq.base.json_fields import read_json
 from coordq.base.wording import warn_once
 from coordq.errors import CoordqError, InvalidInput
 from coordq.integrations.agent_steps import unsupported
-from coordq.integrations.openai_agents.run import AgentRun, current_run, tracing_to
+from coordq.integrations.openai_agents.run import SdkRun, current_run, tracing_to
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.replay.final_errors import causes
 from coordq.work.handlers.replay.step_results import codec_of
@@ -61,7 +61,7 @@ def without_step(tool: agents.FunctionTool) -> agents.FunctionTool:
     return marked
 
 
-def durable_tool(run: AgentRun, tool: agents.Tool) -> agents.Tool:
+def durable_tool(run: SdkRun, tool: agents.Tool) -> agents.Tool:
     """Returns what the SDK calls in place of a tool. Raises Refused."""
     if isinstance(tool, _HOSTED) or (isinstance(tool, agents.ShellTool) and not tool.executor):
         return tool
@@ -111,7 +111,7 @@ async def _needs_approval(tool: agents.FunctionTool, context: Any, args: Any, ca
 
 
 async def _invoke(
-    run: AgentRun, tool: agents.FunctionTool, call: ToolContext[Any], arguments: str
+    run: SdkRun, tool: agents.FunctionTool, call: ToolContext[Any], arguments: str
 ) -> Any:
     label = f"{tool.name}[{call.tool_call_id}]"
     inner = run.inside(label)
@@ -137,7 +137,7 @@ async def _invoke(
 
 
 async def _call(
-    run: AgentRun, tool: agents.FunctionTool, call: ToolContext[Any], arguments: str
+    run: SdkRun, tool: agents.FunctionTool, call: ToolContext[Any], arguments: str
 ) -> Any:
     # The SDK repeats this check before a call, but again not for a wrapped tool.
     if not await _ask(tool.is_enabled, call, call.agent):
@@ -152,7 +152,7 @@ async def _call(
 
 
 async def _call_in_step(
-    run: AgentRun, tool: agents.FunctionTool, call: ToolContext[Any], arguments: str
+    run: SdkRun, tool: agents.FunctionTool, call: ToolContext[Any], arguments: str
 ) -> Any:
     context_before = _state_of(call.context)
     ended_before = run.tools_ended
