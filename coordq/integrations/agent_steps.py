@@ -11,9 +11,9 @@ import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from email.utils import parsedate_to_datetime
+from functools import lru_cache
 from http import HTTPStatus
 from typing import Any, Final
-from weakref import WeakSet
 
 from pydantic import BaseModel
 
@@ -31,7 +31,6 @@ from coordq.work.limits.model import check_limits
 from coordq.work.tasks.control_exceptions import WAIT_MAX_S, ControlException, RateLimited
 
 _log: Final = logging.getLogger("coordq.worker")
-_warned_of_no_usage: Final[WeakSet[Context[Any]]] = WeakSet()
 
 BYTES_PER_TOKEN: Final = 4
 FILE_TOKENS: Final = 1500
@@ -134,23 +133,20 @@ class ModelOptions:
         """Reports what an answer has cost: the result of the cost function, or else its tokens."""
         ctx = current_context()
         units = self._cost(answer) if self._cost else tokens
-        if tokens or units:
+        if tokens or units:  # otherwise the limits keep the estimate
             ctx.spend(units)
-        else:  # spending 0 would give the estimate back to the limits
-            _warn_of_no_usage(ctx, model)
+        elif ctx._claim.spec.budget_owners(ctx.task_id):  # noqa: SLF001 - it is ours
+            _warn_of_no_usage(ctx.task_id, str(model))
 
 
-def _warn_of_no_usage(ctx: Context[Any], model: str | None) -> None:
-    has_budget = ctx._claim.spec.budget_owners(ctx.task_id)  # noqa: SLF001 - it is ours
-    if not has_budget or ctx in _warned_of_no_usage:
-        return
-    _warned_of_no_usage.add(ctx)
+@lru_cache(maxsize=1024)  # so that a task warns once, and not at each call
+def _warn_of_no_usage(task_id: str, model: str) -> None:
     warning = (
         f"the model {model!r} reports no usage, so the task's budget cannot stop it. "
         "Estimate its usage with the adapter's option cost="
     )
-    _log.warning("task %s: %s", ctx.task_id, warning)
-    ctx.log(f"warning: {warning}")
+    _log.warning("task %s: %s", task_id, warning)
+    current_context().log(f"warning: {warning}")
 
 
 def estimate_tokens(request: object, max_tokens: int | None = None) -> int:

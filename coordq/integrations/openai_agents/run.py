@@ -20,11 +20,11 @@ from agents.tracing.scope import Scope
 from coordq.integrations.agent_steps import ModelOptions, numbered_key
 from coordq.work.handlers.context import Context
 
-current_run: Final[ContextVar[AgentRun | None]] = ContextVar("coordq_agent_run", default=None)
+current_run: Final[ContextVar[SdkRun | None]] = ContextVar("coordq_agent_run", default=None)
 
 
 @dataclass(eq=False)
-class AgentRun:
+class SdkRun:
     """One call of `DurableRunner.run`, or of a tool, in which further agents may run."""
 
     ctx: Context
@@ -39,7 +39,7 @@ class AgentRun:
     tools_begun: int = 0
     tools_ended: int = 0
     _counts: Counter[str] = field(default_factory=Counter)
-    _inner: dict[str, AgentRun] = field(default_factory=dict)
+    _inner: dict[str, SdkRun] = field(default_factory=dict)
 
     def key(self, label: str) -> str:
         """Returns a new key. The SDK changes asyncio tasks, so `ctx.step` cannot count them."""
@@ -47,10 +47,10 @@ class AgentRun:
         self._counts[key] += 1
         return numbered_key(key, self._counts[key])
 
-    def inside(self, label: str) -> AgentRun:
+    def inside(self, label: str) -> SdkRun:
         """Returns the run inside a tool, which goes on when an approval resumes that tool."""
         name = f"{self.name}/{self.turn}/{label}"
-        new = AgentRun(self.ctx, name, self.trace, self.options)
+        new = SdkRun(self.ctx, name, self.trace, self.options)
         return self._inner.setdefault(name, new)
 
 
