@@ -74,6 +74,30 @@ BUGS: Final = {
         "    if not held or not keep_paid and task.crashes > 0 then return end\n",
         frozenset({"limit", "repaired"}),
     ),
+    "step-takes-no-slot": PlantedBug(
+        "lua/limits/lib/step_limits.lua",
+        "redis.call('SADD', key('step-slots:', need.slot), request.permit)",
+        "",
+        frozenset({"step-limit"}),
+    ),
+    "step-takes-no-start": PlantedBug(
+        "lua/limits/lib/step_limits.lua",
+        "limits.use_start(need.slot, limit)",
+        "",
+        frozenset({"step-limit"}),
+    ),
+    "bucket-refills-too-fast": PlantedBug(
+        "lua/limits/lib/quota.lua",
+        "math.max(0, now - at_ms) * limit.quota",
+        "math.max(0, now - at_ms) * 1000 * limit.quota",
+        frozenset({"step-limit"}),
+    ),
+    "killed-step-keeps-its-slot": PlantedBug(
+        "lua/limits/lib/step_limits.lua",
+        "if not has_lease then",
+        "if false then",
+        frozenset({"step-limit"}),
+    ),
     "retry-frees-key": PlantedBug(
         "lua/tasks/finish.lua",
         "    change_counter(task.queue, 'retried', 1)\n",

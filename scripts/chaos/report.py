@@ -171,6 +171,7 @@ def _figures(history: History, result: CheckResult) -> dict[str, float | int]:
         **_saga_figures(list(history.sagas.values())),
         **_agent_run_figures(list(history.agent_runs.values())),
         "waited for limits": kinds["waiting-for-limit"],
+        "calls in limited steps": len(history.limited_calls),
         "chances to overtake in an ordered key": count_chances_to_overtake(history),
         "messages acknowledged": len(history.bus.messages),
         "turns acknowledged": len(history.bus.turns),

@@ -21,13 +21,14 @@ from typing import Final
 from chaos.checks.checker import check
 from chaos.fault_schedule import Fault
 from chaos.faults import InjectedFault, inject
-from chaos.history.final_state import find_refused_flows, read_final_state
+from chaos.history.final_state import find_refused_flows, read_final_state, read_steps_in_limits
 from chaos.history.history import read_history
 from chaos.report import Report, make_report
 from chaos.settings import ChaosSettings
 from chaos.system.system_under_test import SystemUnderTest
 from coordq.base import clock
 from coordq.errors import CoordqError, InvalidOption
+from coordq.work.handlers.replay.step_limits import PARKED_MIN_S
 
 TICK_S: Final = 0.05
 RETRY_S: Final = 0.2
@@ -207,6 +208,7 @@ class _ScheduleRunner:
             queues = self._system.client.queues.list()
             open_messages, ended_messages = self._system.count_messages()
             left = self._system.count_waiting() + open_messages
+            left += len(read_steps_in_limits(self._system.client.engine))
         except CoordqError:
             return
         ended = sum(queue.succeeded + queue.failed + queue.cancelled for queue in queues)
@@ -222,7 +224,10 @@ class _ScheduleRunner:
 
     def _is_stalled(self) -> bool:
         settings = self._system.settings
-        return clock.monotonic() - self._progress_at > settings.stall_s + settings.lease_s
+        patience_s = settings.stall_s + settings.lease_s
+        if settings.has_replicas and not settings.is_durable:
+            patience_s += PARKED_MIN_S  # a failover may lose the place of a parked step
+        return clock.monotonic() - self._progress_at > patience_s
 
 
 def new_seed() -> int:

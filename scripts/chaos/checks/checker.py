@@ -32,6 +32,7 @@
 | `failed` | no task fails because something it needs was deleted, or an old version got it |
 | `blame` | a task that kills its whole worker makes no other task a dead letter |
 | `limit` | a limit is never exceeded, and nobody keeps a slot |
+| `step-limit` | steps keep to concurrency, rate and quota, and leave no slot or place behind |
 | `order` | a task of an ordered key starts only when all earlier ones have ended |
 | `message` | each group handles a message, or has a dead letter with a reason |
 | `unread` | no message is a dead letter before a handler had it |
@@ -94,12 +95,14 @@ from chaos.checks.plans import check_plans
 from chaos.checks.sagas import check_sagas
 from chaos.checks.sessions import check_sessions
 from chaos.checks.spawned_tasks import check_spawned_tasks
+from chaos.checks.step_limits import check_step_limits
 from chaos.checks.task_timeline import TaskTimeline, check_timelines
 from chaos.checks.violation import Violation
 from chaos.history.history import FinalState, History
 from chaos.history.lost_writes import FailoverLosses
 from chaos.workload.tasks import MADE_BY_HANDLERS
 from coordq.base.ids import child_id
+from coordq.engine.codes import DUE
 
 SLACK_MS = 250
 """For differences between the clocks of one machine, and because Redis rounds a script's time."""
@@ -176,6 +179,8 @@ def _stuck(history: History, timelines: dict[str, TaskTimeline]) -> Iterator[Vio
         if task_id not in timelines or timelines[task_id].ended:
             yield Violation("stuck", task_id, f"its record is still {state}")
     for member in (*final.leases, *final.due):
+        if member.startswith(DUE.STEP_CHECK):  # see `step_limits`
+            continue
         task_id = member.partition("|")[0][-22:]  # without the letter of a due moment
         if task_id not in final.open_tasks and not _is_expiry(member, history, timelines):
             yield Violation("stuck", task_id, f"{member} is left behind as a lease or due moment")
@@ -341,6 +346,7 @@ RULES: tuple[Callable[[History, dict[str, TaskTimeline]], Iterator[Violation]], 
     check_agent_runs,
     check_sagas,
     check_limits,
+    check_step_limits,
     check_ordered_keys,
     check_messages,
     check_deliveries,

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Sequence
+from itertools import product
 from typing import Any, Final
 
 from chaos.checks.checker import GAUGES, TOTALS
 from chaos.history.bus_history import BusFinalState, TranscriptTurn
 from chaos.history.history import FinalState
 from chaos.workload.listeners import FANOUT, FANOUT_TOPIC
+from chaos.workload.tasks import LIMIT_KEYS, STEP_LIMITS
 from coordq import Client
 from coordq.engine import keys
 from coordq.engine.sync_engine import Engine
@@ -18,6 +20,7 @@ from coordq.fleet.bus import keys as bus_keys
 from coordq.fleet.bus.calls.queries import get_groups, merge_groups
 from coordq.fleet.bus.dead_letters.calls import list_dead_letters as dead_messages
 from coordq.fleet.bus.sessions.calls import get_session
+from coordq.work.limits.model import LIMITS_SHARD
 from coordq.work.tasks.blobs.model import inline_part
 
 PAGE: Final = 1000
@@ -64,6 +67,7 @@ def read_final_state(engine: Engine) -> FinalState:
             for queue in engine.execute(shard, "SMEMBERS", keys.queues(root))
         }
     bus = read_bus_state(engine)
+    step_prefix = f"{keys.root(engine.namespace, LIMITS_SHARD)}step:"
     return FinalState(
         open_tasks,
         leases,
@@ -75,7 +79,23 @@ def read_final_state(engine: Engine) -> FinalState:
         waiting_for_limits,
         counters,
         bus,
+        steps_in_limits=read_steps_in_limits(engine),
+        step_records=[name for name, _ in _strings(engine, LIMITS_SHARD, step_prefix)],
     )
+
+
+def read_steps_in_limits(engine: Engine) -> list[tuple[str, str]]:
+    """Reads `FinalState.steps_in_limits`."""
+    root = keys.root(engine.namespace, LIMITS_SHARD)
+    steps = []
+    for name, number in product(STEP_LIMITS, range(LIMIT_KEYS)):
+        slots = f"step-slots:{name}:{number}"
+        permits = engine.execute(LIMITS_SHARD, "SMEMBERS", root + slots)
+        steps += [(slots, permit.decode()) for permit in permits]
+        queue = f"step-queue:{name}:{number}"
+        entries = _members(engine, LIMITS_SHARD, root + queue)
+        steps += [(queue, entry.split()[0]) for entry in entries]
+    return steps
 
 
 def find_refused_flows(client: Client, open_flows: Sequence[str]) -> list[str]:

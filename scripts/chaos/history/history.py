@@ -47,6 +47,20 @@ class TaskRun:
     ended_ms: int = 0
 
 
+@dataclass(frozen=True, slots=True)
+class LimitedCall:
+    """An attempt of a step with limits that ran to its end. Times are on the monotonic clock."""
+
+    id: str
+    fence: int
+    slots: Sequence[str]
+    units: int
+    """What it has taken from a quota at least: its estimate, or its spending if that is less."""
+    asked_ms: int
+    began_ms: int
+    ended_ms: int
+
+
 @dataclass(slots=True)
 class SubmittedFlow:
     """A flow that a producer has submitted."""
@@ -81,6 +95,10 @@ class FinalState:
     bus: BusFinalState = field(default_factory=BusFinalState)
     refused_flows: Sequence[str] = ()
     """Open flows for which a waiter is told that they have not started."""
+    steps_in_limits: Sequence[tuple[str, str]] = ()
+    """The steps that hold a slot or wait in a queue: its key, and their permit or ticket."""
+    step_records: Sequence[str] = ()
+    """The permits and tickets that are stored."""
 
 
 @dataclass(slots=True)
@@ -102,6 +120,7 @@ class History:
     bus: BusHistory = field(default_factory=BusHistory)
     """Messages and turns of sessions."""
     orders: OrderHistory = field(default_factory=OrderHistory)
+    limited_calls: list[LimitedCall] = field(default_factory=list)
     sagas: dict[str, Saga] = field(default_factory=dict)
     agent_runs: dict[str, AgentRun] = field(default_factory=dict)
     """By the id of the task that has the budget."""
@@ -200,6 +219,9 @@ def _read_runs(history: History, records: Iterable[list[str]]) -> None:  # noqa:
                 history.parent_results[task_id, int(fence)] = intern(results)
             case ["resource-answer", task_id, fence, answer]:
                 history.resource_answers.append((task_id, int(fence), intern(answer)))
+            case ["limited-call", task_id, fence, slots, *numbers]:
+                call = LimitedCall(task_id, int(fence), slots.split(","), *map(int, numbers))
+                history.limited_calls.append(call)
             case [kind, *_] if kind in KINDS:
                 read_agent_run_line(history.agent_runs, line)
             case "saga-attempt" | "saga-outcome", *_:

@@ -42,6 +42,8 @@ A handler of `agent_runs`; each line has <research> <ms> after its kind
 A handler of `sagas`
     saga-attempt <id> <ms> <step> <fence> <attempt> <max attempts>
     saga-outcome <id> <ms> <step> <status> <fence> <attempt> <position>
+A handler of `limited_steps`
+    limited-call <id> <fence> <limits> <units> <asked ms> <began ms> <ms>
 A listener
     voted <session> <voter> <began ms> <ms>
     delivery-began <process> <run> <group> <id> <attempt> <ms>

@@ -12,6 +12,7 @@ from pathlib import Path
 from chaos.workload.agent_runs import add_agent_runs, add_reviewers
 from chaos.workload.containers import add_container_tasks
 from chaos.workload.handlers import Recorder, recording_agent
+from chaos.workload.limited_steps import add_limited_steps
 from chaos.workload.listeners import catalog_agent, listening_agents, record_returned_messages
 from chaos.workload.orders import add_cancelled_orders, add_orders, add_reviews
 from chaos.workload.polls import add_polls, poll_agents
@@ -31,6 +32,7 @@ def make_agents(folder: Path, version: int) -> dict[str, Agent]:
     add_polls(agent, recorder)
     add_agent_runs(agent, recorder)
     add_sagas(agent, recorder)
+    add_limited_steps(agent, recorder)
     add_reviewers(agent, recorder)
     add_container_tasks(agent, recorder, folder)
     _add_price(agent, recorder, version)

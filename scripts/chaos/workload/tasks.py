@@ -23,7 +23,7 @@ MADE_BY_HANDLERS: Final = frozenset(
     | {"assistant", "reviewer", "hog", "neighbour"}
 )
 """Names of the tasks that `orders`, `agent_runs` and the fault `kill-container` make."""
-MUST_NOT_FAIL: Final = frozenset({"order", "approver", "operator", "poll", "price", "reviewer"})
+MUST_NOT_FAIL: Final = frozenset({"order", "approver", "operator", "poll", "price", "reviewer", "batch"})
 """Names of tasks that fail only if something that they need is gone, or misunderstood."""
 PRIORITIES: Final = ("critical", "high", "normal", "low")
 UNIQUE_KEYS: Final = 12
@@ -33,17 +33,23 @@ LIMITS: Final[dict[str, dict[str, Any]]] = {
     "rate": {"rate": (8, 1.0), "window": "sliding"},
     "latest": {"concurrency": 1, "on_conflict": "cancel-oldest"},
     "ordered": {"concurrency": 1, "ordered": True},
+    "calls": {"concurrency": 2},
+    "requests": {"rate": (3, 0.25), "window": "sliding"},
+    "tokens": {"quota": (100, 0.4), "concurrency": 2},
 }
 """The limits that are set before anything is enqueued. Each key of a limit is counted by itself."""
 LIMIT_KEYS: Final = 2
 """So few that tasks wait for each other, and enough to keep up with the load."""
 ORDERED_KEYS: Final = 4
 """More of these, because a task keeps its key through backoffs and until its lease has expired."""
+STEP_LIMITS: Final = ("calls", "requests", "tokens")
+STEP_COSTS: Final = (40, 50, 60)
 RESULT_TTL_S: Final = 45
 """Longer than any fault, and short enough that a long run does not fill Redis."""
 
 SHARES: Final = {
-    "quick": 507,  # does nothing
+    "quick": 499,  # does nothing
+    "batch": 8,  # has steps with limits, see `limited_steps`
     "ordered": 50,  # has an ordered key, and is delayed, retried, suspended or cancelled
     "booking": 12,  # handles the errors of its steps, see `sagas`
     "research": 6,  # has steps, output, approvals and a budget, see `agent_runs`
@@ -147,6 +153,15 @@ def _ordered(rng: random.Random) -> PlannedTask:
     return replace(task, options=task.options | {"limits": limits})
 
 
+def _batch(rng: random.Random) -> PlannedTask:
+    """Its steps have one limit or all. Some tasks hold a slot of one of these themselves."""
+    key = rng.randrange(LIMIT_KEYS)
+    names = STEP_LIMITS if rng.random() < 0.2 else (rng.choice(STEP_LIMITS),)
+    args = {"limits": [f"{name}:{key}" for name in names]}
+    own = {"limits": (f"calls:{key}",)} if "calls" in names and rng.random() < 0.3 else {}
+    return PlannedTask("batch", args, PERSISTENT | own, cancel=rng.random() < 0.05)
+
+
 def _research(rng: random.Random) -> PlannedTask:
     """Half of them use up their budget, at any of their steps; half of those then get more."""
     cap = rng.choice((rng.randrange(10, 110, 5), AMPLE_BUDGET))
@@ -177,6 +192,7 @@ _FACTORIES: Final[dict[str, Callable[[random.Random, int, float], PlannedTask]]]
     "ordered": lambda rng, *_: _ordered(rng),
     "cancelled": lambda rng, *_: _cancelled(rng),
     "research": lambda rng, *_: _research(rng),
+    "batch": lambda rng, *_: _batch(rng),
     "booking": lambda *_: PlannedTask("booking", options=PERSISTENT),
     "order": lambda *_: PlannedTask("order", options=PERSISTENT),
     "cancelled_order": lambda *_: PlannedTask("cancelled_order", options=PERSISTENT),
