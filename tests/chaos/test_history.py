@@ -57,6 +57,7 @@ def test_a_producer_draws_every_kind_of_task() -> None:
         assert any(option in task.options for task in tasks), option
     assert any(task.cancel for task in tasks)
     counted = {limit for task in tasks for limit in task.options.get("limits", ())}
+    counted |= {limit for task in tasks for limit in task.args.get("limits", ())}
     assert {limit.partition(":")[0] for limit in counted} == set(LIMITS)
 
 

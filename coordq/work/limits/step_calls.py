@@ -41,6 +41,8 @@ class StepRequest:
     priority: int
     fence: int = 0
     needs: Sequence[StepNeed] = ()
+    holders: Sequence[str] = ()
+    """For an inner step, who keeps slots while it waits: its task, and the permits around it."""
 
 
 class StepWait(NamedTuple):
@@ -48,7 +50,7 @@ class StepWait(NamedTuple):
 
     slot: str
     seconds: float
-    """An estimate, which is 0 if it depends on other steps or tasks."""
+    """An estimate, which is low or 0 if it depends on other steps or tasks."""
     should_stay: bool
     """Whether the step has missed a turn, so that its run should not end again."""
 
@@ -78,6 +80,8 @@ def start_step(request: StepRequest, process: str) -> Call[Granted | StepWait]:
                 return StepWait(slot.decode(), wait_ms / 1000, should_stay == 1)
             case [b"too-large", slot, quota]:
                 raise _too_large(request, unquote(slot.decode()), float(quota))
+            case [b"deadlock", slot]:
+                raise _deadlock(request, unquote(slot.decode()))
         raise _only_for_tasks(request, unquote(reply[1].decode()))
 
     # In Lua, the null of JSON would count as true.
@@ -94,6 +98,7 @@ def start_step(request: StepRequest, process: str) -> Call[Granted | StepWait]:
         "fence": str(request.fence),
         "process": process,
         "needs": needs,
+        "holders": request.holders,
     }
     return Call("limits/start_step", LIMITS_SHARD, (to_json(fields),), read)
 
@@ -106,6 +111,17 @@ def _too_large(request: StepRequest, name: str, quota: float) -> InvalidInput:
         field="cost",
         limit=name,
         quota=quota,
+    )
+
+
+def _deadlock(request: StepRequest, name: str) -> InvalidInput:
+    return InvalidInput(
+        f"Step {request.key!r} would wait for ever: those who hold the slots of the limit {name!r} "
+        "wait for a slot that its task, or a step around it, holds. Name both limits in the outer "
+        "step, or nest them in the same order everywhere.",
+        code="invalid-limit",
+        field="limits",
+        limit=name,
     )
 
 

@@ -16,7 +16,8 @@ asked whether the task of a ticket, or the claim of a permit, still exists.
   On shard 0
   STRING step:<ticket>         JSON of a step that waits: fence, rank, entries (by slot, its member
                                of step-queue), obstacle (the slot with the longest wait), process
-                               (unless it is parked), invited_ms, keeps_turn_ms, was_late
+                               (unless it is parked), invited_ms, keeps_turn_ms, kept_since_ms,
+                               patience_ms, was_late, and see limits/lib/step_deadlock
   STRING step:<permit>         JSON of an attempt that runs: fence, needs, granted_ms, holds_slots
   ZSET step-queue:<slot>       "<ticket> <units> <needs_slot> <is_of_holder>" by rank, see `needs`
                                of limits/start_step
@@ -30,6 +31,7 @@ limits/lib/limit_state includes this, and makes it on first use.
 ]]
 --- @include lib/clock
 --- @include lib/work
+--- @include limits/lib/step_deadlock
 --- @include shards/lib/outbox
 --- @include tasks/lib/ready_lists
 --- @include tasks/lib/record
@@ -46,6 +48,7 @@ local function make_step_limits(limits, internals)
   local STAY_MAX_MS = 3600000 -- the longest wait for which a step that was late is not parked
   local HOLDER_CHECK_MS = 5000 -- between two checks of a permit that holds slots
   local CHECK_MS = 60000 -- of other permits, and of tickets
+  local CALL_MS = 250 -- a low guess of how long a step holds a slot
   local FRONT = 2 ^ 40 -- lowers a rank below all others
   local NO_LIMIT = { rate = 0, concurrency = 0, quota = 0 }
   local handlers = {}
@@ -59,6 +62,8 @@ local function make_step_limits(limits, internals)
     local is_json, step = pcall(cjson.decode, read_or_nil('GET', key('step:', name)) or '')
     return is_json and type(step) == 'table' and step or nil
   end
+
+  local deadlock = make_step_deadlock(limits, internals, load_step)
 
   local function save_step(name, step)
     redis.call('SET', key('step:', name), cjson.encode(step))
@@ -302,6 +307,7 @@ local function make_step_limits(limits, internals)
     for _, need in ipairs(request.needs) do
       need.rank = rank_in(need, step)
       local ahead = needs_ahead(need.slot, need.rank)
+      need.slots_ahead = ahead.slots
       need.room_ms = room_at(need.slot, need, ahead)
       if need.room_ms then
         if not obstacle or need.room_ms > obstacle.room_ms then obstacle = need end
@@ -309,6 +315,27 @@ local function make_step_limits(limits, internals)
       end
     end
     return obstacle, is_next
+  end
+
+  -- Returns whether a step may go on keeping a turn in one limit while it waits for a slot of
+  -- another, whose holder may need the first. Its patience doubles, so that it cannot starve.
+  local function has_patience(step, obstacle, waited_in, needs)
+    local has_turn = false
+    for _, need in ipairs(needs) do
+      if waited_in[need.slot] and not need.room_ms then has_turn = true end
+    end
+    step.kept_since_ms = has_turn and obstacle.room_ms == now and (step.kept_since_ms or now) or nil
+    local patience_ms = step.patience_ms or KEPT_TURN_MS
+    if now - (step.kept_since_ms or now) < patience_ms then return true end
+    step.kept_since_ms = nil
+    step.patience_ms = 2 * patience_ms
+    return false
+  end
+
+  local function estimate_wait_ms(obstacle)
+    local concurrency = (limits.get(obstacle.slot) or NO_LIMIT).concurrency
+    local rounds = concurrency > 0 and math.floor(obstacle.slots_ahead / concurrency) or 0
+    return math.max(obstacle.room_ms - now, rounds * CALL_MS)
   end
 
   local function granted(request)
@@ -325,6 +352,10 @@ local function make_step_limits(limits, internals)
     local refusal = find_refusal(request)
     if refusal then return refusal end
     local known = load_step(request.ticket)
+    -- A run that has lost its claim must not take the place of a later one, which may be parked.
+    if known and tonumber(known.fence) > tonumber(request.fence) then
+      return { 'wait', known.obstacle, 0, 0 }
+    end
     local step = known or { rank = new_rank(request) }
     local waited_in = leave_queues(step)
     local obstacle, is_next = find_obstacle(request, step)
@@ -333,6 +364,7 @@ local function make_step_limits(limits, internals)
       if known then forget(request.ticket, step) end
       return granted(request)
     end
+    is_next = has_patience(step, obstacle, waited_in, request.needs) and is_next
     for _, need in ipairs(request.needs) do
       -- If it gave up each turn that it has waited for, two busy limits could pass it to and fro.
       if need.room_ms or is_next and waited_in[need.slot] then
@@ -344,12 +376,17 @@ local function make_step_limits(limits, internals)
     step.keeps_turn_ms = is_next and obstacle.room_ms + KEPT_TURN_MS or nil
     step.fence = request.fence
     step.process = request.process
+    deadlock.note_wait(step, request)
     save_step(request.ticket, step)
     check_later(request.ticket, step)
     redis.pcall('HSET', key('waiting-steps:', id_of(request.ticket)), request.ticket, request.key)
+    if deadlock.includes(step) then
+      forget(request.ticket, step) -- now, so that only one step of the circle fails
+      return { 'deadlock', step.full_slot }
+    end
     -- Its workers are too busy to replay it in time, so parking it again could starve it.
     local should_stay = step.was_late and obstacle.room_ms <= now + STAY_MAX_MS
-    return { 'wait', obstacle.slot, obstacle.room_ms - now, should_stay and 1 or 0 }
+    return { 'wait', obstacle.slot, estimate_wait_ms(obstacle), should_stay and 1 or 0 }
   end
 
   -- Takes back a ticket or a permit. `spent` has, by slot, what replaces the units it has taken.
@@ -416,17 +453,21 @@ local function make_step_limits(limits, internals)
     if task.fence ~= fence then return end
     local turn_key = key('step-turn:', task.id)
     local is_parked = read_or_nil('GET', turn_key) == 'parked ' .. fence
-    -- If it still runs, the outcome that parks it is on the way.
-    if not is_parked and task.state ~= STATE.RUNNING then return end
-    redis.call('SET', turn_key, 'invited ' .. fence, 'PX', CHECK_MS)
-    if is_parked then resume_now(task) end
+    if is_parked then
+      redis.call('SET', turn_key, 'invited ' .. fence, 'KEEPTTL') -- all workers may be away
+      resume_now(task)
+    elseif task.state == STATE.RUNNING then -- the outcome that parks it is on the way
+      redis.call('SET', turn_key, 'invited ' .. fence, 'PX', CHECK_MS)
+    end
   end
 
   -- A run has ended for its waiting steps, and its task is scheduled for `delay_ms`.
   function steps.park_task(task, delay_ms)
     local turn_key = key('step-turn:', task.id)
-    if read_or_nil('GET', turn_key) == 'invited ' .. task.fence then return resume_now(task) end
-    redis.call('SET', turn_key, 'parked ' .. task.fence, 'PX', math.max(1, delay_ms))
+    local is_invited = read_or_nil('GET', turn_key) == 'invited ' .. task.fence
+    local turn = (is_invited and 'invited ' or 'parked ') .. task.fence
+    redis.call('SET', turn_key, turn, 'PX', math.max(1, delay_ms))
+    if is_invited then resume_now(task) end
   end
 
   -- A scheduled task is stopped. If it is parked, its steps must not hold up those behind them.

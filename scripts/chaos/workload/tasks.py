@@ -23,7 +23,9 @@ MADE_BY_HANDLERS: Final = frozenset(
     | {"assistant", "reviewer", "hog", "neighbour"}
 )
 """Names of the tasks that `orders`, `agent_runs` and the fault `kill-container` make."""
-MUST_NOT_FAIL: Final = frozenset({"order", "approver", "operator", "poll", "price", "reviewer", "batch"})
+MUST_NOT_FAIL: Final = frozenset(
+    {"order", "approver", "operator", "poll", "price", "reviewer", "batch"}
+)
 """Names of tasks that fail only if something that they need is gone, or misunderstood."""
 PRIORITIES: Final = ("critical", "high", "normal", "low")
 UNIQUE_KEYS: Final = 12

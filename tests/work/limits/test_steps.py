@@ -97,6 +97,25 @@ async def impatient(ctx: Context) -> str:
 
 
 @agent.task
+async def racing(ctx: Context) -> None:
+    """Tries to bound a limited step with a durable wait."""
+    step = ctx.step.options(limits=["api"])("call", call, ctx, "late")
+    branches = [asyncio.ensure_future(ctx.wait_signal("stop")), asyncio.ensure_future(step)]
+    await asyncio.wait(branches, return_when=asyncio.FIRST_COMPLETED)
+
+
+@agent.task
+def crossing(ctx: Context[Client], name: str, outer: list[str], inner: str) -> str:
+    """Asks for a limit while it holds another."""
+
+    def tool() -> str:
+        call(ctx, name)
+        return ctx.step.options(limits=[inner])("call", call, ctx, "inner")
+
+    return ctx.step.options(limits=outer)("tool", tool)
+
+
+@agent.task
 def plain(ctx: Context[Client], name: str, spends: float | None = None) -> str:
     """Makes a call without a step."""
     return call(ctx, name, spends)
@@ -280,6 +299,42 @@ def test_a_timeout_of_the_handler_ends_the_wait(client: Client) -> None:
     assert client.tasks.run("impatient", wait_timeout=50) == "gave up"
 
     expect(client, waiting=0)
+
+
+def test_a_wait_that_races_against_a_waiting_step_is_refused(client: Client) -> None:
+    """As beside a running step, its signal would not be heard."""
+    client.limits.pause("api")
+
+    with pytest.raises(TaskFailed, match="races against"):
+        client.tasks.run("racing", wait_timeout=20)
+
+
+def test_one_of_two_steps_that_wait_for_each_other_fails(client: Client) -> None:
+    """One slot is held by a step, and the other by a task that cannot be parked."""
+    client.limits.set("api", concurrency=1)
+    first = client.tasks.enqueue("crossing", {"name": "held", "outer": ["api:a"], "inner": "api:b"})
+    wait_until(lambda: called)
+    arguments = {"name": "second", "outer": [], "inner": "api:a"}
+    second = client.tasks.enqueue("crossing", arguments, limits=["api:b"])
+    expect(client, "api:a", waiting=1)
+
+    gates["held"].set()
+
+    with pytest.raises(TaskFailed, match="would wait for ever"):
+        first.result(20)
+    assert second.result(20) == "inner"
+
+
+def test_many_waiting_steps_are_not_replayed_for_each_turn(client: Client) -> None:
+    """All of them would ask again each time."""
+    client.limits.set("api", rate="1/2.5s")
+    handle = client.tasks.enqueue("fan_out", {"count": 200})
+    fence = wait_until(lambda: handle.get().fence)
+
+    wait_until(lambda: len(called) >= 2)
+
+    assert handle.get().fence == fence
+    handle.cancel()
 
 
 def test_a_thread_keeps_its_slot_after_its_timeout(client: Client) -> None:

@@ -139,15 +139,20 @@ class Run:
             await self.pause(LINGER_S)
             raise
 
-    async def step(self, key: str) -> None:
+    async def step(self, key: str, *limits: str) -> None:
         key = f"{key} {self.part}"
 
         def spend() -> None:
             note(self.folder, "step ran", key=key)
             self.ctx.spend(STEP_COST)
 
-        await done(self.ctx.step(key, spend))
+        await done(self.ctx.step.options(limits=limits)(key, spend))
         note(self.folder, "step returned", key=key)
+
+    def step_limits(self) -> list[str]:
+        """Returns a limit of its own, and that of its task if steps can share it."""
+        is_shared = self.case["limits"] in {"concurrency", "key", "quota"}
+        return [f"steps:{self.case.name}", *[self.case.limit] * is_shared]
 
     def fail_first_attempt(self) -> None:
         if self.ctx.attempt == 1:
@@ -165,7 +170,7 @@ class Run:
             case "steps":
                 await self.step("one")
                 await done(ctx.emit("chunk"))
-                await self.step("two")
+                await self.step("two", *self.step_limits())
             case "a step that is retried":
                 step = ctx.step.options(max_attempts=2, retry_on=OSError, no_retry_on=())
                 await done(step("unreliable", self.fail_first_attempt))

@@ -88,6 +88,8 @@ class Trial:
         if case["limits"]:
             limit = case.name if case["limits"] == "key" else case.limit
             self.client.limits.set(limit, **LIMITS[case["limits"]])
+        if case["work"] == "steps":
+            self.client.limits.set("steps", concurrency=1)
         if case["ending"] in NEVER_STARTS or case.crashes_worker:
             self.pause()
         self.enqueued_at = time.time()

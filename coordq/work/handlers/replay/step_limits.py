@@ -34,6 +34,10 @@ if TYPE_CHECKING:
 
 LONG_WAIT_S: Final = 2.0
 """A step that has waited so long, or is going to, frees the slot of its task."""
+PARK_PER_STEP_S: Final = 0.1
+"""All waiting steps ask again in a replay, so a run with many is only parked for a longer wait."""
+INVITATION_S: Final = 0.25
+"""How long it may take from the end of a step until the next one of its run is invited."""
 ASK_AGAIN_S: Final = 10.0
 """When a step asks without an invitation, since a failover may have lost its place."""
 PARKED_MIN_S: Final = 60.0
@@ -57,20 +61,24 @@ class LimitedAttempt:
     wait: StepWait | None = None
     """The last answer. It is None while a question is on its way."""
     began_at: float = field(default_factory=clock.monotonic)
-    ask_at: float = 0.0
+    asked_at: float = 0.0
+    is_invited: bool = False
     is_parked: bool = False
     woken: asyncio.Event = field(default_factory=asyncio.Event)
 
     def invite(self) -> None:
         """Makes it ask again."""
-        self.ask_at = 0.0
+        self.is_invited = True
         self.woken.set()
 
-    @property
-    def waits_long(self) -> bool:
-        """Whether it has had to wait for a while, or will have to."""
-        waited_s = clock.monotonic() - self.began_at
-        return self.wait is not None and max(self.wait.seconds, waited_s) >= LONG_WAIT_S
+    def waits_for(self, seconds: float, *, since: float = 0.0) -> bool:
+        """Returns whether it has had to wait so long since a time, or still has to."""
+        if self.wait is None:
+            return False
+        now = clock.monotonic()
+        waited_s = now - max(self.began_at, since)
+        left_s = self.asked_at + self.wait.seconds - now
+        return max(waited_s, left_s) >= seconds
 
 
 class StepLimits:
@@ -88,6 +96,8 @@ class StepLimits:
         """Of the task's cost: what earlier runs have spent, and the estimates that still count."""
         self._unanswered: set[asyncio.Future[None]] = set()
         self._counted_until = 0.0
+        self._progress_at = 0.0
+        """When a step has last given its permit back while others waited."""
         self._is_ticking = False
         self._lends_slot = False
 
@@ -118,6 +128,7 @@ class StepLimits:
 
     def _request_for(self, step: StepCall) -> StepRequest:
         claim = self._run.claim
+        permits = [outer.request.permit for outer in _attempts_around(step.parent)]
         return StepRequest(
             ticket=value_digest([self._run.history.round, step.id]) + claim.id,
             permit=secrets.token_hex(8) + claim.id,
@@ -125,6 +136,7 @@ class StepLimits:
             cost=step.options.cost,
             queue=claim.queue,
             priority=PRIORITIES.index(claim.spec.priority),
+            holders=[claim.id, *permits] if step.parent else (),
         )
 
     def _take_from_task(self, step: StepCall) -> float:
@@ -139,7 +151,8 @@ class StepLimits:
     async def _ask(self, attempt: LimitedAttempt) -> bool:
         attempt.wait = None
         await self.wait_for_redis()  # for the debts and the slots of the steps before it
-        attempt.ask_at = clock.monotonic() + ASK_AGAIN_S
+        attempt.asked_at = clock.monotonic()
+        attempt.is_invited = False
         attempt.request.fence = self._run.claim.fence
         attempt.request.needs = [self._need(attempt, slot) for slot in attempt.step.options.limits]
         attempt.wait = await self._permits.ask(attempt.request, attempt.invite)
@@ -174,7 +187,7 @@ class StepLimits:
                 raise await step.scope.unwind()
             if self.must_stop(step):
                 raise asyncio.CancelledError
-            if clock.monotonic() >= attempt.ask_at:
+            if attempt.is_invited:
                 return
             if attempt is self._first() and await self._park_if_idle(attempt):
                 return
@@ -188,6 +201,11 @@ class StepLimits:
         if outer is not None:
             return True
         return not self._run.cancellation.is_open if step.is_after_stop else self._run.is_stopped
+
+    @property
+    def has_waiting(self) -> bool:
+        """Whether a step waits for its permit."""
+        return bool(self._waiting)
 
     def _first(self) -> LimitedAttempt:
         return next(iter(self._waiting.values()))
@@ -207,14 +225,18 @@ class StepLimits:
 
     def _tick(self) -> None:
         """Wakes the steps that have something to do, for as long as any wait."""
-        self._is_ticking = bool(self._waiting)
+        is_in_cache = len(self._waiting) == 1 and self._first().is_parked
+        self._is_ticking = self.has_waiting and not is_in_cache
         if not self._is_ticking:
             return
         asyncio.get_running_loop().call_later(TICK_S, self._tick)
         self._extend_timeouts()
-        now = clock.monotonic()
+        # One at a time, or a gather of thousands would keep Redis busy.
+        oldest = min(self._waiting.values(), key=lambda attempt: attempt.asked_at)
+        if clock.monotonic() >= oldest.asked_at + ASK_AGAIN_S:
+            oldest.invite()
         for step, attempt in self._waiting.items():
-            if now >= attempt.ask_at or step.scope.is_closed or self.must_stop(step):
+            if step.scope.is_closed or self.must_stop(step):
                 attempt.woken.set()
         self._first().woken.set()  # it decides for all whether the run is parked
 
@@ -251,23 +273,27 @@ class StepLimits:
             return False
         if any(call.kind != WAIT and call not in self._waiting for call in run.scope.open_calls):
             return False
-        now = clock.monotonic()
+        if clock.monotonic() < self._progress_at + INVITATION_S:
+            return False
+        long_s = max(LONG_WAIT_S, PARK_PER_STEP_S * len(self._waiting))
         for step, attempt in self._waiting.items():
-            if attempt.wait is None or attempt.wait.should_stay or now >= attempt.ask_at:
+            if attempt.wait is None or attempt.wait.should_stay or attempt.is_invited:
+                return False
+            if not attempt.waits_for(long_s, since=self._progress_at):
                 return False
             # The next run might not come to a step that answers an error from outside the steps.
-            if not attempt.waits_long or step.outside_error is not None:
+            if step.outside_error is not None:
                 return False
         return True
 
     async def _park_if_idle(self, attempt: LimitedAttempt) -> bool:
         """Frees the task's slot in a long wait. Returns True if the run has waited in memory."""
         run = self._run
-        if self._may_park():
+        if self._may_park() and not await run.waits.suspension.races_work():
             handler = await self._activity()
             if handler is not None and _can_be_interrupted(handler) and self._may_park():
                 return await self._park(attempt, may_stay=handler.only_waits)
-        self._lend_slot(is_lent=attempt.waits_long and self._only_waits(run.scope))
+        self._lend_slot(is_lent=attempt.waits_for(LONG_WAIT_S) and self._only_waits(run.scope))
         return False
 
     async def _activity(self) -> activity.Activity | None:
@@ -333,6 +359,8 @@ class StepLimits:
             if not attempt.is_parked:
                 self._track(self._permits.withdraw(attempt.request))
             return
+        if self._waiting:
+            self._progress_at = clock.monotonic()
         spent = dict.fromkeys(step.options.limits, 0.0) if is_refused else {}
         for slot, units in attempt.spent.copy().items():
             # The limits of the task get all of its spending anyway.

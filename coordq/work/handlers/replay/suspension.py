@@ -108,6 +108,11 @@ class Suspension:
         replay_s = first_step_at - run.began_at
         return clock.monotonic() - first_step_at > max(interval_s, WORK_PER_REPLAY * replay_s)
 
+    async def races_work(self) -> bool:
+        """Returns whether a wait races against a step or other work, and so will be refused."""
+        call = next(iter(self._blocked), None)
+        return call is not None and (await self._activity(call)).races_work
+
     async def block(self, call: WaitCall) -> None:
         """Holds a wait until the run ends, and raises `Suspended` then.
 
@@ -171,7 +176,9 @@ class Suspension:
             if not self._are_all_blocked():
                 # Not later, since the step that a wait was meant to limit may never end.
                 await scope.order.settle()
-                if scope.running and (await self._activity(call)).races_work:
+                limits = self._run.steps.limits
+                has_steps = scope.running or (limits is not None and limits.has_waiting)
+                if has_steps and (await self._activity(call)).races_work:
                     return _RACE
                 await self._wait_for_steps()
                 busy_since = clock.monotonic()
