@@ -37,6 +37,9 @@ LUA_KEYS = {
     "last-call:<digest>": (
         "The last task of a key whose last call wins, if it can be requeued: STRING, its id."
     ),
+    "remote-request:<id>": (
+        "The request of a task of another shard that waits for a token bucket: STRING, expires."
+    ),
     "remote-tenant:<id>": (
         "The tenant of a task of another shard that waits for a limit: STRING, expires."
     ),

@@ -17,8 +17,8 @@ CASES = {
     "the next period": ("requests", [(0, 0)] * 3 + [(0, 250)], "crashed", False),
     "a start too many": ("requests", [(0, 0)] * 3 + [(0, 200)], "crashed", True),
     "a stopped worker begins late": ("requests", [(0, 900)] + [(900, 900)] * 3, "crashed", False),
-    "a bucket refills": ("tokens", [(0, 200 * n) for n in range(20)], "succeeded", False),
-    "too many tokens": ("tokens", [(0, 150 * n) for n in range(20)], "succeeded", True),
+    "a bucket refills": ("tokens", [(0, 290 * n) for n in range(20)], "succeeded", False),
+    "too many tokens": ("tokens", [(0, 230 * n) for n in range(20)], "succeeded", True),
 }
 
 

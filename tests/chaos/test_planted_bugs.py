@@ -48,6 +48,7 @@ OF_AGENT_RUNS = (
     "failed-step-keeps-its-words",
     "spending-counts-twice",
 )
+WITH_BATCHES: dict[str, Any] = {"seed": 45, "duration_s": 15, "faults": 0, "messages": 0}
 OF_STEP_LIMITS = ("step-takes-no-slot", "step-takes-no-start", "bucket-refills-too-fast")
 SETTINGS_OF: dict[str, dict[str, Any]] = {
     "early-group-cleanup": {"duration_s": 30},
@@ -57,8 +58,8 @@ SETTINGS_OF: dict[str, dict[str, Any]] = {
         "workers": 1,
         "tasks": 50,
     },
-    "killed-step-keeps-its-slot": {"only": ["kill-child"], "duration_s": 15, "tasks": 2000},
-    **{bug: {"faults": 0} for bug in OF_STEP_LIMITS},
+    "killed-step-keeps-its-slot": WITH_BATCHES | {"only": ["kill-child"], "faults": 8},
+    **{bug: WITH_BATCHES for bug in OF_STEP_LIMITS},
     "no-other-version": {"duration_s": 12, "tasks": 2000, "faults": 0},
     **{bug: WITH_STATE for bug in BUGS if bug.startswith(("plan-", "memory-"))},
     **{bug: {"seed": 16, "faults": 0} for bug in OF_AGENT_RUNS},

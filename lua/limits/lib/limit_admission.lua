@@ -59,6 +59,7 @@ local function get_admission()
       if starts == 0 then return next_ms end
       if starts <= kept then return math.min(next_ms, now + INVITED_MS) end
     end
+    if limit.refills and kept > 0 then return now + INVITED_MS end -- they may need all of it
     return limit.quota > 0 and limits.quota.fits_at(slot, limit, limits.cost_of(task)) or nil
   end
 

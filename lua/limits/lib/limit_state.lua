@@ -312,8 +312,11 @@ local function get_limits()
       if (read_or_nil('ZREM', key('limit-waiting:', slot), plain, stamped) or 0) > 0 then
         clean_up_if_empty(slot)
         local limit = limits.get(slot)
-        if limit and limit.is_remote and limit.policy ~= LIMIT_POLICY.QUEUE then
+        if limit and limit.is_remote and (limit.policy ~= LIMIT_POLICY.QUEUE or limit.refills) then
           send_to_shard(0, 'withdraw', task.id, slot)
+        elseif limit and limit.refills and limits.first_task_rank(slot) < FOR_EVER then
+          limits.wake_at(slot, now) -- the next task may cost less
+          add_markers(task.queue, '*', 1)
         end
       end
     end

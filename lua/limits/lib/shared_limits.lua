@@ -22,6 +22,7 @@ on each permit that holds slots (DUE.PERMIT_CHECK).
   STRING permit:<id>          the request that was granted; FLAG.CANCEL_REQUESTED: the task is being
                               cancelled
   ZSET limit-remote:<slot>    ids of refused tasks, best first
+  STRING remote-request:<id>  the request of such a task, if its limit has a token bucket
   STRING remote-tenant:<id>   the tenant of such a task, or "", if its limit has a policy
   STRING holders-checked:<id> one of the holders that a task has just checked, see `checks_holders`
   On other shards
@@ -154,6 +155,10 @@ local function make_shared_limits(limits, internals)
       local tenant = option(task, OPTION.TENANT) or ''
       redis.call('SET', key('remote-tenant:', task.id), tenant, 'PX', KEPT_MS)
     end
+    if (limits.get(slot) or {}).refills then
+      local request = format_request(task, task.options)
+      redis.call('SET', key('remote-request:', task.id), request, 'PX', KEPT_MS)
+    end
     limits.wake_at(slot, wake_ms)
   end
 
@@ -167,12 +172,21 @@ local function make_shared_limits(limits, internals)
     if limits.next_wake_ms then add_markers(task.queue, '*', 1) end
   end
 
+  -- Returns the request of a task of another shard that is the first to wait for a bucket, or nil.
+  -- If it were invited before its cost fits, cheaper tasks would pass it for ever.
+  local function first_remote(slot, local_rank)
+    if not (limits.get(slot) or {}).refills then return nil end
+    local id, rank = first_with_rank(key('limit-remote:', slot))
+    if not id or local_rank and local_rank <= rank then return nil end
+    return shared.parse_request(read_or_nil('GET', key('remote-request:', id)) or '')
+  end
+
   -- Gives the free places of a slot to the waiting tasks with the lowest ranks. Tasks of other
   -- shards are invited, and those of shard 0 move back to their ready lists.
   local function invite_best(slot)
-    local first_entry = first_with_rank(key('limit-waiting:', slot))
+    local first_entry, first_rank = first_with_rank(key('limit-waiting:', slot))
     local first_task = first_entry and load_record(string.sub(first_entry, 1, LENGTH.ID))
-    local room, wake_ms = limits.free_places(slot, first_task)
+    local room, wake_ms = limits.free_places(slot, first_remote(slot, first_rank) or first_task)
     limits.first_waiting = limits.first_waiting or first_task
     for _ = 1, room - shared.places_kept(slot) do
       local local_entry, local_rank = first_with_rank(key('limit-waiting:', slot))
@@ -233,10 +247,11 @@ local function make_shared_limits(limits, internals)
     shared.announce_wake_time(permit)
   end
 
-  -- Frees the place of an invited task that is no longer ready.
+  -- Frees the place of a waiting or invited task that is no longer ready.
   function handlers.withdraw(id, slot)
-    redis.call('ZREM', key('limit-remote:', slot), id)
-    if redis.call('ZREM', key('limit-invited:', slot), id) == 1 then limits.wake(slot) end
+    local has_waited = redis.call('ZREM', key('limit-remote:', slot), id) == 1
+    local was_invited = redis.call('ZREM', key('limit-invited:', slot), id) == 1
+    if was_invited or has_waited and (limits.get(slot) or {}).refills then limits.wake(slot) end
   end
 
   function handlers.spend(slot, extra, started_ms)

@@ -332,6 +332,19 @@ local function make_step_limits(limits, internals)
     return false
   end
 
+  local function take_places(request, step, obstacle, is_next, waited_in)
+    is_next = has_patience(step, obstacle, waited_in, request.needs) and is_next
+    for _, need in ipairs(request.needs) do
+      -- If it gave up each turn that it has waited for, two busy limits could pass it to and fro.
+      if need.room_ms or is_next and waited_in[need.slot] then
+        enter_queue(request.ticket, step, need)
+        limits.wake_at(need.slot, now)
+      end
+    end
+    step.obstacle = obstacle.slot
+    step.keeps_turn_ms = is_next and obstacle.room_ms + KEPT_TURN_MS or nil
+  end
+
   local function estimate_wait_ms(obstacle)
     local concurrency = (limits.get(obstacle.slot) or NO_LIMIT).concurrency
     local rounds = concurrency > 0 and math.floor(obstacle.slots_ahead / concurrency) or 0
@@ -364,16 +377,7 @@ local function make_step_limits(limits, internals)
       if known then forget(request.ticket, step) end
       return granted(request)
     end
-    is_next = has_patience(step, obstacle, waited_in, request.needs) and is_next
-    for _, need in ipairs(request.needs) do
-      -- If it gave up each turn that it has waited for, two busy limits could pass it to and fro.
-      if need.room_ms or is_next and waited_in[need.slot] then
-        enter_queue(request.ticket, step, need)
-        limits.wake_at(need.slot, now)
-      end
-    end
-    step.obstacle = obstacle.slot
-    step.keeps_turn_ms = is_next and obstacle.room_ms + KEPT_TURN_MS or nil
+    take_places(request, step, obstacle, is_next, waited_in)
     step.fence = request.fence
     step.process = request.process
     deadlock.note_wait(step, request)

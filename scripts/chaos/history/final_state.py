@@ -11,7 +11,7 @@ from chaos.checks.checker import GAUGES, TOTALS
 from chaos.history.bus_history import BusFinalState, TranscriptTurn
 from chaos.history.history import FinalState
 from chaos.workload.listeners import FANOUT, FANOUT_TOPIC
-from chaos.workload.tasks import LIMIT_KEYS, STEP_LIMITS
+from chaos.workload.tasks import STEP_KEYS, STEP_LIMITS
 from coordq import Client
 from coordq.engine import keys
 from coordq.engine.sync_engine import Engine
@@ -88,7 +88,7 @@ def read_steps_in_limits(engine: Engine) -> list[tuple[str, str]]:
     """Reads `FinalState.steps_in_limits`."""
     root = keys.root(engine.namespace, LIMITS_SHARD)
     steps = []
-    for name, number in product(STEP_LIMITS, range(LIMIT_KEYS)):
+    for name, number in product(STEP_LIMITS, range(STEP_KEYS)):
         slots = f"step-slots:{name}:{number}"
         permits = engine.execute(LIMITS_SHARD, "SMEMBERS", root + slots)
         steps += [(slots, permit.decode()) for permit in permits]

@@ -13,6 +13,8 @@ from coordq import Agent, RateLimited
 from coordq.work.handlers.context import Context
 
 PARALLEL_CALLS: Final = 7
+FIRST_MAX_S: Final = 1.5
+"""How long the first call may take, so that faults hit some that hold a slot."""
 PAUSE_S: Final = 2.2
 """So long that the runs which wait for the paused limit are parked."""
 
@@ -26,7 +28,7 @@ async def _call_provider(ctx: Context, recorder: Recorder, key: str, limits: lis
             raise RateLimited(PAUSE_S)
         began_ms = monotonic_ms()
         spent = cost + random.choice((-10, 0, 10))
-        await asyncio.sleep(random.uniform(0.02, 0.08))
+        await asyncio.sleep(random.uniform(0.02, FIRST_MAX_S if key == "first" else 0.08))
         ctx.spend(spent)
         taken = ",".join(limits), min(cost, spent)
         times = asked_ms, began_ms, monotonic_ms()

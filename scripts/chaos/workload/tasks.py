@@ -37,7 +37,7 @@ LIMITS: Final[dict[str, dict[str, Any]]] = {
     "ordered": {"concurrency": 1, "ordered": True},
     "calls": {"concurrency": 2},
     "requests": {"rate": (3, 0.25), "window": "sliding"},
-    "tokens": {"quota": (100, 0.4), "concurrency": 2},
+    "tokens": {"quota": (70, 0.4), "concurrency": 2},
 }
 """The limits that are set before anything is enqueued. Each key of a limit is counted by itself."""
 LIMIT_KEYS: Final = 2
@@ -45,6 +45,7 @@ LIMIT_KEYS: Final = 2
 ORDERED_KEYS: Final = 4
 """More of these, because a task keeps its key through backoffs and until its lease has expired."""
 STEP_LIMITS: Final = ("calls", "requests", "tokens")
+STEP_KEYS: Final = 3
 STEP_COSTS: Final = (40, 50, 60)
 RESULT_TTL_S: Final = 45
 """Longer than any fault, and short enough that a long run does not fill Redis."""
@@ -157,7 +158,7 @@ def _ordered(rng: random.Random) -> PlannedTask:
 
 def _batch(rng: random.Random) -> PlannedTask:
     """Its steps have one limit or all. Some tasks hold a slot of one of these themselves."""
-    key = rng.randrange(LIMIT_KEYS)
+    key = rng.randrange(STEP_KEYS)
     names = STEP_LIMITS if rng.random() < 0.2 else (rng.choice(STEP_LIMITS),)
     args = {"limits": [f"{name}:{key}" for name in names]}
     own = {"limits": (f"calls:{key}",)} if "calls" in names and rng.random() < 0.3 else {}

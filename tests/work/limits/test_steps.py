@@ -6,13 +6,14 @@ import asyncio
 import threading
 from collections import defaultdict
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
 
 import coordq
 from coordq import Agent, Backoff, Client, Context
-from coordq.base.ids import shard_of
+from coordq.base.ids import new_id, shard_of
 from coordq.errors import InvalidInput, TaskFailed
 from coordq.testing import FakeContext, InlineRunner, InProcessWorker
 from tests.waiting import wait_until
@@ -73,6 +74,14 @@ async def fan_out(ctx: Context, count: int, spends: float | None = None) -> int:
     step = ctx.step.options(limits=["api"], cost=100)
     calls = [step(f"call {number}", call, ctx, "any", spends) for number in range(count)]
     return len(await asyncio.gather(*calls))
+
+
+@agent.task
+def fan_out_sync(ctx: Context[Client], count: int) -> int:
+    """Makes limited calls in two threads."""
+    step = ctx.step.options(limits=["api"])
+    with ThreadPoolExecutor(2) as pool:
+        return len(list(pool.map(lambda n: step(f"call {n}", call, ctx, "any"), range(count))))
 
 
 @agent.task
@@ -199,6 +208,18 @@ def test_long_waits_free_the_worker_and_use_no_attempt(client: Client, task: str
     expect(client, waiting=0)
 
 
+@pytest.mark.parametrize("task", ["fan_out", "fan_out_sync"])
+def test_parallel_steps_are_parked_together(client: Client, task: str) -> None:
+    """Each of them has to learn that the run ends."""
+    client.limits.pause("api")
+    handle = client.tasks.enqueue(task, {"count": 3})
+    wait_until(lambda: handle.get().state == "scheduled")
+
+    client.limits.resume("api")
+
+    assert handle.result(50) == len(called) == 3
+
+
 def test_a_bucket_refills(client: Client) -> None:
     """Three quotas take at least two periods."""
     client.limits.set("api", quota="400/0.2s")
@@ -229,6 +250,20 @@ def test_a_small_call_does_not_pass_a_large_one(client: Client, large: str, smal
     client.limits.set("api", quota="2000/23h")
 
     assert [handle.result(50) for handle in handles] == ["large", "small"]
+
+
+def test_a_large_task_keeps_its_turn_in_a_bucket_of_all_shards(client: Client) -> None:
+    """Small tasks of any shard wait behind it, until it is cancelled."""
+    client.limits.set("task:plain", quota=SLOW_BUCKET)
+    start(client, "plain", "first", cost=500).result(60)
+    large = start(client, "plain", "large", cost=900, id=new_id(client.engine.shards - 1))
+    small = [start(client, "plain", f"small {number}", cost=10) for number in range(6)]
+    client.tasks.enqueue("ask", {"name": "later"}, delay=1.5).result(60)
+    assert called == ["first", "later"]
+
+    large.cancel()
+
+    assert all(handle.result(80) for handle in small)
 
 
 @pytest.mark.parametrize("limits", [[], ["api"]], ids=["steps", "task and steps"])

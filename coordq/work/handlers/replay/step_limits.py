@@ -71,6 +71,14 @@ class LimitedAttempt:
         self.is_invited = True
         self.woken.set()
 
+    @property
+    def may_be_parked(self) -> bool:
+        """Whether a later run can take over its wait."""
+        if self.wait is None or self.wait.should_stay or self.is_invited:
+            return False
+        # The next run might not come to a step that answers an error from outside the steps.
+        return self.step.outside_error is None
+
     def waits_for(self, seconds: float, *, since: float = 0.0) -> bool:
         """Returns whether it has had to wait so long since a time, or still has to."""
         if self.wait is None:
@@ -99,6 +107,7 @@ class StepLimits:
         self._progress_at = 0.0
         """When a step has last given its permit back while others waited."""
         self._is_ticking = False
+        self._is_cached = False
         self._lends_slot = False
 
     # -- before the function ---------------------------------------------------------------------
@@ -225,8 +234,7 @@ class StepLimits:
 
     def _tick(self) -> None:
         """Wakes the steps that have something to do, for as long as any wait."""
-        is_in_cache = len(self._waiting) == 1 and self._first().is_parked
-        self._is_ticking = self.has_waiting and not is_in_cache
+        self._is_ticking = self.has_waiting and not self._is_cached
         if not self._is_ticking:
             return
         asyncio.get_running_loop().call_later(TICK_S, self._tick)
@@ -276,15 +284,10 @@ class StepLimits:
         if clock.monotonic() < self._progress_at + INVITATION_S:
             return False
         long_s = max(LONG_WAIT_S, PARK_PER_STEP_S * len(self._waiting))
-        for step, attempt in self._waiting.items():
-            if attempt.wait is None or attempt.wait.should_stay or attempt.is_invited:
-                return False
-            if not attempt.waits_for(long_s, since=self._progress_at):
-                return False
-            # The next run might not come to a step that answers an error from outside the steps.
-            if step.outside_error is not None:
-                return False
-        return True
+        return all(
+            attempt.may_be_parked and attempt.waits_for(long_s, since=self._progress_at)
+            for attempt in self._waiting.values()
+        )
 
     async def _park_if_idle(self, attempt: LimitedAttempt) -> bool:
         """Frees the task's slot in a long wait. Returns True if the run has waited in memory."""
@@ -318,11 +321,18 @@ class StepLimits:
             waiting.is_parked = True
         is_alone = len(run.scope.open_calls) == 1 and not step.cleans_up()
         stays = may_stay and is_alone and run.in_memory.may_wait(wait_s)
-        if not stays or not await run.in_memory.wait(reason, lambda entry: entry is None):
+        if not stays or not await self._wait_in_memory(reason):
             raise await run.scope.end_with(reason)
         attempt.is_parked = False
         attempt.began_at = clock.monotonic()
         return True
+
+    async def _wait_in_memory(self, reason: Parked) -> bool:
+        self._is_cached = True  # hundreds of cached runs must not tick
+        try:
+            return await self._run.in_memory.wait(reason, lambda entry: entry is None)
+        finally:
+            self._is_cached = False
 
     # -- during and after the function -----------------------------------------------------------
 
