@@ -137,6 +137,21 @@ with coordq.connect(redis_timeout=1) as client:
     except coordq.errors.BlobStoreUnavailable as error:
         assert "127.0.0.1:1" in error.message
 """,
+    "langchain": """
+import coordq, coordq.testing
+from coordq.integrations.langchain import CoordqMiddleware, arun_agent
+from langchain.agents import create_agent
+from langchain_core.language_models import FakeListChatModel
+writer = create_agent(FakeListChatModel(responses=["hi"]), middleware=[CoordqMiddleware()])
+agent = coordq.Agent("a")
+@agent.task
+async def write() -> str:
+    return (await arun_agent(writer, {"messages": ["hello"]}))["messages"][-1].content
+with coordq.connect() as client:
+    handle = write.enqueue(client)
+    coordq.testing.run_burst(client, agent)
+    assert handle.result() == "hi" and client.tasks.steps(handle.id)
+""",
     "plans": """
 import coordq
 with coordq.connect() as client:
@@ -193,6 +208,25 @@ asyncio.run(main())
     "metrics": """
 import subprocess
 assert "coordq_redis_up 1.0" in subprocess.check_output(["coordq", "metrics", "--once"], text=True)
+""",
+    "openai-agents": """
+import agents, coordq, coordq.testing
+from coordq.integrations.openai_agents import DurableAgent, DurableRunner
+class Model(agents.Model):
+    stream_response = None
+    async def get_response(self, **request):
+        text = {"type": "output_text", "text": "hi", "annotations": []}
+        message = dict(type="message", id="1", role="assistant", status="completed", content=[text])
+        return agents.ModelResponse([message], agents.Usage(total_tokens=7), None)
+agents.set_tracing_disabled(True)
+agent = coordq.Agent("a")
+@agent.task
+async def write() -> None:
+    await DurableRunner(emit=False).run(DurableAgent("writer", model=Model()), "hello")
+with coordq.connect() as client:
+    handle = write.enqueue(client)
+    coordq.testing.run_burst(client, agent)
+    assert client.tasks.steps(handle.id)[0].cost == 7
 """,
     "otel": """
 import coordq

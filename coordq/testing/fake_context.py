@@ -19,7 +19,8 @@ from coordq.errors import CoordqError
 from coordq.testing.fake_backend import NOT_GIVEN, FakeBackend
 from coordq.testing.inline_threads import is_loop_running
 from coordq.work.handlers import run_control
-from coordq.work.handlers.context import Context, sending_method
+from coordq.work.handlers.context import Context, sending_method, waiting_method
+from coordq.work.handlers.current import as_current
 from coordq.work.handlers.handler import Handler
 from coordq.work.handlers.replay.identity import running_task
 from coordq.work.handlers.replay.loop_watch import LoopWatch
@@ -41,7 +42,7 @@ SIGNALS_MAX: Final = 1000
 class FakeContext(Context[Any]):
     """The `ctx` of a handler that a test calls: `assert resize(FakeContext(), "a.png") == 3`.
 
-    It records what the handler reports, spawns and publishes. `ctx.sleep` returns at once, and a
+    It records what the handler reports, spawns and publishes. Sleeps return at once, and a
     wait whose answer is not given raises coordq.Suspended. Use a new one for each call.
 
     A step that fails is retried as in a worker, but without delays: the task's function is called
@@ -137,7 +138,7 @@ class FakeContext(Context[Any]):
             result = None
             error = None
             try:
-                with set_temporarily(_claim_of_caller, self._claim):
+                with set_temporarily(_claim_of_caller, self._claim), as_current(self):
                     result = next(calls)()
             except ContinuedAsNew as request:
                 self._recorder.run_blocking(run_control.on_continue(self, request))
@@ -170,7 +171,7 @@ class FakeContext(Context[Any]):
     async def _run_and_check(self, call: Callable[[], Any]) -> Any:
         _claim_of_caller.set(self._claim)  # type: ignore[arg-type]
         try:
-            with LoopWatch():
+            with LoopWatch(), as_current(self):
                 result = await call()
         except (ContinuedAsNew, BaseExceptionGroup) as error:
             await run_control.on_continue(self, error)
@@ -254,8 +255,7 @@ class FakeContext(Context[Any]):
         async def answer(_: object) -> Any:
             return self._answer(wait)
 
-        method = "sleep" if wait.kind == "time" else f"wait_{wait.kind}"
-        return self._run_on_backend(method, answer)
+        return self._run_on_backend(waiting_method(wait), answer)
 
     def _is_around_sync_handler(self) -> bool:
         return False  # an async test calls a sync handler on its own event loop

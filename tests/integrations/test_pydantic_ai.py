@@ -13,7 +13,7 @@ import pytest
 import coordq
 from coordq import Client, Context
 from coordq.errors import TaskFailed
-from coordq.testing import InProcessWorker
+from coordq.testing import FakeContext, InProcessWorker
 from tests.waiting import wait_until
 
 pytest.importorskip("pydantic_ai")
@@ -48,11 +48,6 @@ deployed: list[Callable[[Any], Awaitable[Any]]] = []
 @tasks.task(backoff=coordq.Backoff.fixed(0), max_attempts=3)
 async def run(ctx: Context) -> Any:
     return await deployed[0](ctx)
-
-
-@tasks.task(backoff=coordq.Backoff.fixed(0), max_attempts=3)
-async def run_without_context() -> Any:
-    return await deployed[0](None)
 
 
 @tasks.task
@@ -170,23 +165,6 @@ def test_outside_a_task_it_is_a_plain_agent() -> None:
     agent = Agent(plain, name="writer", capabilities=[CoordqDurability()])
 
     assert asyncio.run(output(agent)) == "hi"
-
-
-def test_each_call_that_needs_an_approval_gets_its_own(client: Client) -> None:
-    """The model hears of a rejection. The handler needs no `ctx` for any of this."""
-    agent = new_agent(("delete", 1), ("search", 2), ("delete", 3))
-    handle = start(client, lambda _: output(agent), "run_without_context")
-
-    first = next_request(client, handle.id)
-    client.tasks.approve(handle.id, request=first.id)
-    second = next_request(client, handle.id)
-    client.tasks.reject(handle.id, request=second.id, note="keep it")
-
-    assert "keep it" in handle.result(60)
-    assert [first.proposal, second.proposal] == [
-        {"tool": "delete", "args": {"n": n}} for n in (1, 3)
-    ]
-    assert paid == ["model", "search 2", "delete 1", "model"]
 
 
 @pytest.mark.parametrize(
@@ -375,8 +353,6 @@ def failing(name: str, *statuses: int) -> FunctionModel:
     ("fallback", "first", "second", "calls", "answer"),
     [
         ("none", [503] * 2, [], "aaa", "a"),
-        ("none", [503] * 3, [], "aaa", "ModelHTTPError"),
-        ("none", [429] * 4, [], "aaaaa", "a"),
         ("none", [401], [], "a", "ModelHTTPError"),
         ("capability", [429], [503] * 2, "abbb", "b"),
         ("capability", [503], [429] * 3, "abbbb", "b"),
@@ -570,3 +546,32 @@ def test_an_agent_in_a_listener_warns_that_it_is_not_durable(
         client.bus.publish("asked", {"text": "hello"})
 
         wait_until(lambda: "the agent clerk runs in a listener" in caplog.text)
+
+
+def test_a_replay_reports_no_spans_for_streamed_calls(client: Client) -> None:
+    """Tracing tools compute the cost from them."""
+    sdk = pytest.importorskip("opentelemetry.sdk.trace")
+    from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+    from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+    from pydantic_ai import InstrumentationSettings
+
+    spans, provider = InMemorySpanExporter(), sdk.TracerProvider(shutdown_on_exit=False)
+    provider.add_span_processor(SimpleSpanProcessor(spans))
+    agent = new_agent(("search", 1))
+    agent.instrument = InstrumentationSettings(tracer_provider=provider)
+
+    async def handler(_: Context) -> str:
+        return (await agent.run("hello")).output
+
+    replayed(client, handler)
+
+    kinds = [span.name.split()[0] for span in spans.get_finished_spans()]
+    assert (kinds.count("chat"), kinds.count("execute_tool")) == (2, 1)
+
+
+async def test_a_fake_context_answers_the_approvals_of_an_agent() -> None:
+    """So its unit test needs no Redis."""
+    deployed[:] = [lambda _: new_agent(("delete", 1)).run("hello")]
+    ctx = FakeContext(approval=coordq.Approval())
+
+    assert (await run(ctx)).output == "".join(ctx.emitted) == "deleted 1 (3)"

@@ -17,10 +17,10 @@ from contextvars import ContextVar
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
-from coordq.base import clock
+from coordq.base import clock, tracing
 from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
 from coordq.base.signatures import read_signature
-from coordq.errors import BudgetExceeded, CoordqError, InvalidInput
+from coordq.errors import BudgetExceeded, CoordqError
 from coordq.work.handlers.replay import activity
 from coordq.work.handlers.replay.final_errors import is_final, mark_final
 from coordq.work.handlers.replay.identity import Occurrences, current_step
@@ -107,6 +107,10 @@ class StepCall(DurableCall):
         if self.handling is not None or self.outer.errors:
             return True
         return self.parent is not None and self.parent.cleans_up()
+
+    def take_idempotency_key_of(self, key: str) -> None:
+        """Makes it repeat the first step with another key, for a retry in another asyncio task."""
+        self.effect_path = f"{self.parent.effect_path}/{key}#1" if self.parent else f"{key}#1"
 
     @property
     def effect_id(self) -> str:
@@ -222,7 +226,7 @@ class Steps:
     async def _attempt(self, step: StepCall) -> tuple[Ending | None, bytes | BaseException]:
         result: bytes | BaseException
         try:
-            with set_temporarily(current_step, step):
+            with set_temporarily(current_step, step), tracing.step(step):
                 value = await self._call_to_its_end(step)
             result = dump_result(step, value)
         except GeneratorExit:
@@ -253,7 +257,7 @@ class Steps:
         on_loop = self._run.backend.run_blocking
         result: bytes | BaseException
         try:
-            with set_temporarily(current_step, step):
+            with set_temporarily(current_step, step), tracing.step(step):
                 if step.options.timeout_s is None:
                     value = step.function()
                 else:
@@ -329,8 +333,6 @@ class Steps:
                 await self._check_budget(step)
         except Exception as error:
             limits.release(step)
-            if isinstance(error, InvalidInput):
-                mark_final(error)
             await step.scope.refuse(step, error)
             raise
         if limits.must_stop(step) and not step.scope.is_closed:

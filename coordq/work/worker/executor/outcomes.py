@@ -31,7 +31,7 @@ from coordq.errors import (
     Refused,
 )
 from coordq.work.handlers.middleware import AttemptError
-from coordq.work.handlers.replay.final_errors import causes, is_final
+from coordq.work.handlers.replay.final_errors import causes, is_final, unrepairable_cause
 from coordq.work.limits.model import encode_limit_name
 from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.calls.finish import TaskOutcome
@@ -97,8 +97,7 @@ def suspended(claim: Claim, wait: Suspended) -> TaskOutcome:
     """Returns an outcome that frees the task's slot until its wait ends or times out."""
     text = dump_wait(wait, claim.id, claim.history)
     # 0 means no timeout, so the shortest real one is 1 ms.
-    limit_ms = 0 if wait.timeout_s is None else max(1, _ms(wait.timeout_s))
-    return TaskOutcome("suspend", claim.id, claim.fence, text, limit_ms)
+    return TaskOutcome("suspend", claim.id, claim.fence, text, wait.timeout_ms)
 
 
 def held(claim: Claim, mismatch: JournalMismatch) -> TaskOutcome:
@@ -220,6 +219,8 @@ def _final_reason(error: BaseException) -> str:
         return ""
     if isinstance(error, CoordqError):
         return error.code
+    if wrapped := unrepairable_cause(error):
+        return wrapped.code
     is_from_step = any("step" in vars(cause).get(ORIGIN, ()) for cause in causes(error))
     return "step-failed" if is_from_step else "exception"
 
