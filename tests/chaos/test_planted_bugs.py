@@ -59,7 +59,7 @@ SETTINGS_OF: dict[str, dict[str, Any]] = {
         "tasks": 50,
     },
     "killed-step-keeps-its-slot": WITH_BATCHES | {"only": ["kill-child"], "faults": 8},
-    **{bug: WITH_BATCHES for bug in OF_STEP_LIMITS},
+    **dict.fromkeys(OF_STEP_LIMITS, WITH_BATCHES),
     "no-other-version": {"duration_s": 12, "tasks": 2000, "faults": 0},
     **{bug: WITH_STATE for bug in BUGS if bug.startswith(("plan-", "memory-"))},
     **{bug: {"seed": 16, "faults": 0} for bug in OF_AGENT_RUNS},
