@@ -237,7 +237,7 @@ local function receive_by_priority(receiver, inboxes)
   end
   for _, inbox in ipairs(inboxes) do
     if inbox.due and inbox.due <= now then
-      receive_from(receiver, inbox, get_redelivery().redeliver_due)
+      receive_from(receiver, inbox, get_redelivery().redeliver_due, inbox.route_limits)
     end
   end
   for _, inbox in ipairs(inboxes) do

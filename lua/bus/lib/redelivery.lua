@@ -41,15 +41,15 @@ local function end_of_stall_grace(settings)
 end
 
 -- Keeps a due message where it is, if its consumer was extended or stalled, or it is deferred for a
--- listener of this one.
-local function postpone(receiver, group, settings, member, holder, note)
+-- listener that reads this group here.
+local function postpone(route_limits, group, settings, member, holder, note)
   local DEFERRED_MS = 10000
   local moment = 0
   if holder ~= CONSUMER.NOBODY then
     moment = math.max(extended_until(holder, settings), end_of_stall_grace(settings))
   elseif
     note.route ~= ''
-    and string.find(receiver.limits, ' ' .. note.route .. ' ', 1, true)
+    and string.find(route_limits, ' ' .. note.route .. ' ', 1, true)
     and redis.call('ZSCORE', deferred_key(group, note.route), member)
   then
     moment = now + DEFERRED_MS
@@ -60,8 +60,8 @@ local function postpone(receiver, group, settings, member, holder, note)
 end
 
 -- Delivers a message again that was returned, or not acknowledged in time; or makes a dead letter
--- of it.
-local function redeliver(receiver, group, settings, member)
+-- of it. It leaves those that are deferred for one of `route_limits`.
+local function redeliver(receiver, group, settings, member, route_limits)
   local stream, id = string.match(member, '^([^ ]+) (.+)$')
   local key = stream_key(stream)
   spend_work(6)
@@ -71,7 +71,7 @@ local function redeliver(receiver, group, settings, member)
     return
   end
   local note = read_note(group, member)
-  if postpone(receiver, group, settings, member, holder, note) then return end
+  if postpone(route_limits, group, settings, member, holder, note) then return end
 
   if note.route ~= '' then redis.call('ZREM', deferred_key(group, note.route), member) end
   note.route = ''
@@ -100,7 +100,7 @@ local function redeliver(receiver, group, settings, member)
   change_counter(group, 'again', 1)
 end
 
-local function redeliver_due(receiver, group, settings)
+local function redeliver_due(receiver, group, settings, route_limits)
   local PAGE = 32
   local key = KEYS[1] .. 'bus:in-flight:' .. group
   local moment = string.format('%d', now)
@@ -109,7 +109,7 @@ local function redeliver_due(receiver, group, settings)
       redis.call('ZRANGEBYSCORE', key, '-inf', moment, 'LIMIT', 0, math.min(receiver.room, PAGE))
     if #due == 0 then return end
     for _, member in ipairs(due) do
-      if work_left > 0 then redeliver(receiver, group, settings, member) end
+      if work_left > 0 then redeliver(receiver, group, settings, member, route_limits) end
     end
   end
 end
@@ -128,7 +128,7 @@ local function read_deferred(receiver, group, settings, lane_end, routes)
       redis.call('ZREM', key, member)
       route.room = route.room - 1
       if read_note(group, member).route == route.name then
-        redeliver(receiver, group, settings, member)
+        redeliver(receiver, group, settings, member, '')
       end
     end
   end

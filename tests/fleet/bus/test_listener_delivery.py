@@ -423,6 +423,19 @@ def test_a_deferred_message_is_not_taken_before_its_listener_has_room(bus: BusSh
     assert len(take(bus, slow=1, quick=1)) == 1
 
 
+def test_a_message_does_not_wait_for_a_listener_that_has_left_its_group(bus: BusShard) -> None:
+    """A former stand-in still reads its own mailbox, in the same process as the new one."""
+    bus.new_group("g", "t.*")
+    bus.new_group("own", "other")
+    bus.publish("t.x", 1)
+    bus.settle(SETTLEMENT.DEFER, *take(bus, former=1), delay_ms=10_000, reason="former ")
+    bus.pass_time(10_001)
+
+    room = {"g": {"new": 1}, "own": {"former": 1}}
+
+    assert bus.receive_bodies("g", "own", listener_limits=room) == [1]
+
+
 def test_a_suspect_that_has_survived_its_run_alone_is_cleared(bus: BusShard) -> None:
     """It has failed without a crash."""
     bus.new_group("g", "t.*")
