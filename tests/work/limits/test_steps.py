@@ -6,13 +6,14 @@ import asyncio
 import threading
 from collections import defaultdict
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
 
 import coordq
 from coordq import Agent, Backoff, Client, Context
-from coordq.base.ids import shard_of
+from coordq.base.ids import new_id, shard_of
 from coordq.errors import InvalidInput, TaskFailed
 from coordq.testing import FakeContext, InlineRunner, InProcessWorker
 from tests.waiting import wait_until
@@ -76,6 +77,14 @@ async def fan_out(ctx: Context, count: int, spends: float | None = None) -> int:
 
 
 @agent.task
+def fan_out_sync(ctx: Context[Client], count: int) -> int:
+    """Makes limited calls in two threads."""
+    step = ctx.step.options(limits=["api"])
+    with ThreadPoolExecutor(2) as pool:
+        return len(list(pool.map(lambda n: step(f"call {n}", call, ctx, "any"), range(count))))
+
+
+@agent.task
 async def nested(ctx: Context, outer: dict[str, Any]) -> str:
     """Makes a limited call inside another step."""
 
@@ -94,6 +103,25 @@ async def impatient(ctx: Context) -> str:
             return await ctx.step.options(limits=["api"])("call", call, ctx, "late")
     except TimeoutError:
         return "gave up"
+
+
+@agent.task
+async def racing(ctx: Context) -> None:
+    """Tries to bound a limited step with a durable wait."""
+    step = ctx.step.options(limits=["api"])("call", call, ctx, "late")
+    branches = [asyncio.ensure_future(ctx.wait_signal("stop")), asyncio.ensure_future(step)]
+    await asyncio.wait(branches, return_when=asyncio.FIRST_COMPLETED)
+
+
+@agent.task
+def crossing(ctx: Context[Client], name: str, outer: list[str], inner: str) -> str:
+    """Asks for a limit while it holds another."""
+
+    def tool() -> str:
+        call(ctx, name)
+        return ctx.step.options(limits=[inner])("call", call, ctx, "inner")
+
+    return ctx.step.options(limits=outer)("tool", tool)
 
 
 @agent.task
@@ -180,6 +208,18 @@ def test_long_waits_free_the_worker_and_use_no_attempt(client: Client, task: str
     expect(client, waiting=0)
 
 
+@pytest.mark.parametrize("task", ["fan_out", "fan_out_sync"])
+def test_parallel_steps_are_parked_together(client: Client, task: str) -> None:
+    """Each of them has to learn that the run ends."""
+    client.limits.pause("api")
+    handle = client.tasks.enqueue(task, {"count": 3})
+    wait_until(lambda: handle.get().state == "scheduled")
+
+    client.limits.resume("api")
+
+    assert handle.result(50) == len(called) == 3
+
+
 def test_a_bucket_refills(client: Client) -> None:
     """Three quotas take at least two periods."""
     client.limits.set("api", quota="400/0.2s")
@@ -210,6 +250,20 @@ def test_a_small_call_does_not_pass_a_large_one(client: Client, large: str, smal
     client.limits.set("api", quota="2000/23h")
 
     assert [handle.result(50) for handle in handles] == ["large", "small"]
+
+
+def test_a_large_task_keeps_its_turn_in_a_bucket_of_all_shards(client: Client) -> None:
+    """Small tasks of any shard wait behind it, until it is cancelled."""
+    client.limits.set("task:plain", quota=SLOW_BUCKET)
+    start(client, "plain", "first", cost=500).result(60)
+    large = start(client, "plain", "large", cost=900, id=new_id(client.engine.shards - 1))
+    small = [start(client, "plain", f"small {number}", cost=10) for number in range(6)]
+    client.tasks.enqueue("ask", {"name": "later"}, delay=1.5).result(60)
+    assert called == ["first", "later"]
+
+    large.cancel()
+
+    assert all(handle.result(80) for handle in small)
 
 
 @pytest.mark.parametrize("limits", [[], ["api"]], ids=["steps", "task and steps"])
@@ -280,6 +334,42 @@ def test_a_timeout_of_the_handler_ends_the_wait(client: Client) -> None:
     assert client.tasks.run("impatient", wait_timeout=50) == "gave up"
 
     expect(client, waiting=0)
+
+
+def test_a_wait_that_races_against_a_waiting_step_is_refused(client: Client) -> None:
+    """As beside a running step, its signal would not be heard."""
+    client.limits.pause("api")
+
+    with pytest.raises(TaskFailed, match="races against"):
+        client.tasks.run("racing", wait_timeout=20)
+
+
+def test_one_of_two_steps_that_wait_for_each_other_fails(client: Client) -> None:
+    """One slot is held by a step, and the other by a task that cannot be parked."""
+    client.limits.set("api", concurrency=1)
+    first = client.tasks.enqueue("crossing", {"name": "held", "outer": ["api:a"], "inner": "api:b"})
+    wait_until(lambda: called)
+    arguments = {"name": "second", "outer": [], "inner": "api:a"}
+    second = client.tasks.enqueue("crossing", arguments, limits=["api:b"])
+    expect(client, "api:a", waiting=1)
+
+    gates["held"].set()
+
+    with pytest.raises(TaskFailed, match="would wait for ever"):
+        first.result(20)
+    assert second.result(20) == "inner"
+
+
+def test_many_waiting_steps_are_not_replayed_for_each_turn(client: Client) -> None:
+    """All of them would ask again each time."""
+    client.limits.set("api", rate="1/2.5s")
+    handle = client.tasks.enqueue("fan_out", {"count": 200})
+    fence = wait_until(lambda: handle.get().fence)
+
+    wait_until(lambda: len(called) >= 2)
+
+    assert handle.get().fence == fence
+    handle.cancel()
 
 
 def test_a_thread_keeps_its_slot_after_its_timeout(client: Client) -> None:
