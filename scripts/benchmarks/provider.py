@@ -67,6 +67,8 @@ class LocalProvider(ThreadingHTTPServer):
         self.refused: list[int] = []
         """The status of each request that it has not accepted."""
         self.refuse_next: list[HttpRefusal] = []
+        self.broken_call = 0
+        """The number of a call whose stream ends after its first word, without an error."""
         self.held_call = 0
         """The number of a call, from 1, that stops after its first word until `release` is set."""
         self.release = threading.Event()
@@ -140,6 +142,8 @@ class _ProviderHandler(BaseHTTPRequestHandler):
             return
         self._send_head(200, {"content-type": "text/event-stream"})
         for event in answer.chunks() if is_chat else answer.events():
+            if event is None and number == self.server.broken_call:
+                return
             if event is None:
                 self._hold(number)
             else:

@@ -158,6 +158,9 @@ def _for_one_request(durable: Any) -> Any:
     model.__class__ = type(durable).__base__
     if getattr(model, "stream_usage", False) is None:  # as with OpenAI's client on other servers
         model.stream_usage = True
+    # On other servers, that client takes a stream that has broken off for the whole answer.
+    if hasattr(model, "root_client") and getattr(model, "require_finish_signal", False) is None:
+        model.require_finish_signal = True
     if hasattr(model, "max_retries") and "max_retries" not in model.model_fields_set:
         model.max_retries = 0
         # The models of langchain-openai have made their clients already.

@@ -230,6 +230,8 @@ class _StepBackend(durable.JournalCallableOperationBackend[Any]):
             result = await operation.handler(params)
             response = getattr(result, "response", result)
             if isinstance(response, ai.ModelResponse) and find_async_context():
+                if self._options.emit:
+                    _check_stream_has_ended(response)
                 usage = response.usage
                 _current_steps().span_usage.incr(usage)
                 self._options.spend(response, model=response.model_name, tokens=usage.total_tokens)
@@ -353,6 +355,17 @@ def _estimate(request: Any) -> int:
     parts = [message.parts for message in request.messages]
     max_tokens = (request.model_settings or {}).get("max_tokens")
     return agent_steps.estimate_tokens([parts, request.model_request_parameters], max_tokens)
+
+
+def _check_stream_has_ended(response: ai.ModelResponse) -> None:
+    """Raises ConnectionError for a stream that Pydantic AI only assumes to be complete."""
+    has_reason = "finish_reason" in (response.provider_details or {})
+    if response.provider_url and not has_reason and not response.usage.total_tokens:
+        raise ConnectionError(
+            f"The stream of the model {response.model_name!r} has ended with neither a finish "
+            "reason nor its usage, so the answer may be cut off. If its server never sends these, "
+            "pass emit=False."
+        )
 
 
 def _without_sdk_retries(request: Any) -> Any:

@@ -77,6 +77,8 @@ async def think(ctx: coordq.Context, client: Any, messages: list[Any]) -> Any:
         if error.code == "insufficient_quota":
             raise
         raise coordq.RateLimited(float(error.response.headers["retry-after"])) from error
+    if completion.usage is None:
+        raise coordq.Retry(reason="the stream has broken off")
     ctx.spend(completion.usage.total_tokens)
     return completion.choices[0].message.to_dict(mode="json")
 

@@ -147,6 +147,16 @@ def test_text_is_streamed_while_the_model_writes(runs: AgentRuns) -> None:
 
 
 @pytest.mark.usefixtures("worker")
+def test_a_stream_that_breaks_off_is_not_taken_for_the_answer(runs: AgentRuns) -> None:
+    """It is the adapter that has turned streaming on, and the step would keep the half for ever."""
+    runs.provider.broken_call = 2
+    handle = runs.start([search(1)])
+
+    assert handle.result(60) == "Done: found 1"
+    assert shown_chunks(handle) == ["Done:", " found", " 1"]
+
+
+@pytest.mark.usefixtures("worker")
 def test_a_used_up_budget_stops_the_agent(runs: AgentRuns) -> None:
     """The error comes in a tool, where a framework could hand it to the model."""
     handle = runs.start([search(1)], budget=10)
