@@ -23,9 +23,9 @@ from coordq.base.content_hash import digest
 from coordq.base.durations import Duration
 from coordq.base.names import KEY_MAX
 from coordq.base.wording import warn_once
-from coordq.errors import ApprovalRejected, InvalidInput, InvalidOption, Refused
+from coordq.errors import ApprovalRejected, InvalidInput, InvalidOption
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.current import current_context
+from coordq.work.handlers.current import current_context, refuse_agent
 from coordq.work.handlers.replay.final_errors import causes, mark_final
 from coordq.work.limits.model import check_limits
 from coordq.work.tasks.control_exceptions import WAIT_MAX_S, ControlException, RateLimited
@@ -46,10 +46,9 @@ _HOPELESS_429: Final = ("insufficient_quota", "Request too large")
 """How OpenAI says that the account has no credit, or that a request exceeds its whole limit."""
 
 
-def unsupported(what: str, advice: str) -> Refused:
-    """Returns the error for a feature that would go wrong in a replay."""
-    message = f"{what} is not supported for a durable agent. {advice}."
-    return Refused(message, code="no-durable-context", what=what)
+def unsupported(what: str, advice: str) -> Exception:
+    """Fails the task for a feature that would go wrong in a replay. Returns the error to raise."""
+    return refuse_agent(f"{what} is not supported for a durable agent. {advice}.", what=what)
 
 
 @contextmanager
@@ -77,11 +76,12 @@ def numbered_key(key: str, number: int) -> str:
     return short_key(key if number == 1 else f"{key} {number}")
 
 
-def name_run(ctx: Context, name: str, *, example: str) -> str:
+def name_run(ctx: Context, name: str, *, example: str, run_id: str | None = None) -> str:
     """Returns the start of the keys of an agent's run: `name`, then `name#2`, and so on.
 
     Args:
         example: How a user gives a run an id of its own, for the error.
+        run_id: The id that the user has given, likewise.
 
     Raises:
         InvalidInput: A replay could number the runs differently (`ambiguous-key`).
@@ -90,12 +90,15 @@ def name_run(ctx: Context, name: str, *, example: str) -> str:
     try:
         number = checkpoints.count(f"agent {name}", "step", name, inside=step)
     except InvalidInput as error:
-        raise InvalidInput(
+        advice = f"Give each an id that is the same in every attempt, such as {example}"
+        if run_id is not None:
+            advice = f"They share the run_id {run_id!r}. Make the ids differ, as with an index"
+        mistake = InvalidInput(
             f"The agent {name!r} runs in several asyncio tasks, or around a checkpoint, so a "
-            "later attempt could mix up its runs. Give each an id that is the same in every "
-            f"attempt, such as {example}.",
+            f"later attempt could mix up its runs. {advice}.",
             code=error.code,
-        ) from None
+        )
+        raise ctx._fail(mistake) from None  # noqa: SLF001 - it is ours
     return f"{name}#{number}" if number > 1 else name
 
 
@@ -251,12 +254,14 @@ def retry_after_s(headers: Mapping[str, str]) -> float:
 
 @dataclasses.dataclass(frozen=True)
 class ToolDecision:
-    """A reviewer's answer. With neither field, the call runs as it was proposed."""
+    """A reviewer's answer. Without `denial` and `args`, the call runs as it was proposed."""
 
     denial: str | None = None
     """What the model is told instead of a result. The tool must not run."""
     args: dict[str, Any] | None = None
     """The arguments with which the tool runs instead."""
+    value: object = None
+    """The approval's value that has led to the denial. A framework may know its form."""
 
 
 async def ask_approval(
@@ -274,7 +279,7 @@ async def ask_approval(
     if isinstance(edited, dict) and isinstance(edited.get("args"), dict):
         return ToolDecision(args=edited["args"])
     # A reviewer who sends a value has not agreed to the original call.
-    return ToolDecision(denial=ask_for_change(edited))
+    return ToolDecision(denial=ask_for_change(edited), value=edited)
 
 
 def ask_for_change(change: object) -> str:

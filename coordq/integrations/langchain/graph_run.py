@@ -21,19 +21,23 @@ from uuid import UUID
 from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.runnables import ensure_config
 from langgraph.errors import GraphInterrupt
+from langgraph.pregel import Pregel
 
-from coordq.errors import CoordqError, InvalidInput
+from coordq.errors import InvalidInput
 from coordq.integrations import agent_steps
 from coordq.integrations.agent_steps import unsupported
 from coordq.integrations.langchain.blocking import BlockingContext
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.current import find_async_context, find_sync_context
+from coordq.work.handlers.current import find_async_context, find_task_context, refuse_agent
 from coordq.work.handlers.replay.identity import running_task
 
 RUN_ID_EXAMPLE: Final = 'arun_agent(agent, state, run_id=f"summary {url}")'
+PASS_MESSAGES: Final = (
+    "earlier messages can be passed as input: see docs/agents/langchain.md#continue-a-conversation"
+)
 NO_CHECKPOINTER: Final = (
     "A replay would add its messages to the thread again. Leave it out: approvals work without it, "
-    "and earlier messages can be passed as input"
+    f"and {PASS_MESSAGES}"
 )
 _NAMESPACE: Final = "langgraph_checkpoint_ns"
 
@@ -45,13 +49,24 @@ def task_context(*, blocking: bool) -> Any:
     """Returns the task's context with methods to await, or None outside tasks."""
     if not blocking:
         return find_async_context()
-    ctx = find_sync_context()
+    ctx = find_task_context()
+    if ctx is not None and ctx._is_awaited():  # noqa: SLF001 - it is ours
+        run = active_run.get()
+        place = repr(run.key_of(current_namespace())) if run else "its handler"
+        raise refuse_agent(
+            f"Task {ctx.name!r} is async, but calls an agent or a model without await in {place}, "
+            "so its steps cannot be stored. Make that code async and await ainvoke or arun_agent, "
+            "or define the task with `def` and call run_agent."
+        )
     return ctx and BlockingContext(ctx)
 
 
 def current_run() -> GraphRun:
     """Returns the run to which a call of a model or a tool belongs. Raises Refused."""
     run = active_run.get()
+    if run is None and not current_namespace():
+        advice = "Call the plain model in ctx.step, and report its tokens with ctx.spend"
+        raise refuse_agent(f"A model from wrap_model works only in an agent or a graph. {advice}.")
     if run is None:
         advice = "Start the agent with arun_agent or run_agent of coordq.integrations.langchain"
         raise unsupported("A direct call of invoke, ainvoke, stream or batch", advice)
@@ -69,14 +84,15 @@ class GraphRun(BaseCallbackHandler):
     raise_error = True
     run_inline = True
 
-    def __init__(self, ctx: Context, thread_id: object) -> None:
+    def __init__(self, ctx: Context, graph: Any, thread_id: object) -> None:
         self.ctx = ctx
-        self.fatal_error: CoordqError | None = None
+        self.fatal_error: Exception | None = None
         """It ends the run, even if middleware has turned it into an answer."""
         self.interrupt_keys: dict[str, str] = {}
         """By the id of the interrupt."""
         self.failed_tools: dict[object, str] = {}
         """By tool call: the key of its first step that has failed."""
+        self._graph = graph
         self._thread_id = thread_id
         self._labels: dict[str, str] = {}
         self._parent_nodes: set[str] = set()
@@ -93,6 +109,16 @@ class GraphRun(BaseCallbackHandler):
         """Returns whether the calling node has started a graph, such as a sub-agent."""
         return current_namespace().rpartition("|")[2] in self._parent_nodes
 
+    def is_delegated(self) -> bool:
+        """Returns whether the caller is in a tool, or in an agent that a node's code has called."""
+        *parents, node = (part.partition(":")[0] for part in current_namespace().split("|"))
+        graph = self._graph
+        for parent in parents:
+            graph = getattr(graph.nodes.get(parent), "bound", None)
+            if not isinstance(graph, Pregel):
+                return True
+        return node == "tools"
+
     # -- keys ------------------------------------------------------------------------------------
 
     @contextmanager
@@ -102,17 +128,17 @@ class GraphRun(BaseCallbackHandler):
         coordq cannot count the uses of a key itself, since each node has its own asyncio task.
         """
         self._check_thread()
-        key = self._key_of(current_namespace())
+        key = self.key_of(current_namespace())
         place = self.step, key  # a replay skips the calls inside a step, so these count apart
         caller = running_task() or threading.current_thread()
         if self._running.setdefault(place, caller) is not caller:
             self.fatal_error = InvalidInput(
                 f"Several calls run in parallel in {key!r}, so a later attempt could mix them up. "
-                f"Give each a node or a step of its own, or an id such as {RUN_ID_EXAMPLE}.",
+                f"Give each a node, a step or an id of its own, such as {RUN_ID_EXAMPLE}.",
                 code="ambiguous-key",
                 key=key,
             )
-            raise self.fatal_error
+            raise self.ctx._fail(self.fatal_error)  # noqa: SLF001 - it is ours
         self._counts[place] += 1
         try:
             yield agent_steps.numbered_key(key, self._counts[place])
@@ -127,7 +153,8 @@ class GraphRun(BaseCallbackHandler):
         if keeps_state or str(thread_id) != str(self._thread_id):
             self._refuse("A sub-agent's own checkpointer or thread_id", NO_CHECKPOINTER)
 
-    def _key_of(self, namespace: str) -> str:
+    def key_of(self, namespace: str) -> str:
+        """Returns the key of a running node, without a number."""
         nodes = [node for node in namespace.split("|") if ":" in node]
         labels = [self._labels.get(node, node.partition(":")[0]) for node in nodes]
         return "/".join([run_name.get(), *labels])
@@ -156,7 +183,7 @@ class GraphRun(BaseCallbackHandler):
         namespace = self._namespaces.pop(run_id, "")
         if isinstance(error, GraphInterrupt):
             for interrupt in error.args[0]:
-                self.interrupt_keys.setdefault(interrupt.id, self._key_of(namespace))
+                self.interrupt_keys.setdefault(interrupt.id, self.key_of(namespace))
 
     def on_llm_start(self, *_: Any, **facts: Any) -> None:
         """Refuses a call of a model that each replay would pay for again."""

@@ -17,12 +17,13 @@ from coordq.errors import BudgetExceeded
 from coordq.integrations import agent_steps
 from coordq.integrations.agent_steps import ModelOptions, unsupported
 from coordq.integrations.langchain.blocking import call_blocking
-from coordq.integrations.langchain.graph_run import current_namespace, current_run, task_context
+from coordq.integrations.langchain.graph_run import current_run, task_context
 from coordq.integrations.langchain.stored_values import StoredValues
 from coordq.work.handlers.replay.final_errors import mark_final
 
 _OPTIONS: Final = "_coordq_options"
 _MAX_TOKENS: Final = ("max_tokens", "max_completion_tokens", "max_output_tokens")
+_OUTPUT_SCHEMAS: Final = ("ls_structured_output_format", "response_format", "response_json_schema")
 _ANSWERS: Final = StoredValues("the model")
 
 
@@ -115,7 +116,7 @@ class _ModelCall:
 
     def _is_for_readers(self) -> bool:
         """Returns False for text that is internal, or that middleware may still have to filter."""
-        if any(node.startswith("tools:") for node in current_namespace().split("|")):
+        if current_run().is_delegated() or any(map(self.settings.get, _OUTPUT_SCHEMAS)):
             return False
         config = ensure_config(self.config)
         # PIIMiddleware puts its tag on the callbacks, and a call's own callbacks replace those.

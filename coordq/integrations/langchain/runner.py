@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Literal
 
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import merge_configs
@@ -26,6 +26,7 @@ async def arun_agent(
     config: RunnableConfig | None = None,
     *,
     context: Any = None,
+    version: Literal["v1", "v2"] = "v1",
     run_id: str | None = None,
     approval_timeout: Duration | None = None,
 ) -> Any:
@@ -34,8 +35,9 @@ async def arun_agent(
     Args:
         agent: One with `CoordqMiddleware`, or a compiled graph of such agents.
         state: Its input, such as `{"messages": [...]}`.
-        config: As for `ainvoke`.
+        config: As for `ainvoke`, but without a `thread_id`.
         context: As for `ainvoke`.
+        version: With "v2", the result is a `GraphOutput`, whose `value` is the state.
         run_id: Tells parallel runs of agents with the same name apart. It must be the same in
             every attempt of the task.
         approval_timeout: How long each approval may take, in seconds. None means no limit. For a
@@ -47,12 +49,12 @@ async def arun_agent(
     Raises:
         Refused: The agent uses something that a replay would repeat, such as a checkpointer or a
             model call outside steps (`no-durable-context`).
-        InvalidInput: Parallel runs lack a `run_id` (`ambiguous-key`).
+        InvalidInput: Parallel runs have no `run_id`, or the same (`ambiguous-key`).
         BudgetExceeded: A budget of the task is used up.
         ApprovalRejected: The question of your own `interrupt()` was rejected.
         WaitExpired: An approval has not come in time.
     """
-    runner = _AgentRunner(context, run_id, approval_timeout, blocking=False)
+    runner = _AgentRunner(context, version, run_id, approval_timeout, blocking=False)
     return await runner.run(agent, state, config)
 
 
@@ -62,17 +64,19 @@ def run_agent(
     config: RunnableConfig | None = None,
     *,
     context: Any = None,
+    version: Literal["v1", "v2"] = "v1",
     run_id: str | None = None,
     approval_timeout: Duration | None = None,
 ) -> Any:
     """Runs an agent durably in a sync handler, in place of `agent.invoke`. See `arun_agent`."""
-    runner = _AgentRunner(context, run_id, approval_timeout, blocking=True)
+    runner = _AgentRunner(context, version, run_id, approval_timeout, blocking=True)
     return call_blocking(runner.run, agent, state, config)
 
 
 @dataclass(frozen=True)
 class _AgentRunner:
     context: Any
+    version: str
     run_id: str | None
     approval_timeout: Duration | None
     blocking: bool
@@ -81,18 +85,21 @@ class _AgentRunner:
         ctx = graph_run.task_context(blocking=self.blocking)
         if ctx is None:
             agent_steps.warn_if_in_listener(agent.name)
-            return await self._invoke(agent, state, config)
+            return await self._invoke(agent, state, config, version=self.version)
         _check(agent)
         name = agent.name if self.run_id is None else f"{agent.name}[{self.run_id}]"
         outer = active_run.get()
         if outer is not None and outer.ctx.task_id == ctx.task_id:
             # LangGraph makes it a part of the outer graph, which gets its interrupts.
             with set_temporarily(run_name, f"{run_name.get()}/{name}"):
-                return await self._invoke(agent, state, config)
+                return await self._invoke(agent, state, config, version=self.version)
 
-        name = agent_steps.name_run(ctx, name, example=graph_run.RUN_ID_EXAMPLE)
+        if _has_thread(config) or _has_thread(agent.config):
+            advice = f"No thread is stored, so leave it out. The {graph_run.PASS_MESSAGES}"
+            raise unsupported("A thread_id", advice)
+        name = agent_steps.name_run(ctx, name, example=graph_run.RUN_ID_EXAMPLE, run_id=self.run_id)
         config = merge_configs({"configurable": {"thread_id": ctx.task_id}}, config)
-        run = GraphRun(ctx, config["configurable"]["thread_id"])
+        run = GraphRun(ctx, agent, config["configurable"]["thread_id"])
         config = merge_configs(config, {"callbacks": [run]})
         agent = agent.copy({"checkpointer": InMemorySaver(serde=_KeptObjects())})
         with set_temporarily(active_run, run), set_temporarily(run_name, name):
@@ -101,7 +108,7 @@ class _AgentRunner:
                 if run.fatal_error is not None:
                     raise run.fatal_error
                 if not output.interrupts:
-                    return output.value
+                    return output if self.version == "v2" else output.value
                 state = Command(resume=await self._answer_all(run, output.interrupts))
 
     async def _invoke(self, agent: Any, state: Any, config: Any, **options: Any) -> Any:
@@ -136,11 +143,27 @@ class _AgentRunner:
         decision = await agent_steps.ask_approval(
             ctx, key, tool=call["name"], args=call["args"], timeout=self.approval_timeout
         )
+        if native := _native_decision(decision.value):
+            return native
         if decision.denial is not None:
             return {"type": "reject", "message": decision.denial}
         if decision.args is not None:
             return {"type": "edit", "edited_action": {"name": call["name"], "args": decision.args}}
         return {"type": "approve"}
+
+
+def _native_decision(value: object) -> dict[str, Any] | None:
+    """Returns the decision in a value with which LangChain itself would be resumed."""
+    match value:
+        case {"decisions": [only]}:
+            return _native_decision(only)
+        case {"type": "approve" | "edit" | "reject" | "respond" as kind, **details}:
+            return {"type": kind, **details}
+    return None
+
+
+def _has_thread(config: Any) -> bool:
+    return bool(config) and "thread_id" in {*config, *(config.get("configurable") or ())}
 
 
 def _check(agent: Any) -> None:

@@ -79,6 +79,12 @@ def _estimate(request: dict[str, Any]) -> int:
     return agent_steps.estimate_tokens(sent, request["model_settings"].max_tokens)
 
 
+def _usage_if_cut_off(request: dict[str, Any]) -> agents.Usage:
+    """Guesses it. Most of such a call is output, which a cost function may price apart."""
+    tokens = _estimate(request)
+    return agents.Usage(requests=1, output_tokens=tokens, total_tokens=tokens)
+
+
 def _is_structured(request: dict[str, Any]) -> bool:
     schema = request["output_schema"]
     return schema is not None and not schema.is_plain_text()
@@ -93,6 +99,8 @@ async def _call(run: SdkRun, model: agents.Model, request: dict[str, Any]) -> An
     except agents.ModelBehaviorError as error:
         if any(words in str(error) for words in _CUT_OFF):
             mark_final(error)  # each attempt would pay for all of max_tokens again
+            usage = getattr(error, "_terminal_usage", None) or _usage_if_cut_off(request)
+            _spend(run, model, agents.ModelResponse([], usage, None))
         raise
     _spend(run, model, response)
     return {
@@ -130,8 +138,6 @@ async def _stream(run: SdkRun, model: Any, request: dict[str, Any]) -> agents.Mo
                 items.append(event.item)
             elif event.type == "response.completed":
                 response = _from_stream(event.response, items)
-            elif event.type == "response.incomplete":
-                _spend(run, model, _from_stream(event.response, items))
     if response is None:
         raise agents.ModelBehaviorError("The model's stream ended before its answer was complete.")
     return response

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
-from functools import partial
-from typing import Any, Final, NoReturn
+from functools import partial, wraps
+from typing import Any, Final, NoReturn, TypeVar, cast
 
 import agents
 from agents import TContext
@@ -25,6 +25,7 @@ from coordq.work.handlers.current import find_async_context
 from coordq.work.handlers.replay.final_errors import mark_final
 from coordq.work.handlers.replay.steps import set_temporarily
 
+MethodT = TypeVar("MethodT", bound=Callable[..., Any])
 _NO_TRACE: Final = NoOpTrace()  # type: ignore[no-untyped-call]
 _NO_RETRIES: Final = agents.ModelSettings(retry=agents.ModelRetrySettings(max_retries=0))
 _REPEATED_BY_REPLAYS: Final = (
@@ -79,6 +80,18 @@ class DurableAgent(agents.Agent[TContext]):
         return without_step(tool)
 
 
+def _needs_instance(method: MethodT) -> MethodT:
+    """Explains a call on the class, which is how the SDK's own runner is used."""
+
+    @wraps(method)
+    async def checked(self: object = None, /, *args: Any, **options: Any) -> Any:
+        if not isinstance(self, DurableRunner):
+            raise unsupported("Calling run on the class", "Write DurableRunner().run(...)")
+        return await method(self, *args, **options)
+
+    return cast("MethodT", checked)
+
+
 class DurableRunner:
     """Runs a `DurableAgent` in the steps of the running task. One runner can serve all tasks.
 
@@ -103,6 +116,7 @@ class DurableRunner:
         self._options = agent_steps.ModelOptions(limits=limits, emit=emit, cost=cost)
         self._approval_timeout = approval_timeout
 
+    @_needs_instance
     async def run(
         self,
         starting_agent: agents.Agent[Any],
@@ -121,7 +135,7 @@ class DurableRunner:
 
         Raises:
             BudgetExceeded: A budget of the task is used up.
-            InvalidInput: Parallel runs have no `run_id` (`ambiguous-key`).
+            InvalidInput: Parallel runs have no `run_id`, or the same (`ambiguous-key`).
             Refused: The run uses something that cannot be replayed (`no-durable-context`).
         """
         ctx = find_async_context()
@@ -131,7 +145,8 @@ class DurableRunner:
         outer = current_run.get()
         name = starting_agent.name if run_id is None else f"{starting_agent.name}[{run_id}]"
         name = f"{outer.name}/{name}" if outer else name
-        name = agent_steps.name_run(ctx, name, example="runner.run(agent, prompt, run_id=url)")
+        example = "runner.run(agent, prompt, run_id=url)"
+        name = agent_steps.name_run(ctx, name, example=example, run_id=run_id)
         given_config = options.get("run_config")
         config = _as_config(given_config or {})
         options = _durable_options(options | {"run_config": config})

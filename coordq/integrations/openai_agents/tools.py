@@ -164,10 +164,10 @@ async def _call_in_step(
             span.span_data.output = result
     if _state_of(call.context) != context_before:
         what = f"Changing the run's context in the tool {tool.name!r}"
-        refusal = unsupported(what, "A replay would skip the change. Add @without_step")
+        advice = "A replay would skip the change. Add @without_step"
         if run.tools_begun == ended_before + 1:
-            raise refusal
-        warn_once(_log, f"{refusal.message} Ignore this if a parallel tool or hook has changed it")
+            raise unsupported(what, advice)
+        warn_once(_log, f"{what} is not safe. {advice}, unless a parallel tool or hook has made it")
     return _dump(tool, result)
 
 

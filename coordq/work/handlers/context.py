@@ -653,12 +653,13 @@ class Context(Generic[ClientT]):
         task_name = task if isinstance(task, str) else task.name
         name = key or task_name
         # The child's id follows from its key, so each run has to arrive at the same key.
-        occurrence = self._checkpoints().count(f"spawn {name}", "spawn", key, inside=step)
+        occurrence = self._count(f"spawn {name}", "spawn", key)
         child_key = name if occurrence == 1 else f"{name}#{occurrence}"
         if "#" in child_key:  # the key "a#2" would get the second child with the key "a"
             subject = f"child {child_key}"
-            if self._checkpoints().count(subject, "spawn", key, inside=step) > 1:
-                raise ambiguous_key("spawn", key, f"after another call has made {child_key!r}")
+            if self._count(subject, "spawn", key) > 1:
+                where = f"after another call has made {child_key!r}"
+                raise self._fail(ambiguous_key("spawn", key, where))
         if step:
             child_key = f"{step.id}/{child_key}"
         child = SpawnRequest(
@@ -757,10 +758,8 @@ class Context(Generic[ClientT]):
             PayloadTooLarge: The value is too large.
         """
         if key == "":
-            raise InvalidInput(
-                'ctx.wait_approval needs a key that says what for: ctx.wait_approval("publish").',
-                code="ambiguous-key",
-            )
+            text = 'ctx.wait_approval needs a key that says what for: ctx.wait_approval("publish").'
+            raise self._fail(InvalidInput(text, code="ambiguous-key"))
         text, about = _dump_proposal(key, proposal)
         wait = self._wait("wait_approval", key, timeout=timeout, about=about)
         wait.proposal = text
@@ -1181,6 +1180,18 @@ class Context(Generic[ClientT]):
                 self._branches.add(task)
         return checkpoints
 
+    def _count(self, subject: str, method: str, key: str) -> int:
+        try:
+            return self._checkpoints().count(subject, method, key, inside=self._step)
+        except InvalidInput as error:
+            raise self._fail(error) from None
+
+    def _fail(self, mistake: Exception) -> Exception:
+        """Returns an error about the handler's code, which fails the task even if it is caught."""
+        if self._backend is not None:
+            self._create_run().note_mistake(mistake)
+        return mistake
+
     def _wait(
         self, method: str, key: str, *, timeout: Duration | None, about: str = ""
     ) -> Suspended:
@@ -1197,7 +1208,7 @@ class Context(Generic[ClientT]):
         if kind == "tasks" and timeout is None:
             number = self._checkpoints().count_unordered(subject)  # the tasks decide its result
         else:
-            number = self._checkpoints().count(subject, method, key)
+            number = self._count(subject, method, key)
         key = key or f"{name or kind}.{number}"
         return Suspended(kind, key, name=name, timeout=timeout, subject=subject, occurrence=number)
 

@@ -70,40 +70,32 @@ def find_context() -> Context[Any] | None:
     return None
 
 
+def find_task_context() -> Context[Any] | None:
+    """Returns the context for an agent; None outside tasks and in listeners."""
+    ctx = find_context()
+    return None if ctx is None or _is_of_listener(ctx) else ctx
+
+
 def find_async_context() -> Context | None:
     """Returns the context for an agent that awaits its steps; None outside tasks and in listeners.
 
     Raises:
         Refused: The caller is in a thread, where it cannot await them (`no-durable-context`).
     """
-    ctx = find_context()
-    if ctx is None or _is_of_listener(ctx):
-        return None
-    if not _can_be_awaited(ctx):
-        raise Refused(
+    ctx = find_task_context()
+    if ctx is not None and not _can_be_awaited(ctx):
+        raise refuse_agent(
             f"Task {ctx.name!r} runs an agent in a thread, where its steps cannot be stored. "
-            "Make the handler or the tool async, and await the run of the agent.",
-            code="no-durable-context",
+            "Make the handler or the tool async, and await the run of the agent."
         )
     return ctx
 
 
-def find_sync_context() -> Context[Any] | None:
-    """Returns the context for an agent whose steps block; None outside tasks and in listeners.
-
-    Raises:
-        Refused: The caller would have to await them (`no-durable-context`).
-    """
+def refuse_agent(message: str, **facts: Any) -> Exception:
+    """Returns Refused (`no-durable-context`), which fails the running task even if it is caught."""
+    error = Refused(message, code="no-durable-context", **facts)
     ctx = find_context()
-    if ctx is None or _is_of_listener(ctx):
-        return None
-    if ctx._is_awaited():  # noqa: SLF001 - it is ours
-        raise Refused(
-            f"Task {ctx.name!r} is async, but calls an agent or a model without await, so its "
-            "steps cannot be stored. Await the async form of that call.",
-            code="no-durable-context",
-        )
-    return ctx
+    return error if ctx is None else ctx._fail(error)  # noqa: SLF001 - it is ours
 
 
 def _is_of_listener(ctx: Context[Any]) -> bool:

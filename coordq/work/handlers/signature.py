@@ -543,6 +543,8 @@ class Signature:
         except Exception as error:
             fault = "cannot be read back" if isinstance(error, ValueChanged) else "is not JSON"
             why = "an `await` is missing" if inspect.isawaitable(value) else first_line(error)
+            if "final_output" in dir(value):  # a run of the OpenAI Agents SDK
+                why = "return its `.final_output` instead"
             raise InvalidInput(
                 f"task {self.task!r} returned a {type(value).__name__} that {fault}: {why}.",
                 code="result-not-json",

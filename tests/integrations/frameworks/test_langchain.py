@@ -196,6 +196,19 @@ def test_each_call_is_approved_edited_or_rejected(client: Client, start: Start, 
     assert sorted(paid) == ["model", "model", "pay 1", "pay 7", "replay"]
 
 
+@only_async
+def test_a_reviewer_may_answer_in_the_form_of_langchain(client: Client, start: Start) -> None:
+    """An existing user interface sends these."""
+    handle = start(new_agent(1, 2, 3, before=middleware.HumanInTheLoopMiddleware({"pay": True})))
+    edit = {"type": "edit", "edited_action": {"name": "pay", "args": {"n": 7}}}
+
+    for decision in ({"type": "approve"}, edit, {"type": "reject"}):
+        approve(client, handle, {"decisions": [decision]})
+
+    handle.result(60)
+    assert sorted(paid) == ["model", "model", "pay 1", "pay 7", "replay"]
+
+
 @tool
 def confirm(n: int) -> str:
     """Asks twice."""
@@ -262,7 +275,30 @@ def test_a_handoff_passes_on_messages_whose_ids_change_in_each_run(start: Start)
     team = StateGraph(MessagesState).add_edge(START, "first")
     team.add_node("first", new_agent(1, uses=transfer)).add_node("second", new_agent())
 
-    assert start(team.compile()).result(60) == ["hi", "over", "<over>"]
+    handle = start(team.compile())
+
+    assert handle.result(60) == ["hi", "over", "<over>"]
+    assert [item.chunk for item in handle.stream() if item.chunk] == ["<over>"]
+
+
+@only_async
+def test_a_router_streams_only_its_answer(start: Start, provider: LocalProvider) -> None:
+    """Its classifier and its experts write for its code, and not for readers."""
+    plain = init_chat_model("openai:first", base_url=provider.url, api_key="none")
+    model = CoordqMiddleware().wrap_model(plain)
+
+    async def route() -> None:
+        await model.with_structured_output(Delivery).ainvoke('{"day": "0001-01-01"}')
+        await new_agent().ainvoke(prompt())
+        await model.ainvoke("answer")
+
+    async def handler() -> Any:
+        return (await arun_agent(in_node(route), prompt(), version="v2")).value
+
+    handle = start(handler)
+
+    assert handle.result(60) == ["hi"]
+    assert [item.chunk for item in handle.stream() if item.chunk] == ["answer"]
 
 
 class Delivery(BaseModel):
@@ -502,6 +538,15 @@ REFUSED: dict[str, Callable[[], Any]] = {
     ),
     "A direct call": lambda: lambda: new_agent().ainvoke(prompt()),
     "without await": lambda: lambda: run_agent(new_agent(), prompt()),
+    "without await in 'LangGraph/node/model'": lambda: in_node(
+        lambda: new_agent().invoke(prompt())
+    ),
+    "A thread_id": lambda: (
+        lambda: arun_agent(new_agent(), prompt(), {"configurable": {"thread_id": "1"}})
+    ),
+    "plain model in ctx.step": lambda: (
+        lambda: CoordqMiddleware().wrap_model(Scripted()).ainvoke("hi")
+    ),
     "in parallel": lambda: in_node(lambda: new_agent().abatch([prompt("a"), prompt("b")])),
     "run_id": lambda: lambda: asyncio.gather(*[arun_agent(new_agent(), prompt()) for _ in "ab"]),
 }

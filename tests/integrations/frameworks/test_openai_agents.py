@@ -6,7 +6,7 @@ import asyncio
 import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
@@ -270,10 +270,12 @@ def test_an_answer_that_is_cut_off_is_not_paid_again(
         clerk = new_agent(model=agents.OpenAIResponsesModel("m", deployed["client"]))
         await DurableRunner(emit=emit).run(clerk, "cut off")
 
+    handle = start(client, handler)
     with pytest.raises(TaskFailed, match="incomplete"):
-        start(client, handler).result(60)
+        handle.result(60)
 
-    assert len(provider.calls) == 1
+    (call,) = provider.calls
+    assert sum(step.cost for step in client.tasks.steps(handle.id)) == call.tokens
 
 
 def test_a_tool_that_does_not_tell_the_model_is_retried(client: Client) -> None:
@@ -420,6 +422,18 @@ def test_a_handler_can_catch_the_budget_error_of_an_inner_agent(client: Client) 
     wait_until(lambda: effects)
 
 
+@tasks.task
+async def whole_result() -> Any:
+    async with new_client(deployed["url"]) as deployed["client"]:
+        return await runner.run(new_agent(), "a")
+
+
+def test_a_task_that_returns_the_whole_result_is_told_what_to_return(client: Client) -> None:
+    """The serializer would only complain about a weak reference."""
+    with pytest.raises(TaskFailed, match="final_output"):
+        client.tasks.enqueue("whole_result").result(60)
+
+
 async def in_two_asyncio_tasks() -> None:
     for _ in range(2):
         await asyncio.create_task(answer(new_agent()))
@@ -440,6 +454,11 @@ REFUSED: dict[str, Callable[[], Any]] = {
     "context in the tool 'add'": lambda: answer(new_agent(add), [("add", {})], context=Cart()),
     "to let it wait": lambda: answer(new_agent(wait), [("wait", {})]),
     "run_id=": in_two_asyncio_tasks,
+    "share the run_id 'x'": lambda: asyncio.gather(
+        *[answer(new_agent(), run_id="x") for _ in "ab"], return_exceptions=True
+    ),
+    "Make it a DurableAgent": lambda: asyncio.gather(answer(plain()), return_exceptions=True),
+    "on the class": lambda: cast("Any", DurableRunner).run(new_agent(), "a"),
     "run_streamed": lambda: runner.run_streamed(new_agent(), "a"),
     "on_stream": lambda: answer(
         new_agent(new_agent().as_tool("ask", "", on_stream=id)), [("ask", {"input": "a"})]

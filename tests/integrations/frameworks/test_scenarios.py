@@ -257,6 +257,20 @@ def test_a_model_call_reserves_its_estimate_and_then_pays_what_it_has_used(runs:
 
 
 @pytest.mark.usefixtures("worker")
+def test_agents_with_a_limit_stay_under_the_quota_of_their_provider(runs: AgentRuns) -> None:
+    """Neither bucket refills during the test, so a stalled machine cannot change the outcome."""
+    runs.client.limits.set("model", quota="1000/365days")
+    with LocalProvider(quota=1000, period_s=365 * 86400) as runs.provider:
+        handles = [runs.start([search(n)], limit="model") for n in range(6)]
+        wait_until(lambda: all(one.get().state in {"scheduled", "succeeded"} for one in handles))
+        assert runs.provider.calls
+        assert not runs.provider.refused
+
+        unlimited = runs.start(*[[search(n)] for n in range(6)])
+        wait_until(lambda: runs.provider.refused and unlimited.get().state != "running")
+
+
+@pytest.mark.usefixtures("worker")
 def test_a_429_holds_back_the_other_agents_of_its_limit(runs: AgentRuns) -> None:
     """They give up their slots meanwhile, although they are deep inside their framework."""
     runs.client.limits.set("model", concurrency=5)

@@ -288,6 +288,18 @@ async def same_key_in_branches(ctx: Context) -> None:
     await with_group(branch(1), branch(2))
 
 
+async def caught_same_key(ctx: Context) -> None:
+    """The result would lack a branch."""
+    await asyncio.gather(same_key_in_branches(ctx), return_exceptions=True)
+
+
+async def caught_inside_a_step(ctx: Context) -> None:
+    """The next run would replay the step's outcome, and never see the mistake."""
+    await asyncio.gather(ctx.step("all", caught_same_key, ctx), return_exceptions=True)
+    if ctx.attempt == 1:
+        raise coordq.Retry
+
+
 async def same_key_across_checkpoints(ctx: Context) -> None:
     """A run that continues from the checkpoint would take the second step for the first."""
     for n in range(ctx.state or 0, 2):
@@ -338,6 +350,7 @@ async def large_proposal(ctx: Context) -> None:
     ("handler", "reason", "advice"),
     [
         (same_key_in_branches, "ambiguous-key", 'such as f"ask {item}"'),
+        (caught_same_key, "ambiguous-key", "a key of its own"),
         (same_key_across_checkpoints, "ambiguous-key", "before and after a checkpoint"),
         (wait_inside, "inside-step", "Call it in the handler"),
         (untyped_model, "result-not-json", "Annotate"),
@@ -356,6 +369,26 @@ def test_what_a_retry_cannot_repair_ends_the_task_at_once(
 
     assert (found, attempt) == (reason, 1)
     assert advice in message
+
+
+def test_a_replay_meets_a_mistake_that_a_step_has_caught(client: Client) -> None:
+    """It must not get that step's incomplete result."""
+    assert failure(start(client, caught_inside_a_step))[0] == "ambiguous-key"
+
+
+def test_after_a_caught_mistake_a_handler_can_only_clean_up(client: Client) -> None:
+    """Other steps would act on an incomplete result."""
+    done: list[str] = []
+
+    async def handler(ctx: Context) -> None:
+        try:
+            await same_key_in_branches(ctx)
+        except ExceptionGroup:
+            await ctx.step("refund", done.append, "refund")
+        await ctx.step("send", done.append, "send")
+
+    assert failure(start(client, handler))[0] == "ambiguous-key"
+    assert done == ["refund"]
 
 
 def test_a_requeued_dead_letter_continues_after_its_last_step(client: Client) -> None:

@@ -75,7 +75,7 @@ async def test_a_task_that_succeeds_is_logged_with_what_sets_it_apart(
     lines = [vars(record) for record in caplog.records if "succeeded in" in record.message]
     assert len(lines) == log_tasks
     for line in lines:
-        assert line["message"].endswith(" on attempt 2, at a cost of 2")
+        assert line["message"].endswith(" on attempt 2, and its last run cost 2")
         assert (line["tenant"], line["cost"], line["trace_id"]) == ("acme", 2, "a" * 32)
 
 

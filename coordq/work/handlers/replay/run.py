@@ -24,7 +24,7 @@ from coordq.work.handlers.replay.order import OutcomeOrder
 from coordq.work.handlers.replay.output import OutputWriter
 from coordq.work.handlers.replay.scope import DurableCall, Scope
 from coordq.work.handlers.replay.spawns import Spawns
-from coordq.work.handlers.replay.steps import Steps
+from coordq.work.handlers.replay.steps import StepCall, Steps
 from coordq.work.handlers.replay.waits import Waits
 from coordq.work.handlers.replay.writer import RunWriter
 from coordq.work.tasks.control_exceptions import StepRetry, Suspended
@@ -76,6 +76,7 @@ class DurableRun:
         self.handled: set[str] = set()
         """The calls whose failure this run has noted as handled."""
         self._fatal_error: Exception | None = None
+        self._mistake: Exception | None = None
         self._parallel_outcomes = _parallel_outcomes(self.history)
         self.writer = RunWriter(claim, backend, self.history.length)
         self.clean_up = CleanUp(self.history, self.writer)
@@ -130,6 +131,17 @@ class DurableRun:
         """Makes the run fail even if the handler catches `error`, which hides a stored outcome."""
         self._fatal_error = error
 
+    def note_mistake(self, error: Exception) -> None:
+        """Like `fail`, for a mistake in the handler's code. The handler may still clean up.
+
+        The steps around the caller store no outcome, which would hide it from later runs.
+        """
+        self._mistake = self._mistake or error
+        step = self.steps.current
+        while step is not None:
+            step.mistake = error
+            step = step.parent
+
     async def before_new_call(self, call: DurableCall) -> None:
         """Completes the replay. It closes the run if the code does not fit the journal."""
         if self.dry_replay is not None:
@@ -171,6 +183,9 @@ class DurableRun:
         """Raises if the run must not start a new call."""
         if self._fatal_error is not None:
             raise self._fatal_error
+        if self._mistake is not None and not self._cleans_up(call):
+            self.note_mistake(self._mistake)
+            raise self._mistake
         self.clean_up.raise_missed_error(call)
         self.inner_clean_ups.raise_missed_error(call)
         if self.writer.last_number >= ENTRIES_MAX:
@@ -180,6 +195,10 @@ class DurableRun:
                 "the work among tasks with ctx.spawn."
             )
             raise self._fatal_error
+
+    def _cleans_up(self, call: DurableCall) -> bool:
+        step = call if isinstance(call, StepCall) else self.steps.current
+        return call.handling is not None or (step is not None and step.cleans_up())
 
     async def save_checkpoint(self, state: bytes) -> None:
         """Stores the handler's state, which is JSON."""
@@ -223,6 +242,8 @@ class DurableRun:
     def _check_may_go_on(self) -> None:
         if self._fatal_error is not None:
             raise self._fatal_error
+        if self._mistake is not None:
+            raise self._mistake
         self.clean_up.raise_missed_error()
         missed_error = self.inner_clean_ups.missed_error("")
         if missed_error is not None:

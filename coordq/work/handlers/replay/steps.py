@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 from coordq.base import clock, tracing
 from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
 from coordq.base.signatures import read_signature
-from coordq.errors import BudgetExceeded, CoordqError
+from coordq.errors import BudgetExceeded, CoordqError, InvalidInput
 from coordq.work.handlers.replay import activity
 from coordq.work.handlers.replay.final_errors import is_final, mark_final
 from coordq.work.handlers.replay.identity import Occurrences, current_step
@@ -54,6 +54,8 @@ class StepCall(DurableCall):
 
     limited: LimitedAttempt | None = None
     """What it holds in its limits, or waits for."""
+    mistake: Exception | None = None
+    """See `DurableRun.note_mistake`."""
 
     def __init__(
         self,
@@ -63,7 +65,11 @@ class StepCall(DurableCall):
         options: StepOptions,
         parent: StepCall | None,
     ) -> None:
-        occurrence = run.checkpoints.count(f"step {key}", "step", key, inside=parent)
+        try:
+            occurrence = run.checkpoints.count(f"step {key}", "step", key, inside=parent)
+        except InvalidInput as error:
+            run.note_mistake(error)
+            raise
         own_id = f"{key}#{occurrence}"
         if parent is None:
             super().__init__(STEP, own_id, run.scope)
@@ -448,6 +454,8 @@ class Steps:
             if inner.ended_by is not None and not is_cancelled:
                 await inner.finish()
                 return inner.ended_by  # whatever the function has made of that exception
+        if step.mistake is not None and isinstance(result, bytes | Exception):
+            return step.mistake
         if isinstance(result, bytes):
             return await self._succeed(step, result)
         run = self._run

@@ -52,7 +52,7 @@ class TaskLog:
             fields["tenant"] = claim.spec.tenant
         if outcome.units:
             fields["cost"] = outcome.units
-            remarks += f", at a cost of {format_decimal(outcome.units)}"
+            remarks += f", and its last run cost {format_decimal(outcome.units)}"
         if claim.spec.headers and (traceparent := tracing.context_of(claim).get("traceparent")):
             fields["trace_id"] = traceparent.split("-")[1]
         logger = self._logger
