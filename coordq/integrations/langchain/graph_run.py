@@ -32,12 +32,12 @@ from coordq.work.handlers.current import find_async_context, find_task_context, 
 from coordq.work.handlers.replay.identity import running_task
 
 RUN_ID_EXAMPLE: Final = 'arun_agent(agent, state, run_id=f"summary {url}")'
-PASS_MESSAGES: Final = (
+HISTORY_ADVICE: Final = (
     "earlier messages can be passed as input: see docs/agents/langchain.md#continue-a-conversation"
 )
 NO_CHECKPOINTER: Final = (
     "A replay would add its messages to the thread again. Leave it out: approvals work without it, "
-    f"and {PASS_MESSAGES}"
+    f"and {HISTORY_ADVICE}"
 )
 _NAMESPACE: Final = "langgraph_checkpoint_ns"
 

@@ -95,7 +95,7 @@ class _AgentRunner:
                 return await self._invoke(agent, state, config, version=self.version)
 
         if _has_thread(config) or _has_thread(agent.config):
-            advice = f"No thread is stored, so leave it out. The {graph_run.PASS_MESSAGES}"
+            advice = f"No thread is stored, so leave it out. The {graph_run.HISTORY_ADVICE}"
             raise unsupported("A thread_id", advice)
         name = agent_steps.name_run(ctx, name, example=graph_run.RUN_ID_EXAMPLE, run_id=self.run_id)
         config = merge_configs({"configurable": {"thread_id": ctx.task_id}}, config)

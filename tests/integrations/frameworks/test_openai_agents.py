@@ -454,10 +454,6 @@ REFUSED: dict[str, Callable[[], Any]] = {
     "context in the tool 'add'": lambda: answer(new_agent(add), [("add", {})], context=Cart()),
     "to let it wait": lambda: answer(new_agent(wait), [("wait", {})]),
     "run_id=": in_two_asyncio_tasks,
-    "share the run_id 'x'": lambda: asyncio.gather(
-        *[answer(new_agent(), run_id="x") for _ in "ab"], return_exceptions=True
-    ),
-    "Make it a DurableAgent": lambda: asyncio.gather(answer(plain()), return_exceptions=True),
     "on the class": lambda: cast("Any", DurableRunner).run(new_agent(), "a"),
     "run_streamed": lambda: runner.run_streamed(new_agent(), "a"),
     "on_stream": lambda: answer(
@@ -479,3 +475,18 @@ def test_what_cannot_be_replayed_ends_the_task_at_once(client: Client, message: 
         handle.result(60)
 
     assert handle.get().attempt == 1
+
+
+@pytest.mark.parametrize(
+    ("make", "ids", "words"), [(new_agent, "xx", "share the run_id"), (plain, "x", "plain Agent")]
+)
+def test_a_caught_refusal_still_fails_the_task(
+    client: Client, make: Any, ids: str, words: str
+) -> None:
+    """Applications catch the errors of parallel runs, and would go on with too few answers."""
+
+    async def handler() -> None:
+        await asyncio.gather(*[answer(make(), run_id=one) for one in ids], return_exceptions=True)
+
+    with pytest.raises(TaskFailed, match=words):
+        start(client, handler).result(60)
