@@ -152,7 +152,7 @@ class _AgentRunner:
         return {"type": "approve"}
 
 
-def _native_decision(value: object) -> dict[str, Any] | None:
+def _native_decision(value: object) -> dict[Any, Any] | None:
     """Returns the decision in a value with which LangChain itself would be resumed."""
     match value:
         case {"decisions": [only]}:
