@@ -47,11 +47,13 @@ if TYPE_CHECKING:
     from coordq.coordination.memory.work_history.model import Assignment as Assignment
     from coordq.coordination.memory.work_history.model import MemoryRule as MemoryRule
     from coordq.coordination.plans._sync.plan import Plan as Plan
+    from coordq.coordination.plans._sync.plan_copy import PlanCopy as PlanCopy
     from coordq.coordination.plans.calls import PlanInfo as PlanInfo
     from coordq.coordination.plans.items import PlanItem as PlanItem
     from coordq.coordination.plans.model import PlanChange as PlanChange
     from coordq.coordination.plans.model import PlanConflict as PlanConflict
     from coordq.coordination.plans.plan import AsyncPlan as AsyncPlan
+    from coordq.coordination.plans.plan_copy import AsyncPlanCopy as AsyncPlanCopy
     from coordq.coordination.plans.plan_view import PlanView as PlanView
     from coordq.coordination.plans.progress import PlanMilestone as PlanMilestone
     from coordq.coordination.plans.progress import PlanProgress as PlanProgress
@@ -204,6 +206,8 @@ _MODULE_OF = {
     "PlanItem": "coordq.coordination.plans.items",
     "PlanMilestone": "coordq.coordination.plans.progress",
     "PlanProgress": "coordq.coordination.plans.progress",
+    "PlanCopy": "coordq.coordination.plans._sync.plan_copy",
+    "AsyncPlanCopy": "coordq.coordination.plans.plan_copy",
     "PlanView": "coordq.coordination.plans.plan_view",
     "PublishResult": "coordq.fleet.bus.publishing",
     "Quorum": "coordq.coordination.verdicts.model",

@@ -15,10 +15,10 @@ from coordq.coordination.plans import calls
 from coordq.coordination.plans import keys as plan_keys
 from coordq.coordination.plans.calls import PlanInfo, PlanOptions
 from coordq.coordination.plans.plan import AsyncPlan
-from coordq.coordination.plans.plan_view import PlanView
+from coordq.coordination.plans.plan_copy import AsyncPlanCopy, read_copy
 from coordq.coordination.plans.replication import storage
 from coordq.coordination.plans.replication.open_plans import OpenPlans
-from coordq.coordination.plans.replication.stored_plan import first_cursor, read_only_replica
+from coordq.coordination.plans.replication.stored_plan import first_cursor
 from coordq.engine import keys
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_concurrency import result_of, run_in_thread
@@ -81,9 +81,10 @@ class AsyncPlansAPI(AsyncAPIBase):
         opening = plans.thread.submit(lambda: plans.open(name, me, options, create=create))
         return AsyncPlan(self._client, plans, await result_of(opening))
 
-    async def get(self, name: str) -> PlanView:
-        """Returns a read-only copy of a plan as it is stored now, which needs no closing.
+    async def get(self, name: str) -> AsyncPlanCopy:
+        """Returns a read-only copy of a plan as it is now, which needs no closing.
 
+        Started items have the present state of their runs, even if nobody has the plan open.
         Unlike `open`, it writes nothing to Redis, and the copy receives no later edits.
 
         Raises:
@@ -91,10 +92,7 @@ class AsyncPlansAPI(AsyncAPIBase):
             NotFound: The plan does not exist (`plan-not-found`).
             UnrecognizedData: What is stored cannot be read by this version.
         """
-        cursor = first_cursor(name, self._shards)
-        options = await storage.read_options(self._engine, cursor)
-        stored = await storage.load(self._engine, cursor)
-        return PlanView(await run_in_thread(lambda: read_only_replica(stored, options.window_ms)))
+        return await read_copy(self._engine, name)
 
     async def list(self) -> list[PlanInfo]:
         """Returns all plans, by name."""

@@ -19,8 +19,7 @@ from coordq.coordination.memory.model import MemoryEntry, new_entry
 from coordq.coordination.memory.tiers.calls import tier_status
 from coordq.coordination.memory.work_history.model import SNAPSHOT_NAMESPACE, snapshot_tag
 from coordq.coordination.memory.work_history.task_entries import storable
-from coordq.coordination.plans.replication import storage
-from coordq.coordination.plans.replication.stored_plan import first_cursor, new_replica
+from coordq.coordination.plans.plan_copy import read_copy
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import NamedArguments, named_call
 
@@ -37,17 +36,15 @@ _ENTRY_BYTES: Final = 1500
 async def read_plan_entry(engine: AsyncEngine, name: str) -> Callable[[], MemoryEntry]:
     """Reads a plan, and returns a function that makes its entry.
 
-    Call that function in a thread, since merging the plan's edits may take a second.
+    Call that function in a thread, since reading all items may take a second.
     """
-    stored = await storage.load(engine, first_cursor(name, engine.shards))
+    plan = await read_copy(engine, name)
 
     def make_entry() -> MemoryEntry:
-        replica = new_replica("reader", stored.snapshot)
-        replica.merge(stored.deltas)
         items: dict[str, Any] = {}
         statuses = Counter[str]()
         size = 0
-        for item in replica.plan:
+        for item in plan:
             statuses[item.status] += 1
             if size < ITEMS_BYTES_MAX:
                 fields = {
@@ -56,7 +53,7 @@ async def read_plan_entry(engine: AsyncEngine, name: str) -> Callable[[], Memory
                 items[item.id] = {"title": storable(item.title[:200]), **fields}
                 size += len(json.dumps([item.id, items[item.id]]))
         summary = ", ".join(f"{count} {status}" for status, count in statuses.most_common(10))
-        cursor = stored.cursor
+        cursor = plan._cursor  # noqa: SLF001 - not for users
         return new_entry(
             storable(f"Plan {name}: {summary or 'no items'}"),
             importance=0.3,

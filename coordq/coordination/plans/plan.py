@@ -15,35 +15,31 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 from coordq.base import clock
 from coordq.base.durations import Duration
 from coordq.base.names import check_name
-from coordq.base.untrusted_data import read_each
-from coordq.coordination.plans import keys as plan_keys
 from coordq.coordination.plans.crdt.cycles import dependency_cycles
 from coordq.coordination.plans.items import PlanItem, item_id
 from coordq.coordination.plans.model import PlanChange, PlanConflict
+from coordq.coordination.plans.plan_copy import read_forecasts
 from coordq.coordination.plans.plan_view import PlanView
 from coordq.coordination.plans.progress import (
     MILESTONES_MAP,
-    ItemForecast,
     PlanMilestone,
     PlanProgress,
     compute_plan_progress,
 )
+from coordq.coordination.plans.replication import storage
 from coordq.coordination.plans.replication.open_plans import OpenPlans
 from coordq.coordination.plans.replication.replicator import ChangeBuffer, Replicator
-from coordq.coordination.plans.replication.stored_plan import read_conflict
-from coordq.coordination.plans.runs.forecast import forecast_item, with_flow, with_task
+from coordq.coordination.plans.runs.forecast import forecast_item
 from coordq.coordination.plans.runs.item_tasks import flow_of, options_of
 from coordq.coordination.plans.runs.model import CLAIM_TASK, ENDED_STATUSES, ItemRun, ItemStart
 from coordq.coordination.plans.runs.readiness import find_obstacle, not_claimable
 from coordq.coordination.plans.runs.runner import ItemRuns
-from coordq.engine import keys
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_concurrency import result_of
 from coordq.errors import (
     ClientClosed,
     Conflict,
     CoordqError,
-    FlowNotFound,
     InvalidInput,
     InvalidOption,
     NotFound,
@@ -59,8 +55,6 @@ from coordq.work.claims.api import AsyncClaimedTask
 from coordq.work.claims.calls import Claimant
 from coordq.work.claims.model import PLAN_ITEM_KEPT_S, PLAN_ITEMS_QUEUE, make_claimant
 from coordq.work.flows.api import AsyncFlowHandle
-from coordq.work.flows.lookup import get_flow_view, read_flow_progress
-from coordq.work.flows.status.critical_path import read_durations
 from coordq.work.tasks import arguments
 from coordq.work.tasks.api import CLAIM_LEASE_S, AsyncTaskHandle
 from coordq.work.tasks.builtin_names import check_not_reserved
@@ -130,10 +124,7 @@ class AsyncPlan(PlanView, AsyncAPIBase):
             CoordqError: The errors of `sync`.
         """
         await self._call(self._replicator.report_all)
-        cursor = self._replicator.exchange.cursor
-        key = plan_keys.plan_conflicts(keys.root(self._namespace, cursor.shard), cursor.name)
-        texts = await self._engine.execute(cursor.shard, "LRANGE", key, -1000, -1)
-        return read_each("conflict", read_conflict, zip(texts))
+        return await storage.read_conflicts(self._engine, self._replicator.exchange.cursor)
 
     def watch(self, timeout: Duration | None = None) -> AsyncIterator[PlanChange]:
         """Yields the changes made from this call on, here or elsewhere, until the plan is closed.
@@ -520,35 +511,10 @@ class AsyncPlan(PlanView, AsyncAPIBase):
         if self._replicator.is_online:
             runs = await self._follow()
             shard = self._replicator.exchange.cursor.shard
-            items = await self._read_forecasts(shard, self.to_dict(), runs, clock.redis_now_ms())
+            items = await read_forecasts(
+                self._engine, shard, self.to_dict(), runs, clock.redis_now_ms()
+            )
         else:
             items = {key: forecast_item(item, {}) for key, item in self.to_dict().items()}
         declared = self.map(MILESTONES_MAP).to_dict()
         return compute_plan_progress(items, declared, now_ms=clock.redis_now_ms())
-
-    async def _read_forecasts(
-        self,
-        shard: int,
-        items: Mapping[str, Mapping[str, Any]],
-        runs: Mapping[str, ItemRun],
-        now_ms: int,
-    ) -> dict[str, ItemForecast]:
-        """Returns what is expected of each item, by its run, by history, or by its estimate."""
-        flat = await self._engine.execute(
-            shard, "HGETALL", keys.task_durations(keys.root(self._namespace, shard))
-        )
-        durations_ms = read_durations(dict(zip(flat[::2], flat[1::2], strict=True)))
-        forecasts = {}
-        for key, item in items.items():
-            run = runs.get(key)
-            forecasts[key] = expected = forecast_item(item, durations_ms)
-            if run is None or run.status in ENDED_STATUSES:
-                continue
-            if not run.is_flow:
-                forecasts[key] = with_task(expected, run, durations_ms, now_ms)
-                continue
-            with suppress(FlowNotFound, UnrecognizedData):
-                view = await get_flow_view(self._engine, run.id, nodes=True)
-                flow = await read_flow_progress(self._engine, view)
-                forecasts[key] = with_flow(expected, flow.forecast)
-        return forecasts

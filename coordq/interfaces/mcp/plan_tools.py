@@ -1,7 +1,7 @@
 """The tools for shared plans.
 
-Each call opens a replica and closes it, so a server keeps nothing, and no edit is sent after its
-call has reported an error.
+A call that writes opens a replica and closes it, so a server keeps nothing, and no edit is sent
+after its call has reported an error.
 """
 
 from __future__ import annotations
@@ -52,23 +52,23 @@ async def plan_show(
     """Show the items of a shared plan, their status, and the latest conflicts between edits."""
     if not plan:
         return {"plans": [summary.name for summary in await ctx.client.plans.list()]}
-    async with await ctx.client.plans.open(plan, me="mcp", create=False) as replica:
-        if item:
-            return without_empty(
-                **await _masked_fields(ctx, replica[item]),
-                outcome=await _outcome(ctx, replica[item]),
-            )
-        items = replica.items()
-        conflicts = mask_edits(await replica.conflicts())
-        chosen = [entry for entry in items if status in {"", entry.status}]
-        end = offset + limit
-        answer = without_empty(
-            counts=dict(Counter(entry.status for entry in items)),
-            next_offset=end if len(chosen) > end else None,
-            conflicts=[_fields(one, _CONFLICT_FIELDS) for one in conflicts[-CONFLICTS_SHOWN:]],
+    copy = await ctx.client.plans.get(plan)
+    if item:
+        return without_empty(
+            **await _masked_fields(ctx, copy[item]),
+            outcome=await _outcome(ctx, copy[item]),
         )
-        answer["items"] = [_fields(entry, _SUMMARY_FIELDS) for entry in chosen[offset:end]]
-        return answer
+    items = copy.items()
+    conflicts = mask_edits(await copy.all_conflicts())
+    chosen = [entry for entry in items if status in {"", entry.status}]
+    end = offset + limit
+    answer = without_empty(
+        counts=dict(Counter(entry.status for entry in items)),
+        next_offset=end if len(chosen) > end else None,
+        conflicts=[_fields(one, _CONFLICT_FIELDS) for one in conflicts[-CONFLICTS_SHOWN:]],
+    )
+    answer["items"] = [_fields(entry, _SUMMARY_FIELDS) for entry in chosen[offset:end]]
+    return answer
 
 
 async def _masked_fields(ctx: ToolContext, item: PlanItem) -> Answer:

@@ -86,6 +86,10 @@ local function store_plan_outcome(plan, id, state, task)
   local key = plan and KEYS[1] .. 'plan-runs:' .. plan
   if not key or redis.pcall('HEXISTS', key, id) ~= 1 then return end
   redis.pcall('HSET', key, id, state .. ' ' .. (task and task.worker or '-'))
+  -- The leader takes snapshots of changed plans, and there may be no replica to write this change.
+  if redis.pcall('HEXISTS', KEYS[1] .. 'plan:' .. plan, 'updated') == 1 then
+    redis.pcall('HSET', KEYS[1] .. 'plan:' .. plan, 'updated', string.format('%.0f', now))
+  end
   if not task or state ~= STATE.SUCCEEDED or task.state ~= STATE.RUNNING then return end
   if has_flag(task, FLAG.HAS_JOURNAL) then add_flag(task, FLAG.OUTCOME_USED) end -- its item is done
   redis.pcall('HINCRBY', KEYS[1] .. 'task-durations', task.name .. ':n', 1)

@@ -7,6 +7,8 @@ import math
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Self
 
+from coordq.coordination.plans._sync.plan_copy import PlanCopy, read_copy
+
 from coordq.base.durations import Duration
 from coordq.base.number_validation import whole
 from coordq.base.process_local import ProcessLocal
@@ -14,10 +16,9 @@ from coordq.coordination.plans import calls
 from coordq.coordination.plans import keys as plan_keys
 from coordq.coordination.plans._sync.plan import Plan
 from coordq.coordination.plans.calls import PlanInfo, PlanOptions
-from coordq.coordination.plans.plan_view import PlanView
 from coordq.coordination.plans.replication._sync import storage
 from coordq.coordination.plans.replication.open_plans import OpenPlans
-from coordq.coordination.plans.replication.stored_plan import first_cursor, read_only_replica
+from coordq.coordination.plans.replication.stored_plan import first_cursor
 from coordq.engine import keys
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.sync_concurrency import result_of, run_in_thread
@@ -80,9 +81,10 @@ class PlansAPI(APIBase):
         opening = plans.thread.submit(lambda: plans.open(name, me, options, create=create))
         return Plan(self._client, plans, result_of(opening))
 
-    def get(self, name: str) -> PlanView:
-        """Returns a read-only copy of a plan as it is stored now, which needs no closing.
+    def get(self, name: str) -> PlanCopy:
+        """Returns a read-only copy of a plan as it is now, which needs no closing.
 
+        Started items have the present state of their runs, even if nobody has the plan open.
         Unlike `open`, it writes nothing to Redis, and the copy receives no later edits.
 
         Raises:
@@ -90,10 +92,7 @@ class PlansAPI(APIBase):
             NotFound: The plan does not exist (`plan-not-found`).
             UnrecognizedData: What is stored cannot be read by this version.
         """
-        cursor = first_cursor(name, self._shards)
-        options = storage.read_options(self._engine, cursor)
-        stored = storage.load(self._engine, cursor)
-        return PlanView(run_in_thread(lambda: read_only_replica(stored, options.window_ms)))
+        return read_copy(self._engine, name)
 
     def list(self) -> list[PlanInfo]:
         """Returns all plans, by name."""

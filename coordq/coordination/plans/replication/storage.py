@@ -6,16 +6,18 @@ from __future__ import annotations
 
 from typing import Final
 
-from coordq.base.untrusted_data import count_or_zero
+from coordq.base.untrusted_data import count_or_zero, read_each
 from coordq.coordination.plans import calls
 from coordq.coordination.plans import keys as plan_keys
 from coordq.coordination.plans.calls import PlanCursor, PlanInfo, PlanOptions
-from coordq.coordination.plans.replication.stored_plan import StoredPlan
+from coordq.coordination.plans.model import PlanConflict
+from coordq.coordination.plans.replication.stored_plan import StoredPlan, read_conflict
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import NotFound, UnrecognizedData
 
 CHUNK_BYTES: Final = 256 * 1024
+CONFLICTS_KEPT: Final = 1000
 
 
 async def load(engine: AsyncEngine, cursor: PlanCursor) -> StoredPlan:
@@ -51,6 +53,13 @@ async def read_options(engine: AsyncEngine, cursor: PlanCursor) -> PlanOptions:
     key = plan_keys.plan(keys.root(engine.namespace, cursor.shard), cursor.name)
     stored = await engine.execute(cursor.shard, "HMGET", key, "trim_after", "window")
     return PlanOptions(*map(count_or_zero, stored))
+
+
+async def read_conflicts(engine: AsyncEngine, cursor: PlanCursor) -> list[PlanConflict]:
+    """Reads the conflicts that replicas have reported, oldest first."""
+    key = plan_keys.plan_conflicts(keys.root(engine.namespace, cursor.shard), cursor.name)
+    texts = await engine.execute(cursor.shard, "LRANGE", key, -CONFLICTS_KEPT, -1)
+    return read_each("conflict", read_conflict, zip(texts))
 
 
 async def _read_snapshot(engine: AsyncEngine, cursor: PlanCursor) -> bytes | None:

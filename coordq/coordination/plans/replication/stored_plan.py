@@ -51,14 +51,6 @@ def new_replica(me: str, snapshot: bytes | None = None, window_ms: int = 0) -> R
     )
 
 
-def read_only_replica(stored: StoredPlan, window_ms: int) -> Replica:
-    """Returns a replica that has all edits of a stored plan, and refuses new ones."""
-    replica = new_replica("reader", stored.snapshot, window_ms)
-    replica.merge(stored.deltas)
-    replica.read_only = "it is a copy; use `client.plans.open` to edit the plan"
-    return replica
-
-
 def write_conflict(conflict: PlanConflict) -> tuple[str, str]:
     """Returns a short hash of its id, and its JSON."""
     fields = conflict.to_json()

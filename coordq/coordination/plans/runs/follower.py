@@ -9,13 +9,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
-from coordq.base.untrusted_data import log_unreadable
-from coordq.coordination.plans.runs.model import ENDED_STATUSES, FOLLOWED_FIELDS, ItemRun
+from coordq.coordination.plans.runs.item_updates import copy_run, fields_to_change, has_item
+from coordq.coordination.plans.runs.model import FOLLOWED_FIELDS, ItemRun
 from coordq.coordination.plans.runs.runner import READ_MAX, ItemRuns
 from coordq.engine.call import chunks
-from coordq.errors import InvalidInput, RedisFull
+from coordq.errors import RedisFull
 
 if TYPE_CHECKING:
     from coordq.coordination.plans.replication.replicator import Replicator
@@ -73,7 +73,8 @@ class RunFollower:
         runs = await self.runs.get(items)
         with self._replica.lock:
             differs = any(
-                item not in plan or self._difference(item, runs.get(item)) for item in items
+                item not in plan or fields_to_change(self._replica, item, runs.get(item))
+                for item in items
             )
         if differs or not all(map(self._has_item, runs.values())):
             await self._replicator.catch_up()  # another replica may have made the edit
@@ -84,7 +85,7 @@ class RunFollower:
                         await self.runs.forget(run)
             runs = await self.runs.get(items)
             for item in items:
-                self._write(item, runs.get(item))
+                copy_run(self._replica, item, runs.get(item))
         own = {item: run for item, run in runs.items() if self._has_item(run)}
         self._due -= {
             item for item in items if item not in runs or (item in own and own[item].is_final)
@@ -93,31 +94,4 @@ class RunFollower:
         return own
 
     def _has_item(self, run: ItemRun) -> bool:
-        """Whether the replica has the incarnation of the item for which the run was started."""
-        with self._replica.lock:
-            return run.incarnation in self._replica.generation.item(run.item).added_by
-
-    def _difference(self, item: str, run: ItemRun | None) -> dict[str, Any]:
-        """The fields of an item that have to change."""
-        current = self._replica.plan.get(item)
-        if current is None or not (self._has_item(run) if run else current.run):
-            return {}
-        if run is None:  # it was detached, or a failover has lost it
-            has_ended = current.status in ENDED_STATUSES
-            return {"run": None} if has_ended else {"run": None, "status": "todo", "progress": 0}
-        is_free = run.is_claim and run.status == "queued"
-        ended_by = self._replica.generation.item(item).last_writer("status") if is_free else ""
-        if ended_by and current.status in ENDED_STATUSES and not ended_by.startswith("task:"):
-            return {}  # nobody holds the claim, so an agent may end the item
-        wanted = run.item_fields().items()
-        return {name: value for name, value in wanted if getattr(current, name) != value}
-
-    def _write(self, item: str, run: ItemRun | None) -> None:
-        with self._replica.lock:
-            if values := self._difference(item, run):
-                current = self._replica.plan[item]
-                try:
-                    with self._replica.acting_as(f"task:{run.id if run else current.run}"):
-                        current.update(**values)
-                except InvalidInput as error:
-                    log_unreadable("run of item", item, error)
+        return has_item(self._replica, run)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
@@ -10,12 +10,8 @@ from coordq.base.wording import did_you_mean
 from coordq.errors import NotFound
 from coordq.interfaces.cli.click_base import CLIGroup
 from coordq.interfaces.cli.global_options import GlobalOptions
-from coordq.interfaces.cli.shared_options import user_name
 from coordq.interfaces.cli.views import plans as views
 from coordq.interfaces.cli.views.table import print_json, print_table, print_text
-
-if TYPE_CHECKING:
-    from coordq.coordination.plans._sync.plan import Plan
 
 _EXAMPLES: Final = """\b
 Examples:
@@ -34,11 +30,6 @@ def plan_command(_cli: GlobalOptions) -> None:
     """
 
 
-def _open(cli: GlobalOptions, name: str) -> Plan:
-    """Open a plan; it is closed with the client. Raises NotFound (plan-not-found)."""
-    return cli.client.plans.open(name, me=user_name(), create=False)
-
-
 @plan_command.command("list")
 def plan_list(cli: GlobalOptions) -> None:
     """List all plans."""
@@ -53,7 +44,7 @@ def plan_show(cli: GlobalOptions, *, name: str, item: str | None) -> None:
     """Show the items, progress and milestones of a plan, or all fields of one item."""
     from coordq.interfaces.masking import mask_item
 
-    plan = _open(cli, name)
+    plan = cli.client.plans.get(name)
     if item is not None:
         if item not in plan:
             hint = did_you_mean(item, plan.ids()) or "."
@@ -82,7 +73,8 @@ def plan_history(cli: GlobalOptions, *, name: str, item: str) -> None:
     from coordq.interfaces.masking import mask_edits
 
     empty = "It has not changed since the plan's history was trimmed."
-    cli.print_table(mask_edits(_open(cli, name).history(item)), views.CHANGE_COLUMNS, empty=empty)
+    changes = mask_edits(cli.client.plans.get(name).history(item))
+    cli.print_table(changes, views.CHANGE_COLUMNS, empty=empty)
 
 
 @plan_command.command("conflicts")
@@ -91,6 +83,6 @@ def plan_conflicts(cli: GlobalOptions, *, name: str) -> None:
     """List conflicts: what was kept, what was lost, and whose edits they were."""
     from coordq.interfaces.masking import mask_edits
 
-    conflicts = mask_edits(_open(cli, name).conflicts())
+    conflicts = mask_edits(cli.client.plans.get(name).all_conflicts())
     empty = "There are no conflicts."
     cli.print_table(conflicts, views.CONFLICT_COLUMNS, empty=empty)
