@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
@@ -29,9 +30,16 @@ from coordq.coordination.plans.progress import (
 from coordq.coordination.plans.replication import storage
 from coordq.coordination.plans.replication.open_plans import OpenPlans
 from coordq.coordination.plans.replication.replicator import ChangeBuffer, Replicator
+from coordq.coordination.plans.runs.claim_tasks import claim_args, claim_options
 from coordq.coordination.plans.runs.forecast import forecast_item
 from coordq.coordination.plans.runs.item_tasks import flow_of, options_of
-from coordq.coordination.plans.runs.model import CLAIM_TASK, ENDED_STATUSES, ItemRun, ItemStart
+from coordq.coordination.plans.runs.model import (
+    CLAIM_TASK,
+    ENDED_STATUSES,
+    FREE_STATUSES,
+    ItemRun,
+    ItemStart,
+)
 from coordq.coordination.plans.runs.readiness import find_obstacle, not_claimable
 from coordq.coordination.plans.runs.runner import ItemRuns
 from coordq.engine.api_base import AsyncAPIBase
@@ -53,7 +61,7 @@ from coordq.errors import (
 from coordq.fleet.agents.selection import update_directory
 from coordq.work.claims.api import AsyncClaimedTask
 from coordq.work.claims.calls import Claimant
-from coordq.work.claims.model import PLAN_ITEM_KEPT_S, PLAN_ITEMS_QUEUE, make_claimant
+from coordq.work.claims.model import make_claimant
 from coordq.work.flows.api import AsyncFlowHandle
 from coordq.work.tasks import arguments
 from coordq.work.tasks.api import CLAIM_LEASE_S, AsyncTaskHandle
@@ -85,6 +93,7 @@ class AsyncPlan(PlanView, AsyncAPIBase):
         self._replicator = replicator
         self.name = replicator.name
         self.me = replicator.exchange.me
+        self._has_lost_a_claim = False
 
     @property
     def unsent(self) -> int:
@@ -236,11 +245,13 @@ class AsyncPlan(PlanView, AsyncAPIBase):
 
         Of all agents that claim an item at once, exactly one gets it. The item then follows the
         claim as it follows a run. After `release`, or when the lease expires, it can be claimed
-        again.
+        again. An item that was assigned goes only to its `assignee`. The item's `args` and
+        `options` apply as they were when an agent first tried to claim it.
 
         Args:
             item: The item or its id. By default, the most urgent one that is free and fits. Items
-                whose `assignee` is this agent come first, and those of others are left to them.
+                whose `assignee` is this agent come first. Equally urgent items are taken in order,
+                or at random once this replica has lost one to another agent.
             role: The role of the agent. An item fits if it names this role or none. If neither
                 this nor `capabilities` is given, both are those of `plan.me` in the registry.
             capabilities: Those of the agent. An item fits if it needs no others.
@@ -250,11 +261,14 @@ class AsyncPlan(PlanView, AsyncAPIBase):
 
         Returns:
             The claim, as from `client.tasks.claim`; end it with `finish`, `fail` or `release`. Its
-            `args["item"]` is the id. None if the item is claimed or waits for a retry, or if none
-            was given and none is free.
+            `args` are those of the item, with `plan` and the id as `item`. None if the item is
+            claimed or waits for a retry, or if none was given and none is free.
 
         Raises:
-            Conflict: If the item has ended, does not fit, or an item in its `after` is not done.
+            Conflict: If the given item has ended, does not fit, is assigned to another agent, or
+                has to wait for a limit or for an item in its `after`.
+            InvalidOption: If the item has an option or argument that a claim cannot have. If none
+                was given, this is raised only when no other item is free.
             InvalidInput: If the item has a task or flow (invalid-plan-edit).
             NotFound: If the plan has no such item (plan-item-not-found).
             Refused: If the item is part of a cycle (dependency-cycle).
@@ -273,26 +287,50 @@ class AsyncPlan(PlanView, AsyncAPIBase):
             return await self._claim_item(item, me, again=again)
         if again:
             raise InvalidOption("again=True needs an item: give its id.", option="again")
+        return await self._claim_next(me)
+
+    async def _claim_next(self, me: Claimant) -> AsyncClaimedTask | None:
+        """Tries the free items until it gets one."""
         await self._call(self._replicator.sync)
         await self._runs.requeue_due()
         runs = await self._follow()
         with self._replica.lock:
             free = [
-                candidate
-                for candidate in self
-                if (
-                    runs[candidate.id].is_free
-                    if candidate.id in runs
-                    else candidate.status == "todo" and candidate.assignee in {None, me.name}
-                )
-                and not find_obstacle(self, candidate.id, (me.role, me.capabilities))
+                item
+                for item in self
+                if (runs[item.id].is_free if item.id in runs else item.status == "todo")
+                and not find_obstacle(self, item.id, me)
             ]
-            free.sort(key=lambda one: (one.assignee != me.name, PRIORITIES.index(one.priority)))
-        for name in [candidate.id for candidate in free]:
-            with suppress_errors(Conflict, "plan-item-not-found", "invalid-plan-edit"):  # changed
-                if task := await self._claim_item(name, me, again=False):
-                    return task
+        invalid = None
+        while item := self._choose(free):
+            free.remove(item)
+            try:
+                with suppress_errors("plan-item-not-found", "invalid-plan-edit"):  # it has changed
+                    if task := await self._claim_item(item.id, me, again=False):
+                        return task
+            except Conflict as error:
+                if "limit" in error.facts:
+                    # Items with the same options would only add to the tasks that wait for it.
+                    free = [other for other in free if other.run or other.options != item.options]
+            except InvalidInput as error:  # it must not keep the agent from the other items
+                invalid = invalid or error
+            # The try has synced, so the replica knows what others have taken meanwhile.
+            self._has_lost_a_claim |= item.status not in FREE_STATUSES
+            free = [other for other in free if other.status in FREE_STATUSES]
+        if invalid:
+            raise invalid
         return None
+
+    def _choose(self, free: list[PlanItem]) -> PlanItem | None:
+        """Returns the most urgent of the items that this agent may claim, its own first."""
+
+        def rank(item: PlanItem) -> tuple[bool, int, bool]:
+            may_wait_for_limit = item.run and item.options
+            return not item.is_assigned, PRIORITIES.index(item.priority), not may_wait_for_limit
+
+        # Agents that go through the plan in the same order all try the same item, again and again.
+        order = random.sample(free, len(free)) if self._has_lost_a_claim else free
+        return min(order, key=rank, default=None)
 
     async def _registered_profile(self) -> tuple[str, Collection[str]]:
         """Returns the role and capabilities of this agent; none if it is not in the registry."""
@@ -310,20 +348,14 @@ class AsyncPlan(PlanView, AsyncAPIBase):
             raise not_claimable(name)
         self._check_ready(name, me, again=again)
         if run is None or start.replaces:
-            options = {
-                "queue": PLAN_ITEMS_QUEUE,
-                "estimate": fields["estimate"] or 0,
-                "result_ttl": PLAN_ITEM_KEPT_S,
-            }
-            args = {"plan": self._replicator.name, "item": name}
+            options = claim_options(fields, self._shards)
+            args = claim_args(fields, self.name)
             request = self._runs.task_request(CLAIM_TASK, args, options)
             run = await self._started_run(name, await self._runs.start_task(start, request))
         held = await self._runs.claim(run, me.name, me.lease_ms) if run.is_claim else None
-        if held is None:
-            return None
-        with suppress(CoordqError):  # the caller has the claim, and the item follows later
+        with suppress(CoordqError):  # the caller may have the claim, and the item follows later
             await self._follow([name])
-        return AsyncClaimedTask(self._client, held)
+        return AsyncClaimedTask(self._client, held) if held else None
 
     async def _prepare_start(
         self, item: str | PlanItem, *, again: bool
@@ -385,8 +417,7 @@ class AsyncPlan(PlanView, AsyncAPIBase):
     def _check_ready(self, name: str, me: Claimant | None, *, again: bool) -> None:
         """Raises unless `me` may claim an item, or, without `me`, unless it may be started."""
         with self._replica.lock:
-            profile = (me.role, me.capabilities) if me else None
-            if (error := find_obstacle(self, name, profile, again=again)) is None:
+            if (error := find_obstacle(self, name, me, again=again)) is None:
                 return
             cycles = dependency_cycles(self._replica.generation, [name])
         cycle = next((conflict.kept for conflict in cycles if name in conflict.kept), None)

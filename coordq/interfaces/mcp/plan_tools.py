@@ -17,7 +17,7 @@ from coordq.base.wording import did_you_mean
 from coordq.coordination.plans.crdt.replica import Replica
 from coordq.coordination.plans.items import STATUSES
 from coordq.coordination.plans.plan_view import PlanView
-from coordq.coordination.plans.runs.model import ENDED_STATUSES
+from coordq.coordination.plans.runs.model import ENDED_STATUSES, FREE_STATUSES
 from coordq.coordination.plans.runs.readiness import find_obstacle, waits_for
 from coordq.errors import Conflict, CoordqError, InvalidInput, NotFound
 from coordq.interfaces.masking import ItemMask, mask_edits
@@ -127,7 +127,8 @@ async def plan_edit(
         replica.update(items)
         for name, status in statuses.items():
             await replica.detach(name)  # or the run would overwrite the status
-            fresh = {"assignee": None, "progress": 0} if status == "todo" else {}
+            assignee = replica[name].assignee if replica[name].is_assigned else None
+            fresh = {"assignee": assignee, "progress": 0} if status == "todo" else {}
             replica[name].update(status=status, **fresh)
         await replica.sync()
         started = {}
@@ -202,7 +203,7 @@ async def claim_item(
 ) -> tuple[AsyncClaimedTask | None, Answer]:
     """Claims an item, or the next one that fits. Returns its task, and what to tell the agent."""
     async with await ctx.client.plans.open(plan, me=me.name, create=False) as replica:
-        obstacle = find_obstacle(replica, item, (me.role, me.capabilities)) if item else None
+        obstacle = find_obstacle(replica, item, me) if item else None
         # An item that waits for others is left to `replica.claim`, whose error can name a cycle.
         if obstacle and "after" not in obstacle.facts:
             raise Conflict(f"Item {item!r} cannot be claimed. {_why_not(replica, item, me)}")
@@ -234,22 +235,21 @@ async def claim_item(
 def _why_not(plan: AsyncPlan, name: str, me: AgentView) -> str:
     """Says why an agent did not get an item."""
     item = plan[name]
-    obstacle = find_obstacle(plan, name, (me.role, me.capabilities))
+    obstacle = find_obstacle(plan, name, me)
     if item.run and item.status in {"running", "blocked"}:
         if item.assignee == me.name:
             return "You have it. Its token is in `unfinished`."
         return f"{item.assignee or 'A worker'} has it."
     if item.run and item.status == "queued" and not isinstance(obstacle, Conflict):
         return f"It waits for a retry or a worker. Ask task_why about {item.run}."
-    if obstacle and item.status not in ENDED_STATUSES:
+    is_withheld = item.status not in FREE_STATUSES and not item.run
+    if obstacle and item.status not in ENDED_STATUSES and not is_withheld:
         has_task = "It has a task or flow: enqueue that with `start` of plan_edit."
         return obstacle.message if isinstance(obstacle, Conflict) else has_task
     return _advice_for_status(item)
 
 
 def _advice_for_status(item: PlanItem) -> str:
-    if item.status == "todo" and item.assignee:
-        return f"It is assigned to {item.assignee}. To take it over, name it as `item`."
     advice = f"Its status is {item.status}. To have it done, set it to todo with plan_edit."
     return advice if item.status in STATUSES else f"{advice} If it is finished, set it to done."
 

@@ -22,7 +22,7 @@ def test_readers_see_what_happened_after_the_plan_was_closed(fleet: PlanFleet) -
     assert second
     first.finish()
     second.progress(1, 2)
-    before = {key: fleet.redis.dump(key) for key in fleet.keys()}  # noqa: SIM118 - no dict
+    before = fleet.info()
 
     copy = client.plans.get("p")
 
@@ -30,7 +30,7 @@ def test_readers_see_what_happened_after_the_plan_was_closed(fleet: PlanFleet) -
     assert copy.progress().milestones[0].status == "reached"
     assert shell.json("plan", "show", "p")["items"] == copy.to_dict()
     assert shell.json("plan", "conflicts", "p") == []
-    assert {key: fleet.redis.dump(key) for key in fleet.keys()}.items() <= before.items()  # noqa: SIM118
+    assert fleet.info() == before
     assert client.memory.snapshot_plan("p").entry.data["items"]["a"]["status"] == "done"
     assert fleet.open("bob").digest() == copy.digest()
 

@@ -7,14 +7,13 @@ import math
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Self
 
-from coordq.coordination.plans._sync.plan_copy import PlanCopy, read_copy
-
 from coordq.base.durations import Duration
 from coordq.base.number_validation import whole
 from coordq.base.process_local import ProcessLocal
 from coordq.coordination.plans import calls
 from coordq.coordination.plans import keys as plan_keys
 from coordq.coordination.plans._sync.plan import Plan
+from coordq.coordination.plans._sync.plan_copy import PlanCopy, read_copy
 from coordq.coordination.plans.calls import PlanInfo, PlanOptions
 from coordq.coordination.plans.replication._sync import storage
 from coordq.coordination.plans.replication.open_plans import OpenPlans

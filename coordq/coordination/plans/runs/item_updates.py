@@ -30,7 +30,7 @@ def fields_to_change(replica: Replica, item: str, run: ItemRun | None) -> dict[s
     ended_by = replica.generation.item(item).last_writer("status") if is_free else ""
     if ended_by and current.status in ENDED_STATUSES and not ended_by.startswith("task:"):
         return {}  # nobody holds the claim, so an agent may end the item
-    wanted = run.item_fields()
+    wanted = run.item_fields(is_assigned=current.is_assigned)
     return {name: value for name, value in wanted.items() if getattr(current, name) != value}
 
 

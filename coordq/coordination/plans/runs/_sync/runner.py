@@ -30,6 +30,7 @@ from coordq.errors import (
 from coordq.fleet.agents.calls import get_agents
 from coordq.fleet.agents.directory import Directory
 from coordq.fleet.agents.track_record import AgentResolver
+from coordq.work.claims._sync.claim_next import with_inputs
 from coordq.work.claims.model import HeldClaim
 from coordq.work.flows import calls
 from coordq.work.flows._sync.declared_options import prepare_nodes
@@ -158,15 +159,21 @@ class ItemRuns:
         return Call(script, self.shard, (self.plan, *head, *inner.args), read)
 
     def claim(self, run: ItemRun, me: str, lease_ms: int) -> HeldClaim | None:
-        """Claims the task of a run; None if it is not ready. It needs no worker or supervisor."""
+        """Claims the task of a run; None if it is not ready. It needs no worker or supervisor.
+
+        Raises Conflict if a limit has no room for it.
+        """
         if not run.is_free:
             self.requeue_due()
         nonce = uuid4().hex
         call = claim_one(run.id, claimant=f"{me}:{nonce}", nonce=nonce, lease_ms=lease_ms)
         try:
-            return HeldClaim(self._engine.run(call), me, lease_ms)
-        except (Conflict, TaskNotFound):
+            claim = self._engine.run(call)
+        except (Conflict, TaskNotFound) as error:
+            if "limit" in error.facts:
+                raise
             return None
+        return HeldClaim(with_inputs(self._engine, claim), me, lease_ms)
 
     def requeue_due(self) -> None:
         """Makes the tasks ready whose lease has expired, or whose retry is due."""
