@@ -19,7 +19,7 @@ if refused then return refused end
 local REMEMBERED_S = 86400
 local id, entry = run_of(ARG.plan, ARG.item)
 if id == ARG.run then
-  redis.call('HDEL', runs_key(ARG.plan), 'item:' .. ARG.item, ARG.run)
+  redis.call('HDEL', runs_key(ARG.plan), 'item:' .. ARG.item, ARG.run, 'cost:' .. ARG.run)
   redis.call('ZREM', starts_key(ARG.plan), ARG.item)
   if ARG.removed == '1' then
     redis.call('SET', removed_key(ARG.item, entry), '1', 'EX', REMEMBERED_S)

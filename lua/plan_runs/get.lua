@@ -6,9 +6,9 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  plan      its name
 ARGV[2...] items   at most 100
 
-Returns  {{item, entry, outcome, status, progress, due_ms, state, total, left}, ...}  for those that
-         have a run
-         entry, outcome      see plan_runs/lib/plan_runs
+Returns  {{item, entry, outcome, status, progress, due_ms, state, total, left, cost}, ...}  for
+         those that have a run
+         entry, outcome      see plan_runs/lib/plan_runs, also for cost
          status, progress    of a task: the first bytes of its record, and what it has reported
          due_ms              when a delayed task becomes ready
          state, total, left  of a flow
@@ -34,6 +34,7 @@ for i = ARG_INDEX.items, #ARGV do
       text_of(flow[1]),
       text_of(flow[2]),
       text_of(flow[3]),
+      text_of(redis.call('HGET', runs_key(ARG.plan), 'cost:' .. id)),
     }
   end
 end

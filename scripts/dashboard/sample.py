@@ -13,7 +13,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from coordq import Client, ConsumerGroup, Flow
+from coordq import ClaimedTask, Client, ConsumerGroup, ExpertVote, Flow
 from coordq.base.clock import redis_now_ms
 from coordq.engine import keys
 from coordq.errors import TaskFailed
@@ -192,6 +192,45 @@ def add_plan_and_memory(client: Client) -> None:
     )
     memory.add("The launch in Spain slipped by a week because of translations.", tags=["launch"])
     memory.add("Drafting the German warranty text.", "working", 0.3)
+
+
+def add_release(client: Client) -> dict[str, ClaimedTask]:
+    """Adds a plan that three agents are working on, and a decision. Returns the claims by item."""
+    with client.plans.open("release", me="lead") as plan:
+        plan.add("schema", title="Migrate the accounts schema", estimate="20m")
+        plan.add("oauth", title="Sign in with OAuth", after=["schema"], estimate="40m")
+        plan.add("limits", title="Limit requests per account", after=["schema"], estimate="15m")
+        plan.add("ui", title="Build the settings page", after=["schema"], estimate="45m")
+        plan.add(
+            "audit",
+            title="Audit the release",
+            after=["oauth", "limits", "ui"],
+            estimate="30m",
+            assignee="cy",
+        )
+        now_s = redis_now_ms() / 1000
+        plan.set_milestone("API complete", needs=["schema", "oauth", "limits"], by=now_s + 3600)
+        plan.set_milestone("Ready to ship", needs=plan.ids(), by=now_s + 3 * 3600)
+
+    def claim(agent: str, item: str) -> ClaimedTask:
+        with client.plans.open("release", me=agent) as own:
+            task = own.claim(item, lease="1h")
+        assert task is not None
+        return task
+
+    claim("ada", "schema").finish(cost=12_400)
+    claim("cy", "limits").finish(cost=8_150)
+    claims = {"oauth": claim("ada", "oauth"), "ui": claim("bo", "ui")}
+    claims["oauth"].progress(7, 10, remaining="12m")
+    claims["ui"].progress(4, 10, remaining="27m")
+    votes = [
+        ExpertVote("ada", agrees=True, reason="Both providers support it."),
+        ExpertVote("bo", agrees=True),
+        ExpertVote("cy", agrees=False, reason="Old clients cannot refresh a token."),
+    ]
+    memory = client.memory.using(me="lead", embedder="none")
+    memory.consensus("Access tokens expire after an hour.", votes=votes)
+    return claims
 
 
 def add_history(client: Client) -> None:

@@ -17,7 +17,15 @@ from dashboard.chromium import find_chromium
 IMAGES: Final = Path(__file__).parents[2] / "docs" / "images"
 DESKTOP: Final[ViewportSize] = {"width": 1280, "height": 800}
 PHONE: Final[ViewportSize] = {"width": 390, "height": 844}
-IN_THE_DOCS: Final = ("overview", "task", "dead-letters", "approvals", "flow", "task-statistics")
+IN_THE_DOCS: Final = (
+    "overview",
+    "task",
+    "dead-letters",
+    "approvals",
+    "flow",
+    "plan",
+    "task-statistics",
+)
 Look = tuple[str, ViewportSize, Literal["light", "dark"]]
 LOOKS: Final[tuple[Look, ...]] = (
     ("", DESKTOP, "light"),
@@ -33,6 +41,7 @@ def add_sample(client: coordq.Client) -> dict[str, str]:
     session_id = sample.add_agents(client)
     sample.add_schedules(client)
     sample.add_plan_and_memory(client)
+    sample.add_release(client)
     sample.add_history(client)
     group = client.dead_letters.groups()[0].key
     return {
@@ -56,7 +65,8 @@ def add_sample(client: coordq.Client) -> dict[str, str]:
         **{view: f"/agents?view={view}" for view in ("topology", "breakers", "topics", "sessions")},
         "session": f"/agents/session?id={session_id}",
         "plans": "/plans",
-        "plan": "/plans/show?name=spring-launch",
+        "plan": "/plans/show?name=release",
+        "plan-with-conflict": "/plans/show?name=spring-launch",
         **{view: f"/plans?view={view}" for view in ("memory", "consensus")},
     }
 

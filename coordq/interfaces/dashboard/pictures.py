@@ -1,9 +1,12 @@
-"""Places the boxes and lines of a flow or a topology; `picture.html` draws them."""
+"""Places the boxes and lines of a flow, a plan or a topology; `picture.html` draws them."""
 
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Mapping
+from dataclasses import replace
+from itertools import pairwise
 from typing import Final
 
 from coordq.fleet.topology.model import Topology
@@ -21,6 +24,11 @@ from coordq.work.flows.render.layout import (
 NODES_MAX: Final = 300
 AGENTS_MAX: Final = 40
 """A flow or a topology with more boxes is not drawn, since nobody could follow the lines."""
+ITEMS_MAX: Final = 40
+"""A plan with more items is drawn with several of them in a box."""
+STAGES_MAX: Final = 6
+_PLAN_STATES: Final = ("failed", "blocked", "running", "queued", "todo", "done", "cancelled")
+"""A box of several items has the first of these states that one of them is in."""
 TITLE_MAX: Final = 32
 WIDTH_MIN: Final = 128
 AROUND_TEXT: Final = 48
@@ -31,6 +39,42 @@ def draw_flow(graph: Graph) -> Context | None:
     """Returns the picture of a flow, with one box for similar nodes; None if it is too large."""
     folded = graph.folded()
     return _layers(folded) if len(folded.nodes) <= NODES_MAX else None
+
+
+def draw_plan(graph: Graph, notes: Mapping[str, str]) -> Context:
+    """Returns the picture of a plan of any size. Raises InvalidFlow if it has a cycle.
+
+    Args:
+        notes: By id, what the box of a single item says in place of its state.
+    """
+    shown = graph.folded() if len(graph.nodes) > ITEMS_MAX else graph
+    if len(shown.nodes) > ITEMS_MAX:
+        shown = _stages(graph)
+    nodes = tuple(
+        replace(node, state=min(node.states, key=_PLAN_STATES.index, default=node.state))
+        for node in shown.nodes
+    )
+    return _layers(replace(shown, nodes=nodes), notes)
+
+
+def _stages(graph: Graph) -> Graph:
+    """Returns a short chain of boxes, each for the nodes of one or more layers."""
+    depths = graph.depths()
+    layers_each = max(depths.values()) // STAGES_MAX + 1
+    stages: dict[int, list[RenderNode]] = {}
+    for node in graph.nodes:
+        stages.setdefault(depths[node.id] // layers_each, []).append(node)
+    nodes = tuple(
+        replace(
+            members[0],
+            key=f"stage {number + 1}",
+            states=Counter(member.state for member in members),
+            members=tuple(member.id for member in members),
+        )
+        for number, members in sorted(stages.items())
+    )
+    edges = tuple(RenderEdge(above.id, below.id) for above, below in pairwise(nodes))
+    return Graph(graph.name, nodes, edges)
 
 
 def draw_topology(topology: Topology, states: Mapping[str, str]) -> Context | None:
@@ -59,9 +103,10 @@ def draw_topology(topology: Topology, states: Mapping[str, str]) -> Context | No
     return {
         "width": round(2 * (MARGIN + radius_x) + width),
         "height": max((place.y for place in places.values()), default=0) + 2 * MARGIN,
-        "boxes": [(node, _title(node), places[node.id]) for node in nodes],
+        "boxes": [(node, _short(node.key), places[node.id]) for node in nodes],
         "lines": [("arrow" if topology.one_way else "", _straight(*pair)) for pair in ends],
         "labels": [],
+        "notes": {},
     }
 
 
@@ -72,26 +117,30 @@ def _straight(start: Position, end: Position) -> str:
     return f"M{start.x} {start.y}L{x:g} {y:g}L{end.x} {end.y}"
 
 
-def _layers(graph: Graph) -> Context:
-    layout = lay_out(graph, {node.id: _width(node) for node in graph.nodes})
+def _layers(graph: Graph, notes: Mapping[str, str] | None = None) -> Context:
+    short = {node_id: _short(note) for node_id, note in (notes or {}).items()}
+    layout = lay_out(graph, {node.id: _width(node, short.get(node.id, "")) for node in graph.nodes})
     return {
         "width": layout.width,
         "height": layout.height,
-        "boxes": [(node, _title(node), layout.positions[node.id]) for node in graph.nodes],
+        "boxes": [(node, _short(node.key), layout.positions[node.id]) for node in graph.nodes],
         "lines": [(f"on-{edge.on}", curve(points)) for edge, points in layout.routes],
         "labels": place_labels(layout),
+        "notes": short,
     }
 
 
-def _title(node: RenderNode) -> str:
-    return node.key if len(node.key) <= TITLE_MAX else f"{node.key[: TITLE_MAX - 1]}…"
+def _short(text: str) -> str:
+    return text if len(text) <= TITLE_MAX else f"{text[: TITLE_MAX - 1]}…"
 
 
-def _width(node: RenderNode) -> int:
+def _width(node: RenderNode, note: str = "") -> int:
     """Similar nodes get room for the counts of three states, so that boxes rarely move."""
-    characters = len(_title(node))
+    characters = len(_short(node.key))
     if node.states:
         per_count = len(f"{node.count:,}") + 3
         row_of_counts = max(3, len(node.states)) * per_count - 3
         characters = max(characters + per_count, row_of_counts)
+    else:
+        characters = max(characters, len(note))
     return max(WIDTH_MIN, round(CHARACTER * characters) + AROUND_TEXT)

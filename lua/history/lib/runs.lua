@@ -82,6 +82,18 @@ local function add_error(runs, run, stored_error)
   )
 end
 
+-- Adds a cost to the plan that has started the task or its flow, see plan_runs/lib/plan_runs.
+local function count_plan_cost(task, units)
+  local flow = option(task, OPTION.FLOW)
+  local plan = option(task, OPTION.PLAN)
+    or flow and redis.pcall('HGET', KEYS[1] .. 'flow:' .. flow, 'plan')
+  if type(plan) ~= 'string' then return end
+  local key = KEYS[1] .. 'plan-runs:' .. plan
+  local id = flow or task.id
+  if redis.pcall('HEXISTS', key, id) ~= 1 then return end
+  redis.pcall('HINCRBYFLOAT', key, 'cost:' .. id, units)
+end
+
 -- Returns the earlier runs of a task together with `run`, which may be nil.
 local function all_runs(task, run)
   local runs = read_earlier_runs(task)
@@ -91,6 +103,7 @@ local function all_runs(task, run)
   if run.cost > 0 then
     runs.cost = runs.cost + run.cost
     count_cost(run.name, run.release, run.cost)
+    count_plan_cost(task, run.cost)
   end
   return runs
 end

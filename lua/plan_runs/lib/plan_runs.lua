@@ -4,6 +4,7 @@ plan_runs/lib/plan_runs: which task or flow, its run, was started for an item of
   HASH plan-runs:<plan>    item:<item> -> "<id> <task or flow> <name> <estimate_ms> <incarnation>"
                            <id>        -> "" until it has ended, see store_plan_outcome of
                                        tasks/lib/finalize_task
+                           cost:<id>   -> the units that it has reported, see history/lib/runs
   ZSET plan-starts:<plan>  items, by a number that grows with each start
   STRING plan-item-removed:<incarnation>:<item>   refuses a start that was under way while its item
     was removed; expires
@@ -58,7 +59,7 @@ end
 local function store_run(plan, item, entry, now_ms)
   local old = run_of(plan, item)
   redis.call('HSET', runs_key(plan), 'item:' .. item, entry, string.sub(entry, 1, LENGTH.ID), '')
-  if old then redis.call('HDEL', runs_key(plan), old) end
+  if old then redis.call('HDEL', runs_key(plan), old, 'cost:' .. old) end
   -- from the clock, so that it also grows after a failover that lost the last starts
   local last = tonumber(redis.call('ZRANGE', starts_key(plan), -1, -1, 'WITHSCORES')[2] or 0) or 0
   redis.call(

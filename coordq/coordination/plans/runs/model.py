@@ -54,6 +54,8 @@ class ItemRun:
     """When a delayed task becomes ready; 0: it is not delayed."""
     progress: Progress | None = None
     """What a task has reported, or how many nodes of a flow have ended."""
+    cost: float = 0
+    """The units that the task, or the nodes of the flow, had reported when they last stopped."""
 
     @property
     def is_claim(self) -> bool:

@@ -39,6 +39,7 @@ from coordq.work.flows.lookup import delete_flow
 from coordq.work.flows.model import CompiledFlow
 from coordq.work.flows.status.calls import FlowGraphPage, get_graph_page
 from coordq.work.flows.submission import submit_flow
+from coordq.work.limits.model import check_units
 from coordq.work.tasks import operations
 from coordq.work.tasks.calls import enqueue
 from coordq.work.tasks.calls.cancel import cancel_first_page
@@ -269,13 +270,15 @@ class ItemRuns:
         return resolved
 
     def _read_run(self, item: bytes, *row: bytes) -> ItemRun:
-        entry, outcome, record, reported, due, flow_state, total, left = row
+        entry, outcome, record, reported, due, flow_state, total, left, cost = row
         run_id, kind, name, estimate_ms, incarnation = entry.decode().split(" ")
         if not is_id(run_id) or shard_of(run_id) != self.shard:
             raise ValueError("it names no task or flow of the plan's shard")
         run = ItemRun(
             item.decode(), run_id, kind == "flow", name, read_ms(estimate_ms), "", incarnation
         )
+        if cost:
+            run = replace(run, cost=check_units("cost", float(cost)))
         if record:
             run = replace(run, due_ms=read_ms(int(float(due or 0))))
             return _with_record(run, record, parse_progress(reported))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import inf
 from typing import TYPE_CHECKING, Final
 
@@ -23,9 +23,11 @@ from coordq.interfaces.dashboard.pages.filters import (
 from coordq.interfaces.masking import TaskMask
 from coordq.interfaces.task_history import find_summary, history_start_ms, read_summary_and_errors
 from coordq.interfaces.text_format import json_text
+from coordq.work.tasks.builtin_names import VERDICT
 from coordq.work.tasks.model import HELD, TaskState
 
 if TYPE_CHECKING:
+    from coordq.coordination.verdicts.model import Verdict
     from coordq.work.tasks.journal.model import StepRecord
     from coordq.work.tasks.model import Task
 
@@ -96,6 +98,7 @@ def _task(visit: Visit) -> Context:
     summary, errors = read_summary_and_errors(client, task, mask)
     return {
         "task": mask.task(),
+        "verdict": visit.attempt(_verdict, visit, task, mask),
         "summary": summary,
         "errors": [error for error in errors if not error.step],  # the timeline has the others
         "why": client.tasks.why(task.id) if needs_reason else "",
@@ -104,6 +107,15 @@ def _task(visit: Visit) -> Context:
         "budgets": client.tasks.budgets(task.id),
         "log": mask.value(client.tasks.logs(task.id)),
     } | timeline
+
+
+def _verdict(visit: Visit, task: Task, mask: TaskMask) -> Verdict | None:
+    """Reads what judges have decided, and verifies it: any worker could have written the result."""
+    if task.name != VERDICT or task.state != "succeeded":
+        return None
+    verdict = visit.client.verdicts.get(task.id)
+    dissent = tuple(replace(one, value=mask.value(one.value)) for one in verdict.dissent)
+    return replace(verdict, value=mask.value(verdict.value), dissent=dissent)
 
 
 def _timeline(visit: Visit, task: Task, mask: TaskMask) -> Context:

@@ -1,0 +1,131 @@
+"""The page of one plan: its graph, its agents, milestones, spending, items and conflicts."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final
+
+from coordq.coordination.plans.items import STATUSES, PlanItem
+from coordq.coordination.plans.runs.model import ENDED_STATUSES, FREE_STATUSES, ItemRun
+from coordq.errors import InvalidFlow, TaskNotFound, UnrecognizedData
+from coordq.interfaces.dashboard.page import Context, Visit
+from coordq.interfaces.dashboard.pictures import draw_plan
+from coordq.interfaces.masking import mask_edits
+from coordq.work.flows.render.graph import Graph, RenderEdge, RenderNode
+
+if TYPE_CHECKING:
+    from coordq._sync.client import Client
+    from coordq.work.tasks.calls.budgets import Budget
+
+COLUMNS: Final = ("todo", "active", "blocked", "done")
+COLUMN_OF: Final = {name: name for name in COLUMNS} | {"failed": "blocked", "cancelled": "done"}
+"""The column for each status. A plan may have statuses of its own, which count as active."""
+BUDGET_RUNS: Final = 5
+"""The budgets of so many of the latest runs are shown. Usually all runs share one."""
+
+
+@dataclass(frozen=True, slots=True)
+class _ItemCard:
+    item: PlanItem
+    run: ItemRun | None
+
+    @property
+    def agent(self) -> str:
+        """Who has the item or has ended it, or else who should do it; "" for nobody."""
+        worker = self.run.worker if self.run else None
+        return worker or self.item.assignee or ""
+
+    @property
+    def cost(self) -> float:
+        return self.run.cost if self.run else 0
+
+
+@dataclass(slots=True)
+class _AgentWork:
+    name: str
+    now: list[_ItemCard] = field(default_factory=list)
+    later: int = 0
+    done: int = 0
+    cost: float = 0
+
+
+def load_board(visit: Visit) -> Context:
+    """Reads a plan. The parameters `group`, `agent` and `q` narrow its board."""
+    params = visit.params
+    plan = visit.shared(_read_plan, visit.client, params["name"])
+    boxes = (node for node, *_ in plan["picture"]["boxes"]) if plan["picture"] else ()
+    group = next((node for node in boxes if params["group"] in node.members), None)
+    cards = plan["cards"]
+    columns: dict[str, list[_ItemCard]] = {name: [] for name in COLUMNS}
+    for item_id in group.members if group else cards:
+        card = cards[item_id]
+        if params["agent"] in {"", card.agent} and visit.matches(item_id, card.item.title):
+            columns[COLUMN_OF.get(card.item.status, "active")].append(card)
+    return plan | {
+        "group": group,
+        "columns": {name: visit.slice(column, name) for name, column in columns.items()},
+        "agents": visit.slice(plan["agents"], "agents"),
+        "milestones": visit.slice(plan["progress"].milestones, "milestones"),
+        "conflicts": visit.slice(plan["conflicts"], "conflicts"),
+    }
+
+
+def _read_plan(client: Client, name: str) -> Context:
+    plan = client.plans.get(name)
+    runs = plan._runs  # noqa: SLF001 - not for users
+    cards = [_ItemCard(item, runs.get(item.id)) for item in plan]
+    return {
+        "cards": {card.item.id: card for card in cards},
+        "picture": _draw(name, cards),
+        "progress": plan.progress(),
+        "agents": _work_by_agent(cards),
+        "cost": sum(card.cost for card in cards),
+        "budgets": _read_budgets(client, runs.values()),
+        "conflicts": mask_edits(plan.conflicts())[::-1],
+    }
+
+
+def _draw(name: str, cards: Sequence[_ItemCard]) -> Context | None:
+    """Returns the picture; None if there are no items, or if they wait for each other."""
+    ids = {card.item.id for card in cards}
+    nodes = []
+    edges = []
+    notes = {}
+    for card in cards:
+        item = card.item
+        kind = str(item.task or item.role or "items")
+        state = item.status if item.status in STATUSES else "running"
+        nodes.append(RenderNode(item.id, item.id, kind, state=state))
+        edges += [RenderEdge(earlier, item.id) for earlier in item.after if earlier in ids]
+        notes[item.id] = f"{item.status} · {card.agent}" if card.agent else item.status
+    try:
+        return draw_plan(Graph(name, tuple(nodes), tuple(edges)), notes) if nodes else None
+    except InvalidFlow:
+        return None
+
+
+def _work_by_agent(cards: Sequence[_ItemCard]) -> list[_AgentWork]:
+    agents: dict[str, _AgentWork] = {}
+    for card in cards:
+        work = agents.setdefault(card.agent, _AgentWork(card.agent))
+        work.cost += card.cost
+        status = card.item.status
+        if status == "done":
+            work.done += 1
+        elif status in FREE_STATUSES:
+            work.later += 1
+        elif status not in ENDED_STATUSES:
+            work.now.append(card)
+    return [agents[name] for name in sorted(agents) if name]
+
+
+def _read_budgets(client: Client, runs: Collection[ItemRun]) -> list[Budget]:
+    """Reads the budgets of the latest tasks among runs, which are in the order of their starts."""
+    tasks = [run for run in runs if run.has_record and not (run.is_flow or run.is_claim)]
+    budgets: dict[str, Budget] = {}
+    for run in tasks[-BUDGET_RUNS:]:
+        with suppress(TaskNotFound, UnrecognizedData):
+            budgets |= {budget.task_id: budget for budget in client.tasks.budgets(run.id)}
+    return list(budgets.values())

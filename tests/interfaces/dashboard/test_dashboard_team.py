@@ -1,0 +1,104 @@
+"""What the dashboard shows of a team, in a browser: its plan, verdicts and decisions."""
+
+from __future__ import annotations
+
+import pytest
+
+from coordq import Agent, Client, Context, Quorum
+from coordq.engine import keys
+from coordq.testing import run_burst
+from dashboard import sample
+from tests.coordination.verdicts.running_judges import new_group
+from tests.interfaces.dashboard.browsing import NewTab, Tab, expect
+from tests.interfaces.dashboard.conftest import NewDashboard
+from tests.interfaces.dashboard.dashboard_process import DashboardProcess
+
+pytestmark = pytest.mark.integration
+
+
+def test_the_page_follows_a_plan_that_nobody_has_open(client: Client, tab: Tab) -> None:
+    """The graph, the agents, the milestones and the spending all change without a reload."""
+    claims = sample.add_release(client)
+    tab.open("/plans/show?name=release")
+    ada = tab.page.get_by_role("list", name="Agents").get_by_role("listitem").first
+    expect(tab.link("oauth: running · ada")).to_be_visible()
+    expect(ada).to_contain_text("oauth")
+    tab.check_all_looks()
+
+    claims["oauth"].finish(cost=600)
+
+    expect(ada).to_contain_text("2 done · 13,000 units")
+    expect(tab.page.locator("#spending")).to_contain_text("21,150 units")
+    expect(tab.rows("Milestones").first).to_contain_text("reached")
+    tab.follow(tab.link("bo"))
+    expect(tab.content.get_by_role("article")).to_have_count(1)
+    tab.follow(tab.link("oauth: done · ada"))
+    expect(tab.content).to_contain_text(claims["oauth"].id)
+
+    tab.open("/plans?view=memory")
+    expect(tab.rows("Entries of the memory")).to_contain_text("2 for, 1 against")
+    expect(tab.page.get_by_role("list", name="Votes")).to_contain_text("against cy Old clients")
+    tab.check_accessibility()
+
+
+def test_a_plan_of_any_shape_has_a_usable_page(client: Client, tab: Tab) -> None:
+    """A thousand items become a few boxes. A cycle or a missing item does not break the page."""
+    with client.plans.open("large", me="ada") as plan:
+        plan.update({f"i{number}": {"after": [f"i{number - 10}"]} for number in range(1000)})
+    with client.plans.open("cycle", me="ada") as plan:
+        plan.update({"a": {"after": ["b"]}, "b": {"after": ["a"]}})
+    client.plans.open("empty", me="ada").close()
+
+    tab.open("/plans/show?name=large")
+    expect(tab.content.locator(".box")).to_have_count(6)
+    tab.follow(tab.link("stage 6: 150 todo"))
+    expect(tab.content.get_by_role("article").first).to_contain_text("i850")
+    tab.open("/plans/show?name=cycle")
+    expect(tab.rows("Conflicts").first).to_contain_text("dependency cycle")
+    tab.open("/plans/show?name=empty")
+    expect(tab.content).to_contain_text("This plan has no items.")
+
+
+def test_spending_counts_tasks_and_flows(client: Client, dashboard: DashboardProcess) -> None:
+    """Workers report it, and it is still known when the record of a task has expired."""
+    agent = Agent("writer")
+
+    @agent.task
+    async def write(ctx: Context) -> None:
+        ctx.spend(300)
+
+    with client.plans.open("book", me="ada") as plan:
+        expired = plan.start(plan.add("a", task="write"))
+        plan.start(plan.add("b", task="write", options={"budget": 1000}))
+        plan.start(plan.add("c", flow={"name": "f", "tasks": {"write": {}}}))
+    run_burst(client, agent)
+    client.engine.execute(0, "DEL", keys.task(keys.root(client.namespace, 0), expired.id))
+
+    content = dashboard.content("/plans/show?name=book", dashboard.cookie())
+
+    assert "<dd>900 units" in content
+    assert "300 of 1,000 units" in content
+    assert "/flows/show?id=" in content
+
+
+def test_a_verdict_shows_who_signed_and_who_dissented(
+    redis_url: str, new_dashboard: NewDashboard, new_tab: NewTab
+) -> None:
+    """One that no longer answers its task is not presented as signed."""
+    with new_group(redis_url) as group:
+        args = {"text": "ship it", "liars": ["j2"]}
+        verdict = group.client.verdicts.enqueue("shout", args, quorum=Quorum(grace=60)).result(90)
+        tab = new_tab(new_dashboard(url=group.url))
+        tab.open(f"/tasks/show?id={verdict.id}")
+
+        expect(tab.page.get_by_role("group", name="Value")).to_have_text("SHIP IT")
+        votes = ["signed", "signed", 'dissented answered "a lie"', "signed"]
+        expect(tab.rows("Judges")).to_contain_text(votes)
+        expect(tab.content).not_to_contain_text("certificate")
+        tab.check_accessibility()
+
+        engine, key = group.client.engine, keys.task(group.root, verdict.id)
+        engine.execute(0, "SET", key, engine.execute(0, "GET", key).replace(b"ship it", b"drop it"))
+
+        expect(tab.content).to_contain_text("This verdict could not be verified.")
+        expect(tab.rows("Judges")).to_have_count(0)
