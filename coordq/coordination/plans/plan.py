@@ -294,16 +294,16 @@ class AsyncPlan(PlanView, AsyncAPIBase):
         await self._call(self._replicator.sync)
         await self._runs.requeue_due()
         runs = await self._follow()
-        with self._replica.lock:
-            free = [
-                item
-                for item in self
-                if (runs[item.id].is_free if item.id in runs else item.status == "todo")
-                and not find_obstacle(self, item.id, me)
-            ]
+        free = self._in_claim_order(
+            item
+            for item in self
+            if (runs[item.id].is_free if item.id in runs else item.status == "todo")
+        )
         invalid = None
-        while item := self._choose(free):
-            free.remove(item)
+        while free:
+            item = free.pop(0)
+            if not self._is_worth_a_try(item, me):
+                continue
             try:
                 with suppress_errors("plan-item-not-found", "invalid-plan-edit"):  # it has changed
                     if task := await self._claim_item(item.id, me, again=False):
@@ -314,23 +314,31 @@ class AsyncPlan(PlanView, AsyncAPIBase):
                     free = [other for other in free if other.run or other.options != item.options]
             except InvalidInput as error:  # it must not keep the agent from the other items
                 invalid = invalid or error
-            # The try has synced, so the replica knows what others have taken meanwhile.
-            self._has_lost_a_claim |= item.status not in FREE_STATUSES
-            free = [other for other in free if other.status in FREE_STATUSES]
+            if item.status not in FREE_STATUSES and not self._has_lost_a_claim:
+                self._has_lost_a_claim = True
+                free = self._in_claim_order(free)
         if invalid:
             raise invalid
         return None
 
-    def _choose(self, free: list[PlanItem]) -> PlanItem | None:
-        """Returns the most urgent of the items that this agent may claim, its own first."""
+    def _is_worth_a_try(self, item: PlanItem, me: Claimant) -> bool:
+        """Each try syncs, so the replica knows what others have taken until the last one."""
+        with self._replica.lock:
+            is_free = item in self and item.status in FREE_STATUSES
+            return is_free and not find_obstacle(self, item.id, me)
+
+    def _in_claim_order(self, items: Iterable[PlanItem]) -> list[PlanItem]:
+        """Sorts items by their urgency, the assigned ones first."""
 
         def rank(item: PlanItem) -> tuple[bool, int, bool]:
             may_wait_for_limit = item.run and item.options
             return not item.is_assigned, PRIORITIES.index(item.priority), not may_wait_for_limit
 
-        # Agents that go through the plan in the same order all try the same item, again and again.
-        order = random.sample(free, len(free)) if self._has_lost_a_claim else free
-        return min(order, key=rank, default=None)
+        with self._replica.lock:
+            listed = list(items)
+            if self._has_lost_a_claim:  # agents that keep to one order all try the same item
+                random.shuffle(listed)
+            return sorted(listed, key=rank)
 
     async def _registered_profile(self) -> tuple[str, Collection[str]]:
         """Returns the role and capabilities of this agent; none if it is not in the registry."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
@@ -85,6 +86,17 @@ def test_an_assignment_outlasts_a_lease_until_it_is_changed(fleet: PlanFleet) ->
     held.release()
     assert ada.claim() is None
     assert bob.claim()
+
+
+def test_other_claims_do_not_replace_the_estimate_of_an_item(fleet: PlanFleet) -> None:
+    """Or one quick item would make every milestone look safe."""
+    ada = fleet.open("ada")
+    ada.add("a")
+    claimed(ada).finish()
+    assert ada.claim(ada.add("b", estimate="10h"))
+    ada.set_milestone("beta", needs=["b"], by=datetime.now(UTC) + timedelta(hours=5))
+
+    assert ada.milestones()[0].status == "late"
 
 
 def test_a_team_claims_each_item_once(fleet: PlanFleet) -> None:

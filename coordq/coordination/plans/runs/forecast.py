@@ -43,6 +43,8 @@ def with_task(
 ) -> ItemForecast:
     """Corrects a forecast by what is known about the task of the item."""
     whole_ms = durations_ms.get(run.name, expected.estimate_ms or run.estimate_ms or None)
+    if run.is_claim:  # all claims have one task name, so its durations say little about this item
+        whole_ms = expected.estimate_ms or whole_ms
     if run.status == "queued":
         return replace(expected, left_ms=whole_ms and whole_ms + max(0, run.due_ms - now_ms))
     spent_ms = max(0, now_ms - run.since_ms)
