@@ -114,6 +114,7 @@ FEATURES: Final = {
         client={"plans": "coordq.coordination.plans.api:AsyncPlansAPI"},
         on_close={"plans": "close"},
         leader_services=("coordq.coordination.plans.services:PlanSnapshotter",),
+        builtin_tasks=("coordq.coordination.plans.builtin_task:PlanTask",),
     ),
 }
 CLIENT_ATTRIBUTES: Final = {

@@ -381,6 +381,8 @@ class DUE:
     """The ticket or permit of a limited step is checked. Its name follows."""
     STEP_TURN: Final = "t"
     """The task goes on, because a limit has room for its step."""
+    PLAN_CHANGE: Final = "n"
+    """The snooze of a plan's driver ends, because the plan has changed."""
     REMOTE_WAIT: Final = "o"
     """The task asks other shards again for the tasks that it waits for."""
     CYCLE_SEARCH: Final = "v"

@@ -7,15 +7,16 @@ ARGV[1]  plan      its name
 ARGV[2]  item      its id
 ARGV[3]  replaces  "" or the id of the item's run, which is replaced if it has ended
 ARGV[4]  entry     the new run, see plan_runs/lib/plan_runs
-ARGV[5]  on_full   as in tasks/enqueue
-ARGV[6...] groups  as in tasks/enqueue, with one task without a unique key
+ARGV[5]  spawn     "", or the request of tasks/lib/spawn if a running task starts the item
+ARGV[6]  on_full   as in tasks/enqueue
+ARGV[7...] groups  as in tasks/enqueue, with one task without a unique key
 
 Returns  {"started", id}  the item has this run, perhaps from a call whose reply was lost: nothing
                           was changed
          {"no-plan"}      the plan was deleted
          {"no-item"}      this incarnation of the item was removed
          an error CANNOTORDER <why>: see limits/lib/ordered_keys, nothing was changed
-         else as tasks/enqueue
+         else as tasks/enqueue or tasks/spawn
 ]]
 --- @once
 --- @include lib/read_only
@@ -25,7 +26,17 @@ local refused = refuse_start(ARG.plan, ARG.item, ARG.replaces, ARG.entry)
   or read_only_error(ARG.on_full)
 if refused then return refused end
 local groups = read_groups(ARGV, ARG_INDEX.groups)
-local answer = create_tasks(ARG.on_full, groups)
+
+local function create_run()
+  return create_tasks(ARG.on_full, groups)
+end
+
+local function spawn_run()
+  --- @include tasks/lib/spawn
+  return spawn_child(ARG.spawn, create_run)
+end
+
+local answer = ARG.spawn == '' and create_run() or spawn_run()
 if groups[1].refusal then
   return redis.error_reply('CANNOTORDER ' .. string.sub(groups[1].refusal, 2))
 end

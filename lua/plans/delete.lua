@@ -13,9 +13,13 @@ Its id is remembered for 90 days, so that a replica can tell a deleted plan from
 lost.
 ]]
 --- @include plans/lib/plan
+--- @include plan_runs/lib/plan_changed
 local plan = load_plan(ARG.name)
 local REMEMBERED_S = 90 * 86400
 if (plan.id or '') ~= ARG.id then return nil end
+-- This must work on a full Redis, which allows this first write and then all later ones.
+redis.call('PERSIST', plan.key)
+note_plan_change(ARG.name)
 redis.call(
   'UNLINK',
   plan.key,

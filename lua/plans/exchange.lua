@@ -25,6 +25,7 @@ replicas ignore.
 --- @include lib/layout
 --- @include plans/lib/plan
 --- @include lib/read_only
+--- @include plan_runs/lib/plan_changed
 local plan = load_plan(ARG.name)
 local PAGE_ENTRIES = 256
 local PAGE_BYTES = 262144
@@ -108,5 +109,6 @@ local refused = read_only_error()
 if refused then return refused end
 local has_read_all = position == last
 last = store_delta(ARG.delta)
+note_plan_change(ARG.name)
 if has_read_all then position = last end
 return reply('stored', page, position)

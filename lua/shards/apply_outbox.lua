@@ -152,6 +152,11 @@ handlers['cancel-child'] = function(id, parent)
   get_retention().cancel_child({ id = parent }, id, cancel_task)
 end
 
+handlers['wake-driver'] = function(driver_id)
+  --- @include plan_runs/lib/wake_driver
+  wake_driver(driver_id)
+end
+
 -- Limits: the others are in limits/lib/shared_limits and limits/lib/step_limits
 
 handlers['give-way'] = function(id, slot)

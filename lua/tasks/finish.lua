@@ -137,6 +137,8 @@ local function finish()
       kind == OUTCOME.REROUTE and 'a worker could not read its arguments' or body
     )
     if kind == OUTCOME.SNOOZE then
+      -- The driver of a plan runs beside all its items, and must not collect their crashes.
+      if task.name == 'coordq.plan' then task.crashes = 0 end
       put_back(task, STATE.SCHEDULED, delay_ms, nil, 'snoozed')
     elseif kind == OUTCOME.REROUTE then
       put_back(task, STATE.SCHEDULED, delay_ms, body, 'rerouted')

@@ -203,7 +203,7 @@ class _ModelAnswer:
         }
 
     def chunks(self) -> Iterator[Json | None]:
-        whole = self.completion() | {"object": "chat.completion.chunk"}
+        whole: Json = self.completion() | {"object": "chat.completion.chunk"}
         (choice,) = whole["choices"]
 
         def chunk(delta: Json, reason: str | None = None) -> Json:
@@ -252,7 +252,7 @@ class _ModelAnswer:
 
     def events(self) -> Iterator[Json | None]:
         whole = self.response()
-        begun = whole | {"status": "in_progress", "output": [], "usage": None}
+        begun: Json = whole | {"status": "in_progress", "output": [], "usage": None}
         yield {"type": "response.created", "response": begun}
         for index, item in enumerate(whole["output"]):
             place = {"output_index": index, "item_id": item["id"], "content_index": 0}
@@ -277,7 +277,7 @@ def _next_turn(messages: str | list[Json]) -> tuple[str, list[ToolCall]]:
             prompt = _text_of(message["content"])
             results.clear()
         elif message.get("role") == "tool" or "output" in message:
-            results.append(_text_of(message.get("output", message.get("content"))))
+            results.append(_text_of(message.get("output", message.get("content", ""))))
     if not prompt.startswith("script "):
         return prompt, []
     asked = 0

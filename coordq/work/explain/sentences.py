@@ -13,7 +13,7 @@ from coordq.work.claims.calls import Claimant
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
 from coordq.work.limits.calls import LimitWait, OrderedPlace
 from coordq.work.limits.model import UNIQUE_KEY_LIMIT
-from coordq.work.tasks.builtin_names import BUILTIN, VERDICT
+from coordq.work.tasks.builtin_names import BUILTIN, PLAN, VERDICT
 from coordq.work.tasks.calls.claim import can_serve
 from coordq.work.tasks.calls.queries import RetentionStatus, TaskDetails, TenantPosition
 from coordq.work.tasks.calls.read_only import ReadOnlyMode
@@ -56,6 +56,8 @@ def explain_task(
     task = details.task
     if task.held and task.state is TaskState.SCHEDULED:
         return _explain_held(details)
+    if task.name == PLAN and task.state is TaskState.SCHEDULED and task.progress and not task.error:
+        return f"It waits for the items of its plan. {task.progress.get('message', '')}"
     state = _explain_state(details, workers, claimants, stopped, advice)
     if task.held:
         return f"{_explain_held(details)} It is being tried again. {state}"

@@ -66,6 +66,7 @@ from coordq.work.handlers.replay.step_options import StepCaller, StepOptions
 from coordq.work.handlers.sending import is_in_transaction
 from coordq.work.handlers.spawn import value_digest
 from coordq.work.tasks.backoff import Backoff
+from coordq.work.tasks.builtin_names import PLAN
 from coordq.work.tasks.control_exceptions import ContinuedAsNew, Suspended
 from coordq.work.tasks.option_table import INSTEAD_OF, NAMES
 from coordq.work.tasks.option_values import to_unix_ms
@@ -666,6 +667,57 @@ class Context(Generic[ClientT]):
             task, args, self._in_this_round(child_key), bool(key), after_ids, options, detached
         )
         return self._run_on_backend("spawn", lambda run: run.spawns.spawn(name, child, step))
+
+    @overload
+    def run_plan(
+        self: Context[AsyncClient],
+        name: str,
+        /,
+        *,
+        again: bool = False,
+        **options: Unpack[TaskOptionsDict],
+    ) -> Coroutine[Any, Any, dict[str, str]]: ...
+    @overload
+    def run_plan(
+        self: Context[Client],
+        name: str,
+        /,
+        *,
+        again: bool = False,
+        **options: Unpack[TaskOptionsDict],
+    ) -> dict[str, str]: ...
+    def run_plan(
+        self: Any, name: str, /, *, again: bool = False, **options: Unpack[TaskOptionsDict]
+    ) -> Any:
+        """Starts the items of a plan as they become ready, and waits until it is done.
+
+        It spawns the task that `client.plans.run` describes, and waits without holding a slot. So
+        the items share the budgets, tenant and trace of this task, and are cancelled with it.
+
+        Args:
+            name: The plan.
+            again: Also starts, once more, the items whose runs have failed or were cancelled.
+            **options: As in `spawn`, such as a `budget` for this plan alone. The `queue` defaults
+                to that of this task.
+
+        Returns:
+            By item, the id of its task or flow. Items that were done without one are left out.
+
+        Raises:
+            TaskFailed: Items have failed or can never start, and the message names them. It is
+                also raised if there is no such plan, or if another task is running it.
+        """
+        self._refuse_inside_step("run_plan")
+        arguments = {"plan": check_name("plan", name), "again": bool(again)}
+        options.setdefault("queue", self._claim.queue)
+        driver = self.spawn(PLAN, arguments, key=f"plan.{name}", **options)
+        if not self._is_awaited():
+            return self.wait_for(driver)
+
+        async def wait_for_driver() -> Any:
+            return await self.wait_for(await driver)
+
+        return self._must_be_awaited("run_plan", wait_for_driver())
 
     @overload
     def wait_for(

@@ -28,7 +28,9 @@ VERDICT: Final = "coordq.verdict"
 """Asks judges to decide another task, and collects their signatures."""
 VERDICT_HEADER: Final = "coordq-quorum"
 """The header of such a task: JSON with the name of the judges' `task`, and the quorum."""
-BUILTIN: Final = (EXPAND, SYNTHESIZE, VERDICT)
+PLAN: Final = "coordq.plan"
+"""Starts the items of a plan as they become ready."""
+BUILTIN: Final = (EXPAND, SYNTHESIZE, VERDICT, PLAN)
 """Tasks that every worker can run, whatever handlers it has loaded."""
 
 

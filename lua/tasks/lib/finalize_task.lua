@@ -86,6 +86,8 @@ local function store_plan_outcome(plan, id, state, task)
   local key = plan and KEYS[1] .. 'plan-runs:' .. plan
   if not key or redis.pcall('HEXISTS', key, id) ~= 1 then return end
   redis.pcall('HSET', key, id, state .. ' ' .. (task and task.worker or '-'))
+  --- @include plan_runs/lib/plan_changed
+  note_plan_change(plan)
   if not task or state ~= STATE.SUCCEEDED or task.state ~= STATE.RUNNING then return end
   if has_flag(task, FLAG.HAS_JOURNAL) then add_flag(task, FLAG.OUTCOME_USED) end -- its item is done
   redis.pcall('HINCRBY', KEYS[1] .. 'task-durations', task.name .. ':n', 1)

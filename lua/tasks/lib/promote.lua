@@ -49,6 +49,16 @@ local function run_due()
     promote_one(task, true)
   end
 
+  local function end_snooze(task)
+    local OUTCOME_MS = 50
+    if task.state == STATE.RUNNING then -- the outcome with the snooze is on its way
+      redis.call('ZADD', KEYS[1] .. 'due', now + OUTCOME_MS, DUE.PLAN_CHANGE .. task.id)
+    elseif task.state == STATE.SCHEDULED then
+      redis.call('ZREM', KEYS[1] .. 'due', task.id)
+      promote_one(task, true)
+    end
+  end
+
   local function expire_in_queue(task)
     if (task.state ~= STATE.READY and task.state ~= STATE.SCHEDULED) or task.attempt > 0 then
       return
@@ -130,6 +140,8 @@ local function run_due()
       fail_for_cycle(task, get_waits().next_page(task))
     elseif kind == DUE.KEPT_SLOTS then
       get_limits().stop_keeping(task)
+    elseif kind == DUE.PLAN_CHANGE then
+      end_snooze(task)
     elseif kind == DUE.STEP_TURN then
       resume_parked(task)
     elseif task.state == STATE.SCHEDULED then

@@ -22,7 +22,7 @@ local function ends_by_itself(kind, subject)
   if kind == DUE.RETENTION or kind == DUE.FLOW_CANCEL or kind == DUE.WAIT_EDGES then
     return #subject == LENGTH.ID
   end
-  if kind == DUE.STEP_CHECK or kind == DUE.STEP_TURN then return true end
+  if kind == DUE.STEP_CHECK or kind == DUE.STEP_TURN or kind == DUE.PLAN_CHANGE then return true end
   return kind == DUE.PERMIT_CHECK or kind == DUE.REMOTE_WAIT or kind == DUE.CYCLE_SEARCH
 end
 

@@ -14,7 +14,8 @@ Shared by tasks/spawn, tasks/spawn_many and flows/add_tasks. A request has these
 HASH spawned:<parent> has the field k:<key>, "<digest> <id>", for each child. It lives as long as
 the parent's record, whatever becomes of the children: see tasks/lib/retention. A child needs the
 tasks whose budgets it counts against (OPTION.INHERITED_BUDGETS), so these stay for as long as it
-can run. With the field rewound, the journal tells which of the children were dropped.
+can run. With the field rewound, the journal tells which of the children were dropped. The field
+outside_flow says that the node of a flow has children which are no part of it, such as plan items.
 
 A child whose unique key belongs to another shard takes the same call twice. On the parent's shard
 it checks the claim, notes the child, sends the entry `spawning` and returns {"elsewhere"}. On the
@@ -137,6 +138,14 @@ local function pass_on_signal_positions(parent, child)
   redis.call('SET', KEYS[1] .. 't:' .. child.id, format_record(child))
 end
 
+-- `child` is nil if it is on another shard.
+local function note_if_outside_flow(request, parent, child)
+  local flow = request.is_attached and not parent.is_remote and option(parent, OPTION.FLOW)
+  if flow and flow ~= (child and option(child, OPTION.FLOW)) then
+    redis.call('HSET', request.hash, 'outside_flow', 1)
+  end
+end
+
 -- Connects a child with its parent. Unless it was created now, it holds the same unique key.
 local function connect_child(request, parent, child_id, is_created)
   local child = load_record(child_id)
@@ -144,7 +153,10 @@ local function connect_child(request, parent, child_id, is_created)
     complete_child(child, request.is_attached)
     pass_on_signal_positions(parent, child)
   end
-  if child then keep_budget_owners(child) end
+  if child then
+    keep_budget_owners(child)
+    note_if_outside_flow(request, parent, child)
+  end
   -- Before the parent is written it is read again, as it has a new flag if the child waits for it.
   if not has_flag(parent, FLAG.NEEDS_OTHERS) then parent = load_record(parent.id) or parent end
   if request.is_attached then
@@ -177,6 +189,7 @@ local function announce_remote_child(request, parent, known_id)
   redis.call('HSET', request.hash, request.field, request.digest .. ' ' .. request.id)
   add_need(parent, request.id, request.is_attached and NEEDED_AS.CHILD or NEEDED_AS.OTHER)
   write_flag(parent, FLAG.HAS_REMOTE_KEYS)
+  note_if_outside_flow(request, parent, nil)
   send_to_shard(request.id, 'spawning', parent.id)
   return { 'elsewhere' }
 end

@@ -15,11 +15,14 @@ import pytest
 import coordq
 from coordq import Client, Flow, Plan, TaskOptions
 from coordq.coordination.plans import keys as plan_keys
+from coordq.coordination.plans.runs._sync.parent import ItemParent
 from coordq.coordination.plans.runs._sync.runner import ItemRuns
 from coordq.coordination.plans.runs.model import ItemStart
 from coordq.engine import keys, scripts
 from coordq.errors import Conflict, CoordqError, QueueFull, ReadOnly
 from coordq.work.flows.calls import stage_pages
+from coordq.work.tasks.calls.claim import ClaimRequest
+from coordq.work.tasks.calls.claim import claim as claim_call
 from tests.fixtures.commands import end
 from tests.lost_reply import ENGINES
 from tests.proxy import LossyProxy
@@ -185,11 +188,17 @@ def test_each_script_has_one_effect_after_a_lost_reply(
     flow.task("build")
     request, staged = runs.task_request("build", None, {}), flow.compile()
     client.engine.run(next(stage_pages(staged)))
+    client.tasks.enqueue("lead")
+    (lead,) = client.engine.run(
+        claim_call(0, ClaimRequest("w/0:a", "1", 1, "default", " lead "))
+    ).claims
     calls: list[Any] = [
         runs.start_task_call(ItemStart("a", "w#1"), request),
         runs.start_flow_call(ItemStart("b", "w#2"), staged, TaskOptions()),
         runs.detach_call("a", request.id, removed=True),
         runs.get_call(["a", "b"]),
+        ItemParent(client.engine, lead, 0).adopt_call("b/build", staged.nodes[0].id),
+        runs.drive_call(lead.id, wake_after="0"),
     ]
     replies = []
     for call in calls:
@@ -199,7 +208,11 @@ def test_each_script_has_one_effect_after_a_lost_reply(
     assert {call.script for call in calls} == {
         one for one in scripts.names() if "plan_runs/" in one
     }
-    assert (proxy.dropped, replies[0].created, replies[1].created) == (4, True, True)
+    assert (proxy.dropped, replies[0].created, replies[1].created) == (6, True, True)
+    assert (list(client.tasks.children(lead.id).values()), replies[5]) == (
+        [staged.nodes[0].id],
+        "0",
+    )
     assert [run.id for run in replies[3]] == [staged.id]
     assert len(client.tasks.list(state="ready")) == 2
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Self, Unpack
 
 from coordq.base.durations import Duration
 from coordq.base.number_validation import whole
@@ -18,12 +18,17 @@ from coordq.coordination.plans.plan_view import PlanView
 from coordq.coordination.plans.replication._sync import storage
 from coordq.coordination.plans.replication.open_plans import OpenPlans
 from coordq.coordination.plans.replication.stored_plan import first_cursor, read_only_replica
+from coordq.coordination.plans.runs._sync.parent import ItemParent
+from coordq.coordination.plans.runs._sync.runner import ItemRuns
 from coordq.engine import keys
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.sync_concurrency import result_of, run_in_thread
 from coordq.engine.sync_engine import Engine
-from coordq.errors import InvalidOption
+from coordq.errors import InvalidInput, InvalidOption
 from coordq.work.tasks import arguments
+from coordq.work.tasks._sync.api import TaskHandle
+from coordq.work.tasks.builtin_names import PLAN
+from coordq.work.tasks.typed_options import TaskOptionsDict
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
@@ -94,6 +99,43 @@ class PlansAPI(APIBase):
         options = storage.read_options(self._engine, cursor)
         stored = storage.load(self._engine, cursor)
         return PlanView(run_in_thread(lambda: read_only_replica(stored, options.window_ms)))
+
+    def run(
+        self, name: str, /, *, again: bool = False, **options: Unpack[TaskOptionsDict]
+    ) -> TaskHandle[dict[str, str]]:
+        """Has the workers run a plan: each item with a task or flow starts when it is ready.
+
+        That includes items which are added meanwhile. Items without a task are left to agents that
+        claim them. In a task, call `ctx.run_plan` instead.
+
+        Args:
+            again: Also starts, once more, the items whose runs have failed or were cancelled.
+            **options: For the task `coordq.plan`, which any worker of its `queue` runs. The items
+                are its children, so its `budget`, `tenant` and `total_timeout` cover all of them.
+
+        Returns:
+            The handle of that task. Its result has the id of the run of each item that has
+            one, by item. If the plan cannot be finished, the task fails after all
+            other items have run, and names those that have failed or can never start.
+
+        Raises:
+            NotFound: The plan does not exist (`plan-not-found`).
+            Conflict: Another task is running the plan.
+            InvalidInput: It is called in a task.
+            CoordqError: The errors of `client.tasks.enqueue`.
+        """
+        cursor = first_cursor(name, self._shards)
+        if ItemParent.find(self._engine, cursor.shard) is not None:
+            raise InvalidInput(
+                f"In a task, use ctx.run_plan({name!r}), so that the items share its budget and "
+                "are cancelled with it."
+            )
+        self._engine.run(calls.exchange(cursor))  # it raises if there is no such plan
+        ItemRuns(self._engine, name, cursor.shard).check_not_driven()
+        handle: TaskHandle[Any] = self._client.tasks.enqueue(
+            PLAN, {"plan": name, "again": bool(again)}, **options
+        )
+        return handle
 
     def list(self) -> list[PlanInfo]:
         """Returns all plans, by name."""

@@ -208,6 +208,9 @@ class Plan(PlanView, APIBase):
         nodes of its flow, all but args and estimate are defaults. The item then follows its run,
         see `refresh`. If it has a run already, that is returned, with `created` False.
 
+        In a task, the run becomes its child: it shares the task's budgets, tenant and trace, and
+        is cancelled with it. To start all items in their order, use `client.plans.run`.
+
         Args:
             flow: Runs in place of what the item carries, with its own options.
             again: Also starts an item that is done, failed or cancelled, and replaces its run.
@@ -217,6 +220,7 @@ class Plan(PlanView, APIBase):
             NotFound: The plan has no such item (`plan-item-not-found`).
             Conflict: An item in `after` is not done, or the item has ended without a run.
             Refused: Items wait for each other (`dependency-cycle`).
+            BudgetExceeded: A budget of the calling task is used up.
             CoordqError: The errors of `sync`, `client.tasks.enqueue` and `client.flows.run`. After
                 any error it is safe to repeat the call.
         """

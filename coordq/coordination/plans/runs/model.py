@@ -50,6 +50,7 @@ class ItemRun:
     """When a delayed task becomes ready; 0: it is not delayed."""
     progress: Progress | None = None
     """What a task has reported, or how many nodes of a flow have ended."""
+    was_cancelled_with_parent: bool = False
 
     @property
     def is_claim(self) -> bool:

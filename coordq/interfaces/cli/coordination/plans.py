@@ -1,16 +1,17 @@
-"""`coordq plan`: read shared plans."""
+"""`coordq plan`: read and run shared plans."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from coordq.base.wording import did_you_mean
 from coordq.errors import NotFound
-from coordq.interfaces.cli.click_base import CLIGroup
+from coordq.interfaces.cli.click_base import CLIGroup, option
 from coordq.interfaces.cli.global_options import GlobalOptions
-from coordq.interfaces.cli.shared_options import user_name
+from coordq.interfaces.cli.notices import explaining_wait, why_task_waits
+from coordq.interfaces.cli.shared_options import given_options, user_name
 from coordq.interfaces.cli.views import plans as views
 from coordq.interfaces.cli.views.table import print_json, print_table, print_text
 
@@ -21,6 +22,7 @@ _EXAMPLES: Final = """\b
 Examples:
   coordq plan show release
   coordq plan show release docs
+  coordq plan run release --wait
   coordq plan history release docs
 """
 _plan_argument = click.argument("name", metavar="PLAN")
@@ -28,7 +30,7 @@ _plan_argument = click.argument("name", metavar="PLAN")
 
 @click.group("plan", cls=CLIGroup, epilog=_EXAMPLES)
 def plan_command(_cli: GlobalOptions) -> None:
-    """Read shared plans.
+    """Read and run shared plans.
 
     Plans are created and edited in Python, with `client.plans.open`.
     """
@@ -94,3 +96,24 @@ def plan_conflicts(cli: GlobalOptions, *, name: str) -> None:
     conflicts = mask_edits(_open(cli, name).conflicts())
     empty = "There are no conflicts."
     cli.print_table(conflicts, views.CONFLICT_COLUMNS, empty=empty)
+
+
+@plan_command.command("run")
+@_plan_argument
+@option("--again", "Also start the items that have failed or were cancelled.", is_flag=True)
+@option("--budget", "The units that all items may spend together.", type=float)
+@option("--tenant", "The tenant of all items.")
+@option("--queue", "A queue with workers, for the task that starts the items.")
+@option("--wait", "Wait for the end of the plan.", is_flag=True)
+def plan_run(cli: GlobalOptions, *, name: str, again: bool, wait: bool, **options: Any) -> None:
+    """Have the workers run a plan, and print the id of the task that does so.
+
+    Each item with a task or flow starts when those in its `after` are done.
+    """
+    handle = cli.client.plans.run(name, again=again, **given_options(options))
+    if not wait:
+        cli.print({"id": handle.id}, handle.id)
+        return
+    with explaining_wait(cli, why_task_waits, handle.id):
+        runs = handle.result(timeout=None)
+    cli.print({"id": handle.id, "runs": runs}, f"plan {name} is done")

@@ -9,6 +9,7 @@ from typing import Any
 from coordq.base.ids import shard_of
 from coordq.base.json_fields import JSONFields
 from coordq.engine.call import Call
+from coordq.errors import BudgetExceeded
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,6 +20,19 @@ class Budget(JSONFields):
     """The task that was given the budget."""
     cap: float
     spent: float
+
+
+def check_budget(budget: Budget, what: str) -> None:
+    """Raises BudgetExceeded if it is used up. `what` names the work that wants to start."""
+    if budget.spent >= budget.cap:
+        raise BudgetExceeded(
+            f"{what} did not start: task {budget.task_id} and its descendants have spent "
+            f"{budget.spent:,.15g} of their budget of {budget.cap:,.15g} units. To go on, "
+            f"raise it with `coordq retry {budget.task_id} --budget UNITS`.",
+            id=budget.task_id,
+            cap=budget.cap,
+            spent=budget.spent,
+        )
 
 
 def spend(claim_key: str, total: float) -> Call[bool]:

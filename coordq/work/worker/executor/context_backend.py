@@ -406,6 +406,11 @@ class ContextBackend:
         from coordq.work.flows.declared_options import prepare_nodes
 
         nodes = await prepare_nodes(self._engine, nodes)
+        if claim.spec.inherited_budgets:  # as in the flow of a plan's item
+            nodes = [
+                replace(node, template=node.template.for_child_of(claim.id, claim.spec))
+                for node in nodes
+            ]
         try:
             for call in add_tasks(claim.spec.flow, nodes, edges, added_by=claim.key):
                 await self._engine.run(call)

@@ -19,8 +19,8 @@ from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.ids import shard_of
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import BudgetExceeded, CoordqError, RedisUnreachable
-from coordq.work.tasks.calls.budgets import Budget, spend, update_budget
+from coordq.errors import CoordqError, RedisUnreachable
+from coordq.work.tasks.calls.budgets import Budget, check_budget, spend, update_budget
 from coordq.work.tasks.journal.model import WriteLabel
 from coordq.work.tasks.model import task_not_found
 
@@ -121,15 +121,7 @@ class SpendingRecorder:
         for owner in claim.spec.budget_owners(claim.id):
             await self.book(claim)
             budget = await self._read_budget(self._account_of(claim), owner)
-            if budget.spent >= budget.cap:
-                raise BudgetExceeded(
-                    f"{what} did not start: task {owner} and its descendants have spent "
-                    f"{budget.spent:,.15g} of their budget of {budget.cap:,.15g} units. To go on, "
-                    f"raise it with `coordq retry {owner} --budget UNITS`.",
-                    id=owner,
-                    cap=budget.cap,
-                    spent=budget.spent,
-                )
+            check_budget(budget, what)
 
     async def end_run(self, claim: Claim) -> None:
         """Books against a run's budgets before its waiters go on. Limits get the outcome."""

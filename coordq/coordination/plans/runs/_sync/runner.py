@@ -14,10 +14,12 @@ from coordq.base import clock
 from coordq.base.ids import is_id, new_id, shard_of
 from coordq.base.untrusted_data import read_each, read_int, read_ms
 from coordq.coordination.plans import keys as plan_keys
-from coordq.coordination.plans.runs.model import ENDED_STATUSES, ItemRun, ItemStart
+from coordq.coordination.plans.runs._sync.parent import ItemParent
+from coordq.coordination.plans.runs.model import CLAIM_TASK, ENDED_STATUSES, ItemRun, ItemStart
 from coordq.coordination.plans.shared_values import item_not_found
 from coordq.engine import keys
 from coordq.engine.call import PAGE, Call, chunks
+from coordq.engine.codes import FLAG
 from coordq.engine.sync_engine import Engine
 from coordq.errors import (
     Conflict,
@@ -44,10 +46,11 @@ from coordq.work.tasks.calls.claim import claim_one
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
 from coordq.work.tasks.calls.heartbeat import reclaim_expired
 from coordq.work.tasks.calls.maintenance import promote_due
+from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.key_templates import fill_keys
 from coordq.work.tasks.option_table import TaskOptions
 from coordq.work.tasks.option_values import to_seconds
-from coordq.work.tasks.options import template_of_call
+from coordq.work.tasks.options import current_tenant, template_of_call, with_tenant
 from coordq.work.tasks.payload import dump_args
 from coordq.work.tasks.progress import Progress, parse_progress
 from coordq.work.tasks.record import StatusWord, status_words
@@ -89,25 +92,42 @@ class ItemRuns:
                     f"The task of an item cannot have {option}={value!r}: leave it out.",
                     option=option,
                 )
+        if name != CLAIM_TASK:
+            options = with_tenant(options, current_tenant())
         template = template_of_call(name, fill_keys(name, args, options))
         template = replace(template, spec_line=f"{template.line_with_trace()} P={self.plan}")
         return TaskRequest(new_id(self.shard), template, dump_args(name, args))
 
     def start_task(self, start: ItemStart, request: TaskRequest) -> EnqueueResult:
         """Enqueues a task unless the item has a run. Raises what enqueueing raises."""
-        return operations.enqueue(
-            self._engine,
-            request,
-            lambda task, on_full=None: self.start_task_call(start, task, on_full),
-        )
+        is_claim = request.template.spec.name == CLAIM_TASK  # it must outlive its first claimant
+        parent = None if is_claim else ItemParent.find(self._engine, self.shard)
+        if parent is not None:
+            parent.check_budgets(start.item)
+            task_id = parent.id_for(f"{self.plan} {start}")
+            parent.announce(start.item, task_id)
+            request = request._replace(id=task_id, template=parent.for_child(request.template))
+        make_call = partial(self.start_task_call, start, parent=parent)
+        result = operations.enqueue(self._engine, request, make_call)
+        if parent is not None:
+            parent.keep_budgets()
+        return result
 
     def start_task_call(
-        self, start: ItemStart, request: TaskRequest, on_full: str | None = None
+        self,
+        start: ItemStart,
+        request: TaskRequest,
+        on_full: str | None = None,
+        parent: ItemParent | None = None,
     ) -> Call[EnqueueResult]:
         """The call of `start_task`, which a full queue makes it repeat."""
         template = request.template
         entry = f"{request.id} task {template.spec.name} {template.spec.estimate_ms}"
         inner = enqueue.enqueue(request, on_full=on_full)
+        if parent is None:
+            inner = replace(inner, args=("", *inner.args))
+        else:
+            inner = parent.spawning(inner, start.item, request.id)
         return self._once("plan_runs/start_task", inner, start, entry)
 
     def start_flow(
@@ -115,10 +135,22 @@ class ItemRuns:
     ) -> EnqueueResult:
         """Stages a flow, and starts it unless the item has a run by then."""
         flow = replace(flow, nodes=prepare_nodes(self._engine, flow.nodes))
+        adopt_nodes = None
+        if parent := ItemParent.find(self._engine, self.shard):
+            parent.check_budgets(start.item)
+            nodes = [replace(one, template=parent.for_child(one.template)) for one in flow.nodes]
+            flow = replace(flow, nodes=tuple(nodes))
+            adopt_nodes = partial(parent.adopt_nodes, start.item, flow)
         timeout_s = to_seconds("on_full_timeout", options.on_full_timeout)
         start_call = partial(self.start_flow_call, start, flow, options)
         result = submit_flow(
-            self._engine, flow, start_call, options.on_full, timeout_s, force=options.force
+            self._engine,
+            flow,
+            start_call,
+            options.on_full,
+            timeout_s,
+            force=options.force,
+            before_start=adopt_nodes,
         )
         if not result.created:
             with suppress(CoordqError):  # or it is deleted in an hour, as any that never starts
@@ -143,11 +175,7 @@ class ItemRuns:
 
         def read(reply: Any) -> Any:
             if reply[0] == b"no-plan":
-                raise NotFound(
-                    f"Plan {self.plan!r} was deleted: open it anew.",
-                    code="plan-not-found",
-                    name=self.plan,
-                )
+                raise self._deleted()
             if reply[0] == b"no-item":
                 raise item_not_found(start.item)
             if reply[0] == b"started":
@@ -156,6 +184,49 @@ class ItemRuns:
             return inner.read(reply) or EnqueueResult(own_id)
 
         return Call(script, self.shard, (self.plan, *head, *inner.args), read)
+
+    def _deleted(self) -> NotFound:
+        message = f"Plan {self.plan!r} was deleted: open it anew."
+        return NotFound(message, code="plan-not-found", name=self.plan)
+
+    def check_not_driven(self, except_by: str = "") -> str:
+        """Returns the plan's last driver, or "". Raises Conflict if it has not ended."""
+        key = plan_keys.plan(self.root, self.plan)
+        stored: bytes | None = self._engine.execute(self.shard, "HGET", key, "driver")
+        driver = (stored or b"").decode(errors="replace")
+        if is_id(driver) and driver != except_by:
+            with suppress(TaskNotFound):
+                if not (self._engine.run(get_task(driver))).task.state.ended:
+                    raise self._driven_by(driver)
+        return driver
+
+    def _driven_by(self, driver: str) -> Conflict:
+        return Conflict(
+            f"Plan {self.plan!r} is being run by task {driver}. Wait for that task, or cancel it.",
+            id=driver,
+        )
+
+    def become_driver(self, task_id: str) -> None:
+        """Makes a task the only one that runs the plan. Raises Conflict."""
+        earlier = self.check_not_driven(except_by=task_id)
+        self._engine.run(self.drive_call(task_id, replaces=earlier))
+
+    def count_changes(self, driver: str, *, wake_after: str = "") -> str:
+        """Returns a count. If it is still `wake_after`, the next change wakes the driver."""
+        return self._engine.run(self.drive_call(driver, wake_after=wake_after))
+
+    def drive_call(self, task_id: str, *, replaces: str = "", wake_after: str = "") -> Call[str]:
+        """The call of `become_driver` and `count_changes`."""
+
+        def read(reply: list[bytes]) -> str:
+            if not reply:
+                raise self._deleted()
+            driver, changes = (part.decode(errors="replace") for part in reply)
+            if driver != task_id:
+                raise self._driven_by(driver)
+            return changes
+
+        return Call("plan_runs/drive", self.shard, (self.plan, task_id, replaces, wake_after), read)
 
     def claim(self, run: ItemRun, me: str, lease_ms: int) -> HeldClaim | None:
         """Claims the task of a run; None if it is not ready. It needs no worker or supervisor."""
@@ -293,10 +364,11 @@ def _with_record(run: ItemRun, record: bytes, progress: Progress | None) -> Item
     if status == "running" and progress and progress.blockers:
         status = "blocked"
     since_ms = 0
-    worker = ""
+    worker = flags = ""
     if len(words) > 1:  # the record of a new task has only the first word
         since_ms = read_ms(words[StatusWord.SINCE_MS])
         worker = _worker_name(words[StatusWord.WORKER])
+        flags = words[-1]
     is_known = worker or (status == "queued" and since_ms)
     return replace(
         run,
@@ -304,6 +376,7 @@ def _with_record(run: ItemRun, record: bytes, progress: Progress | None) -> Item
         since_ms=since_ms,
         worker=worker if is_known else None,
         progress=progress,
+        was_cancelled_with_parent=FLAG.CANCELLED_WITH_PARENT in flags,
     )
 
 

@@ -1,0 +1,23 @@
+"""Adds the task `coordq.plan` to every worker. Its code is loaded when the first one arrives."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from coordq.errors import Conflict, InvalidInput, NotFound
+from coordq.work.handlers.agent import Agent
+from coordq.work.handlers.context import Context
+from coordq.work.tasks.builtin_names import PLAN
+from coordq.work.worker.executor.builtin_tasks import BuiltinTasks
+
+
+class PlanTask(BuiltinTasks):
+    """It is not in `services.py`, whose imports would slow down the start of each worker."""
+
+    def add_to(self, agent: Agent) -> None:
+        @agent.task(name=PLAN, no_retry_on=(Conflict, InvalidInput, NotFound))
+        async def plan(ctx: Context, **args: Any) -> dict[str, Any]:
+            """Starts the items of a plan as they become ready, and returns their runs."""
+            from coordq.coordination.plans.runs.driver import drive_plan
+
+            return await drive_plan(ctx, args["plan"], again=bool(args.get("again")))

@@ -1,0 +1,182 @@
+"""The handler of `coordq.plan`, which starts the items of a plan as they become ready.
+
+It keeps no state, since the plan knows which items have runs. So it needs no replay after a kill
+or a deploy. While the plan changes quickly it keeps its replica open, and lends its slot to other
+tasks. Otherwise it snoozes until the next change, see lua/plan_runs/lib/plan_changed.lua.
+"""
+
+# ruff: noqa: SLF001 - the driver is a part of the plan, in a module that has no sync twin
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from itertools import islice
+from textwrap import shorten
+from typing import TYPE_CHECKING, Final
+
+from coordq.base import clock, inline
+from coordq.base.blocking_waits import waiting
+from coordq.coordination.plans.runs.model import ItemRun, ItemStart
+from coordq.coordination.plans.runs.outlook import NAMES_MAX, PlanOutlook, look_at
+from coordq.errors import (
+    Conflict,
+    InvalidInput,
+    NotFound,
+    QueueFull,
+    ReadOnly,
+    RedisFull,
+    RedisUnreachable,
+    TaskFailed,
+    suppress_errors,
+)
+from coordq.work.handlers.replay.final_errors import mark_final
+from coordq.work.tasks.control_exceptions import Snooze
+from coordq.work.tasks.option_table import PRIORITIES
+
+if TYPE_CHECKING:
+    from coordq.coordination.plans.plan import AsyncPlan
+    from coordq.work.handlers.context import Context
+
+POLL_S: Final = 0.02
+QUIET_S: Final = 0.5
+"""After this time without a change, it snoozes."""
+RUN_MAX_S: Final = 10.0
+"""After this time it starts anew, so that a busy plan does not hold up the drain of its worker."""
+SNOOZE_S: Final = 60.0
+"""When it looks without being woken, since a failover may have lost that."""
+TRY_AGAIN_S: Final = 2.0
+STARTS_PER_ROUND: Final = 100
+
+
+async def drive_plan(ctx: Context, name: str, *, again: bool) -> dict[str, str]:
+    """Returns the runs of all items when the plan is done. Raises Snooze until it has ended."""
+    try:
+        async with await ctx.client.plans.open(name, me="coordq", create=False) as plan:
+            with waiting():
+                return await _PlanDriver(ctx, plan, again=again).run()
+    except (ReadOnly, RedisFull, RedisUnreachable) as error:
+        raise Snooze(TRY_AGAIN_S) from error  # a plan may take weeks, and must not use up attempts
+
+
+class _PlanDriver:
+    """One run of the task."""
+
+    def __init__(self, ctx: Context, plan: AsyncPlan, *, again: bool) -> None:
+        self._ctx = ctx
+        self._plan = plan
+        self._runs = plan._runs
+        self._again = again
+        self._refused: dict[str, str] = {}
+        """Why items cannot be started as they are."""
+        self._without_room: set[str] = set()
+        self._ends_at = clock.monotonic() + RUN_MAX_S
+
+    async def run(self) -> dict[str, str]:
+        await self._runs.become_driver(self._ctx.task_id)
+        await self._repeat_unsuccessful()
+        while clock.monotonic() < self._ends_at:
+            changes = await self._runs.count_changes(self._ctx.task_id)
+            await self._plan.refresh()
+            await self._plan.sync()  # afterwards, for the items that a task has added at its end
+            outlook = await self._start_ready()
+            if outlook is None:
+                continue
+            self._ctx.progress(len(outlook.done), len(outlook.statuses), outlook.describe_wait())
+            if outlook.can_go_on:
+                await self._wait_for_change(changes)
+            elif await self._runs.count_changes(self._ctx.task_id) == changes:
+                return await self._conclude(outlook)
+        raise Snooze(0)
+
+    async def _repeat_unsuccessful(self) -> None:
+        """Revives the items that were cancelled with this task, and with `again` earlier ones."""
+        await self._plan.refresh()
+        with self._plan._replica.lock:
+            failed = look_at(self._plan, {}).failed
+        if not failed:
+            return
+        runs = await self._runs.get(list(failed))
+        children = await self._ctx.client.tasks.children(self._ctx.task_id)
+        own_items = {key.rpartition(".")[0].partition("/")[0] for key in children}
+        for item, run in runs.items():
+            if item in own_items:
+                await self._revive(run, is_child=run.id in children.values())
+            elif self._again and not run.is_claim:
+                with suppress(Conflict, NotFound, InvalidInput):  # it stays failed
+                    await self._plan.start(item, again=True)
+
+    async def _revive(self, run: ItemRun, *, is_child: bool) -> None:
+        if is_child and run.status == "cancelled" and run.was_cancelled_with_parent:
+            with suppress(Conflict, NotFound):
+                await self._ctx.client.tasks.retry(run.id)
+
+    async def _start_ready(self) -> PlanOutlook | None:
+        """Starts a page of the ready items. Returns the outlook only if there were none."""
+        plan = self._plan
+        with plan._replica.lock:
+            outlook = look_at(plan, self._refused)
+            ready = [name for name in outlook.ready if name not in self._without_room]
+            ready.sort(key=lambda name: PRIORITIES.index(plan[name].priority))
+            starts = [
+                (plan[name].to_dict(), ItemStart(name, min(plan._added_by(name))))
+                for name in ready[:STARTS_PER_ROUND]
+            ]
+        for fields, start in starts:
+            # A wait for one full queue would hold up the items of all others.
+            on_full = {} if fields["options"].get("on_full") == "force" else {"on_full": "reject"}
+            try:
+                with suppress_errors("plan-item-not-found"):
+                    await plan._start_item(fields, None, on_full, start)
+            except QueueFull:
+                self._without_room.add(start.item)
+            except InvalidInput as error:
+                self._refused[start.item] = error.message
+        return None if starts else outlook
+
+    async def _wait_for_change(self, seen: str) -> None:
+        """Returns if the plan changes within a moment, and raises Snooze otherwise."""
+        task_id = self._ctx.task_id
+        # The items may need the slot of its tenant, or the only thread of a test.
+        is_in_the_way = getattr(self._ctx._claim, "holds_slots", False) or inline.runner is not None
+        quiet_at = clock.monotonic() + (0 if is_in_the_way else QUIET_S)
+        while clock.monotonic() < quiet_at:
+            await asyncio.sleep(POLL_S)
+            if await self._runs.count_changes(task_id) != seen:
+                break
+        if await self._runs.count_changes(task_id, wake_after=seen) == seen:
+            raise Snooze(TRY_AGAIN_S if self._without_room else SNOOZE_S)
+        self._refused.clear()
+        self._without_room.clear()
+
+    async def _conclude(self, outlook: PlanOutlook) -> dict[str, str]:
+        if not outlook.failed and not outlook.waiting:
+            return {item: run for item, run in outlook.done.items() if run is not None}
+        problems = [
+            await self._describe_failure(outlook, item)
+            for item in islice(outlook.failed, NAMES_MAX)
+        ]
+        problems += [
+            f"Item {item} can never start: {outlook.describe_obstacle(item)}."
+            for item in islice(outlook.waiting, NAMES_MAX)
+        ]
+        message = (
+            f"Plan {self._plan.name!r} cannot go on: of its items, {len(outlook.done)} are done, "
+            f"{len(outlook.failed)} have failed, and {len(outlook.waiting)} can never start. "
+            f"{' '.join(problems)} Retry those runs or edit the plan, and go on with "
+            f"`coordq retry {self._ctx.task_id}`."
+        )
+        # With this class, a higher budget retries it together with the items that it has stopped.
+        raise mark_final(TaskFailed(message, id=self._ctx.task_id))
+
+    async def _describe_failure(self, outlook: PlanOutlook, item: str) -> str:
+        if item in self._refused:
+            return f"Item {item} cannot be started: {shorten(self._refused[item], 200)}"
+        run_id = outlook.failed[item]
+        if run_id is None:
+            return f"Item {item} has the status failed."
+        cause = ""
+        with suppress(NotFound):  # it is a flow, or has expired
+            error = (await self._ctx.client.tasks.get(run_id, load_blobs=False)).error or {}
+            cause = f": {shorten(str(error.get('message')), 150).removesuffix('.')}"
+        return f"Item {item} {outlook.describe_end(item)} (run {run_id}){cause}."

@@ -1,0 +1,86 @@
+"""Sorts the items of a plan by what its driver can do about them. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+from coordq.base.wording import join_names
+from coordq.coordination.plans.plan_view import PlanView
+
+NAMES_MAX: Final = 10
+
+
+@dataclass(slots=True)
+class PlanOutlook:
+    """The items of a plan at one moment, by id."""
+
+    done: dict[str, str | None] = field(default_factory=dict)
+    """With the ids of their runs."""
+    ready: list[str] = field(default_factory=list)
+    """Those that have a task or flow, and can start now."""
+    active: list[str] = field(default_factory=list)
+    """Those whose run has not ended."""
+    left_to_agents: list[str] = field(default_factory=list)
+    """Those that could start, but have no task, or a status that somebody has set."""
+    failed: dict[str, str | None] = field(default_factory=dict)
+    """With the ids of their runs, which may also have been cancelled."""
+    waiting: dict[str, list[str]] = field(default_factory=dict)
+    """With the items in their `after` that are not done."""
+    statuses: dict[str, str] = field(default_factory=dict)
+
+    @property
+    def can_go_on(self) -> bool:
+        """False if no item will change unless somebody edits the plan or retries a task."""
+        return bool(self.ready or self.active or self.left_to_agents)
+
+    def describe_wait(self) -> str:
+        """Returns sentences about the items that the plan is waiting for."""
+        groups = {
+            "Under way": self.active,
+            "Waiting for room in a queue": self.ready,
+            "Waiting for an agent to claim them or to change their status": self.left_to_agents,
+            "Failed": list(self.failed),
+        }
+        return " ".join(f"{what}: {join_names(ids, 5)}." for what, ids in groups.items() if ids)
+
+    def describe_obstacle(self, item: str) -> str:
+        """Says why a waiting item can never start, once the plan cannot go on."""
+        seen = set()
+        while item in self.waiting and item not in seen:
+            seen.add(item)
+            item = self.waiting[item][0]
+        if item in seen:
+            return f"it needs {item}, which waits for itself through `after`"
+        if item not in self.statuses:
+            return f"it needs {item}, which is not in the plan"
+        return f"it needs {item}, which {self.describe_end(item)}"
+
+    def describe_end(self, item: str) -> str:
+        """Says how an item has ended without success."""
+        return "was cancelled" if self.statuses[item] == "cancelled" else "has failed"
+
+
+def look_at(plan: PlanView, refused: Mapping[str, str]) -> PlanOutlook:
+    """Sorts the items. Those in `refused` could not be started, and count as failed."""
+    items = plan.items()
+    statuses = {item.id: item.status for item in items}
+    outlook = PlanOutlook(statuses=statuses)
+    for item in items:
+        status, run = statuses[item.id], item.run
+        if status == "done":
+            outlook.done[item.id] = run
+        elif status == "cancelled" and run is None:
+            continue  # somebody has dropped it on purpose
+        elif status in {"failed", "cancelled"} or item.id in refused:
+            outlook.failed[item.id] = run
+        elif run is not None:
+            outlook.active.append(item.id)
+        elif undone := [other for other in item.after if statuses.get(other) != "done"]:
+            outlook.waiting[item.id] = undone
+        elif status == "todo" and (item.task is not None or item.flow is not None):
+            outlook.ready.append(item.id)
+        else:
+            outlook.left_to_agents.append(item.id)
+    return outlook

@@ -1,0 +1,269 @@
+"""A plan runs by itself, and its items are children of the task that runs it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+import coordq
+from coordq import Agent, Client, Context, Flow
+from coordq.errors import Conflict, NotFound, TaskFailed
+from coordq.testing import InlineRunner, InProcessWorker
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.integration
+
+WITHOUT_POLLING_S = 50
+"""Less than the snooze after which a driver would look without being woken."""
+agent = Agent("team")
+worked: list[str] = []
+broken: set[str] = set()
+
+
+async def pay(ctx: Context, name: str) -> None:
+    """Does the work of an item."""
+    if name in broken:
+        raise ValueError(f"{name} is broken")
+    worked.append(name)
+    ctx.spend(100)
+
+
+@agent.task(max_attempts=1)
+async def work(ctx: Context, name: str) -> str | None:
+    """An item. By its name, it may wait for a signal or add another one."""
+    if name.startswith("held"):
+        await ctx.wait_signal("go")
+    await ctx.step("pay", pay, ctx, name)
+    if name == "adds":
+        async with await ctx.client.plans.open("release", me="worker") as plan:
+            plan.add("added", **item("added"))
+    return ctx.tenant
+
+
+@agent.task
+async def names() -> list[str]:
+    """The input of a map."""
+    return ["mapped", "held mapped"]
+
+
+@agent.task
+async def lead(ctx: Context) -> Any:
+    """Runs the plan."""
+    return await ctx.run_plan("release")
+
+
+@agent.task
+def lead_sync(ctx: Context[Client]) -> Any:
+    """Runs the plan in a thread."""
+    return ctx.run_plan("release")
+
+
+@agent.task
+def start_flow(ctx: Context[Client]) -> None:
+    """Starts one item by hand, whose flow grows."""
+    flow = Flow("grows")
+    flow.map(work, flow.task(names), into="name")
+    with ctx.client.plans.open("release", me="lead") as plan:
+        plan.start("a", flow=flow)
+    ctx.wait_signal("never")
+
+
+def item(name: str, *after: str, **fields: Any) -> dict[str, Any]:
+    """Returns the fields of an item with a task."""
+    return {"task": "work", "args": {"name": name}, "after": after} | fields
+
+
+def edit(client: Client, **items: dict[str, Any]) -> None:
+    """Adds or changes items, and closes the plan again."""
+    with client.plans.open("release", me="test") as plan:
+        plan.update(items)
+
+
+def expect(client: Client, **statuses: str) -> None:
+    """Waits until items have these statuses."""
+    with client.plans.open("release", me="test") as plan:
+
+        def has_them() -> bool:
+            plan.refresh()
+            return {name: plan[name].status for name in statuses} == statuses
+
+        wait_until(has_them, within=WITHOUT_POLLING_S, what=str(statuses))
+
+
+@pytest.fixture(params=[1, 4], ids=["one shard", "four shards"])
+def client(redis_url: str, namespace: str, request: pytest.FixtureRequest) -> Iterator[Client]:
+    """A client with a worker that has only one slot."""
+    worked.clear()
+    broken.clear()
+    with (
+        coordq.connect(f"{redis_url}?shards={request.param}", namespace=namespace) as made,
+        InProcessWorker(made, agent, concurrency=1),
+    ):
+        yield made
+
+
+@pytest.mark.parametrize("task", ["lead", "lead_sync"])
+def test_items_run_in_their_order_with_the_tenant_and_budget(client: Client, task: str) -> None:
+    """The last one adds another just before its end, and the tenant has a single slot."""
+    client.limits.set("tenant", concurrency=1)
+    edit(client, c=item("adds", "b"), b=item("b", "a"), a=item("a"))
+
+    handle = client.tasks.enqueue(task, tenant="acme", budget=1000)
+    runs = handle.result(WITHOUT_POLLING_S)
+
+    assert worked == ["a", "b", "adds", "added"]
+    assert [client.tasks.result(run) for run in runs.values()] == ["acme"] * 4
+    assert client.tasks.budgets(handle.id)[0].spent == 400
+    (driver,) = client.tasks.children(handle.id).values()
+    assert set(client.tasks.children(driver).values()) == set(runs.values())
+
+
+def test_a_waiting_plan_holds_no_worker_and_hears_of_edits_and_claims(client: Client) -> None:
+    """A second run of it is refused."""
+    edit(client, by_hand={}, last=item("last", "by_hand"), dropped=item("x", status="cancelled"))
+    handle = client.plans.run("release")
+    wait_until(lambda: "change their status: by_hand" in client.tasks.why(handle.id))
+    with pytest.raises(Conflict, match=handle.id):
+        client.plans.run("release")
+
+    edit(client, new=item("new"))
+    wait_until(lambda: worked == ["new"], within=WITHOUT_POLLING_S)
+    with client.plans.open("release", me="ada") as plan:
+        claim = plan.claim()
+    assert claim is not None
+    wait_until(lambda: "Under way: by_hand." in client.tasks.why(handle.id))
+    claim.finish()
+
+    assert set(handle.result(WITHOUT_POLLING_S)) == {"by_hand", "last", "new"}
+
+
+def test_the_error_names_what_has_failed_and_what_can_never_start(client: Client) -> None:
+    """All other items run first."""
+    broken.add("bad")
+    edit(client, bad=item("bad"), next=item("next", "bad"), lost=item("lost", "nowhere"))
+    edit(client, x=item("x", "y"), y=item("y", "x"), odd=item("odd", options={"unique": "k"}))
+    edit(client, fine=item("fine"), later=item("later", "fine"))
+
+    with pytest.raises(TaskFailed) as raised:
+        client.tasks.enqueue("lead").result(WITHOUT_POLLING_S)
+
+    for words in (
+        "bad is broken",
+        "Item odd cannot be started",
+        "next can never start: it needs bad, which has failed",
+        "lost can never start: it needs nowhere, which is not in the plan",
+        "x can never start: it needs x, which waits for itself",
+    ):
+        assert words in str(raised.value)
+    assert worked == ["fine", "later"]
+
+
+def test_failed_items_only_run_again_on_request(client: Client) -> None:
+    """And then once."""
+    broken.add("b")
+    edit(client, a=item("a"), b=item("b", "a"), c=item("c", "b"))
+    for again in (False, True):
+        with pytest.raises(TaskFailed, match="b is broken"):
+            client.plans.run("release", again=again).result(WITHOUT_POLLING_S)
+    broken.clear()
+    with pytest.raises(TaskFailed, match="b is broken"):
+        client.plans.run("release").result(WITHOUT_POLLING_S)
+
+    client.plans.run("release", again=True).result(WITHOUT_POLLING_S)
+
+    assert worked == ["a", "b", "c"]
+
+
+@pytest.mark.parametrize("after", [("a",), ()], ids=["before a start", "in an item"])
+def test_a_budget_stops_the_plan_until_it_is_raised(client: Client, after: tuple[str]) -> None:
+    """Nothing is paid twice."""
+    edit(client, a=item("a"), b=item("b", *after))
+    handle = client.tasks.enqueue("lead", budget=100)
+    with pytest.raises(TaskFailed, match="budget"):
+        handle.result(WITHOUT_POLLING_S)
+    assert worked == ["a"]
+
+    client.tasks.retry(handle.id, budget=1000)
+
+    handle.result(WITHOUT_POLLING_S)
+    assert worked == ["a", "b"]
+
+
+def test_items_are_cancelled_and_retried_with_their_orchestrator(client: Client) -> None:
+    """Those that have not begun stay as they are."""
+    edit(client, a=item("held"), b=item("b", "a"))
+    handle = client.tasks.enqueue("lead")
+    expect(client, a="blocked")
+    (driver,) = client.tasks.children(handle.id).values()
+
+    handle.cancel()
+    expect(client, a="cancelled", b="todo")
+    wait_until(lambda: handle.get().state == client.tasks.get(driver).state == "cancelled")
+    client.tasks.signal("go", ttl=600)
+    client.tasks.retry(handle.id)
+
+    handle.result(WITHOUT_POLLING_S)
+    assert worked == ["held", "b"]
+
+
+def test_items_are_cancelled_with_the_flow_of_their_orchestrator(client: Client) -> None:
+    """They are no nodes of that flow."""
+    edit(client, a=item("held"))
+    flow = Flow("outer")
+    flow.task(lead)
+    handle = client.flows.run(flow)
+    expect(client, a="blocked")
+
+    handle.cancel()
+
+    expect(client, a="cancelled")
+
+
+def test_the_flow_of_an_item_belongs_to_the_task_that_starts_it(client: Client) -> None:
+    """That includes the nodes which its map adds later."""
+    edit(client, a={})
+    handle = client.tasks.enqueue("start_flow", budget=1000)
+    wait_until(lambda: client.tasks.budgets(handle.id)[0].spent == 100)
+
+    handle.cancel()
+
+    expect(client, a="cancelled")
+
+
+def test_a_full_queue_only_delays_its_items(client: Client) -> None:
+    """The driver does not use up its attempts."""
+    edit(client, **{name: item(name, options={"queue": "small"}) for name in "abc"})
+    client.queues.set("small", max_backlog=1)
+
+    with InProcessWorker(client, agent, queues=["small"]):
+        handle = client.plans.run("release", max_attempts=1)
+        handle.result(WITHOUT_POLLING_S)
+
+    assert sorted(worked) == ["a", "b", "c"]
+    assert len(client.tasks.children(handle.id)) == 3
+
+
+def test_an_empty_a_missing_and_a_deleted_plan(client: Client) -> None:
+    """None of them leaves a task that waits for ever."""
+    with pytest.raises(NotFound):
+        client.plans.run("release")
+    edit(client)
+    assert client.plans.run("release").result(WITHOUT_POLLING_S) == {}
+    edit(client, by_hand={})
+    handle = client.plans.run("release")
+    wait_until(lambda: handle.get().state == "scheduled")
+
+    client.plans.delete("release")
+
+    with pytest.raises(TaskFailed, match="release"):
+        handle.result(WITHOUT_POLLING_S)
+
+
+def test_a_plan_runs_in_a_test_without_a_worker() -> None:
+    """An InlineRunner has one task at a time."""
+    broken.clear()
+    with InlineRunner(agent) as runner:
+        edit(runner.client, a=item("a"), b=item("b", "a"))
+        assert set(runner.client.tasks.run("lead")) == {"a", "b"}
