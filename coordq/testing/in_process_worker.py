@@ -23,6 +23,7 @@ from coordq.work.tasks import arguments
 from coordq.work.tasks.catalog import cache as async_cache
 from coordq.work.tasks.catalog._sync import cache as sync_cache
 from coordq.work.worker.child_process import ChildProcess
+from coordq.work.worker.executor.loader import distinct_agents
 from coordq.work.worker.ipc import Message
 from coordq.work.worker.settings import WorkerSettings, unique_name
 from coordq.work.worker.worker import Worker
@@ -54,7 +55,7 @@ class InProcessWorker:
 
     Raises:
         InvalidOption: An option is not valid.
-        InvalidInput: On entering, an agent is not valid (`invalid-agent`).
+        InvalidInput: An agent is not valid (`invalid-agent`).
         CoordqError: On entering, any error of `coordq.connect`.
     """
 
@@ -68,7 +69,7 @@ class InProcessWorker:
         drain_timeout: Duration = 5.0,
     ) -> None:
         _check_arguments(client, agents)
-        self._agents = list(dict.fromkeys(agents))
+        self._agents = distinct_agents(list(agents))
         queue_names = [queues] if isinstance(queues, str) else list(queues or ())
         if queues is not None and not queue_names:
             raise InvalidOption(

@@ -51,7 +51,7 @@ _builtin_agent: Final = cache(builtin)
 
 
 def _serves(agent: Agent, route: str) -> bool:
-    return can_serve(route, agent.handlers, agent.role, agent.capabilities)
+    return can_serve(route, agent.handlers, agent.role, agent.capabilities, agent=agent.name)
 
 
 class KnownAgents:

@@ -508,7 +508,7 @@ class AsyncMemoryAPI(AsyncAPIBase):
         tasks = [task for task in tasks if self._tenant in {"*", task.spec.tenant or None}]
         await update_directory(self._engine, self._directory)
         resolver = AgentResolver(self._directory)
-        agents = {task.id: resolver.agent_of(task.worker or "", task.name) for task in tasks}
+        agents = {task.id: resolver.agent_of_task(task) for task in tasks}
         tasks = [task for task in tasks if name in {"", agents[task.id]}][:limit]
         assignments = []
         for shard in range(self._shards):
@@ -576,7 +576,7 @@ class AsyncMemoryAPI(AsyncAPIBase):
             return [entry for entry in own if shared_terms(terms, entry)]
 
         await update_directory(self._engine, self._directory)
-        agent_of = AgentResolver(self._directory).agent_of
+        agent_of = AgentResolver(self._directory).agent_of_task
         summaries = matching(await task_summaries.read_summaries(self._engine))
         for state in (TaskState.SUCCEEDED, TaskState.FAILED):
             wanted = len(summaries) + enough
@@ -585,7 +585,7 @@ class AsyncMemoryAPI(AsyncAPIBase):
                 search = AsyncTaskSearch(self._engine, Selection(state))
                 page = await search.page(RECORDS_PAGE, cursor, max_scanned=RECORDS_PAGE)
                 ended = (
-                    record_entry(task, agent_of(task.worker or "", task.name))
+                    record_entry(task, agent_of(task))
                     for task in page
                     if not task.expired  # then only a summary counts, which can be forgotten
                 )

@@ -62,6 +62,7 @@ class PlanItem(StateHandle):
     status = _ItemField("todo")
     """Any name, such as todo, running, blocked or done."""
     assignee = _ItemField[str | None](None)
+    """The agent that should do it. If nobody was chosen, the one that runs it or ran it."""
     progress = _ItemField[float](0)
     """From 0 to 100."""
     priority = _ItemField("normal")
@@ -87,6 +88,12 @@ class PlanItem(StateHandle):
     def id(self) -> str:
         """Its name in the plan."""
         return self._name
+
+    @property
+    def is_assigned(self) -> bool:
+        """Whether somebody chose the `assignee`. Then only that agent gets its task or flow."""
+        with self._state() as state:
+            return state.is_assigned
 
     @property
     def text(self) -> SharedText:
@@ -140,6 +147,7 @@ class PlanItem(StateHandle):
                 `reads` is given again.
 
         Raises:
+            Conflict: It would change the assignee while the item's task or flow is under way.
             InvalidInput: A value is not valid (`invalid-plan-edit`).
             NotFound: The plan has no such item (`plan-item-not-found`).
             PayloadTooLarge: The edit is larger than 256 KiB.
@@ -150,7 +158,7 @@ class PlanItem(StateHandle):
     def to_dict(self) -> dict[str, Any]:
         """All values at one moment, as JSON."""
         with self._state():
-            names = ("id", *_FIELDS, "counters", "reads", "stale")
+            names = ("id", *_FIELDS, "counters", "reads", "stale", "is_assigned")
             values = {name: getattr(self, name) for name in names}
             return values | {"labels": list(self.labels), "fields": self.fields.to_dict()}
 

@@ -109,17 +109,17 @@ class Quorum:
 
         Args:
             task: The task that the judges run: its name, or its function, for its name alone.
-            **options: Options of `coordq.TaskOptions`, except `role` and `capabilities`.
+            **options: Options of `coordq.TaskOptions`, except those that choose an agent.
 
         Raises:
             InvalidInput: The name or an option is invalid.
         """
         name = check_name("task", getattr(task, "name", task))
         checked = DEFAULTS.merge(**{key: options[key] for key in options.keys() & NAMES})
-        if checked.role or checked.capabilities:
+        if checked.role or checked.capabilities or checked.assignee:
             raise InvalidOption(
-                "role and capabilities choose a worker, but a task with a quorum is run by judges: "
-                "choose them with the quorum's group.",
+                "assignee, role and capabilities choose a worker, but a task with a quorum is run "
+                "by judges: choose them with the quorum's group.",
                 option="quorum",
             )
         options["headers"] = {**(checked.headers or {}), **write_header(name, self)}

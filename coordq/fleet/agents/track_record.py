@@ -7,7 +7,7 @@ task count with the Jaccard index of these words, those of the same task count f
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
@@ -16,9 +16,12 @@ from coordq.base.confidence_interval import wilson_interval
 from coordq.base.json_fields import JSONFields
 from coordq.base.tokenizer import words
 from coordq.engine.codes import STATE
-from coordq.fleet.agents.directory import ALL_STATES, AgentQuery, Directory
+from coordq.fleet.agents.directory import ALL_STATES, AgentQuery, AgentView, Directory
 from coordq.work.tasks.builtin_names import RESERVED
+from coordq.work.tasks.calls.claim import choose_agent
 from coordq.work.tasks.events.model import Event
+from coordq.work.tasks.model import Task
+from coordq.work.tasks.spec import TaskSpec
 
 SIMILARITY_MIN: Final = 0.25
 RUNS_KEPT: Final = 32
@@ -152,22 +155,52 @@ class OpenRuns:
 
 
 class AgentResolver:
-    """Tells which agent runs the tasks of a name in a worker, by the registry as it is now."""
+    """Tells which agent of a worker runs a task, by the registry as it is now."""
 
     def __init__(self, directory: Directory) -> None:
         self._directory = directory
-        self._agents: dict[tuple[str, str], str] = {}
+        self._views: dict[str, Sequence[AgentView]] = {}
+        self._hosted: dict[tuple[str, str], list[AgentView]] = {}
+        self.specs: dict[str, TaskSpec] = {}
+        """By task id. They decide among several agents with the same task."""
 
-    def agent_of(self, claimant: str, task: str) -> str:
-        """Returns the agent; "" if its worker has gone and several agents have the task."""
+    def agent_of(self, claimant: str, name: str, task_id: str) -> str:
+        """Returns the agent; "" if several have the task, and its worker or its spec has gone."""
         worker, is_child, _ = claimant.partition("/")
         if not is_child:  # an agent outside workers claims in its own name
             return worker
-        if (worker, task) not in self._agents:
-            views = self._directory.find_all(AgentQuery(task=task, states=ALL_STATES))
-            views = [view for view in views if worker in view.workers] or views
-            self._agents[worker, task] = views[0].name if len(views) == 1 else ""
-        return self._agents[worker, task]
+        spec = self.specs.get(task_id)
+        if spec and spec.assignee:
+            return spec.assignee
+        hosted = self._in_worker(worker, name)
+        views = hosted or self._with_task(name)
+        if len(views) == 1:
+            return views[0].name
+        if spec is None:
+            return ""
+        able = [view for view in views if choose_agent([view], task_id, spec)]
+        return choose_agent(able, task_id, spec) if hosted or len(able) == 1 else ""
+
+    def agent_of_task(self, task: Task) -> str:
+        """Like `agent_of`, for a task whose record has been read."""
+        self.specs[task.id] = task.spec
+        return self.agent_of(task.worker or "", task.name, task.id)
+
+    def needs_spec(self, claimant: str, name: str) -> bool:
+        """Whether `agent_of` has to choose among several agents."""
+        worker, is_child, _ = claimant.partition("/")
+        return bool(is_child) and len(self._in_worker(worker, name) or self._with_task(name)) > 1
+
+    def _with_task(self, name: str) -> Sequence[AgentView]:
+        if name not in self._views:
+            self._views[name] = self._directory.find_all(AgentQuery(task=name, states=ALL_STATES))
+        return self._views[name]
+
+    def _in_worker(self, worker: str, name: str) -> list[AgentView]:
+        if (worker, name) not in self._hosted:
+            views = self._with_task(name)
+            self._hosted[worker, name] = [view for view in views if worker in view.workers]
+        return self._hosted[worker, name]
 
 
 def count_runs(events: Iterable[tuple[Event, str]]) -> list[TrackRecord]:

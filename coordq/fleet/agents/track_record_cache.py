@@ -5,13 +5,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
 from itertools import islice
 from typing import Any, Final
 
 from coordq.base.clock import monotonic
+from coordq.base.ids import is_id, shard_of
 from coordq.base.untrusted_data import read_each, read_ms
 from coordq.engine import agent_keys, keys
 from coordq.engine.async_engine import AsyncEngine
@@ -26,7 +27,9 @@ from coordq.fleet.agents.track_record import (
     count_runs,
     experience_by_agent,
 )
+from coordq.work.tasks.calls.queries import by_shard
 from coordq.work.tasks.events.model import Event, read_entry
+from coordq.work.tasks.listing.calls import get_records
 
 RECENT_EVENTS: Final = 1000
 CACHED_S: Final = 1.0
@@ -69,11 +72,33 @@ async def read_records(engine: AsyncEngine, directory: Directory) -> list[TrackR
         newest = (event for entry in page for event in read_entry(shard, entry))
         events += reversed(list(islice(newest, RECENT_EVENTS // engine.shards)))
     events.sort(key=lambda event: event.ms)
-    runs = OpenRuns()
-    agents = AgentResolver(directory)
-    return count_runs(
-        (event, agents.agent_of(runs.worker_of(event), event.name)) for event in events
-    )
+    return count_runs(await with_agents(engine, AgentResolver(directory), OpenRuns(), events))
+
+
+async def with_agents(
+    engine: AsyncEngine, resolver: AgentResolver, open_runs: OpenRuns, events: Iterable[Event]
+) -> list[tuple[Event, str]]:
+    """Returns each event with the agent whose run it starts or ends, or with ""."""
+    listed = list(events)
+    runs = [(open_runs.worker_of(event), event.name, event.subject) for event in listed]
+    return list(zip(listed, await find_agents(engine, resolver, runs), strict=True))
+
+
+async def find_agents(
+    engine: AsyncEngine, resolver: AgentResolver, runs: Sequence[tuple[str, str, str]]
+) -> list[str]:
+    """Returns the agent for each claimant, task name and task id.
+
+    It reads the record of a task only if several agents could have run it.
+    """
+    needed = {task_id for claimant, name, task_id in runs if resolver.needs_spec(claimant, name)}
+    unread = [task_id for task_id in needed if is_id(task_id) and task_id not in resolver.specs]
+    for ids in by_shard(unread):
+        while ids:
+            tasks = await engine.run(get_records(shard_of(ids[0]), ids, large=False))
+            resolver.specs.update((task.id, task.spec) for task in tasks if task)
+            del ids[: len(tasks)]
+    return [resolver.agent_of(*run) for run in runs]
 
 
 class TrackRecordCache:

@@ -8,7 +8,6 @@ no run waits for a breaker: its state is read while the task runs, and the outco
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
 from typing import Any, Final
 
 from coordq.base.background_tasks import BackgroundTasks
@@ -16,8 +15,8 @@ from coordq.base.json_fields import read_json
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import CoordqError
 from coordq.fleet.breakers.api import AsyncBreakersAPI
-from coordq.work.handlers.handler import Handler
 from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.worker.executor.handler_table import HandlerTable
 from coordq.work.worker.executor.task_runner import TaskExecutorProtocol
 
 BLAMELESS: Final = (
@@ -36,22 +35,23 @@ class BreakerReporter:
     def __init__(
         self,
         executor: TaskExecutorProtocol,
-        handlers: Mapping[str, Handler],
+        handlers: HandlerTable,
         engine: AsyncEngine,
     ) -> None:
         self._executor = executor
         self._breakers = AsyncBreakersAPI(engine)
+        self._handlers = handlers
         self._subjects = {
-            name: f"agent:{handler.agent.name}"
-            for name, handler in handlers.items()
+            key: f"agent:{handler.agent.name}"
+            for key, handler in handlers.items()
             if handler.agent.breaker
         }
-        """Breakers by task name."""
+        """Breakers by the key of the handler."""
         self._reports = BackgroundTasks()
 
     async def run(self, claim: Any, /) -> TaskOutcome | None:
         """Runs a claim as the executor does, and reports the outcome."""
-        subject = self._subjects.get(claim.name)
+        subject = self._subjects.get(self._handlers.key_of(claim))
         if subject is None:
             return await self._executor.run(claim)
         refreshing = None

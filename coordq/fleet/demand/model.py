@@ -56,7 +56,7 @@ class ServedAgent(NamedTuple):
 
     def can_run(self, route: str) -> bool:
         """Returns whether it has a handler for the tasks of a route."""
-        return can_serve(route, self.tasks, self.role, self.capabilities)
+        return can_serve(route, self.tasks, self.role, self.capabilities, agent=self.name)
 
 
 class ReadyList(NamedTuple):

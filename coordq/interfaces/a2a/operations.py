@@ -23,7 +23,6 @@ from coordq.interfaces.policy.api import CallerPolicy
 from coordq.interfaces.policy.reporting import log_call
 from coordq.interfaces.policy.routing import fits, read_routing
 from coordq.interfaces.policy.tokens import LOCAL_CALLER, Caller
-from coordq.work.claims.calls import address_of
 from coordq.work.explain.sentences import read_wait
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls.approvals_and_signals import signal_task
@@ -237,11 +236,12 @@ class AgentOperations:
             "queue": self._queue,
             "role": agent.role,
             "capabilities": tuple(sorted(agent.capabilities)[:CAPABILITIES_MAX]),
+            "assignee": agent.name,
         }
         options |= {name: declared[name] for name in options if declared.get(name)}
         record = self._client.agents.directory.entry(agent.name)
-        if record and not record.hosted:  # other agents can give themselves the same profile
-            options |= {"role": "", "capabilities": (address_of(agent.name),)}
+        if record and not record.hosted:  # it may claim with another profile than it registered
+            options |= {"role": "", "capabilities": ()}
         if declared.get("unique"):  # the task with that key may belong to another caller
             if declared.get("on_duplicate", "return") not in {"return", "reject", "throttle"}:
                 raise errors.InvalidOption(

@@ -88,7 +88,7 @@ TASK_SECTIONS: Final = {
     "Limits and full queues": (
         "--tenant --limit --cost --budget --on-full --on-full-timeout --force"
     ),
-    "Choice of agents": "--role --capability",
+    "Choice of agents": "--role --capability --assignee",
     "Verdicts": "--quorum --faults --quorum-group --quorum-timeout --view-timeout",
 }
 """The last sections in the help of commands that take the options of a task."""

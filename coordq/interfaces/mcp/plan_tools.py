@@ -128,6 +128,8 @@ async def plan_edit(
         for name, status in statuses.items():
             await replica.detach(name)  # or the run would overwrite the status
             fresh = {"assignee": None, "progress": 0} if status == "todo" else {}
+            if replica[name].is_assigned:
+                fresh.pop("assignee", None)
             replica[name].update(status=status, **fresh)
         await replica.sync()
         started = {}

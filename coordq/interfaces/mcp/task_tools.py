@@ -40,6 +40,7 @@ async def task_enqueue(
     args: dict[str, Any] = {},  # noqa: B006 - pydantic copies it
     capabilities: Annotated[Sequence[str], "Only an agent with all of these may take it."] = (),
     role: Annotated[str, "Only an agent with this role may take it."] = "",
+    assignee: Annotated[str, "Only this agent may take it."] = "",
     queue: Annotated[str, "Only for a task that declares no queue."] = "",
     priority: Priority | None = None,
     delay: Annotated[float, "Seconds until it may start."] = 0,
@@ -52,6 +53,7 @@ async def task_enqueue(
         priority=priority,
         capabilities=tuple(capabilities),
         role=role,
+        assignee=assignee,
         delay=delay or None,
         depends_on=depends_on,
         unique=unique,

@@ -14,7 +14,13 @@ from coordq.errors import InvalidOption, NotFound, TaskNotFound
 from coordq.fleet.agents.directory import EXTERNAL, AgentView
 from coordq.interfaces.policy.nesting import check_nesting
 from coordq.interfaces.policy.options import check_options, for_enqueue
-from coordq.interfaces.policy.routing import check_choice, fits, other_runners, read_routing
+from coordq.interfaces.policy.routing import (
+    check_choice,
+    fits,
+    other_runners,
+    read_routing,
+    requirements_in,
+)
 from coordq.interfaces.policy.tokens import Caller, TokenScope, permission_denied
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
 from coordq.work.tasks.builtin_names import DJANGO_TASK, RQ_JOB, check_not_reserved
@@ -158,19 +164,20 @@ class CallerPolicy:
     async def check_requirements(
         self, options: Mapping[str, Any], definition: TaskDefinition | None = None
     ) -> None:
-        """Refuses the role and capabilities that a restricted caller has made up.
+        """Refuses the assignee, role and capabilities that a restricted caller has made up.
 
         Each combination gets a list in Redis, and thousands of them slow down everybody's claims.
         """
         if not self.caller.is_restricted:
             return
         routing = read_routing(options)
-        if not (routing.role or routing.capabilities) or (definition and fits(definition, routing)):
+        required = requirements_in(routing)
+        if not required or (definition and fits(definition, routing)):
             return
         if not any(fits(agent, routing) for agent in await self._all_agents()):
             raise permission_denied(
-                "This token may require only a role and capabilities that some agent has.",
-                option="role" if routing.role else "capabilities",
+                "This token may require only a name, role and capabilities that some agent has.",
+                option=required[0],
             )
 
     async def _all_agents(self) -> list[AgentView]:
@@ -204,7 +211,7 @@ class CallerPolicy:
             return False
         if self._declared is None:
             self._declared = await self.client.catalog.list()
-        has_requirement = bool(routing.role or routing.capabilities)
+        has_requirement = bool(requirements_in(routing))
         # Nobody knows which agent will take such a task, so a stranger may not leave one waiting.
         may_wait = not self.caller.is_restricted or name in (self.caller.tasks or ())
         if may_wait and not any(fits(task, routing) for task in self._declared):

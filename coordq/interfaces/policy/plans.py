@@ -21,7 +21,7 @@ from coordq.interfaces.policy.options import check_options
 from coordq.interfaces.policy.tokens import permission_denied
 from coordq.work.claims.model import PLAN_ITEM_KEPT_S
 
-_RUN_FIELDS: Final = ("task", "flow", "args", "options", "role", "capabilities")
+_RUN_FIELDS: Final = ("task", "flow", "args", "options", "role", "capabilities", "assignee")
 """The fields that decide what an item runs."""
 
 
@@ -46,6 +46,9 @@ class ItemChecker:
                 await self._check_is_own(before)
             if fields and not fields.keys().isdisjoint(_RUN_FIELDS):
                 after = {**before, **fields}
+                is_assigned = "assignee" in fields or before.get("is_assigned")
+                if not (is_assigned and (after.get("task") or after.get("flow"))):
+                    after["assignee"] = None  # it routes nothing, and may be the name of a person
                 draft = PlanView(Replica(me="draft", peer=1, now_ms=lambda: 0))
                 draft.update({name: {field: after.get(field) for field in _RUN_FIELDS}})
                 await self._check(draft[name].to_dict())

@@ -10,25 +10,32 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.interfaces.policy.tokens import permission_denied
-from coordq.work.tasks.catalog.declared_options import Declaration, choose
+from coordq.work.tasks.catalog.declared_options import ROUTING_OPTIONS, Declaration, choose
+from coordq.work.tasks.catalog.model import TaskDefinition
 from coordq.work.tasks.option_table import TaskOptions
 from coordq.work.tasks.options import DEFAULTS, merge_options
 
 if TYPE_CHECKING:
     from coordq.fleet.agents.directory import AgentView
-    from coordq.work.tasks.catalog.model import TaskDefinition
 
 SPENDING_OPTIONS: Final = ("budget", "limits", "cost")
-_ROUTING: Final = frozenset({"queue", "role", "capabilities"})
 
 
 def read_routing(options: Mapping[str, Any]) -> TaskOptions:
-    """Returns the queue, role and capabilities among some options. Raises InvalidInput."""
-    return DEFAULTS.merge(**{name: options[name] for name in options.keys() & _ROUTING})
+    """Returns those of some options that choose agents. Raises InvalidInput."""
+    return DEFAULTS.merge(**{name: options[name] for name in options.keys() & ROUTING_OPTIONS})
+
+
+def requirements_in(routing: TaskOptions) -> list[str]:
+    """Returns the names of the options by which a call excludes some agents."""
+    return [name for name in ("assignee", "role", "capabilities") if getattr(routing, name)]
 
 
 def fits(agent: AgentView | TaskDefinition | Declaration, routing: TaskOptions) -> bool:
-    """Returns whether an agent has the role and the capabilities that a call requires."""
+    """Returns whether an agent has the name, role and capabilities that a call requires."""
+    name = agent.agent if isinstance(agent, TaskDefinition | Declaration) else agent.name
+    if routing.assignee not in {"", name}:
+        return False
     return routing.role in {"", agent.role} and set(routing.capabilities) <= set(agent.capabilities)
 
 

@@ -1,7 +1,7 @@
 """Calls for claimants, which are agents that claim tasks without a worker.
 
 A route says who may run a task. It is the task's name, followed by `@<role>+<capability>+...` if
-the task has such a requirement.
+the task has such a requirement, and by `+only-for:<agent>` if it has an assignee.
 """
 
 from __future__ import annotations
@@ -11,10 +11,8 @@ from collections.abc import Sequence
 from dataclasses import astuple, dataclass
 from typing import Any, Final
 
-from coordq.base.content_hash import digest
 from coordq.base.ids import shard_of
 from coordq.base.json_fields import read_json
-from coordq.base.names import NAME
 from coordq.base.untrusted_data import check_shape
 from coordq.engine.call import Call, paged
 from coordq.errors import Refused
@@ -28,13 +26,6 @@ from coordq.work.tasks.record import (
 ROUTES_PAGE: Final = 1000
 """How many ready lists one call reads."""
 FLOW_NODES: Final = (EXPAND, SYNTHESIZE)
-ADDRESS_PREFIX: Final = "only-for:"
-
-
-def address_of(agent: str) -> str:
-    """Returns the capability that only the claimant of this name has."""
-    address = ADDRESS_PREFIX + agent
-    return address if NAME.match(address) else ADDRESS_PREFIX + digest(agent)  # it was too long
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,9 +63,7 @@ class Claimant:
             # Any name will do. But an agent with a role or capabilities, and without names, gets
             # only tasks that require some.
             names = (name,)
-        # Nobody gets the tasks of another agent by naming its address as a capability.
-        capabilities = [own for own in self.capabilities if not own.startswith(ADDRESS_PREFIX)]
-        return can_serve(route, names, self.role, [*capabilities, address_of(self.name)])
+        return can_serve(route, names, self.role, self.capabilities, agent=self.name)
 
 
 def read_claimant(text: bytes) -> Claimant:

@@ -21,6 +21,7 @@ from coordq.work.tasks.history.model import TaskSummary
 from coordq.work.tasks.journal.model import RETRYING, StepRecord, step_name
 from coordq.work.tasks.model import Task, TaskState
 from coordq.work.tasks.queues.calls import WorkerView
+from coordq.work.tasks.spec import read_requirement
 from coordq.work.tasks.stored_waits import open_conditions
 
 _NAMES_SHOWN_MAX: Final = 8
@@ -357,7 +358,7 @@ def _explain_undeclared(task: Task, workers: Sequence[WorkerView]) -> str:
 
 def explain_unserved(queue: str, route: str, workers: Sequence[WorkerView]) -> str:
     """Explains why none of the live workers can run tasks of a queue and route; "" if one can."""
-    task_name, _, requirement = route.partition("@")
+    _, _, requirement = route.partition("@")
     if not workers:
         others = (
             f" Or let an agent that {_requirements(requirement)} claim it." if requirement else ""
@@ -368,12 +369,25 @@ def explain_unserved(queue: str, route: str, workers: Sequence[WorkerView]) -> s
             f"No live worker serves queue {queue!r}, or any other: workers may still be loading "
             "their code. If this lasts, read their log."
         )
+    _role, _capabilities, assignee = read_requirement(requirement)
+    hosted = {str(agent.get("name")) for worker in workers for agent in _agents_of(worker)}
+    if assignee and assignee not in hosted:
+        return (
+            f"It is assigned to the agent {assignee!r}, which no live worker has: they have "
+            f"{_list_some(sorted(hosted))}. Start its worker, or let it claim the task."
+        )
     serving = [worker for worker in workers if queue in _queues_of(worker)]
     if not serving:
         served = _list_some(sorted({name for worker in workers for name in _queues_of(worker)}))
         return f"No live worker serves queue {queue!r}: the {len(workers)} alive serve {served}."
     if any(_serves_route(worker, route) for worker in serving):
         return ""
+    return _explain_no_agent(queue, route, serving)
+
+
+def _explain_no_agent(queue: str, route: str, serving: Sequence[WorkerView]) -> str:
+    """Explains why no agent of the workers that serve a queue fits a route."""
+    task_name, _, requirement = route.partition("@")
     agents = [agent for worker in serving for agent in _agents_of(worker)]
     known = {str(name) for agent in agents for name in _list_field(agent, "tasks")}
     if task_name not in known:
@@ -481,8 +495,10 @@ def _explain_share(task: Task, tenant: TenantPosition) -> str:
 
 def _requirements(requirement: str) -> str:
     """Puts `<role>+<capability>+...` into words. The role may be empty."""
-    role, *capabilities = requirement.split("+")
+    role, capabilities, assignee = read_requirement(requirement)
     parts = []
+    if assignee:
+        parts.append(f"is named {assignee!r}")
     if role:
         parts.append(f"has the role {role!r}")
     if capabilities:
@@ -521,7 +537,7 @@ def _serves_route(worker: WorkerView, route: str) -> bool:
         task_names = {str(name) for name in _list_field(agent, "tasks")}
         role = str(agent.get("role", ""))
         capabilities = {str(name) for name in _list_field(agent, "capabilities")}
-        if can_serve(route, task_names, role, capabilities):
+        if can_serve(route, task_names, role, capabilities, agent=str(agent.get("name", ""))):
             return True
     return False
 

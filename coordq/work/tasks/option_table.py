@@ -236,6 +236,16 @@ class TaskOptions:
         flag=("--capability NAME", "Only agents with this capability may run it."),
     )
     """Only agents with all of these capabilities may run the task."""
+    assignee: str = option(
+        default="",
+        check=check_name,
+        stored=StoredAs("assignee", OPTION.REQUIREMENT, short_path=True, shown=True),
+        declarable=False,
+        caller="set",
+        flag=("--assignee NAME", "Only the agent with this name may run it."),
+    )
+    """Only the agent with this name may run the task, in a worker or by a claim. The task waits
+    while that agent is absent. Its children do not inherit this."""
     on_full: str = option(
         default="wait",
         choices=ON_FULL,
@@ -353,6 +363,7 @@ DEPENDS_ON: Final = "depends_on"
 """An option of single calls, which is no field of TaskOptions: it chooses another script."""
 INSTEAD_OF: Final = {
     "acks_late": "a task is always acknowledged after it has run",
+    "agent": "use 'assignee'",
     "autoretry_for": "exceptions are retried by default; 'retry_on' limits that to those it lists",
     "base": "put the hooks of the class into a coordq.Middleware, for Agent(middleware=[...])",
     "bind": "give the handler a first parameter `ctx: Context`",

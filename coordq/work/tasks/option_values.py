@@ -18,6 +18,8 @@ from coordq.errors import InvalidOption, invalid_time
 DURATION_MAX_S: Final = 10 * 366 * 86400.0
 """Ten years: a longer time means that somebody used the wrong unit."""
 ATTEMPTS_MAX: Final = 10_000
+ASSIGNEE_PREFIX: Final = "only-for:"
+"""Precedes the name of the assignee, which a route lists after the capabilities."""
 CAPABILITIES_MAX: Final = 32
 HEADERS_MAX: Final = 4096
 """Characters in all headers of a task."""
@@ -100,7 +102,11 @@ def check_capabilities(option: str, names: object) -> None:
             f"{len(names)} capabilities: at most {CAPABILITIES_MAX} may be required.", option=option
         )
     for name in names:
-        check_name("capability", name)
+        if check_name("capability", name).startswith(ASSIGNEE_PREFIX):
+            raise InvalidOption(
+                f"The capability {name!r} is reserved: name the agent with assignee=.",
+                option=option,
+            )
 
 
 def check_headers(option: str, headers: object) -> None:

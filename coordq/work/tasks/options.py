@@ -301,6 +301,7 @@ def make_template(
         priority=options.priority,
         role=options.role,
         capabilities=tuple(sorted(set(options.capabilities))),
+        assignee=options.assignee,
         max_attempts=options.max_attempts or 0,
         result_ttl=_result_ttl(options),
         backoff=options.backoff,

@@ -21,7 +21,7 @@ from coordq.base.untrusted_data import check_shape, read_ms
 from coordq.base.wording import format_decimal
 from coordq.engine.codes import OPTION
 from coordq.work.tasks.option_table import PRIORITIES, STORED, STORED_DURATIONS
-from coordq.work.tasks.option_values import write_headers
+from coordq.work.tasks.option_values import ASSIGNEE_PREFIX, write_headers
 
 if TYPE_CHECKING:
     from coordq.work.tasks.backoff import Backoff
@@ -103,6 +103,8 @@ class TaskSpec:
     """While it has yet to get its declared options: the names of those that its caller gave."""
     mapped_route: str = ""
     """For a map over a result: the route of the undeclared task whose queue it will follow."""
+    assignee: str = ""
+    """The only agent that may run it; "": any that fits."""
 
     def budget_owners(self, task_id: str) -> tuple[str, ...]:
         """Returns ids of all tasks whose budgets the task with this spec counts against."""
@@ -115,7 +117,7 @@ class TaskSpec:
     @property
     def route(self) -> str:
         """What a worker must serve to take it: the task's name, and its requirement if any."""
-        return route(self.name, self.role, self.capabilities)
+        return route(self.name, self.role, self.capabilities, self.assignee)
 
     @property
     def ready_list(self) -> str:
@@ -124,14 +126,22 @@ class TaskSpec:
         return f"{line}~{self.tenant}" if self.tenant else line
 
 
-def requirement(role: str, capabilities: tuple[str, ...]) -> str:
-    """`role+capability+...`, or "" for no requirement."""
-    return "+".join((role, *sorted(capabilities))) if role or capabilities else ""
+def requirement(role: str, capabilities: tuple[str, ...], assignee: str = "") -> str:
+    """`role+capability+...+only-for:assignee`, or "" for no requirement."""
+    required = "+".join((role, *sorted(capabilities))) if capabilities else role
+    return f"{required}+{ASSIGNEE_PREFIX}{assignee}" if assignee else required
 
 
-def route(name: str, role: str = "", capabilities: tuple[str, ...] = ()) -> str:
-    """`name`, or `name@role+capability+...`."""
-    required = requirement(role, capabilities)
+def read_requirement(text: str) -> tuple[str, tuple[str, ...], str]:
+    """Reverses `requirement`: returns the role, the capabilities and the assignee."""
+    abilities, _, assignee = text.partition(f"+{ASSIGNEE_PREFIX}")
+    role, *capabilities = abilities.split("+")
+    return role, tuple(capabilities), assignee
+
+
+def route(name: str, role: str = "", capabilities: tuple[str, ...] = (), assignee: str = "") -> str:
+    """`name`, or `name@requirement`."""
+    required = requirement(role, capabilities, assignee)
     return f"{name}@{required}" if required else name
 
 
@@ -140,7 +150,7 @@ def write_spec(spec: TaskSpec) -> str:
     given = spec.given_options
     options = {
         OPTION.PRIORITY: "" if spec.priority == "normal" else str(PRIORITIES.index(spec.priority)),
-        OPTION.REQUIREMENT: requirement(spec.role, spec.capabilities),
+        OPTION.REQUIREMENT: requirement(spec.role, spec.capabilities, spec.assignee),
         OPTION.MAX_ATTEMPTS: str(spec.max_attempts or ""),
         OPTION.MAX_CRASHES: str(spec.max_crashes or ""),
         OPTION.RESULT_TTL: "" if spec.result_ttl is None else str(spec.result_ttl),
@@ -184,7 +194,7 @@ def read_spec(line: bytes) -> TaskSpec:
 def _parse(line: bytes) -> TaskSpec:
     queue, name, *option_words = line.decode().split(" ")
     options = dict(option.split("=", 1) for option in option_words)
-    role, *capabilities = options.get(OPTION.REQUIREMENT, "").split("+")
+    role, capabilities, assignee = read_requirement(options.get(OPTION.REQUIREMENT, ""))
     schedule, _, occurrence = options.get(OPTION.SCHEDULE, "").partition("@")
     cost = options.get(OPTION.COST)
     budget = options.get(OPTION.BUDGET)
@@ -200,7 +210,8 @@ def _parse(line: bytes) -> TaskSpec:
         name=name,
         priority=PRIORITIES[int(options.get(OPTION.PRIORITY, NORMAL))],
         role=role,
-        capabilities=tuple(capabilities),
+        capabilities=capabilities,
+        assignee=assignee,
         max_attempts=int(options.get(OPTION.MAX_ATTEMPTS, 0)),
         max_crashes=int(options.get(OPTION.MAX_CRASHES, 0)),
         result_ttl=int(options[OPTION.RESULT_TTL]) if OPTION.RESULT_TTL in options else None,

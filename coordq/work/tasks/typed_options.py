@@ -116,6 +116,9 @@ class TaskOptionsDict(DeclaredOptionsDict, total=False):
 
     at: datetime | float | None
     """The earliest start, instead of `delay`: an aware datetime, or a Unix timestamp."""
+    assignee: str
+    """Only the agent with this name may run the task, in a worker or by a claim. The task waits
+    while that agent is absent. Its children do not inherit this."""
     id: Id | None
     """The task's id, from `coordq.new_id()` or `coordq.new_uuid()`, as an idempotency key.
     Enqueueing it again has no effect until a day after the task has expired. With another name or

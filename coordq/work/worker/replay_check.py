@@ -92,11 +92,14 @@ class ReplayChecker:
         route = journal._spec.route
         if journal._spec.role == DJANGO_TASK:
             return "fits", ""  # its journal has only notes, which its handler never asks for
-        if not any(can_serve(route, a.handlers, a.role, a.capabilities) for a in self._agents):
+        if not any(
+            can_serve(route, a.handlers, a.role, a.capabilities, agent=a.name) for a in self._agents
+        ):
             return "unknown", "The code has no handler for it"
-        if self.executor.handlers[journal.name].batch:
-            return "unchecked", "Its handler takes batches, which have no journal"
         claim = _make_claim(journal, has_redis=self._has_redis)
+        handlers = self.executor.handlers
+        if handlers[handlers.key_of(claim)].batch:
+            return "unchecked", "Its handler takes batches, which have no journal"
         status, problem = await self._replay(claim)
         return status, mask_texts(problem, secrets_of(claim))
 

@@ -40,7 +40,9 @@ local function read_declarations(name)
     local is_json, declaration = pcall(cjson.decode, json or '')
     if is_json then
       declaration.stored_ms = tonumber(stored_ms)
-      declaration.abilities = string.match(fields[i], '[^ ]*$')
+      -- A requirement names its assignee like a capability that only this agent has.
+      local agent = string.match(fields[i], '^[^ ]*')
+      declaration.abilities = string.match(fields[i], '[^ ]*$') .. '+only-for:' .. agent
       declarations[#declarations + 1] = declaration
     end
   end
@@ -113,7 +115,10 @@ local function rewrite_spec(spec, declarations)
   local role, capabilities = split_requirement(requirement)
   if not is_given('queue') then queue = declared.queue or queue end
   if not is_given('role') then role = declared.role or role end
-  if not is_given('capabilities') then capabilities = declared.capabilities or capabilities end
+  if declared.capabilities and not is_given('capabilities') then
+    local assignee = string.match(capabilities, '%+only%-for:.*') or ''
+    capabilities = declared.capabilities .. assignee
+  end
   options = with_word(options, OPTION.UNDECLARED, '')
   options = with_word(options, OPTION.MAPPED_ROUTE, '')
   options = with_word(options, OPTION.REQUIREMENT, role .. capabilities)

@@ -11,7 +11,6 @@ import coordq
 from coordq import Client
 from coordq.errors import Conflict
 from coordq.testing import run_burst
-from coordq.work.claims.calls import address_of
 from coordq.work.tasks.audit._sync.api import Audit
 from coordq.work.tasks.calls.finish import TaskOutcome, finish
 from coordq.work.tasks.calls.heartbeat import release
@@ -94,9 +93,9 @@ def test_a_begun_task_stays_with_workers_however_its_run_ended(client: Client, e
 @pytest.mark.parametrize("name", ["ada", "a" * 100])
 def test_an_addressed_task_goes_only_to_its_agent(client: Client, name: str) -> None:
     """Agents choose their own capabilities, so an address must not be one that they can choose."""
-    task = client.tasks.enqueue("a", capabilities=[address_of(name)])
+    task = client.tasks.enqueue("a", assignee=name)
 
-    assert client.tasks.claim(me="bob", capabilities=[address_of(name)]) is None
+    assert client.tasks.claim(me="bob", capabilities=[f"only-for:{name}"[:100]]) is None
     assert take(client, name).id == task.id
 
 

@@ -75,6 +75,7 @@ TASK_OPTIONS_LEFT_OUT = {
     "The values of the factor `unique` set them.": ("unique_for", "on_duplicate"),
     "The values of the factor `handler` set them.": ("isolation", "batch"),
     "It is one of the ways to enqueue.": ("depends_on",),
+    "The way `a2a` sets it, and it is stored as a capability is.": ("assignee",),
     "Every task of the test sets it.": ("name",),
     "It stores the same schedule as the way `schedule` does.": ("schedule",),
 }

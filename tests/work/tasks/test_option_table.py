@@ -42,6 +42,7 @@ EXAMPLES: dict[str, tuple[Any, str]] = {
     "result_ttl": (420, "7m"),
     "role": ("clerk", "clerk"),
     "capabilities": (("smtp",), "smtp"),
+    "assignee": ("ada", "ada"),
     "on_full": ("shed", "shed"),
     "on_full_timeout": (480, "8m"),
     "id": ("0" * 22, "0" * 22),

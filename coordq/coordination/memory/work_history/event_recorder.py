@@ -36,6 +36,7 @@ from coordq.errors import InvalidInput, TaskNotFound, UnrecognizedData
 from coordq.fleet.agents.directory import Directory
 from coordq.fleet.agents.selection import update_directory
 from coordq.fleet.agents.track_record import AgentResolver, OpenRuns, count_runs
+from coordq.fleet.agents.track_record_cache import find_agents, with_agents
 from coordq.work.tasks.blobs.api import load_task
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.events.model import Event, read_entry
@@ -117,7 +118,9 @@ class EventRecorder:
                 for event in read_entry(self._shard, entry):
                     worker = self._runs.worker_of(event)
                     if event.kind in _ATTEMPT_ENDS and _rule_for("refined", event, settings):
-                        self._add_attempt(event, agents.agent_of(worker, event.name), None)
+                        run = worker, event.name, event.subject
+                        (agent,) = await find_agents(self._engine, agents, [run])
+                        self._add_attempt(event, agent, None)
             start = b"(" + page[-1][0]
         return cursor
 
@@ -133,8 +136,8 @@ class EventRecorder:
         events: list[tuple[Event, str]] = []
         entries: list[MemoryEntry] = []
         for stream_entry in page:
-            for event in read_entry(self._shard, stream_entry):
-                agent = agents.agent_of(self._runs.worker_of(event), event.name)
+            in_entry = read_entry(self._shard, stream_entry)
+            for event, agent in await with_agents(self._engine, agents, self._runs, in_entry):
                 events.append((event, agent))
                 entries += await self._entries_of(event, agent, settings, unknown_tenant)
             if len(entries) >= ENTRIES_PER_CALL or stream_entry is page[-1]:

@@ -116,6 +116,12 @@ class ItemState:
         current = self.current(field)
         return deepcopy(current.write.value if current else default)
 
+    @property
+    def is_assigned(self) -> bool:
+        """Whether somebody chose its assignee, which otherwise only says who has run it."""
+        current = self.current("assignee")
+        return bool(current and current.write.value and not current.by.startswith("task:"))
+
     def last_writer(self, field: str = "") -> str:
         """The name of who changed a field last, or any field; "" if that is not known."""
         for applied in reversed(self.history):

@@ -28,7 +28,7 @@ from coordq.coordination.plans.crdt.edits import (
     read_edit,
 )
 from coordq.coordination.plans.crdt.generation import PlanGeneration
-from coordq.coordination.plans.crdt.item_state import AppliedWrite
+from coordq.coordination.plans.crdt.item_state import AppliedWrite, ItemState
 from coordq.coordination.plans.crdt.loro_document import Clock, includes, is_peer_blocked
 from coordq.coordination.plans.crdt.rebase import (
     OwnEdit,
@@ -41,7 +41,14 @@ from coordq.coordination.plans.crdt.snapshot import PlanSnapshot, read_snapshot
 from coordq.coordination.plans.model import PlanChange, PlanConflict
 from coordq.coordination.plans.plan_view import PlanView
 from coordq.coordination.plans.similar_titles import SimilarTitles
-from coordq.errors import ClientClosed, InvalidInput, PayloadTooLarge, Refused, UnrecognizedData
+from coordq.errors import (
+    ClientClosed,
+    Conflict,
+    InvalidInput,
+    PayloadTooLarge,
+    Refused,
+    UnrecognizedData,
+)
 
 BATCH_BYTES: Final = 128 * 1024
 """The JSON of the edits in one delta, unless a single edit is larger."""
@@ -212,7 +219,7 @@ class Replica:
                 )
             states = self.generation.item
             checked = ((states(write.item), write) for write in map(check_write, writes))
-            writes = [write for state, write in checked if not (state.exists and state.has(write))]
+            writes = [write for state, write in checked if self._is_change(state, write)]
             if not writes:
                 return
             number = self.last_number + 1
@@ -230,6 +237,23 @@ class Replica:
             self._changes.extend(self.generation.log[-len(writes) :])
             if self.on_edit is not None:
                 self.on_edit()
+
+    def _is_change(self, state: ItemState, write: FieldWrite) -> bool:
+        """Whether a write changes anything. Raises Conflict for an assignee that comes too late."""
+        if not state.exists:
+            return True
+        if write.field != "assignee" or self.me.startswith("task:"):
+            return not state.has(write)
+        if state.has(write):  # choosing the agent that happened to run it last is a change
+            return bool(write.value) and not state.is_assigned
+        is_started = state.current("run") and (state.current("task") or state.current("flow"))
+        if is_started and state.value("status") in {"queued", "running", "blocked"}:
+            raise Conflict(
+                f"Item {write.item!r} has been started, so its assignee cannot change. Cancel its "
+                "run, refresh the plan, change the assignee, and start it with again=True.",
+                item=write.item,
+            )
+        return True
 
     def _commit(self, edit: PlanEdit, text: str) -> None:
         generation = self.generation

@@ -109,7 +109,7 @@ class RunFollower:
         ended_by = self._replica.generation.item(item).last_writer("status") if is_free else ""
         if ended_by and current.status in ENDED_STATUSES and not ended_by.startswith("task:"):
             return {}  # nobody holds the claim, so an agent may end the item
-        wanted = run.item_fields().items()
+        wanted = run.item_fields(is_assigned=current.is_assigned).items()
         return {name: value for name, value in wanted if getattr(current, name) != value}
 
     def _write(self, item: str, run: ItemRun | None) -> None:

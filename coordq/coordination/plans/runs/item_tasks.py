@@ -42,6 +42,8 @@ def options_of(item: Mapping[str, Any]) -> dict[str, Any]:
     except InvalidFlow as error:
         raise InvalidOption(error.message, option="options") from None
     fields = {name: item[name] for name in ("role", "capabilities") if item[name]}
+    if item["is_assigned"]:
+        fields["assignee"] = item["assignee"]
     if item["priority"] != "normal":
         fields["priority"] = item["priority"]
     return options | fields

@@ -44,6 +44,8 @@ class ItemRun:
     """The agent that has it or ended it. "": it was given back. None: unknown, or never claimed."""
     node_task: str = ""
     """For a flow, the name of the task that `worker` has claimed."""
+    node_id: str = ""
+    """The id of that task."""
     since_ms: int = 0
     """When a task entered its state."""
     due_ms: int = 0
@@ -66,10 +68,14 @@ class ItemRun:
         """Whether it can no longer change; one that failed can be retried while it has a record."""
         return self.status == "done" or not self.has_record
 
-    def item_fields(self) -> dict[str, Any]:
+    def item_fields(self, *, is_assigned: bool) -> dict[str, Any]:
         """The fields that its item should have; those that it knows nothing about are left out."""
         fields: dict[str, Any] = {"run": self.id, "status": self.status}
-        if self.worker is not None:
+        # A chosen assignee is needed for the next start. It only gives way to an agent that really
+        # has the task, as when the choice was made at the same moment as the start.
+        is_taken = self.worker and self.status == "running" and not self.is_flow
+        keeps_assignee = is_assigned and not (self.is_claim or is_taken)
+        if self.worker is not None and not keeps_assignee:
             fields["assignee"] = self.worker or None
         if self.status == "done":
             fields["progress"] = 100

@@ -31,6 +31,7 @@ from coordq.errors import (
 from coordq.fleet.agents.calls import get_agents
 from coordq.fleet.agents.directory import Directory
 from coordq.fleet.agents.track_record import AgentResolver
+from coordq.fleet.agents.track_record_cache import find_agents
 from coordq.work.claims.model import HeldClaim
 from coordq.work.flows import calls
 from coordq.work.flows.declared_options import prepare_nodes
@@ -76,7 +77,7 @@ class ItemRuns:
         self.shard = shard
         self.root = keys.root(engine.namespace, shard)
         self._agents: dict[tuple[str, str, str], str] = {}
-        """By run, claimant and name, the agent of a task that runs in a worker."""
+        """By claimant, name and id, the agent of a task that runs in a worker."""
 
     def task_request(
         self, name: str, args: Mapping[str, Any] | None, options: Mapping[str, Any]
@@ -249,7 +250,7 @@ class ItemRuns:
         for item, run in runs.items():
             if not run.worker or "/" not in run.worker:
                 continue
-            key = run.id, run.worker, run.node_task or run.name
+            key = run.worker, run.node_task or run.name, run.node_id or run.id
             if not (agent := self._agents.get(key)):
                 if resolver is None:
                     directory = Directory()
@@ -257,7 +258,8 @@ class ItemRuns:
                     directory.apply(await self._engine.run(get_agents()), clock.monotonic())
                 if len(self._agents) >= AGENTS_CACHED:
                     self._agents.clear()
-                agent = self._agents[key] = resolver.agent_of(*key[1:])
+                (agent,) = await find_agents(self._engine, resolver, [key])
+                self._agents[key] = agent
             resolved[item] = replace(run, worker=agent or None)
         return resolved
 
@@ -311,7 +313,7 @@ def _with_record(run: ItemRun, record: bytes, progress: Progress | None) -> Item
 def _with_nodes(run: ItemRun, page: FlowGraphPage) -> ItemRun:
     """Adds who works on a flow, or did last, and whether it waits: by its first 500 nodes."""
     claimed = [
-        (node.state == "running", node.since_ms, node.worker, node.name)
+        (node.state == "running", node.since_ms, node.worker, node.name, node.id)
         for node in page.nodes
         if node.worker
     ]
@@ -324,5 +326,5 @@ def _with_nodes(run: ItemRun, page: FlowGraphPage) -> ItemRun:
             status = "queued"
     if not claimed:
         return replace(run, status=status, worker=None, node_task="")
-    _, _, worker, task = max(claimed)
-    return replace(run, status=status, worker=worker, node_task=task)
+    _, _, worker, task, task_id = max(claimed)
+    return replace(run, status=status, worker=worker, node_task=task, node_id=task_id)

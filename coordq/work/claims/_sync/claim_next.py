@@ -190,11 +190,13 @@ def is_left_to_workers(engine: Engine, claimant: Claimant, route: str) -> bool:
     is_allowed = any(fnmatchcase(name, pattern) for pattern in claimant.allow_declared)
     if is_allowed or name in FLOW_NODES or not NAME.match(name):
         return False
-    is_django_task = can_serve(route, [DJANGO_TASK], DJANGO_TASK, ())
+    is_django_task = can_serve(route, [DJANGO_TASK], DJANGO_TASK, (), agent=claimant.name)
     if name == RQ_JOB or is_django_task:  # workers run these without declaring them
         return True
     return any(
-        can_serve(route, [name], declaration.role, declaration.capabilities)
+        can_serve(
+            route, [name], declaration.role, declaration.capabilities, agent=declaration.agent
+        )
         for declaration in CatalogCache(engine).declarations(name)
     )
 

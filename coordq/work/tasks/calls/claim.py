@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
 
+from coordq.base.content_hash import digest
 from coordq.base.ids import shard_of
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.call import Argument, Call, NamedArguments, named_call
@@ -15,10 +16,12 @@ from coordq.errors import Conflict
 from coordq.work.tasks.builtin_names import DJANGO_TASK
 from coordq.work.tasks.model import BY_LETTER, task_not_found, unrecognized_record
 from coordq.work.tasks.record import StatusWord, status_words
-from coordq.work.tasks.spec import TaskSpec, read_spec
+from coordq.work.tasks.spec import TaskSpec, read_requirement, read_spec
 
 if TYPE_CHECKING:
     from coordq.engine.dry_run import DryRun
+    from coordq.fleet.agents.directory import AgentView
+    from coordq.work.handlers.agent import Agent
     from coordq.work.tasks.journal.history import JournalHistory
     from coordq.work.tasks.journal.saved_state import SavedState
 
@@ -153,14 +156,30 @@ def join_routes(routes: Iterable[str]) -> str:
     return f" {' '.join(sorted(routes))} "
 
 
-def can_serve(route: str, names: Collection[str], role: str, capabilities: Collection[str]) -> bool:
-    """Whether an agent with these task names, role and capabilities may run tasks of `route`."""
+def can_serve(
+    route: str, names: Collection[str], role: str, capabilities: Collection[str], *, agent: str = ""
+) -> bool:
+    """Whether `agent`, with these task names, role and capabilities, may run tasks of `route`."""
     name, _, requirement = route.removesuffix(WORKERS_ONLY).partition("@")
-    required_role, *required = requirement.split("+")
+    required_role, required, assignee = read_requirement(requirement)
     handler_name = DJANGO_TASK if required_role == DJANGO_TASK else name
-    if handler_name not in names:
+    if handler_name not in names or assignee not in {"", agent}:
         return False
     return required_role in {"", role} and all(item in capabilities for item in required)
+
+
+def choose_agent(agents: Iterable[Agent | AgentView], task_id: str, spec: TaskSpec) -> str:
+    """Returns which of a worker's agents with a task's name runs the task; "" if none may.
+
+    Rendezvous hashing spreads tasks evenly over those that fit. It gives each attempt and replay
+    of a task the same agent, and lets other processes tell which one that is.
+    """
+    able = [
+        agent.name
+        for agent in agents
+        if can_serve(spec.route, [spec.name], agent.role, agent.capabilities, agent=agent.name)
+    ]
+    return max(able, key=lambda name: digest(task_id, name), default="")
 
 
 def read_claim(task_id: bytes, record: bytes) -> Claim:

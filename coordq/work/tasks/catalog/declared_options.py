@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import READ_ERRORS, check_shape
@@ -24,6 +24,9 @@ from coordq.work.tasks.options import (
     options_from_json,
 )
 from coordq.work.tasks.spec import TaskSpec
+
+ROUTING_OPTIONS: Final = ("queue", "role", "capabilities", "assignee")
+"""The options that decide which agents get a task."""
 
 
 class Declaration(NamedTuple):
@@ -74,19 +77,19 @@ def _read_declarations(reply: Any) -> list[Declaration]:
 def choose(declarations: Sequence[Declaration], options: Mapping[str, Any]) -> Declaration:
     """Returns the declaration that counts for a call with these options.
 
-    That is the first one, unless several agents have a task of this name. Then the role,
-    capabilities and queue of the call show which agent is meant.
+    That is the first one, unless several agents have a task of this name. Then the assignee,
+    role, capabilities and queue of the call show which agent is meant.
     """
     if len(declarations) == 1 or not options:
         return declarations[0]
-    routing = {key: options[key] for key in ("role", "capabilities", "queue") if key in options}
+    routing = {key: options[key] for key in ROUTING_OPTIONS if key in options}
     wanted = DEFAULTS.merge(**routing)
 
-    def fit(declaration: Declaration) -> tuple[bool, bool]:
+    def fit(declaration: Declaration) -> tuple[bool, bool, bool]:
         has_role = wanted.role in ("", declaration.role)
         is_capable = set(wanted.capabilities) <= set(declaration.capabilities)
         has_queue = routing.get("queue") == declaration.options.get("queue", DEFAULTS.queue)
-        return has_role and is_capable, has_queue
+        return wanted.assignee == declaration.agent, has_role and is_capable, has_queue
 
     agent = max(declarations, key=fit).agent
     return next(declaration for declaration in declarations if declaration.agent == agent)
@@ -111,7 +114,11 @@ def mark_undeclared(options: Mapping[str, Any], *, may_be_ordered: bool = False)
 
 def routing_of(spec: TaskSpec) -> dict[str, Any]:
     """Returns the options with which `choose` finds the declaration for a marked task."""
-    routing: dict[str, Any] = {"role": spec.role, "capabilities": spec.capabilities}
+    routing: dict[str, Any] = {
+        "role": spec.role,
+        "capabilities": spec.capabilities,
+        "assignee": spec.assignee,
+    }
     if "queue" in (spec.given_options or ()):
         routing["queue"] = spec.queue
     return routing

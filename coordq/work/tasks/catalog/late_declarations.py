@@ -22,7 +22,7 @@ TOO_LATE: Final = ("unique", "unique_for", "on_duplicate", "delay", "on_full")
 _OPTIONS_BY_LETTER: Final = {
     stored.code: name
     for name, stored in STORED.items()
-    if name not in (*TOO_LATE, "queue", "role", "capabilities")
+    if name not in (*TOO_LATE, "queue", "role", "capabilities", "assignee")
 } | {OPTION.LIMIT_TEMPLATES: "limits"}
 """The options that a declaration holds as words. Those that route a task are stored apart."""
 

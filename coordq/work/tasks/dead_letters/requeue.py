@@ -26,7 +26,12 @@ from coordq.errors import (
 )
 from coordq.work.tasks.blobs.api import read_records
 from coordq.work.tasks.calls.queries import by_shard, get_task
-from coordq.work.tasks.catalog.declared_options import Declaration, choose, get_declarations
+from coordq.work.tasks.catalog.declared_options import (
+    Declaration,
+    choose,
+    get_declarations,
+    routing_of,
+)
 from coordq.work.tasks.dead_letters import calls
 from coordq.work.tasks.dead_letters.calls import RequeueAnswer
 from coordq.work.tasks.model import Task, TaskState, read_task
@@ -176,7 +181,7 @@ async def read_option_changes(engine: AsyncEngine, tasks: Iterable[Task]) -> dic
                 "options. Start such a worker, or retry with the old options. Nothing was changed.",
                 code="unknown-task",
             )
-        routing = {"role": spec.role, "capabilities": spec.capabilities, "queue": spec.queue}
+        routing = routing_of(spec) | {"queue": spec.queue}
         declared = choose(declarations[spec.name], routing).options
         changes[task.id] = calls.option_changes(spec.name, declared)
     return changes

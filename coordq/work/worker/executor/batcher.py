@@ -106,7 +106,7 @@ class TaskBatcher:
         self._threads = threads
         self._concurrency = concurrency
         self._grace_s = grace_s
-        self._open: dict[str, _PendingBatch] = {}
+        self._open: dict[Handler, _PendingBatch] = {}
         """The batches that still accept tasks, by the name of their handler."""
         self._calls = BackgroundTasks()
 
@@ -133,12 +133,12 @@ class TaskBatcher:
     def _add(self, item: _BatchItem, batch: Batch, size: int) -> _PendingBatch:
         """Adds a task with `size` bytes of arguments to a batch, and starts that if it is full."""
         handler = item.run.handler
-        pending = self._open.get(handler.name)
+        pending = self._open.get(handler)
         if pending is not None and pending.bytes + size > batch.bytes:
             self._start_call(handler, pending)
             pending = None
         if pending is None:
-            pending = self._open[handler.name] = _PendingBatch()
+            pending = self._open[handler] = _PendingBatch()
             loop = asyncio.get_running_loop()
             pending.timer = loop.call_later(batch.delay_s, self._start_call, handler, pending)
         pending.items.append(item)
@@ -158,7 +158,7 @@ class TaskBatcher:
         pending.bytes -= len(item.run.claim.args)
 
     def _start_call(self, handler: Handler, pending: _PendingBatch) -> None:
-        del self._open[handler.name]
+        del self._open[handler]
         pending.timer.cancel()
         self._calls.start(self._call(handler, pending))
 

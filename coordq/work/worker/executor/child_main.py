@@ -245,7 +245,7 @@ class ChildMain:
         await self._executor.boot()
         handlers = self._executor.handlers
         if self._metrics:
-            self._metrics.announce(handlers)
+            self._metrics.announce(dict.fromkeys(one.name for one in handlers.values()))
         if any(agent.breaker for agent in self._agents):
             with features.loading:
                 from coordq.fleet.breakers.services import BreakerReporter
@@ -257,15 +257,16 @@ class ChildMain:
             executor=executor,
             reporter=self._reporter,
             engine=engine,
-            timeouts_ms={name: handler.timeout_ms for name, handler in handlers.items()},
+            timeouts_ms={key: handler.timeout_ms for key, handler in handlers.items()},
             delays_s={
-                name: handler.batch.delay_s for name, handler in handlers.items() if handler.batch
+                key: handler.batch.delay_s for key, handler in handlers.items() if handler.batch
             },
+            handler_key=handlers.key_of if handlers.shared else None,
             times=times,
             on_failure=self._on_failure,
             max_cached_runs=settings.max_cached_runs,
             agent_counters=AgentCounterTable(
-                [(agent.name, agent.handlers) for agent in self._agents]
+                [(agent.name, handlers.keys_of(agent)) for agent in self._agents]
             ),
         )
         self._executor.cache = self._runner.cache
@@ -338,7 +339,7 @@ class ChildMain:
         engine = shared.engine
         self._code_version = code_version(self._agents, self._queue_names)
         capabilities = [
-            AgentCapabilities(frozenset(agent.handlers), agent.role, agent.capabilities)
+            AgentCapabilities(frozenset(agent.handlers), agent.role, agent.capabilities, agent.name)
             for agent in agents
         ]
         for shard in range(engine.shards):

@@ -35,6 +35,8 @@ class AgentCapabilities:
     names: frozenset[str]
     role: str
     capabilities: frozenset[str]
+    name: str = ""
+    """Of the agent, for the tasks that are assigned to it."""
 
 
 class ClaimFilter:
@@ -109,7 +111,8 @@ class ClaimFilter:
 
     def _can_serve(self, route: str) -> bool:
         return any(
-            can_serve(route, agent.names, agent.role, agent.capabilities) for agent in self._agents
+            can_serve(route, agent.names, agent.role, agent.capabilities, agent=agent.name)
+            for agent in self._agents
         )
 
     def routes_without(self, names: Collection[str]) -> str:

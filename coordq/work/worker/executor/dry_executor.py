@@ -13,6 +13,7 @@ from coordq.engine import dry_run
 from coordq.work.worker.executor import outcomes
 from coordq.work.worker.executor.context_backend import ContextBackend
 from coordq.work.worker.executor.executor import Executor
+from coordq.work.worker.executor.handler_table import HandlerTable
 from coordq.work.worker.executor.spending import SpendingRecorder
 
 if TYPE_CHECKING:
@@ -40,8 +41,8 @@ class DryExecutor(Executor):
 
     def __init__(self, agents: Iterable[Agent], provider: ClientProvider) -> None:
         handlers = [handler for agent in agents for handler in agent.handlers.values()]
-        by_name = {handler.name: _in_this_process(handler) for handler in handlers}
-        super().__init__(by_name, provider=provider, threads=THREADS)
+        table = HandlerTable(map(_in_this_process, handlers))
+        super().__init__(table, provider=provider, threads=THREADS)
         self.backend = self._context_backend = _DryBackend(self)
 
     async def _suspended(self, run: Execution, error: BaseException | None) -> TaskOutcome:

@@ -58,6 +58,7 @@ from coordq.work.worker.executor.batcher import TaskBatcher
 from coordq.work.worker.executor.containment.working_directory import working_directory
 from coordq.work.worker.executor.context_backend import ContextBackend
 from coordq.work.worker.executor.execution import Execution
+from coordq.work.worker.executor.handler_table import HandlerTable
 from coordq.work.worker.executor.isolated_process import Isolation, run_isolated
 from coordq.work.worker.executor.middleware_chain import MiddlewareChain
 from coordq.work.worker.executor.outcomes import Chance
@@ -380,10 +381,10 @@ class Executor:
         return await self._call_end_hooks(run, outcomes.failed(claim, error, error.code), error)
 
     def _mode_of(self, claim: Claim) -> _ExecutionMode | None:
-        name = claim.handler_name
-        mode = self._modes.get(name)
-        if mode is None and name in self.handlers:
-            mode = self._modes[name] = _ExecutionMode(self.handlers[name])
+        key = self.handlers.key_of(claim) if self.handlers.shared else claim.handler_name
+        mode = self._modes.get(key)
+        if mode is None and key in self.handlers:
+            mode = self._modes[key] = _ExecutionMode(self.handlers[key])
         return mode
 
     @staticmethod
@@ -844,10 +845,10 @@ def _log_failure(run: Execution, outcome: TaskOutcome, error: AttemptError) -> N
     )
 
 
-def _handlers_of(agents: Iterable[Agent] | Mapping[str, Handler]) -> dict[str, Handler]:
+def _handlers_of(agents: Iterable[Agent] | Mapping[str, Handler]) -> HandlerTable:
     if isinstance(agents, Mapping):
-        return dict(agents)
-    return {handler.name: handler for agent in agents for handler in agent.handlers_and_listeners}
+        return HandlerTable(agents.values())
+    return HandlerTable(handler for agent in agents for handler in agent.handlers_and_listeners)
 
 
 def _bind(handler: Handler, claim: Claim) -> dict[str, Any]:

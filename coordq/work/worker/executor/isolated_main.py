@@ -176,10 +176,12 @@ def _claim(job: dict[str, Any]) -> Claim:
     )
 
 
-def _load(targets: Sequence[str], name: str) -> Handler:
+def _load(targets: Sequence[str], name: str, agent_name: str) -> Handler:
     """Returns the task's handler, set to run in this process. Raises InvalidInput."""
-    for agent in load(targets):
-        if name in agent.handlers:
+    # Another agent will do if there is only one: its name may contain the id of the process.
+    agents = [agent for agent in load(targets) if name in agent.handlers]
+    for agent in agents:
+        if agent.name == agent_name or len(agents) == 1:
             handler = agent.handlers[name]
             handler.isolation = "none"
             return handler
@@ -235,7 +237,7 @@ def main() -> None:
     sys.path[:] = job["path"]
     _change_directory(job["import_cwd"])
     try:
-        handler = _load(job["targets"], _claim(job).name)
+        handler = _load(job["targets"], _claim(job).name, job["agent"])
     except CoordqError as error:
         pipe.send("unloadable", str(error))
         return

@@ -32,7 +32,6 @@ from coordq.base.blocking_waits import report_wait
 from coordq.errors import InvalidInput
 from coordq.work.process import logs
 from coordq.work.process.main_process import kill_group
-from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.tasks.progress import read_progress
 from coordq.work.tasks.spec import write_spec
@@ -119,7 +118,7 @@ async def run_isolated(
     writer: asyncio.StreamWriter | None = None
     try:
         reader, writer = await asyncio.open_connection(sock=ours)
-        writer.write(frame(["job", _job(run.claim, isolation, remaining_s, result_max)]))
+        writer.write(frame(["job", _job(run, isolation, remaining_s, result_max)]))
         listening = BackgroundTasks.start_awaited(_listen(reader, run, reporter, process))
         outcome = await _await_outcome(run, listening, writer)
         if outcome is not None:
@@ -158,9 +157,10 @@ async def _await_outcome(
 
 
 def _job(
-    claim: Claim, isolation: Isolation, remaining_s: float | None, result_max: int
+    run: Execution, isolation: Isolation, remaining_s: float | None, result_max: int
 ) -> dict[str, Any]:
     """Returns all that `isolated_main.py` needs to run the claim, as JSON values."""
+    claim = run.claim
     left_ms = 0 if remaining_s is None else max(1, round(remaining_s * 1000))
     headers = {**claim.spec.headers, **tracing.current_context()}
     return {
@@ -178,6 +178,7 @@ def _job(
         "holds_slots": claim.holds_slots,
         "has_journal": claim.has_journal,
         "result_max": result_max,
+        "agent": run.handler.agent.name,
         "targets": list(isolation.targets),
         "import_cwd": working_directory.at_import or isolation.cwd,
         "cwd": isolation.cwd,

@@ -46,8 +46,8 @@ class LateOptions:
 
     def __init__(self, engine: AsyncEngine, agents: Iterable[Agent]) -> None:
         self._engine = engine
-        self._declarations = {
-            name: make_declaration(
+        self._declarations = [
+            make_declaration(
                 name,
                 published_options(handler),
                 agent=agent.name,
@@ -56,8 +56,8 @@ class LateOptions:
             )
             for agent in agents
             for name, handler in agent.handlers.items()
-        }
-        self.names = frozenset(name for name, one in self._declarations.items() if one.has_options)
+        ]
+        self.names = frozenset(one.name for one in self._declarations if one.has_options)
         """The names of the tasks that declare any option."""
         self.applied = [asyncio.Event() for _ in range(engine.shards)]
         """For each shard: set once the child may claim from it."""
@@ -90,7 +90,7 @@ class LateOptions:
 
     async def apply(self, shard: int) -> None:
         """Stores the declarations on a shard, and sweeps it if one of them is new."""
-        pages = chunks(self._declarations.values(), SMALL_PAGE, lambda one: len(one.options_json))
+        pages = chunks(self._declarations, SMALL_PAGE, lambda one: len(one.options_json))
         with skip_replica_wait():  # what a failover loses is done again
             needs_sweep = [await self._engine.run(declare(shard, page)) for page in pages]
             if any(needs_sweep):

@@ -101,8 +101,8 @@ def load(targets: Sequence[str]) -> list[Agent]:
 
     Raises:
         InvalidInput: With the code invalid-agent, for a target that does not exist, does not import
-            or holds no agent, and for two tasks of the same name. Its facts are `target`, `file`,
-            `line` and `cause`.
+            or holds no agent, and for unrelated tasks of the same name. Its facts are `target`,
+            `file`, `line` and `cause`.
     """
     if not targets:
         raise InvalidInput(
@@ -119,7 +119,7 @@ def load(targets: Sequence[str]) -> list[Agent]:
                 with features.loading:
                     from coordq.integrations.django.discovery import set_up
                 set_up()
-        return _distinct([agent for target in parsed for agent in _agents_of(target)])
+        return distinct_agents([agent for target in parsed for agent in _agents_of(target)])
     except BaseException:
         _forget(modules_before, parsed)
         sys.path[:] = path_before
@@ -402,16 +402,30 @@ def _short(file: str) -> str:
 # Agents
 
 
-def _distinct(agents: list[Agent]) -> list[Agent]:
-    """Returns each agent once. Raises InvalidInput if two have a task of the same name."""
+def distinct_agents(agents: list[Agent]) -> list[Agent]:
+    """Returns each agent once. Raises InvalidInput if unrelated tasks have the same name."""
     unique = list({id(agent): agent for agent in agents}.values())
-    owners: dict[str, Handler] = {}
+    by_name: dict[str, list[Handler]] = {}
     for agent in unique:
         for handler in agent.handlers_and_listeners:
-            other = owners.setdefault(handler.name, handler)
-            if other is not handler:
-                raise _clash(other, handler)
+            for other in by_name.setdefault(handler.name, []):
+                if not _is_same_task(other, handler):
+                    raise _clash(other, handler)
+            by_name[handler.name].append(handler)
     return unique
+
+
+def _is_same_task(first: Handler, second: Handler) -> bool:
+    """Tells two agents that offer one task from two functions that share a name by accident."""
+    if first.agent.name == second.agent.name:
+        return False
+    if first.original.__code__ is second.original.__code__:
+        return True
+    have_profiles = all(one.agent.role or one.agent.capabilities for one in (first, second))
+    first.prepare()
+    second.prepare()
+    # A call that requires nothing can go to either, so both must accept it.
+    return have_profiles and set(first.signature.required) == set(second.signature.required)
 
 
 def _clash(first: Handler, second: Handler) -> InvalidInput:
@@ -420,7 +434,9 @@ def _clash(first: Handler, second: Handler) -> InvalidInput:
     there = f"{first_file}:{first_line}"
     cause = f"{second.name!r} is already defined by agent {first.agent.name!r} at {there}"
     return InvalidInput(
-        f"{_short(file)}:{line}: {cause}; give one of them another name.",
+        f"{_short(file)}:{line}: {cause}; give one of them another name. Two agents can share a "
+        "task's name if they use the same function, or if each has a role or capabilities and both "
+        "functions require the same arguments.",
         code="invalid-agent",
         file=file,
         line=line,

@@ -155,7 +155,7 @@ def code_version(agents: Iterable[Agent], queues: Iterable[str]) -> str:
     for agent in agents:
         for name, handler in agent.handlers.items():
             schema = _hash_of(handler.signature.schema, seen)
-            parts.append(f"{name} {agent.role} {sorted(agent.capabilities)} {schema}")
+            parts.append(f"{name} {agent.name} {agent.role} {sorted(agent.capabilities)} {schema}")
     return short_hash(repr((sorted(queues), sorted(parts))).encode())
 
 

@@ -18,6 +18,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from operator import attrgetter
 from typing import Any, Final, Protocol
 
 from coordq.base import clock, features, metrics
@@ -89,6 +90,7 @@ class TaskRunner:
         agent_counters: AgentCounterTable,
         on_failure: Callable[[BaseException], None],
         max_cached_runs: int = 0,
+        handler_key: Callable[[Claim], str] | None = None,
     ) -> None:
         self._tasks = BackgroundTasks(on_failure)
         self._main_task = asyncio.current_task()
@@ -99,6 +101,8 @@ class TaskRunner:
         self._engine = engine
         self._input_loader = InputLoader(engine)
         self._unset_limits = UnsetLimitCheck(engine, self._tasks)
+        self._handler_key: Callable[[Claim], str] = handler_key or attrgetter("handler_name")
+        """Gives the key for timeouts, delays and counters; see `HandlerTable`."""
         self._timeouts_ms = timeouts_ms
         self._delays_s = delays_s
         """How long a task may wait for its batch to fill, before its timeout begins."""
@@ -244,8 +248,8 @@ class TaskRunner:
         claims = self._slots.active.values()
         start_times = (active.started_at for active in claims if active.started_at)
         self._times.write(self._claim_table, start_times)
-        handler_names = (active.claim.handler_name for active in claims)
-        self._agent_counters.write(self._claim_table, handler_names)
+        handler_keys = (self._handler_key(active.claim) for active in claims)
+        self._agent_counters.write(self._claim_table, handler_keys)
 
     async def _run_suspect(self, active: ActiveClaim, commit: Commit) -> None:
         """Runs a task alone. Redis knows its start and end, so a crash between is its own."""
@@ -371,12 +375,12 @@ class TaskRunner:
             outcome = released(active.claim)
         if outcome.kind == "succeeded":
             self._succeeded += 1
-            counters = self._agent_counters[active.claim.handler_name]
+            counters = self._agent_counters[self._handler_key(active.claim)]
             counters.succeeded += 1
             counters.worked_s += active.took_s
         elif outcome.kind in {"failed", "retry"}:
             self._failed += 1
-            counters = self._agent_counters[active.claim.handler_name]
+            counters = self._agent_counters[self._handler_key(active.claim)]
             counters.failed += 1
             counters.worked_s += active.took_s
         if metrics.records_runs and active.took_s:
@@ -391,10 +395,10 @@ class TaskRunner:
 
     def _deadline_ns(self, claim: Claim) -> int:
         """Returns when the parent may assume that this handler cannot be stopped; 0 for never."""
-        timeout_ms = claim.spec.timeout_ms or self._timeouts_ms.get(claim.name, 0)
+        timeout_ms = claim.spec.timeout_ms or self._timeouts_ms.get(self._handler_key(claim), 0)
         if not timeout_ms:
             return 0
-        late_s = self._delays_s.get(claim.name, 0.0) + KILL_GRACE_S
+        late_s = self._delays_s.get(self._handler_key(claim), 0.0) + KILL_GRACE_S
         return int((clock.monotonic() + timeout_ms / 1000 + late_s) * 1e9)
 
 
