@@ -19,6 +19,7 @@ from coordq.coordination.memory.validation import (
     invalid_entry,
     one_or_many,
 )
+from coordq.coordination.memory.vote_outcomes import read_outcome
 from coordq.errors import InvalidInput
 
 SUMMARY_MAX: Final = 500
@@ -85,12 +86,16 @@ def read_consensus(entry: MemoryEntry) -> ConsensusRecord:
 
 def consensus_data(votes: object, rationale: object) -> dict[str, Any]:
     """Returns the data of a decision. Raises InvalidInput (invalid-memory-entry)."""
+    if outcome := read_outcome(votes):
+        data = consensus_data(outcome.votes, rationale or outcome.summary)
+        return data | {"outcome": outcome.summary, "silent": outcome.silent}
     listed: list[ExpertVote] = []
     if isinstance(votes, Mapping):
         if set(votes) - {"for", "against"} or not all(
             is_whole(count, 0, COUNT_MAX) for count in votes.values()
         ):
-            raise _invalid("votes", votes, "give counts like {'for': 3, 'against': 1}, or a list")
+            advice = "give counts like {'for': 3, 'against': 1}, or a list, or synthesize(answers)"
+            raise _invalid("votes", votes, advice)
         agreeing = votes.get("for", 0)
         against = votes.get("against", 0)
     else:

@@ -211,7 +211,7 @@ class CommandHandler:
 
     async def _drain(self, name: str, report: ReportProgress) -> str:
         """Ends the processes of a group; without a name, of all groups but the supervisor."""
-        groups = [group for group in self._chosen(name) if name or not group.spec.is_supervisor]
+        groups = [group for group in self._chosen(name) if name or group.spec.is_worker]
         for group in groups:
             self._interrupt(group)
             group.drained = True
@@ -319,6 +319,8 @@ def _check_size(group: WorkerGroup, size: int) -> None:
     rule = group.spec.scaling_rule
     if group.spec.is_supervisor and size > 1:
         raise InvalidOption("One supervisor is enough on one machine: use 0 or 1.")
+    if group.spec.is_judge and size > 1:
+        raise InvalidOption("Only one process may sign with a judge's key: use 0 or 1.")
     if rule is not None and size and not rule.min_workers <= size <= rule.max_workers:
         span = f"between {rule.min_workers} and {rule.max_workers}"
         raise InvalidOption(

@@ -28,6 +28,7 @@ from coordq.base.file_reader import parse, read_text, unknown_key
 from coordq.errors import InvalidInput
 from coordq.fleet.spawner.fleet_file_fields import (
     DAY_S,
+    AgentNames,
     Environment,
     FilledText,
     Flag,
@@ -52,6 +53,10 @@ SHOWN_MAX: Final = 60
 """Characters of a wrong value that an error message shows."""
 LEASE_BEATS: Final = 3
 """A lease lasts at least this many heartbeats: one lost heartbeat must not cost a claim."""
+JUDGES_MIN: Final = 4
+_KEYS_OF_JUDGES: Final = frozenset(
+    {"targets", "judges", "judge_key", "concurrency", "start_timeout", "environment", "restart"}
+)
 JITTER: Final = 0.25
 """The largest part of a wait that is taken off at random."""
 
@@ -139,10 +144,14 @@ class AutoscaleConfig(Table):
 
 
 class GroupConfig(Table):
-    """A group of identical workers."""
+    """A group of identical workers, or one process of judges."""
 
     targets: Targets
     """Files, folders or modules with tasks, as for `coordq worker`."""
+    judges: AgentNames | None = None
+    """Runs these agents as judges, with keys and a list that are made at the first start."""
+    judge_key: FilledText | None = None
+    """Runs the judge whose private key is in this file."""
     queues: Queues = ()
     """In strict order, or with weights. By default the queues that the tasks name take turns."""
     workers: Annotated[int, whole(0, WORKERS_MAX)] | None = None
@@ -167,6 +176,23 @@ class GroupConfig(Table):
     stall: StallConfig = Field(default_factory=StallConfig)
     restart: RestartConfig = Field(default_factory=RestartConfig)
     autoscale: AutoscaleConfig = Field(default_factory=AutoscaleConfig)
+
+    @model_validator(mode="after")
+    def _check_judges(self) -> Self:
+        if not self.runs_judges:
+            return self
+        if self.judges is not None and self.judge_key is not None:
+            raise ValueError("judges cannot be used with judge_key: write one or the other")
+        if self.judges is not None and len(set(self.judges)) < JUDGES_MIN:
+            raise ValueError(f"too few judges to outvote a faulty one: name at least {JUDGES_MIN}")
+        if unused := sorted(self.model_fields_set - _KEYS_OF_JUDGES):
+            raise ValueError(f"a group of judges has no workers: leave out {', '.join(unused)}")
+        return self
+
+    @property
+    def runs_judges(self) -> bool:
+        """Whether it runs judges instead of workers."""
+        return self.judges is not None or self.judge_key is not None
 
     @model_validator(mode="after")
     def _check_combinations(self) -> Self:

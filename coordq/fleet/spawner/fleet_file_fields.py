@@ -97,6 +97,12 @@ def _text(value: Any) -> str:
     return value
 
 
+def _agent_names(value: Any) -> tuple[str, ...]:
+    if isinstance(value, list):
+        return tuple(check_name("agent", name) for name in value)
+    raise ValueError('write a list of names, such as ["ann", "bob", "cy", "dee"]')
+
+
 def _targets(value: Any) -> tuple[str, ...]:
     items = [value] if isinstance(value, str) else value
     wrong = not isinstance(items, list) or not items
@@ -166,6 +172,7 @@ Text = Annotated[str, PlainValidator(_text)]
 FilledText = Annotated[str, PlainValidator(lambda value, info: _filled(_text(value), info))]
 Name = Annotated[str, PlainValidator(lambda value: check_short_name("name", value))]
 Namespace = Annotated[str, PlainValidator(lambda value: check_name("namespace", value))]
+AgentNames = Annotated[tuple[str, ...], PlainValidator(_agent_names)]
 Targets = Annotated[tuple[str, ...], PlainValidator(_targets)]
 Queues = Annotated[tuple[tuple[str, int | None], ...], PlainValidator(_queues)]
 Pairs = Annotated[dict[str, str], PlainValidator(_pairs)]

@@ -23,6 +23,8 @@ from coordq.work.worker.settings import format_queues
 
 SUPERVISOR_END_S: Final = 5.0
 """A supervisor has no tasks to finish, it only hands over."""
+JUDGE_END_S: Final = 5.0
+"""A judge finishes nothing: its successor goes on from the journal."""
 SUPERVISOR_START_S: Final = 60.0
 _OPTION_PREFIXES: Final = ("COORDQ_WORKER_", "COORDQ_SUPERVISOR_", "COORDQ_FLEET_")
 """Prefixes of variables that set options of commands: those of the spawner are not handed on."""
@@ -67,12 +69,18 @@ class LaunchSpec:
     start_s: float
     """How long it may take until it serves."""
     is_supervisor: bool = False
+    is_judge: bool = False
     exclusive: bool = False
-    """Two of them cannot run side by side, because they would use the same port."""
+    """Two of them cannot run side by side, because they would use the same port or key."""
     scaling_rule: ScalingRule | None = None
     """How it scales by itself; None if it does not."""
     queues: tuple[str, ...] = ()
     processes: int = 1
+
+    @property
+    def is_worker(self) -> bool:
+        """Whether its processes claim tasks. The others end last, since tasks may need them."""
+        return not (self.is_supervisor or self.is_judge)
 
     def current_environment(self) -> dict[str, str]:
         """Returns the environment for a process that starts now."""
@@ -92,6 +100,8 @@ def launch_specs(fleet: FleetFile, shared: FleetSettings) -> list[LaunchSpec]:
 
 
 def _of_group(name: str, group: GroupConfig, fleet: FleetFile, shared: FleetSettings) -> LaunchSpec:
+    if group.runs_judges:
+        return _of_judges(name, group, fleet, shared)
     options = [
         *_flag("processes", group.processes),
         *_flag("concurrency", group.concurrency),
@@ -126,6 +136,33 @@ def _of_group(name: str, group: GroupConfig, fleet: FleetFile, shared: FleetSett
         scaling_rule=_scaling_rule(group),
         queues=tuple(queue for queue, _ in group.queues),
         processes=group.processes,
+    )
+
+
+def _of_judges(
+    name: str, group: GroupConfig, fleet: FleetFile, shared: FleetSettings
+) -> LaunchSpec:
+    options = [
+        "dev" if group.judges else "run",
+        *(word for judge in group.judges or () for word in _flag("judge", judge)),
+        *_flag("key", group.judge_key),
+        *_flag("concurrency", group.concurrency),
+    ]
+    return LaunchSpec(
+        group=name,
+        name=f"{shared.fleet}.{name}",
+        command=_command("judges", options, shared),
+        command_tail=("--", *group.targets),
+        # The group's variables come last, since a judge may have a Redis user of its own.
+        environment=_environment(shared, fleet.environment) | group.environment,
+        folder=shared.folder,
+        first_folder=shared.folder.resolve(),
+        size=1,
+        restart_policy=group.restart,
+        drain_s=JUDGE_END_S,
+        start_s=group.start_timeout,
+        is_judge=True,
+        exclusive=True,
     )
 
 

@@ -9,6 +9,7 @@ import asyncio
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 from contextlib import suppress
@@ -24,7 +25,7 @@ from coordq.fleet.spawner.release_links import current_python
 from coordq.work.process.logs import Format
 from coordq.work.process.main_process import kill_group
 from coordq.work.process.shutdown import STOP_S
-from coordq.work.process.spawner_link import NEEDED, SURPLUS
+from coordq.work.process.spawner_link import NEEDED, READY, SURPLUS
 from coordq.work.tasks.queues.calls import WorkerView
 from coordq.work.worker.child_process import wait_for_exit
 
@@ -81,7 +82,8 @@ class ManagedProcess:
     @classmethod
     def start(cls, spec: LaunchSpec, number: int, *, form: Format) -> ManagedProcess:
         """Starts the process. Raises OSError."""
-        link, lifeline = os.pipe()
+        # A judge is not in the registry of workers, so it answers over its link when it is ready.
+        link, lifeline = _two_way_pipe() if spec.is_judge else os.pipe()
         output_reader, output_writer = os.pipe()
         python, *arguments = spec.command
         command = [current_python(python), *arguments, "--name", f"{spec.name}.{number}"]
@@ -137,6 +139,12 @@ class ManagedProcess:
         if view.info.get("agents") and len(ready) >= self._spec.processes:
             self.mark_serving(view.name)
 
+    def read_readiness(self) -> None:
+        """Notes that it serves, if it has said so over its link."""
+        with suppress(BlockingIOError):
+            if os.read(self._lifeline, 1) == READY:
+                self.mark_serving(self.shown)
+
     def mark_serving(self, name: str) -> None:
         """Notes that it serves, under this name."""
         self.worker = name
@@ -151,7 +159,7 @@ class ManagedProcess:
 
     def finish(self) -> None:
         """Tells it to claim nothing more, and to exit when its tasks have ended."""
-        if self._spec.is_supervisor:
+        if not self._spec.is_worker:
             self.drain()
         elif not self.draining:
             self._enter(ProcessPhase.FINISHING)
@@ -218,6 +226,13 @@ class ManagedProcess:
             "state": str(self.phase),
             "since_ms": self.since_ms,
         }
+
+
+def _two_way_pipe() -> tuple[int, int]:
+    """Returns the end for the process, and ours, which does not block."""
+    theirs, ours = (end.detach() for end in socket.socketpair())
+    os.set_blocking(ours, False)
+    return theirs, ours
 
 
 def _group_exists(group: int) -> bool:

@@ -194,12 +194,12 @@ class Spawner:
         """Drains, stops or kills all processes, as the stage of the shutdown demands."""
         self._commands.close()
         for group in self._groups.values():
-            is_supervisor = group.spec.is_supervisor
-            # The supervisor ends last, see `_is_finished`.
-            if stage is not ShutdownStage.DRAINING or not is_supervisor:
+            is_worker = group.spec.is_worker
+            # The supervisor and judges end last, see `_is_finished`.
+            if stage is not ShutdownStage.DRAINING or is_worker:
                 group.drain()
             for process in group.processes:
-                if stage is ShutdownStage.STOPPING and not is_supervisor:
+                if stage is ShutdownStage.STOPPING and is_worker:
                     process.stop()
                 elif stage is ShutdownStage.KILLED:
                     process.kill()
@@ -209,12 +209,12 @@ class Spawner:
         """Returns whether all processes have exited.
 
         Called after every change, so it also ends the fleet if nothing can run, and the supervisor
-        after the workers.
+        and judges after the workers.
         """
-        workers = [group for group in self._groups.values() if not group.spec.is_supervisor]
-        supervisors = [group for group in self._groups.values() if group.spec.is_supervisor]
+        workers = [group for group in self._groups.values() if group.spec.is_worker]
+        others = [group for group in self._groups.values() if not group.spec.is_worker]
         if self._shutdown.stage is ShutdownStage.RUNNING:
-            needed = workers or supervisors
+            needed = workers or others
             any_has_failed = any(group.has_failed for group in needed)
             any_can_run = any(group.wanted and not group.has_failed for group in needed)
             if any_has_failed and not any_can_run:
@@ -222,10 +222,10 @@ class Spawner:
             return False
         if any(group.processes for group in workers):
             return False
-        for group in supervisors:
+        for group in others:
             if group.wanted:
                 group.drain()
-        return not any(group.processes for group in supervisors)
+        return not any(group.processes for group in others)
 
     async def _close(self) -> int:
         """Makes the last calls to Redis, and returns the exit code."""

@@ -204,7 +204,7 @@ class WorkerGroup:
         """Releases the claims of a process that has exited: nothing of it can run any more."""
         where = f"group {self.name}, pid {process.pid}: {exit_text}"
         amount = 0
-        if not self.spec.is_supervisor and await self._find_name(process):
+        if self.spec.is_worker and await self._find_name(process):
             blameless = code == 0 or process.killed
             reason = "shutdown" if blameless else "crash"
             amount = await self._redis.release_worker_claims(process.worker, reason=reason)
@@ -266,6 +266,8 @@ class WorkerGroup:
     def update(self, stats: NamespaceStats) -> None:
         """Takes over what the registry of workers says of the processes."""
         for process in self.processes:
+            if self.spec.is_judge:
+                self._update(process, process.read_readiness)
             for view in stats.workers:
                 if process.has_name(view.name):
                     self._update(process, partial(process.update, view))

@@ -182,7 +182,7 @@ COMPARISON_KEYS: Final[Mapping[str, Callable[[Any], Hashable]]] = {
 
 
 def synthesize(
-    answers: Iterable[AgentAnswer],
+    answers: Mapping[str, Any] | Iterable[AgentAnswer],
     *,
     asked: Iterable[str] = (),
     same: Callable[[Any], Hashable] = same_json,
@@ -190,6 +190,8 @@ def synthesize(
     """Groups equal answers, and counts them.
 
     Args:
+        answers: The answer of each agent by its name, such as `{"ada": "ship", "bo": "hold"}`.
+            Answers are JSON values. To add evidence or a model, give a list of `AgentAnswer`.
         asked: Agents that were asked; those without an answer are silent.
         same: Returns a key for a value, such as `str.casefold` for texts. Answers with equal keys
             are equal. It never compares two answers: similarity is not transitive, and groups built
@@ -198,11 +200,14 @@ def synthesize(
     Raises:
         InvalidInput: An answer is no AgentAnswer or has no agent, or `same` fails.
     """
+    if isinstance(answers, Mapping):
+        answers = [AgentAnswer(name, said) for name, said in answers.items()]
     groups: dict[Hashable, list[AgentAnswer]] = {}
     for answer in answers:
         if not isinstance(answer, AgentAnswer) or not answer.agent:
             raise InvalidInput(
-                f"{answer!r} is not an AgentAnswer with an agent: give the agent that answered."
+                f"{answer!r} is not an AgentAnswer with an agent: give the agent that answered, "
+                "as in {agent: answer}."
             )
         groups.setdefault(_answer_key(same, answer), []).append(answer)
     opinions = [AnswerGroup(members[0].value, tuple(members)) for members in groups.values()]

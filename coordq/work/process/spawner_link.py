@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from coordq.errors import InvalidOption
@@ -21,6 +22,7 @@ from coordq.errors import InvalidOption
 READ_MAX: Final = 65_536
 SURPLUS: Final = b"-"
 NEEDED: Final = b"+"
+READY: Final = b"!"
 
 
 class SpawnerLink:
@@ -60,12 +62,20 @@ class SpawnerLink:
                 option="spawner_fds",
             ) from error
 
+    def report_ready(self) -> None:
+        """Tells the spawner that this process serves. Only the link of a judge goes both ways."""
+        if self._fds:
+            with suppress(ConnectionError):  # the spawner has died, which `watch` notices
+                os.write(self._fds[0], READY)
+
     def _on_readable(self) -> None:
         liveness_fd, *_ = self._fds
         try:
             written = os.read(liveness_fd, READ_MAX)
         except BlockingIOError:
             return
+        except ConnectionResetError:  # it has died before it read READY
+            written = b""
         if written:
             self._on_surplus(written.endswith(SURPLUS))
         else:

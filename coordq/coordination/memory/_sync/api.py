@@ -13,7 +13,7 @@ from contextlib import suppress
 from copy import copy
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from coordq.base import features
 from coordq.base.durations import Duration, as_seconds
@@ -88,6 +88,10 @@ from coordq.work.tasks.listing._sync.search import TaskSearch
 from coordq.work.tasks.listing.model import Selection
 from coordq.work.tasks.model import Task, TaskState
 from coordq.work.tasks.progress import parse_progress
+
+if TYPE_CHECKING:
+    from coordq.coordination.verdicts.model import Verdict
+    from coordq.work.flows.synthesis import Synthesis
 
 _SOLUTIONS_MAX: Final = 50
 RUNNING_MAX: Final = 10_000
@@ -451,7 +455,7 @@ class MemoryAPI(APIBase):
     def consensus(
         self,
         decision: str,
-        votes: Iterable[ExpertVote | Mapping[str, Any]] | Mapping[str, int],
+        votes: Synthesis | Verdict | Iterable[ExpertVote | Mapping[str, Any]] | Mapping[str, Any],
         rationale: str = "",
         tags: Iterable[str] = (),
         *,
@@ -464,7 +468,10 @@ class MemoryAPI(APIBase):
             decision: What was decided.
             votes: An ExpertVote, or a dict of its fields, for each agent; or only counts, such as
                 `{"for": 3, "against": 1}`. The same decision with other votes is another entry.
-            rationale: Why.
+                Or the outcome of `synthesize`, or a verdict, also as JSON. Then the agents that
+                gave the winning answer agree, and the first 500 characters of each answer are
+                its reason. Those without an answer are listed in `data["silent"]`.
+            rationale: Why. Without it, an outcome or a verdict says which answer won.
             tags: As for `add`.
             importance: As for `add`. Defaults to 0.5.
             scope: As for `add`.

@@ -15,6 +15,7 @@ from typing import Final
 
 from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks, wait_for_event
+from coordq.base.names import check_name
 from coordq.coordination.consensus.api import AsyncConsensusAPI
 from coordq.coordination.verdicts.judges.api import AsyncJudgesAPI
 from coordq.coordination.verdicts.judges.files import create_key, read_key, write_judge_list
@@ -37,9 +38,23 @@ from coordq.coordination.verdicts.streams import (
 )
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.redis_url import RedisURL
-from coordq.errors import Conflict, CoordqError, InvalidInput, InvalidSetting, NotFound
+from coordq.errors import (
+    Conflict,
+    CoordqError,
+    InvalidInput,
+    InvalidOption,
+    InvalidSetting,
+    NotFound,
+    RedisFull,
+    RedisUnreachable,
+    invalid_agent,
+)
+from coordq.fleet.agents.calls import register_agent
+from coordq.fleet.agents.model import make_profile
 from coordq.work.handlers.agent import Agent
 from coordq.work.process.main_process import run_main
+from coordq.work.process.spawner_link import SpawnerLink
+from coordq.work.worker.executor.handler_table import HandlerTable
 from coordq.work.worker.executor.loader import load
 
 OPEN_MAX: Final = 10_000
@@ -53,6 +68,7 @@ UNWANTED_AFTER_S: Final = 120.0
 _log: Final = logging.getLogger("coordq.verdicts")
 REDIS_TIMEOUT_S: Final = 5.0
 """After so long without Redis a judge logs that, and tries again."""
+REGISTER_EVERY_S: Final = 10.0
 DEV_JUDGES: Final = ("ann", "bob", "cy", "dee")
 
 
@@ -83,14 +99,7 @@ class Judge:
         journal: JudgeJournal,
         handlers: JudgeHandlers,
     ) -> None:
-        names = [judge.name for judge in judge_list.judges if judge.public_key == key.public_key]
-        if not names:
-            raise NotFound(
-                f"No judge of the group {judge_list.group!r} has the public key {key.public_key}. "
-                "Ask its operator to run `coordq judges admit`.",
-                code="judge-not-found",
-            )
-        self.name = names[0]
+        self.name = _name_in(judge_list, key)
         self._key = key
         self._list = judge_list
         self._read_list = read_list
@@ -276,6 +285,7 @@ class JudgeSettings:
     operator_public_key: str | None = None
     journal: str | None = None
     concurrency: int = 16
+    spawner_fds: tuple[int, ...] = ()
 
 
 def run_judges(settings: JudgeSettings, key_files: Sequence[Path]) -> int:
@@ -286,11 +296,23 @@ def run_judges(settings: JudgeSettings, key_files: Sequence[Path]) -> int:
 async def _run_until_signal(
     settings: JudgeSettings, key_files: Sequence[Path], agents: Sequence[Agent]
 ) -> int:
+    starting = set(key_files)
+
+    def on_ready(key_file: Path) -> None:
+        starting.remove(key_file)
+        if not starting:
+            link.report_ready()
+
+    def stop() -> None:
+        running.cancel()
+
+    link = SpawnerLink(settings.spawner_fds, on_exit=stop)
+    link.watch()
     running = BackgroundTasks.start_awaited(
-        asyncio.gather(*(_run_judge(settings, file, agents) for file in key_files))
+        asyncio.gather(*(_run_judge(settings, file, agents, on_ready) for file in key_files))
     )
     for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, running.cancel)
+        asyncio.get_running_loop().add_signal_handler(number, stop)
     try:
         with suppress(asyncio.CancelledError):
             await running
@@ -301,7 +323,12 @@ async def _run_until_signal(
     return 0
 
 
-async def _run_judge(settings: JudgeSettings, key_file: Path, agents: Sequence[Agent]) -> None:
+async def _run_judge(
+    settings: JudgeSettings,
+    key_file: Path,
+    agents: Sequence[Agent],
+    on_ready: Callable[[Path], None],
+) -> None:
     key = read_key(key_file)
     namespace = settings.address.namespace
     async with AsyncExitStack() as stack:
@@ -325,14 +352,57 @@ async def _run_judge(settings: JudgeSettings, key_file: Path, agents: Sequence[A
         engine.limit_only_retries(REDIS_TIMEOUT_S)
         engine.durability.ignore()  # its journal has its votes, and whoever reads them waits
         streams = JudgeStreams(await stack.enter_async_context(engine), settings.group)
-        handlers = JudgeHandlers(agents, settings.concurrency)
+        handlers = JudgeHandlers(_own_agents(_name_in(latest, key), agents), settings.concurrency)
         stack.push_async_callback(handlers.close)
         judge = Judge(
             key, latest, read_list=read_list, streams=streams, journal=journal, handlers=handlers
         )
         await handlers.boot()
         await streams.check_access(judge.name)
+        background = BackgroundTasks()
+        stack.push_async_callback(background.wait)
+        stack.callback(background.cancel)
+        background.start(_stay_registered(engine, judge.name))
+        on_ready(key_file)
         await judge.run()
+
+
+def _name_in(judge_list: JudgeList, key: SigningKey) -> str:
+    """Returns the name of the judge that has a key. Raises NotFound (judge-not-found)."""
+    for judge in judge_list.judges:
+        if judge.public_key == key.public_key:
+            return judge.name
+    raise NotFound(
+        f"No judge of the group {judge_list.group!r} has the public key {key.public_key}. "
+        "Ask its operator to run `coordq judges admit`.",
+        code="judge-not-found",
+    )
+
+
+def _own_agents(judge: str, agents: Sequence[Agent]) -> Sequence[Agent]:
+    """Returns the agent with a judge's name, or else all. Raises InvalidInput (invalid-agent)."""
+    own = [agent for agent in agents if agent.name == judge] or agents
+    if shared := HandlerTable(one for agent in own for one in agent.handlers.values()).shared:
+        raise invalid_agent(
+            f"Several agents have the task {min(shared)!r}, and none has the name of the judge "
+            f"{judge!r}. Give judges the names of their agents, or load only one, as FILE:AGENT."
+        )
+    return own
+
+
+async def _stay_registered(engine: AsyncEngine, name: str) -> None:
+    """Keeps a judge in the registry of agents. It lists no tasks there, since it claims none."""
+    profile = make_profile(name, role="judge", ttl=3 * REGISTER_EVERY_S)
+    while True:
+        try:
+            # Version 0 leaves an agent of this name alone, which must go offline with its workers.
+            await engine.run(register_agent(name, profile, expected_version=0))
+        except (RedisUnreachable, RedisFull) as error:
+            _log.debug("judge %s will register later: %s", name, error)
+        except CoordqError as error:  # the user of `coordq acl judge` may run no scripts
+            _log.info("judge %s works without an entry in the registry (%s)", name, error.code)
+            return
+        await asyncio.sleep(REGISTER_EVERY_S)
 
 
 def _journal_path(settings: JudgeSettings, key_file: Path) -> Path:
@@ -340,22 +410,32 @@ def _journal_path(settings: JudgeSettings, key_file: Path) -> Path:
     return Path(settings.journal or f"{default}.journal").expanduser()
 
 
-def set_up_dev_judges(list_file: Path, namespace: str) -> list[Path]:
-    """Makes a list of four judges unless it exists, and returns their key files.
+def set_up_dev_judges(
+    list_file: Path, namespace: str, names: Sequence[str] = DEV_JUDGES
+) -> list[Path]:
+    """Makes a list of these judges unless it exists, and returns their key files.
 
-    Raises Conflict for a list that was not made this way.
+    Raises Conflict for a list that was not made this way, or that has other judges.
     """
+    names = [check_name("agent", name) for name in dict.fromkeys(names)]
+    if "operator" in names:
+        raise InvalidOption("The key 'operator' signs the list: give the judge another name.")
     folder = Path(f"{list_file}.keys")
-    files = {name: folder / f"{name}.key" for name in ("operator", *DEV_JUDGES)}
+    files = {name: folder / f"{name}.key" for name in ("operator", *names)}
     if not list_file.exists():
         keys = {
             name: read_key(path) if path.exists() else create_key(path)
             for name, path in files.items()
         }
-        judges = [JudgeInfo(name, keys[name].public_key, name, model="dev") for name in DEV_JUDGES]
+        judges = [JudgeInfo(name, keys[name].public_key, name, model="dev") for name in names]
         write_judge_list(
             list_file, JudgeList.create(keys["operator"], namespace=namespace, judges=judges)
         )
     elif not folder.exists():
         raise Conflict(f"{list_file} was not made by `coordq judges dev`. Name a new file.")
-    return [files[name] for name in DEV_JUDGES]
+    elif missing := [name for name in names if not files[name].exists()]:
+        raise Conflict(
+            f"{list_file} was made without {', '.join(missing)}. Name a new file, or add judges "
+            f"with `coordq judges key` and `coordq judges admit`; the keys are in {folder}."
+        )
+    return [files[name] for name in names]

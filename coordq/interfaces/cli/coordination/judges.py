@@ -16,7 +16,7 @@ from coordq.errors import InvalidOption
 from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
 from coordq.interfaces.cli.consensus_option import consensus_option, consensus_url
 from coordq.interfaces.cli.global_options import GlobalOptions
-from coordq.interfaces.cli.param_types import ID
+from coordq.interfaces.cli.param_types import DESCRIPTORS, ID
 from coordq.interfaces.cli.shared_options import log_options
 from coordq.interfaces.cli.views.table import Column, Columns, print_table, print_text
 from coordq.interfaces.cli.views.verdict import verdict_fields
@@ -55,6 +55,17 @@ _read_options = option_group(
         "Refuse a list that another key signed, also COORDQ_OPERATOR_PUBLIC_KEY.",
     ),
 )
+_process_options = option_group(
+    option(
+        "--concurrency N",
+        "How many tasks a judge runs at once.",
+        type=click.IntRange(1, 10_000),
+        default=16,
+    ),
+    log_options,
+    option("--name", hidden=True, allow_from_autoenv=False),
+    option("--spawner-fds", type=DESCRIPTORS, default=(), hidden=True, allow_from_autoenv=False),
+)
 _change_options = option_group(
     option("--key PATH", "The file with the operator's private key.", required=True), _place_options
 )
@@ -85,11 +96,8 @@ def _summary(judges: JudgeList) -> str:
 @click.argument("targets", nargs=-1, required=True, metavar="TARGET...")
 @option("--key PATH", "The file with this judge's private key.", required=True)
 @option("--journal PATH", "The file for what it has signed. Default: beside the key.")
-@option(
-    "--concurrency N", "How many tasks it runs at once.", type=click.IntRange(1, 10_000), default=16
-)
 @_read_options
-@log_options
+@_process_options
 def judges_run(cli: GlobalOptions, *, key: str, **options: Any) -> None:
     """Run a judge with the agents in a file, folder or module.
 
@@ -101,30 +109,40 @@ def judges_run(cli: GlobalOptions, *, key: str, **options: Any) -> None:
 
 @judges_command.command("dev")
 @click.argument("targets", nargs=-1, required=True, metavar="TARGET...")
-@log_options
-def judges_dev(cli: GlobalOptions, **options: Any) -> None:
+@option("--judge NAME", "An agent that becomes a judge. Give at least four.", multiple=True)
+@_process_options
+def judges_dev(cli: GlobalOptions, *, judge: tuple[str, ...], **options: Any) -> None:
     """Run four judges in one process, to try verdicts out.
 
     It writes their list to COORDQ_JUDGES_FILE, and their keys beside it. They have one owner,
-    so they give no protection.
+    so they outvote a faulty agent, but not somebody who controls this machine.
     """
-    from coordq.coordination.verdicts.judges.judge import set_up_dev_judges
+    from coordq.coordination.verdicts.judges.judge import DEV_JUDGES, set_up_dev_judges
 
     if (file := settings.get("JUDGES_FILE")) is None:
         raise click.UsageError(
             "Callers, workers and judges need the list: `export COORDQ_JUDGES_FILE=judges.json`."
         )
-    _run_judges(cli, set_up_dev_judges(Path(file).expanduser(), cli.address.namespace), **options)
+    if 0 < len(set(judge)) < len(DEV_JUDGES):
+        raise click.UsageError("Too few judges to outvote a faulty one: name at least four.")
+    keys = set_up_dev_judges(Path(file).expanduser(), cli.address.namespace, judge or DEV_JUDGES)
+    _run_judges(cli, keys, **options)
 
 
 def _run_judges(
-    cli: GlobalOptions, keys: list[Path], *, log_format: Any, log_level: str, **options: Any
+    cli: GlobalOptions,
+    keys: list[Path],
+    *,
+    name: str | None,
+    log_format: Any,
+    log_level: str,
+    **options: Any,
 ) -> None:
     from coordq.coordination.verdicts.judges.judge import JudgeSettings, run_judges
     from coordq.work.process.logs import configure
 
     who = keys[0].stem if len(keys) == 1 else "dev"
-    configure(who, form=log_format, level=log_level, everything=False, role="judge")
+    configure(name or who, form=log_format, level=log_level, everything=False, role="judge")
     run_judges(JudgeSettings(cli.address, consensus=consensus_url(cli), **options), keys)
 
 

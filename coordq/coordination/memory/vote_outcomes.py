@@ -1,0 +1,80 @@
+"""Reads who agreed and who did not from the outcome of `synthesize`, or from a verdict.
+
+Both are read as JSON, because that is how they come out of a flow or a step.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+
+from coordq.base.untrusted_data import READ_ERRORS
+from coordq.coordination.memory.validation import invalid_entry
+from coordq.work.flows.synthesis import same_json
+
+ANSWER_MAX: Final = 500
+"""Characters of an answer that the reason of a vote repeats."""
+
+
+class VoteOutcome(NamedTuple):
+    """What the memory keeps of a synthesis or a verdict."""
+
+    summary: str
+    votes: list[tuple[str, bool, str]]
+    """The fields of each `ExpertVote`."""
+    silent: list[str]
+    """The agents that were asked, and whose answer is not known."""
+
+
+def read_outcome(value: object) -> VoteOutcome | None:
+    """Returns None for other values. Raises InvalidInput (invalid-memory-entry)."""
+    fields = value.to_json() if hasattr(value, "to_json") else value
+    if not isinstance(fields, Mapping) or fields.keys().isdisjoint({"opinions", "signers"}):
+        return None
+    try:
+        return _of_synthesis(fields) if "opinions" in fields else _of_verdict(fields)
+    except READ_ERRORS as error:
+        raise invalid_entry(
+            "votes",
+            f"The outcome cannot be read ({error!r:.80}): give all that `synthesize` or "
+            "`client.verdicts.verify` has returned.",
+        ) from error
+
+
+def _of_synthesis(synthesis: Mapping[str, Any]) -> VoteOutcome:
+    has_majority = synthesis["agree"] > 0  # the answer of the majority may be None
+    reasons: dict[str, list[str]] = {}
+    against = set()
+    for opinion in synthesis["opinions"]:
+        has_won = has_majority and same_json(opinion["value"]) == same_json(synthesis["majority"])
+        for answer in opinion["answers"]:
+            said = [answer["value"], *answer.get("evidence", ())]
+            reasons.setdefault(answer["agent"], []).extend(map(_as_text, said))
+            if not has_won:
+                against.add(answer["agent"])
+    summary = "No answer had a majority."
+    if has_majority:
+        summary = f"The majority answered: {_as_text(synthesis['majority'])}"
+    votes = [(agent, agent not in against, "; ".join(said)) for agent, said in reasons.items()]
+    return VoteOutcome(summary, votes, list(synthesis["silent"]))
+
+
+def _of_verdict(verdict: Mapping[str, Any]) -> VoteOutcome:
+    value = _as_text(verdict["value"])
+    votes = {judge: (judge, True, value) for judge in verdict["signers"]}
+    for dissent in verdict["dissent"]:
+        judge = dissent["judge"]
+        said = _as_text(dissent["value"])
+        if dissent["kind"] == "answered":
+            votes.setdefault(judge, (judge, False, said))
+        # To have rejected an earlier proposal, which then failed, is no vote against the verdict.
+        elif dissent["kind"] == "rejected" and dissent["view"] == verdict["view"]:
+            votes[judge] = (judge, False, f"rejected: {said}")
+    silent = [judge["name"] for judge in verdict["judges"] if judge["name"] not in votes]
+    return VoteOutcome(f"The judges signed: {value}", list(votes.values()), silent)
+
+
+def _as_text(value: object) -> str:
+    text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+    return text if len(text) <= ANSWER_MAX else f"{text[:ANSWER_MAX]}..."
