@@ -129,6 +129,7 @@ nav:
           - agents/langchain.md
       - Agents that work together:
           - agents/teamwork.md
+          - agents/plan-claims.md
           - agents/messages.md
           - agents/sessions.md
           - agents/registry.md

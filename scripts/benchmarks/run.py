@@ -36,7 +36,15 @@ from benchmarks.coordination import (
     thousand_agents,
     verdicts,
 )
-from benchmarks.realistic import idle_fleet, long_run, network, streams, task_costs, token_limit
+from benchmarks.realistic import (
+    idle_fleet,
+    long_run,
+    network,
+    plan_run,
+    streams,
+    task_costs,
+    token_limit,
+)
 from benchmarks.redis_server import BenchmarkServer
 from benchmarks.state import (
     claims,
@@ -97,6 +105,7 @@ STEPS: dict[str, Step] = {
     "listeners": listeners.listeners,
     "sessions": sessions.sessions,
     "plans": plans.plans,
+    "plan-run": plan_run.plan_run,
     "plan-conflicts": plans.conflicts,
     "plan-million": plans.million_edits,
     "elections": lambda _: elections.elections(),
@@ -112,7 +121,7 @@ ONCE = (
     "gossip",
     "gossip-1000",
     "gossip-false-deaths",
-    *("plans", "plan-conflicts", "plan-million"),
+    *("plans", "plan-run", "plan-conflicts", "plan-million"),
     "end-to-end",
     "elections",
     "verdicts",

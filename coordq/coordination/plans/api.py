@@ -131,7 +131,7 @@ class AsyncPlansAPI(AsyncAPIBase):
                 f"In a task, use ctx.run_plan({name!r}), so that the items share its budget and "
                 "are cancelled with it."
             )
-        await self._engine.run(calls.exchange(cursor))  # it raises if there is no such plan
+        await storage.load(self._engine, cursor)  # it raises if there is no such plan
         await ItemRuns(self._engine, name, cursor.shard).check_not_driven()
         handle: AsyncTaskHandle[Any] = await self._client.tasks.enqueue(
             PLAN, {"plan": name, "again": bool(again)}, **options

@@ -22,7 +22,7 @@ from coordq.work.flows.node import (
 from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.tasks.ambiguous_values import AmbiguousValue, split_readings
 from coordq.work.tasks.blobs.model import VALUE_MAX
-from coordq.work.tasks.builtin_names import EMPTY, RESERVED, VERDICT
+from coordq.work.tasks.builtin_names import EMPTY, PLAN, RESERVED, VERDICT
 from coordq.work.tasks.catalog.declared_options import mark_undeclared
 from coordq.work.tasks.key_templates import TENANT_FIELD, fill_keys, has_templates
 from coordq.work.tasks.option_table import NOT_IN_FLOWS
@@ -85,7 +85,7 @@ class CheckedTaskBuilder:
         if isinstance(task, TaskFunction):
             return task.name
         if isinstance(task, str):
-            if task.startswith(RESERVED) and task != VERDICT:
+            if task.startswith(RESERVED) and task not in {PLAN, VERDICT}:
                 refuse(self.flow, task, f"names that begin with {RESERVED!r} are coordq's own")
             return task
         shown_name = getattr(task, "__name__", repr(task))

@@ -130,7 +130,7 @@ class PlansAPI(APIBase):
                 f"In a task, use ctx.run_plan({name!r}), so that the items share its budget and "
                 "are cancelled with it."
             )
-        self._engine.run(calls.exchange(cursor))  # it raises if there is no such plan
+        storage.load(self._engine, cursor)  # it raises if there is no such plan
         ItemRuns(self._engine, name, cursor.shard).check_not_driven()
         handle: TaskHandle[Any] = self._client.tasks.enqueue(
             PLAN, {"plan": name, "again": bool(again)}, **options

@@ -1,0 +1,58 @@
+"""The team of docs/agents/teamwork.md finishes its release through kills and changes."""
+
+from __future__ import annotations
+
+import os
+import signal
+from pathlib import Path
+
+import pytest
+
+from coordq import Client
+from tests.fixtures.processes import NewSpawner
+from tests.pages import DOCS
+from tests.waiting import wait_until
+
+PROGRAM = DOCS / "examples/agents/release_team.py"
+MODEL = """from pathlib import Path
+    with Path("calls").open("a") as calls:
+        print(item, file=calls)
+    while item == "api" and not Path("go").exists():
+        await asyncio.sleep(0.05)"""
+"""It notes its calls, and takes as long as the test needs for the item api."""
+
+
+@pytest.mark.integration
+def test_the_release_survives_kills_a_new_topology_and_a_new_item(
+    new_spawner: NewSpawner, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only the interrupted call is repeated, and the faulty reviewer is outvoted."""
+    pytest.importorskip("nacl")
+    monkeypatch.setenv("COORDQ_JUDGES_FILE", str(tmp_path / "judges.json"))
+    text = PROGRAM.read_text()
+    assert len(text.splitlines()) <= 70
+    (tmp_path / PROGRAM.name).write_text(text.replace("await asyncio.sleep(1)", MODEL))
+    calls = tmp_path / "calls"
+    calls.touch()
+    implementers = ["ada", "bo", "cy"]
+    reports = [("planner", "lead"), *[(name, "planner") for name in implementers]]
+    client.topology.set("tree", reports=reports)
+    fleet = new_spawner(PROGRAM.with_suffix(".toml").read_text())
+    handle = client.tasks.enqueue("release", {"name": "login"})
+    wait_until(lambda: "api" in calls.read_text(), within=120)
+
+    for group in ("implementers", "leads"):
+        (worker,) = wait_until(lambda name=group: fleet.group(name)["workers"])  # type: ignore[misc]
+        os.kill(worker["pid"], signal.SIGKILL)
+    client.topology.set("mesh", ["lead", "planner", *implementers])
+    with client.plans.open("login", me="operator") as plan:
+        plan.add("audit", task="build", args={"item": "audit"}, assignee="cy", after=["api"])
+    wait_until(lambda: calls.read_text().count("api") == 2, within=120)
+    (tmp_path / "go").touch()
+
+    assert handle.result(120) == "Ship 4 patches, say ravi, rita, rosa"
+    assert sorted(calls.read_text().split()) == ["api", "api", "audit", "db", "ui"]
+    assert client.tasks.budgets(handle.id)[0].spent == 4 * 1200
+    (decision,) = client.memory.search_consensus("login")
+    assert [vote.agent for vote in decision.dissent] == ["rex"]
+    wait_until(lambda: len(client.memory.search(tags=["report"])) == 4)
