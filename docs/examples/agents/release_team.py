@@ -30,8 +30,8 @@ async def make_plan(ctx: coordq.Context, name: str) -> None:
 
 
 @planner.on()
-async def hear_report(ctx: coordq.Context, report: str) -> None:
-    await ctx.memory.add(report, tags=["report"])
+async def hear_report(ctx: coordq.Context, body: str) -> None:
+    await ctx.memory.add(body, tags=["report"])
 
 
 async def write_patch(ctx: coordq.Context, item: str) -> str:

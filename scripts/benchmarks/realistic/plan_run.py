@@ -38,7 +38,7 @@ def _graph() -> dict[str, list[str]]:
 
 def _start_worker(deployment: Deployment, number: int) -> BenchmarkProcess:
     deployment.processes.env["TEAM"] = name = f"team{number}"
-    options = ("--processes", "1", "--concurrency", "5", "--lease", "5")
+    options = ("--concurrency", "5")
     return deployment.processes.worker(name, deployment.url, team.__file__, *options)
 
 
