@@ -211,6 +211,9 @@ class AsyncPlan(PlanView, AsyncAPIBase):
         nodes of its flow, all but args and estimate are defaults. The item then follows its run,
         see `refresh`. If it has a run already, that is returned, with `created` False.
 
+        In a task, the run becomes its child: it shares the task's budgets, tenant and trace, and
+        is cancelled with it. To start all items in their order, use `client.plans.run`.
+
         Args:
             flow: Runs in place of what the item carries, with its own options.
             again: Also starts an item that is done, failed or cancelled, and replaces its run.
@@ -220,6 +223,7 @@ class AsyncPlan(PlanView, AsyncAPIBase):
             NotFound: The plan has no such item (`plan-item-not-found`).
             Conflict: An item in `after` is not done, or the item has ended without a run.
             Refused: Items wait for each other (`dependency-cycle`).
+            BudgetExceeded: A budget of the calling task is used up.
             CoordqError: The errors of `sync`, `client.tasks.enqueue` and `client.flows.run`. After
                 any error it is safe to repeat the call.
         """
@@ -291,19 +295,9 @@ class AsyncPlan(PlanView, AsyncAPIBase):
 
     async def _claim_next(self, me: Claimant) -> AsyncClaimedTask | None:
         """Tries the free items until it gets one."""
-        await self._call(self._replicator.sync)
-        await self._runs.requeue_due()
-        runs = await self._follow()
-        free = self._in_claim_order(
-            item
-            for item in self
-            if (runs[item.id].is_free if item.id in runs else item.status == "todo")
-        )
+        free = await self._free_items()
         invalid = None
-        while free:
-            item = free.pop(0)
-            if not self._is_worth_a_try(item, me):
-                continue
+        while item := self._pop_claimable(free, me):
             try:
                 with suppress_errors("plan-item-not-found", "invalid-plan-edit"):  # it has changed
                     if task := await self._claim_item(item.id, me, again=False):
@@ -321,11 +315,27 @@ class AsyncPlan(PlanView, AsyncAPIBase):
             raise invalid
         return None
 
-    def _is_worth_a_try(self, item: PlanItem, me: Claimant) -> bool:
-        """Each try syncs, so the replica knows what others have taken until the last one."""
+    async def _free_items(self) -> list[PlanItem]:
+        """Syncs, and returns the items that nobody has, in the order in which to try them."""
+        await self._call(self._replicator.sync)
+        await self._runs.requeue_due()
+        runs = await self._follow()
+        return self._in_claim_order(
+            item
+            for item in self
+            if (runs[item.id].is_free if item.id in runs else item.status == "todo")
+        )
+
+    def _pop_claimable(self, items: list[PlanItem], me: Claimant) -> PlanItem | None:
+        """Removes items up to the first that `me` may claim, and returns that one."""
         with self._replica.lock:
-            is_free = item in self and item.status in FREE_STATUSES
-            return is_free and not find_obstacle(self, item.id, me)
+            while items:
+                item = items.pop(0)
+                # Each try syncs, so the replica knows what others have taken meanwhile.
+                is_free = item in self and item.status in FREE_STATUSES
+                if is_free and not find_obstacle(self, item.id, me):
+                    return item
+        return None
 
     def _in_claim_order(self, items: Iterable[PlanItem]) -> list[PlanItem]:
         """Sorts items by their urgency, the assigned ones first."""

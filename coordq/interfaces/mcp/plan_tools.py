@@ -127,8 +127,9 @@ async def plan_edit(
         replica.update(items)
         for name, status in statuses.items():
             await replica.detach(name)  # or the run would overwrite the status
-            assignee = replica[name].assignee if replica[name].is_assigned else None
-            fresh = {"assignee": assignee, "progress": 0} if status == "todo" else {}
+            fresh = {"assignee": None, "progress": 0} if status == "todo" else {}
+            if replica[name].is_assigned:
+                fresh.pop("assignee", None)
             replica[name].update(status=status, **fresh)
         await replica.sync()
         started = {}

@@ -90,6 +90,8 @@ local function store_plan_outcome(plan, id, state, task)
   if redis.pcall('HEXISTS', KEYS[1] .. 'plan:' .. plan, 'updated') == 1 then
     redis.pcall('HSET', KEYS[1] .. 'plan:' .. plan, 'updated', string.format('%.0f', now))
   end
+  --- @include plan_runs/lib/plan_changed
+  note_plan_change(plan)
   if not task or state ~= STATE.SUCCEEDED or task.state ~= STATE.RUNNING then return end
   if has_flag(task, FLAG.HAS_JOURNAL) then add_flag(task, FLAG.OUTCOME_USED) end -- its item is done
   redis.pcall('HINCRBY', KEYS[1] .. 'task-durations', task.name .. ':n', 1)

@@ -56,6 +56,7 @@ class ItemRun:
     """What a task has reported, or how many nodes of a flow have ended."""
     cost: float = 0
     """The units that the task, or the nodes of the flow, had reported when they last stopped."""
+    was_cancelled_with_parent: bool = False
 
     @property
     def is_claim(self) -> bool:
