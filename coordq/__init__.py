@@ -109,7 +109,7 @@ if TYPE_CHECKING:
     from coordq.work.handlers.middleware import AttemptError as AttemptError
     from coordq.work.handlers.middleware import Middleware as Middleware
     from coordq.work.handlers.middleware import OutgoingTask as OutgoingTask
-    from coordq.work.handlers.replay.step_options import StepCaller as StepCaller
+    from coordq.work.handlers.replay.step_caller import StepCaller as StepCaller
     from coordq.work.handlers.replay.waits import Approval as Approval
     from coordq.work.handlers.replay.waits import Winner as Winner
     from coordq.work.handlers.task_function import AsyncTypedHandle as AsyncTypedHandle
@@ -226,7 +226,7 @@ _MODULE_OF = {
     "SharedSet": "coordq.coordination.plans.shared_values",
     "SharedText": "coordq.coordination.plans.shared_values",
     "Snooze": "coordq.work.tasks.control_exceptions",
-    "StepCaller": "coordq.work.handlers.replay.step_options",
+    "StepCaller": "coordq.work.handlers.replay.step_caller",
     "ResumePreview": "coordq.work.tasks.resume.model",
     "ResumeRecord": "coordq.work.tasks.resume.model",
     "RewindPreview": "coordq.work.tasks.rewind.model",

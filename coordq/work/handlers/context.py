@@ -62,7 +62,8 @@ from coordq.work.handlers.replay.checkpoints import Checkpoints, dump_checkpoint
 from coordq.work.handlers.replay.final_errors import mark_replayed
 from coordq.work.handlers.replay.identity import ambiguous_key, running_task
 from coordq.work.handlers.replay.loop_watch import is_in_thread_of_async_handler
-from coordq.work.handlers.replay.step_options import StepCaller, StepOptions
+from coordq.work.handlers.replay.step_caller import StepCaller
+from coordq.work.handlers.replay.step_options import StepOptions
 from coordq.work.handlers.sending import is_in_transaction
 from coordq.work.handlers.spawn import value_digest
 from coordq.work.tasks.backoff import Backoff
