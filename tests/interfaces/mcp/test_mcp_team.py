@@ -73,6 +73,8 @@ async def test_an_item_changes_hands_with_its_note(team_url: str, fleet: Client)
         await ada("task_progress", token=own["token"], message="testing")
         for _ in range(2):
             await ada("task_fail", token=own["token"], release=True, note="see branch refunds")
+        assert "assigned to ada" in await bob.error("task_claim", plan="hands", item="adas")
+        await bob("plan_edit", plan="hands", items={"adas": {"assignee": None}})
         taken = await bob("task_claim", plan="hands", item="adas")
         left = taken["predecessor"]
         assert (left["agent"], left["note"], left["done"]) == ("ada", "see branch refunds", 65)
