@@ -520,7 +520,7 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         "rolled-back": "The task was never enqueued, because its transaction was rolled back.",
         "session-closed": "The session is closed. Open a new one. Facts: id, why.",
         "session-full": (
-            "The session has reached its limit of turns, bytes or participants. Facts: id."
+            "The session has too many participants, or the agent too many sessions. Facts: id."
         ),
         "task-in-use": "A running worker declares this task. Remove it from the code first.",
         "too-few-judges": (

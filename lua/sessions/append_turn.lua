@@ -26,7 +26,8 @@ Returns  {status, detail, message}
          "absent"     the detail is a name in `to` that does not participate
          "conflict"   the detail is the number of the last turn
          "not-yours"  the detail says whose turn it is
-         "full"       the detail is "turns" or "bytes"
+
+The session is closed after its last turn, and by a turn for whose bytes it has no room.
 ]]
 --- @include sessions/lib/session
 local speaker = ARG.speaker
@@ -54,8 +55,11 @@ local function refusal()
   local expected = tonumber(ARG.expects)
   if expected >= 0 and expected ~= session.turn then return 'conflict', tostring(session.turn) end
   if in_round and session.next ~= speaker then return 'not-yours', session.next end
-  if session.turn >= session.turns then return 'full', 'turns' end
-  if session.bytes + #ARG.header + #ARG.body > session.most then return 'full', 'bytes' end
+end
+
+local function exceeded_limit()
+  if session.turn >= session.turns then return 'max-turns' end -- coordq 0.1.0 has left it open
+  if session.bytes + #ARG.header + #ARG.body > session.most then return 'max-bytes' end
 end
 
 local function recipients()
@@ -85,6 +89,11 @@ end
 
 local status, detail = refusal()
 if status then return { status, detail, '' } end
+local limit = exceeded_limit()
+if limit then
+  close_session(session, limit)
+  return { 'closed', limit, '' }
+end
 add_turn(session, speaker, recipients(), ARG.header, ARG.body)
 redis.call('HSET', nonces_key, nonce, session.turn .. ' ' .. ARG.message)
 if asker ~= '' then
@@ -92,4 +101,6 @@ if asker ~= '' then
 elseif to == '' then
   pass_turn(session, speaker)
 end
-return { 'ok', tostring(session.turn), ARG.message }
+local turn = tostring(session.turn)
+close_after_last_turn(session)
+return { 'ok', turn, ARG.message }

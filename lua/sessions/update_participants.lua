@@ -18,8 +18,8 @@ Returns  {status, detail}
          "crowded"   there is no room for one more
          "stranger"  whoever leaves does not participate
 
-The others are told by turns of kind joined and left. When the last participant has left, the
-session is closed.
+The others are told by turns of kind joined and left. When the last participant has left, or
+that was the last turn, the session is closed.
 ]]
 --- @once
 --- @include sessions/lib/session
@@ -75,4 +75,5 @@ end
 
 local change = new_state == PARTICIPANT.LEFT and leave or join
 local status = change()
+close_after_last_turn(session)
 return { status, tostring(session.turn) }

@@ -38,9 +38,7 @@ def speaker(number: int) -> Agent:
     async def hear(ctx: Context, agents: int, turns: int) -> None:
         if ctx.message.turn % agents != number:
             return
-        if ctx.message.turn == turns:
-            await ctx.session.close()
-        else:
+        if ctx.message.turn < turns:
             await ctx.session.say({"agents": agents, "turns": turns, "at": clock.monotonic()})
 
     return agent

@@ -23,7 +23,11 @@ from coordq.work.tasks import arguments
 
 
 class AsyncDelivery:
-    """A received message. It is delivered again unless it is acknowledged in time."""
+    """A received message. It is delivered again unless it is acknowledged in time.
+
+    While Redis is unreachable, its methods wait. They raise RedisUnreachable if the subscription
+    is closed meanwhile.
+    """
 
     __slots__ = ("_ack", "_buffer", "_nonce", "_replies", "message", "prefetched")
 
@@ -69,7 +73,7 @@ class AsyncDelivery:
         """Acknowledges the message: this group does not receive it again. Counts also when late."""
         if self.prefetched.acknowledge():
             try:
-                await self._ack(self.entry)
+                await self._buffer.outlast_outage(self._ack, self.entry)
             except BaseException:
                 self.entry.undo()
                 raise
@@ -94,7 +98,8 @@ class AsyncDelivery:
         """Tells Redis what became of the entry, unless it was settled before."""
         if self.entry.finish():
             try:
-                await self._buffer.settle(settlements(action, [self.entry], **more))
+                settled = settlements(action, [self.entry], **more)
+                await self._buffer.outlast_outage(self._buffer.settle, settled)
             except BaseException:
                 self.entry.undo()
                 raise
@@ -111,6 +116,7 @@ class AsyncDelivery:
 
         Raises:
             InvalidInput: The message is not a question (`invalid-message`).
+            RedisUnreachable: Redis did not take a part. Only the end of an answer waits for it.
         """
         await self._reply(body, "part" if more else "last", sender)
         if not more:

@@ -337,6 +337,8 @@ async def message_read(
     """Take the oldest messages out of your mailbox, as many as fit into one answer."""
     me = await ctx.registered(agent)
     mailbox = ctx.client.bus.subscribe(f"@{me.name}", prefetch=limit)
+    # The caller must not take an outage for an empty mailbox.
+    mailbox._raise_in_outages()  # noqa: SLF001 - not for applications
     await ctx.after_answer.enter_async_context(mailbox)
     deliveries = await ctx.wait_for(partial(mailbox.receive_many, limit), wait)
     read_count = 0

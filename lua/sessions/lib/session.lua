@@ -181,6 +181,13 @@ local function close_session(session, why)
   end
 end
 
+-- Closes an open session that has had its last turn. The notice of that is one turn more.
+local function close_after_last_turn(session)
+  if session.state == 'open' and session.turn >= session.turns then
+    close_session(session, 'max-turns')
+  end
+end
+
 -- Closes an open session whose time is over, so that this needs no supervisor. Returns the session.
 local function close_if_over(session)
   if not session or session.state ~= 'open' then return session end

@@ -22,7 +22,11 @@ from coordq.work.tasks import arguments
 
 
 class Delivery:
-    """A received message. It is delivered again unless it is acknowledged in time."""
+    """A received message. It is delivered again unless it is acknowledged in time.
+
+    While Redis is unreachable, its methods wait. They raise RedisUnreachable if the subscription
+    is closed meanwhile.
+    """
 
     __slots__ = ("_ack", "_buffer", "_nonce", "_replies", "message", "prefetched")
 
@@ -68,7 +72,7 @@ class Delivery:
         """Acknowledges the message: this group does not receive it again. Counts also when late."""
         if self.prefetched.acknowledge():
             try:
-                self._ack(self.entry)
+                self._buffer.outlast_outage(self._ack, self.entry)
             except BaseException:
                 self.entry.undo()
                 raise
@@ -93,7 +97,8 @@ class Delivery:
         """Tells Redis what became of the entry, unless it was settled before."""
         if self.entry.finish():
             try:
-                self._buffer.settle(settlements(action, [self.entry], **more))
+                settled = settlements(action, [self.entry], **more)
+                self._buffer.outlast_outage(self._buffer.settle, settled)
             except BaseException:
                 self.entry.undo()
                 raise
@@ -110,6 +115,7 @@ class Delivery:
 
         Raises:
             InvalidInput: The message is not a question (`invalid-message`).
+            RedisUnreachable: Redis did not take a part. Only the end of an answer waits for it.
         """
         self._reply(body, "part" if more else "last", sender)
         if not more:

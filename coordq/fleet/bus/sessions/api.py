@@ -23,6 +23,7 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import BLOCK_S, Call
 from coordq.engine.codes import CHANNEL, LANE, PARTICIPANT
 from coordq.errors import (
+    AskFailed,
     Conflict,
     InvalidOption,
     Refused,
@@ -98,8 +99,7 @@ class AsyncSession(AsyncAPIBase):
         Raises:
             NotFound: The session does not exist (`session-not-found`).
             Refused: The session is closed (`session-closed`), the agent does not take part
-                (`not-participant`), it is another agent's turn (`not-your-turn`), or the session is
-                full (`session-full`).
+                (`not-participant`), or it is another agent's turn (`not-your-turn`).
             Conflict: The last turn is not `expected_turn`.
             InvalidInput: The message is not valid, or `to` is empty (`invalid-message`).
             PayloadTooLarge: The value is too large.
@@ -163,6 +163,7 @@ class AsyncSession(AsyncAPIBase):
             WaitTimeout: No answer came in time.
             AskFailed: The listener has failed, or has to wait for the one that asks
                 (`question-cycle`).
+            Refused: The session was closed before the answer (`session-closed`).
             AnswerRestarted: With `on_part`, a second attempt began with other parts.
             CoordqError: The errors of `say`.
         """
@@ -190,6 +191,8 @@ class AsyncSession(AsyncAPIBase):
                         )
                         _take_parts(collector, streams, on_part)
                         return turn.body
+                    if turn.kind == "closed":
+                        calls.check_open(await self.get())
                 block_s = detector.block_s(min(BLOCK_S, deadline - monotonic()))
                 if block_s <= 0:
                     raise WaitTimeout(
@@ -200,7 +203,7 @@ class AsyncSession(AsyncAPIBase):
                 block_ms = max(1, int(block_s * 1000))
                 words = ("XREAD", "BLOCK", block_ms, "STREAMS", key, last_entry_id)
                 streams = await self._engine.execute(shard, *words, timeout_s=block_s)
-                last = _take_parts(collector, streams, on_part)
+                last = await self._take_replies(collector, streams, on_part)
                 if last is not None:
                     return last.body
                 if streams:
@@ -209,6 +212,16 @@ class AsyncSession(AsyncAPIBase):
                     last_entry_id = entry_id.decode()
                 else:
                     await detector.check((turn_resource(self.id, to), mailbox(to)))
+
+    async def _take_replies(
+        self, collector: ReplyCollector, streams: Any, on_part: OnPart | None
+    ) -> Reply | None:
+        """Like `_take_parts`, but a failure in a closed session is one that nobody retries."""
+        try:
+            return _take_parts(collector, streams, on_part)
+        except AskFailed:
+            calls.check_open(await self.get())
+            raise
 
     async def reply(self, turn: Turn, body: Any, /) -> SentTurn:
         """Answers a question of this session.
@@ -445,8 +458,10 @@ class AsyncSessionsAPI(AsyncAPIBase):
             agent: Who opens it, takes part, and speaks through the returned object.
             order: "free", or "round-robin": participants speak in turn, in the order of joining.
                 Defaults to "free".
-            max_turns: How many turns it may have. Defaults to 1000.
-            max_bytes: How large its turns may be together. Defaults to 8388608.
+            max_turns: It closes after this many turns, with the reason `max-turns`. Defaults to
+                1000.
+            max_bytes: How large its turns may be together. A turn that does not fit is refused,
+                and closes it with the reason `max-bytes`. Defaults to 8388608.
             max_participants: How many agents may take part, up to 100. Defaults to 64.
             idle_timeout: It closes after this many seconds without a turn. Defaults to 86400.
             retention: Seconds for which it is kept after it has closed. Defaults to 86400.

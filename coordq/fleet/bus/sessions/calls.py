@@ -136,7 +136,7 @@ def append_turn(
     """Adds a turn. The call may be repeated, even much later.
 
     The reply raises NotFound (session-not-found), Refused (session-closed, not-participant,
-    not-your-turn, session-full), Conflict.
+    not-your-turn), Conflict.
 
     Args:
         to: Who receives it; by default all other participants.
@@ -302,9 +302,14 @@ _ERRORS: Final[dict[str, tuple[str, str, str]]] = {
         "Session {id} has a new turn: its last turn is {detail}. Read it, and try again.",
         "turn",
     ),
-    "full": ("session-full", "Session {id} has reached its limit of {detail}: close it.", ""),
 }
 """Errors for the replies of scripts: code, message, and the name of the fact for the detail."""
+
+
+def check_open(view: SessionView) -> None:
+    """Raises Refused (session-closed) unless the session is open."""
+    if view.state != "open":
+        _check_reply(view.id, "closed", view.close_reason)
 
 
 def _check_reply(session_id: str, outcome: str, detail: str) -> None:

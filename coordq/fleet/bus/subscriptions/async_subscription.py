@@ -81,12 +81,17 @@ class AsyncSubscription(AsyncAPIBase):
             )
         return self
 
+    def _raise_in_outages(self) -> None:
+        """Makes calls raise RedisUnreachable instead of waiting, for a server with a caller."""
+        self._buffer.waits_for_redis = False
+
     # -- receive -------------------------------------------------------------------------------
 
     async def receive(self, timeout: Duration | None = None) -> AsyncDelivery | None:
         """Returns the next message, or None after `timeout` seconds. None: waits without limit.
 
         Returns None also when the subscription is closed, before or during the call.
+        An outage of Redis is logged, and counts as time without a message.
         """
         deliveries = await self.receive_many(1, timeout)
         return deliveries[0] if deliveries else None
@@ -126,7 +131,9 @@ class AsyncSubscription(AsyncAPIBase):
             async with asyncio.timeout(None if timeout_s is None else timeout_s + REPLY_S):
                 return [
                     AsyncDelivery(self._buffer, self._ack, prefetched)
-                    for prefetched in await self._receive(limit, deadline)
+                    for prefetched in await self._buffer.outlast_outage(
+                        self._receive, limit, deadline
+                    )
                 ]
         except TimeoutError:
             return []
@@ -168,7 +175,7 @@ class AsyncSubscription(AsyncAPIBase):
             try:
                 wait_s = await self._buffer.fetch(limit, {})
             except CoordqError as error:
-                return error
+                return 0 if self._closed else error
             if not self._buffer.messages:
                 return wait_s
             self._has_prefetched.set()

@@ -12,20 +12,22 @@ consumer does not keep work from idle ones.
 
 from __future__ import annotations
 
+import logging
 import os
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from itertools import islice
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 from uuid import uuid4
 
 from coordq.base.clock import monotonic
 from coordq.base.number_validation import whole
 from coordq.base.untrusted_data import READ_ERRORS
+from coordq.engine.async_concurrency import sleep
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import BLOCK_S, chunks
 from coordq.engine.codes import SETTLEMENT
-from coordq.errors import ClientClosed
+from coordq.errors import ClientClosed, NotReplicated, RedisUnreachable
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
 from coordq.fleet.bus.calls.receive import (
     EVENTS,
@@ -47,6 +49,7 @@ from coordq.fleet.bus.subscriptions.received_messages import (
     read_messages,
     settlements,
 )
+from coordq.work.process.redis_outages import OutageLog
 
 PREFETCH: Final = 16
 PREFETCH_MAX: Final = 500
@@ -58,6 +61,10 @@ GAP: Final = f"{EVENTS}bus.gap"
 EVENTS_EVERY_S: Final = 0.25
 """How often to fetch events: nothing wakes those who wait for them."""
 UNREADABLE: Final = "coordq did not write it"
+OUTAGE_PAUSE_S: Final = 0.25
+T = TypeVar("T")
+
+_log = logging.getLogger("coordq")
 
 
 class PrefetchBuffer:
@@ -78,6 +85,9 @@ class PrefetchBuffer:
         """How many entries the last fetch brought."""
         self._fetched_s = self._heartbeat_s = monotonic()
         self._pid = os.getpid()
+        self.waits_for_redis = True
+        """False once it closes, so that an outage does not keep a program from ending."""
+        self._outage = OutageLog(_log, meanwhile=f"subscription {member.group.name} waits")
 
     @property
     def is_inherited(self) -> bool:
@@ -100,8 +110,25 @@ class PrefetchBuffer:
 
     async def close(self) -> None:
         """Gives back all messages, and leaves the group."""
+        self.waits_for_redis = False
         await self.settle(self.drain())
         await self.member.leave()
+
+    async def pause_in_outage(self, error: RedisUnreachable) -> None:
+        """Logs an outage once, and pauses before the next try. Raises `error` if there is none."""
+        # Without replicas Redis still applies each fetch, which would use up the deliveries.
+        if not self.waits_for_redis or isinstance(error, NotReplicated):
+            raise error
+        self._outage.failed(error)
+        await sleep(OUTAGE_PAUSE_S)
+
+    async def outlast_outage(self, send: Callable[..., Awaitable[T]], *args: Any) -> T:
+        """Repeats a call until Redis answers it, or the subscription closes."""
+        while True:
+            try:
+                return await send(*args)
+            except RedisUnreachable as error:
+                await self.pause_in_outage(error)
 
     async def settle(self, settled: Settled) -> None:
         """Tells Redis what became of entries."""
@@ -118,7 +145,7 @@ class PrefetchBuffer:
         """Acknowledges messages, in one round trip per shard."""
         complete = [message.entry for message in messages if message.acknowledge()]
         try:
-            await self.settle(settlements(SETTLEMENT.ACK, complete))
+            await self.outlast_outage(self.settle, settlements(SETTLEMENT.ACK, complete))
         except BaseException:
             for entry in complete:
                 entry.undo()
@@ -132,7 +159,7 @@ class PrefetchBuffer:
     async def extend_visibility(self, entry: EntryAck) -> bool:
         """Keeps an entry for another visibility timeout. False: another consumer has it."""
         call = extend_visibility(entry.shard, self.consumer, [entry.received])
-        if await self._engine.run(call) == 0:
+        if await self.outlast_outage(self._engine.run, call) == 0:
             return False
         entry.since = monotonic()
         return True
@@ -142,9 +169,11 @@ class PrefetchBuffer:
     ) -> None:
         """Sends a reply. Raises InvalidInput (invalid-message) when the message is no question."""
         group = self.group.name
-        await self._engine.run(
-            reply_to(message, body, group, number=number, kind=kind, sender=sender, nonce=nonce)
-        )
+        call = reply_to(message, body, group, number=number, kind=kind, sender=sender, nonce=nonce)
+        if kind == "part":  # a late repeat could reach the asker twice
+            await self._engine.run(call)
+        else:
+            await self.outlast_outage(self._engine.run, call)
 
     async def fetch(self, limit: int, settled: Settled) -> float:
         """Asks the shards in turn until it has `limit` messages, and settles `settled` on the way.
@@ -170,6 +199,7 @@ class PrefetchBuffer:
             elif taken.next_due_ms is not None:
                 wait_s = min(wait_s, max(1, taken.next_due_ms) / 1000)
         await self.settle(settled)  # for the shards that were not asked
+        self._outage.answered()
         self._fetched_s = monotonic()
         return wait_s
 

@@ -24,7 +24,7 @@ from coordq.engine.call import BLOCK_S, blocking
 from coordq.engine.codes import SETTLEMENT
 from coordq.engine.sync_concurrency import sleep
 from coordq.engine.sync_engine import Engine
-from coordq.errors import CoordqError
+from coordq.errors import CoordqError, RedisUnreachable
 from coordq.fleet.bus import keys as bus_keys
 from coordq.fleet.bus._sync.delivery import Delivery
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
@@ -72,6 +72,7 @@ class Subscription(APIBase):
         """Returns the next message, or None after `timeout` seconds. None: waits without limit.
 
         Returns None also when the subscription is closed, before or during the call.
+        An outage of Redis is logged, and counts as time without a message.
         """
         deliveries = self.receive_many(1, timeout)
         return deliveries[0] if deliveries else None
@@ -106,19 +107,25 @@ class Subscription(APIBase):
     ) -> list[PrefetchedMessage]:
         """Sends `settled`, then fetches and waits until there are messages or time is up."""
         while True:
-            with self._lock:
-                if self._closed:
-                    self._buffer.settle(settled)
+            try:
+                with self._lock:
+                    if self._closed:
+                        self._buffer.settle(settled)
+                        return []
+                    # A copy, because a fetch removes also what it has failed to send.
+                    messages, wait_s = self._take_or_fetch(limit, dict(settled))
+                settled = {}
+                if messages:
+                    return messages
+                if wait_s > 0:
+                    left_s = BLOCK_S if deadline is None else deadline - monotonic()
+                    if left_s <= 0:
+                        return []
+                    self._block(min(left_s, wait_s))
+            except RedisUnreachable as error:
+                self._buffer.pause_in_outage(error)
+                if not settled and deadline is not None and monotonic() >= deadline:
                     return []
-                messages, wait_s = self._take_or_fetch(limit, settled)
-            settled = {}
-            if messages:
-                return messages
-            if wait_s > 0:
-                left_s = BLOCK_S if deadline is None else deadline - monotonic()
-                if left_s <= 0:
-                    return []
-                self._block(min(left_s, wait_s))
 
     def _take_or_fetch(self, limit: int, settled: Settled) -> tuple[list[PrefetchedMessage], float]:
         """Returns messages, and for how many seconds to wait if there is none."""

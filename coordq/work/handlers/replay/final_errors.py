@@ -26,6 +26,7 @@ FINAL_CODES: Final = (
     "not-awaited",
     "question-cycle",
     "result-not-json",
+    "session-closed",
     "spawn-key-reused",
     "unsupported-wait",
 )

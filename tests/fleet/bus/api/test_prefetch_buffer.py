@@ -10,7 +10,6 @@ import pytest
 from coordq import Client, ConsumerGroup, connect, connect_async
 from coordq.engine.call import BLOCK_S
 from coordq.engine.codes import SETTLEMENT
-from coordq.errors import RedisUnreachable
 from coordq.fleet.bus.subscriptions import prefetch_buffer
 from coordq.fleet.bus.subscriptions._sync.group_member import GroupMember
 from coordq.fleet.bus.subscriptions._sync.prefetch_buffer import PrefetchBuffer
@@ -36,8 +35,7 @@ def test_prefetched_messages_survive_an_outage(proxy: LossyProxy, namespace: str
         first = messages.receive(60)
         assert first is not None
         proxy.refuse()
-        with pytest.raises(RedisUnreachable):
-            messages.receive_many(2, 60)
+        assert messages.receive_many(2, 0) == []
         proxy.accept()
 
         found = [first, *messages.receive_many(2, 60)]

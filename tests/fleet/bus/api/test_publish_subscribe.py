@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from typing import Any
@@ -15,7 +15,7 @@ import pytest
 from coordq import AsyncClient, Client, connect, connect_async
 from coordq.base.ids import new_id
 from coordq.engine import keys
-from coordq.errors import AskFailed, CoordqError, RedisUnreachable, WaitTimeout
+from coordq.errors import AskFailed, CoordqError, WaitTimeout
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
 from coordq.fleet.bus.channel import shard_of_channel
 from coordq.fleet.bus.keys import dead_letters, replies
@@ -23,7 +23,6 @@ from coordq.fleet.bus.request_reply import check_received
 from tests.fleet.bus.api.causal_helpers import now_ms
 from tests.fleet.bus.bus_shard import BusShard
 from tests.raising import raises_code
-from tests.servers import Server
 from tests.waiting import wait_until
 
 
@@ -298,51 +297,6 @@ def test_an_async_consumer_extends_nacks_and_rejects(redis_url: str, namespace: 
                 assert await messages.receive(0.01) is None
             assert [each.reason for each in await client.bus.dead_letters.list()] == ["never"]
             assert (await client.bus.channel("t.x")).entries == 0
-
-    asyncio.run(main())
-
-
-@pytest.mark.parametrize("call", ["ack", "receive_many"])
-def test_an_ack_that_did_not_reach_redis_can_be_repeated(
-    namespace: str, new_server: Callable[..., Server], call: str
-) -> None:
-    """The consumer still holds the message."""
-    server = new_server(appendonly="yes")
-    with connect(server.url, namespace=namespace, redis_timeout=0.1) as client:
-        messages = client.bus.subscribe("t.*", group="g")
-        client.bus.publish("t.x", 1)
-        delivery = messages.receive(60)
-        assert delivery is not None
-        ack = delivery.ack if call == "ack" else lambda: messages.receive_many(1, 0, ack=[delivery])
-        server.stop()
-        with pytest.raises(RedisUnreachable):
-            ack()
-        server.restart()
-
-        ack()
-
-        assert client.bus.channel("t.x").entries == 0
-        messages.close()
-
-
-def test_a_consumer_survives_an_outage(namespace: str, new_server: Callable[..., Server]) -> None:
-    """`receive` raises after `redis_timeout`, and works again when Redis is back."""
-    server = new_server(appendonly="yes")
-
-    async def main() -> None:
-        async with (
-            connect_async(server.url, namespace=namespace, redis_timeout=0.1) as client,
-            client.bus.subscribe("t.*", group="g") as messages,
-        ):
-            assert await messages.receive(0.01) is None
-            server.stop()
-            with pytest.raises(RedisUnreachable):
-                await messages.receive(30)
-            server.restart()
-            await client.bus.publish("t.x", 1)
-            delivery = await messages.receive(60)
-            assert delivery is not None
-            await delivery.ack()
 
     asyncio.run(main())
 

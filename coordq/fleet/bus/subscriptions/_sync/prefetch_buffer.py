@@ -11,11 +11,12 @@ consumer does not keep work from idle ones.
 
 from __future__ import annotations
 
+import logging
 import os
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import islice
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 from uuid import uuid4
 
 from coordq.base.clock import monotonic
@@ -23,8 +24,9 @@ from coordq.base.number_validation import whole
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.call import BLOCK_S, chunks
 from coordq.engine.codes import SETTLEMENT
+from coordq.engine.sync_concurrency import sleep
 from coordq.engine.sync_engine import Engine
-from coordq.errors import ClientClosed
+from coordq.errors import ClientClosed, NotReplicated, RedisUnreachable
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
 from coordq.fleet.bus.calls.receive import (
     EVENTS,
@@ -46,6 +48,7 @@ from coordq.fleet.bus.subscriptions.received_messages import (
     read_messages,
     settlements,
 )
+from coordq.work.process.redis_outages import OutageLog
 
 PREFETCH: Final = 16
 PREFETCH_MAX: Final = 500
@@ -57,6 +60,10 @@ GAP: Final = f"{EVENTS}bus.gap"
 EVENTS_EVERY_S: Final = 0.25
 """How often to fetch events: nothing wakes those who wait for them."""
 UNREADABLE: Final = "coordq did not write it"
+OUTAGE_PAUSE_S: Final = 0.25
+T = TypeVar("T")
+
+_log = logging.getLogger("coordq")
 
 
 class PrefetchBuffer:
@@ -77,6 +84,9 @@ class PrefetchBuffer:
         """How many entries the last fetch brought."""
         self._fetched_s = self._heartbeat_s = monotonic()
         self._pid = os.getpid()
+        self.waits_for_redis = True
+        """False once it closes, so that an outage does not keep a program from ending."""
+        self._outage = OutageLog(_log, meanwhile=f"subscription {member.group.name} waits")
 
     @property
     def is_inherited(self) -> bool:
@@ -99,8 +109,25 @@ class PrefetchBuffer:
 
     def close(self) -> None:
         """Gives back all messages, and leaves the group."""
+        self.waits_for_redis = False
         self.settle(self.drain())
         self.member.leave()
+
+    def pause_in_outage(self, error: RedisUnreachable) -> None:
+        """Logs an outage once, and pauses before the next try. Raises `error` if there is none."""
+        # Without replicas Redis still applies each fetch, which would use up the deliveries.
+        if not self.waits_for_redis or isinstance(error, NotReplicated):
+            raise error
+        self._outage.failed(error)
+        sleep(OUTAGE_PAUSE_S)
+
+    def outlast_outage(self, send: Callable[..., T], *args: Any) -> T:
+        """Repeats a call until Redis answers it, or the subscription closes."""
+        while True:
+            try:
+                return send(*args)
+            except RedisUnreachable as error:
+                self.pause_in_outage(error)
 
     def settle(self, settled: Settled) -> None:
         """Tells Redis what became of entries."""
@@ -117,7 +144,7 @@ class PrefetchBuffer:
         """Acknowledges messages, in one round trip per shard."""
         complete = [message.entry for message in messages if message.acknowledge()]
         try:
-            self.settle(settlements(SETTLEMENT.ACK, complete))
+            self.outlast_outage(self.settle, settlements(SETTLEMENT.ACK, complete))
         except BaseException:
             for entry in complete:
                 entry.undo()
@@ -131,7 +158,7 @@ class PrefetchBuffer:
     def extend_visibility(self, entry: EntryAck) -> bool:
         """Keeps an entry for another visibility timeout. False: another consumer has it."""
         call = extend_visibility(entry.shard, self.consumer, [entry.received])
-        if self._engine.run(call) == 0:
+        if self.outlast_outage(self._engine.run, call) == 0:
             return False
         entry.since = monotonic()
         return True
@@ -141,9 +168,11 @@ class PrefetchBuffer:
     ) -> None:
         """Sends a reply. Raises InvalidInput (invalid-message) when the message is no question."""
         group = self.group.name
-        self._engine.run(
-            reply_to(message, body, group, number=number, kind=kind, sender=sender, nonce=nonce)
-        )
+        call = reply_to(message, body, group, number=number, kind=kind, sender=sender, nonce=nonce)
+        if kind == "part":  # a late repeat could reach the asker twice
+            self._engine.run(call)
+        else:
+            self.outlast_outage(self._engine.run, call)
 
     def fetch(self, limit: int, settled: Settled) -> float:
         """Asks the shards in turn until it has `limit` messages, and settles `settled` on the way.
@@ -169,6 +198,7 @@ class PrefetchBuffer:
             elif taken.next_due_ms is not None:
                 wait_s = min(wait_s, max(1, taken.next_due_ms) / 1000)
         self.settle(settled)  # for the shards that were not asked
+        self._outage.answered()
         self._fetched_s = monotonic()
         return wait_s
 

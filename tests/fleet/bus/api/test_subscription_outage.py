@@ -1,0 +1,108 @@
+"""A subscription waits while Redis is away, wherever in its loop the outage finds it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+from coordq import connect, connect_async
+from coordq.errors import RedisUnreachable
+from tests.servers import Server
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.integration
+
+SETTLE: dict[str, Callable[[Any, Any], object]] = {
+    "ack": lambda _, delivery: delivery.ack(),
+    "reject": lambda _, delivery: delivery.reject("no"),
+    "ack_many": lambda messages, delivery: messages.ack_many([delivery]),
+    "receive_many": lambda messages, delivery: messages.receive_many(1, 0, ack=[delivery]),
+}
+
+
+@pytest.fixture
+def server(new_server: Callable[..., Server]) -> Server:
+    """A server that keeps its data when it is restarted."""
+    return new_server(appendonly="yes")
+
+
+def wait_for_warning(caplog: pytest.LogCaptureFixture) -> None:
+    wait_until(lambda: "subscription g waits" in caplog.text, what="the warning")
+    caplog.clear()
+
+
+@pytest.mark.parametrize("how", SETTLE)
+def test_a_sync_consumer_goes_on(
+    server: Server, caplog: pytest.LogCaptureFixture, how: str
+) -> None:
+    """Redis stops while it waits for a message, and again before it has settled that."""
+    with (
+        ThreadPoolExecutor() as threads,
+        connect(server.url, redis_timeout=0.1) as client,
+        client.bus.subscribe("t.*", group="g") as messages,
+    ):
+        server.stop()
+        receiving = threads.submit(lambda: next(iter(messages)))
+        wait_for_warning(caplog)
+        server.restart()
+        client.bus.publish("t.x", 1)
+        delivery = receiving.result(60)
+
+        server.stop()
+        settling = threads.submit(SETTLE[how], messages, delivery)
+        wait_for_warning(caplog)
+        server.restart()
+        settling.result(60)
+
+        assert client.bus.channel("t.x").entries == 0
+
+
+def test_an_async_consumer_goes_on(server: Server, caplog: pytest.LogCaptureFixture) -> None:
+    """An acknowledgement that was cancelled during the outage can be repeated."""
+
+    async def main() -> None:
+        async with (
+            connect_async(server.url, redis_timeout=0.1) as client,
+            client.bus.subscribe("t.*", group="g") as messages,
+        ):
+            server.stop()
+            receiving = asyncio.create_task(messages.receive())
+            await asyncio.to_thread(wait_for_warning, caplog)
+            server.restart()
+            await client.bus.publish("t.x", 1)
+            delivery = await receiving
+            assert delivery is not None
+
+            server.stop()
+            acking = asyncio.create_task(delivery.ack())
+            await asyncio.to_thread(wait_for_warning, caplog)
+            assert acking.cancel()
+            await asyncio.wait([acking])
+            server.restart()
+            await delivery.ack()
+
+            assert (await client.bus.channel("t.x")).entries == 0
+
+    asyncio.run(main())
+
+
+def test_closing_ends_the_wait(server: Server, caplog: pytest.LogCaptureFixture) -> None:
+    """A program can stop during an outage, and hears of the acknowledgement that is missing."""
+    with ThreadPoolExecutor() as threads, connect(server.url, redis_timeout=0.1) as client:
+        messages = client.bus.subscribe("t.*", group="g")
+        client.bus.publish("t.x", 1)
+        delivery = next(iter(messages))
+        server.stop()
+        acking = threads.submit(delivery.ack)
+        receiving = threads.submit(messages.receive)
+        wait_for_warning(caplog)
+
+        with pytest.raises(RedisUnreachable):
+            messages.close()
+
+        assert receiving.result(60) is None
+        assert isinstance(acking.exception(60), RedisUnreachable)
