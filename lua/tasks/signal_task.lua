@@ -8,6 +8,7 @@ ARGV[2]  nonce     the same for each repeat of the call
 ARGV[3]  signal    the name of the signal
 ARGV[4]  value     JSON that the wait returns
 ARGV[5]  keep_ms   for how long a repeat is recognised
+ARGV[6]  message   the id of the A2A message that has brought it, for the journal; "" for none
 
 Returns  1  the task was resumed, by this call or an earlier one with this nonce
          0  it does not wait for this signal; nothing was changed
@@ -28,6 +29,7 @@ local wait = task and get_waits().get(task)
 local condition = wait and get_waits().open_conditions(task, wait, 'signal', ARG.signal)[1]
 if not condition or wait.is_node then return 0 end
 redis.call('SET', nonce_key, ARG.id, 'PX', ARG.keep_ms)
-get_waits().answer(task, wait, condition, '{"value":' .. ARG.value .. '}')
+local origin = ARG.message ~= '' and ',"message_id":' .. cjson.encode(ARG.message) or ''
+get_waits().answer(task, wait, condition, '{"value":' .. ARG.value .. origin .. '}')
 flush_changes()
 return 1

@@ -147,7 +147,8 @@ class _SDKHandler(RequestHandler):
 
     async def on_get_task(self, params: Any, context: ServerCallContext) -> a2a.Task:
         with self._request(params, context) as agent:
-            return _to_sdk_task(await agent.get(params.id), params)
+            with_history = _json(params).get("historyLength") != 0
+            return _to_sdk_task(await agent.get(params.id, with_history=with_history), params)
 
     async def on_cancel_task(self, params: Any, context: ServerCallContext) -> a2a.Task:
         with self._request(params, context) as agent:

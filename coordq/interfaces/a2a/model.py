@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, Final
 
 from coordq.base.content_hash import digest
+from coordq.base.json_fields import parse_object
 from coordq.base.masking import mask_fields
 from coordq.base.wording import did_you_mean
 from coordq.errors import AgentNotFound, InvalidInput, TaskNotFound
@@ -17,6 +18,7 @@ from coordq.interfaces.policy.api import CallerPolicy
 from coordq.interfaces.policy.reporting import public_error, public_task_error
 from coordq.work.tasks.builtin_names import RESERVED
 from coordq.work.tasks.catalog.model import TaskDefinition
+from coordq.work.tasks.journal.model import FAILED, ROUND, SUCCEEDED, WAIT, Entry, read_wait_id
 from coordq.work.tasks.model import Task, TaskState
 from coordq.work.tasks.secret_arguments import names_in_headers
 from coordq.work.tasks.stored_waits import open_conditions
@@ -265,13 +267,17 @@ def _needed_input(wait: Mapping[str, Any]) -> Mapping[str, Any]:
     return next(iter(inputs + approvals), {})
 
 
+def _question_text(key: str) -> str:
+    return "The agent needs more input." if key.startswith(INPUT_SIGNAL) else key
+
+
 def _status_text(task: Task, wait: Mapping[str, Any]) -> str:
     wait = _needed_input(wait)
     key = str(wait.get("key", ""))
     if wait.get("kind") == "approval":
         return f"A person has to approve {key!r}. A message cannot do that."
     if wait.get("name") == INPUT_SIGNAL:
-        return "The agent needs more input." if key.startswith(INPUT_SIGNAL) else key
+        return _question_text(key)
     if task.state.ended:
         error = public_task_error(task)
         return error.message if error else ""
@@ -285,7 +291,7 @@ def ids_of(task: Task) -> A2AObject:
     return {"taskId": task.id, "contextId": task.spec.headers.get(CONTEXT_ID, task.id)}
 
 
-def to_a2a(task: Task, wait: Mapping[str, Any]) -> A2AObject:
+def to_a2a(task: Task, wait: Mapping[str, Any], journal: Sequence[Entry] = ()) -> A2AObject:
     """Returns a task as its caller sees it, without tracebacks and names of workers."""
     headers = task.spec.headers
     ids = ids_of(task)
@@ -300,16 +306,55 @@ def to_a2a(task: Task, wait: Mapping[str, Any]) -> A2AObject:
     if task.progress and not task.state.ended and not wait:
         parts.append(to_part(task.progress))
     if parts:
-        message_id = digest(task.id, text, task.progress, wait)
-        status["message"] = {"messageId": message_id, "role": "ROLE_AGENT", "parts": parts, **ids}
+        status["message"] = _agent_message(task, _status_message_id(task, text, wait), parts)
     if task.result is not None:
         parts = [to_part(task.result)]
         shown["artifacts"] = [{"artifactId": "result", "name": "result", "parts": parts}]
     if task.args is not None:
-        parts = _parts_of_arguments(mask_fields(task.args, names_in_headers(headers)))
-        message = {"messageId": headers.get(MESSAGE_ID), "role": "ROLE_USER", "parts": parts}
-        shown["history"] = [message | ids]
+        first = _user_message(task, headers.get(MESSAGE_ID), task.args)
+        shown["history"] = [first, *_later_turns(task, journal)]
+    if journal and journal[0].kind == ROUND:
+        shown["metadata"]["history"] = "restarted"
     return shown
+
+
+def _later_turns(task: Task, journal: Sequence[Entry]) -> Iterator[A2AObject]:
+    """Yields each question that is no longer open, and its answer unless it has timed out."""
+    for entry in journal:
+        if entry.kind != WAIT or entry.status not in {SUCCEEDED, FAILED}:
+            continue
+        outcome = parse_object(entry.body)
+        if entry.id.startswith(f"signal {INPUT_SIGNAL} "):
+            key = read_wait_id(entry.id).name
+        elif (outcome.get("kind"), outcome.get("name")) == ("signal", INPUT_SIGNAL):
+            key = INPUT_SIGNAL  # it has won a `ctx.wait_first`
+        else:
+            continue
+        yield _agent_message(task, digest(task.id, entry.id), [to_part(_question_text(key))])
+        if entry.status == SUCCEEDED:
+            # An operator may have sent the signal, without a message.
+            message_id = outcome.get("message_id") or digest(task.id, entry.number)
+            yield _user_message(task, message_id, outcome.get("value"))
+
+
+def _status_message_id(task: Task, text: str, wait: Mapping[str, Any]) -> str:
+    """A question has the id that it will have in the history, so that clients show it once."""
+    needed = _needed_input(wait)
+    if needed.get("name") == INPUT_SIGNAL:
+        return digest(task.id, needed.get("id"))
+    return digest(task.id, text, task.progress, wait)
+
+
+def _agent_message(task: Task, message_id: str, parts: list[A2AObject]) -> A2AObject:
+    return {"messageId": message_id, "role": "ROLE_AGENT", "parts": parts, **ids_of(task)}
+
+
+def _user_message(task: Task, message_id: str | None, value: Any) -> A2AObject:
+    if isinstance(value, dict):
+        parts = _parts_of_arguments(mask_fields(value, names_in_headers(task.spec.headers)))
+    else:
+        parts = [to_part(value)]
+    return {"messageId": message_id, "role": "ROLE_USER", "parts": parts, **ids_of(task)}
 
 
 def _parts_of_arguments(arguments: Mapping[str, Any]) -> list[A2AObject]:

@@ -30,6 +30,8 @@ from coordq.work.tasks.calls.approvals_and_signals import signal_task
 from coordq.work.tasks.calls.task_data import get_checkpoints
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.catalog.model import TaskDefinition
+from coordq.work.tasks.journal.api import get_entries
+from coordq.work.tasks.journal.model import Entry
 from coordq.work.tasks.model import Task, TaskState, task_not_found
 from coordq.work.tasks.option_values import CAPABILITIES_MAX
 from coordq.work.tasks.payload import dump_args
@@ -112,7 +114,8 @@ class AgentOperations:
         is_sent = "message" in request
         task = await (self._accept(request) if is_sent else self._get(request.get("id", "")))
         if is_sent:  # the outcome of a fast task arrives in updates, like that of a slow one
-            first = model.to_a2a(replace(task, state=TaskState.RUNNING, result=None), {})
+            running = replace(task, state=TaskState.RUNNING, result=None)
+            first = model.to_a2a(running, {}, await self._journal(task))
         elif task.state.ended:
             raise A2AFailure(f"Task {task.id} has ended. Read it with GetTask.", _UNSUPPORTED)
         else:
@@ -123,9 +126,9 @@ class AgentOperations:
             async for event in events:
                 yield event
 
-    async def get(self, task_id: str) -> A2AObject:
+    async def get(self, task_id: str, *, with_history: bool = True) -> A2AObject:
         """Returns a task of the caller."""
-        return await self._show(await self._get(task_id))
+        return await self._show(await self._get(task_id), with_history=with_history)
 
     async def cancel(self, task_id: str) -> A2AObject:
         """Cancels a task, and returns it when it has stopped or after CANCEL_WAIT_S."""
@@ -152,7 +155,8 @@ class AgentOperations:
             with suppress(errors.TaskNotFound, errors.UnrecognizedData):  # expired, or damaged
                 task = await self._get(listed.id)
                 task = task if request.get("includeArtifacts") else replace(task, result=None)
-                page["tasks"].append(await self._show(task))
+                with_history = request.get("historyLength") != 0
+                page["tasks"].append(await self._show(task, with_history=with_history))
         return page, _page_position(matches[size - 1]) if len(matches) > size else None
 
     async def extended_card(self, url: str) -> A2AObject:
@@ -263,7 +267,14 @@ class AgentOperations:
         if message.get("contextId") not in (None, task.spec.headers.get(model.CONTEXT_ID)):
             raise A2AFailure(f"Task {task.id} has another contextId.")
         nonce = digest(self._owner.key, message["messageId"], message["taskId"], value)
-        call = signal_task(task.id, model.INPUT_SIGNAL, value, nonce=nonce, keep_s=calls.KEEP_S)
+        call = signal_task(
+            task.id,
+            model.INPUT_SIGNAL,
+            value,
+            nonce=nonce,
+            keep_s=calls.KEEP_S,
+            message_id=message["messageId"],
+        )
         if not await self._client.engine.run(call):
             why = "has ended" if task.state.ended else "does not wait for a message"
             raise A2AFailure(
@@ -282,13 +293,18 @@ class AgentOperations:
             return task
         raise task_not_found(task_id[:ID_MAX])
 
-    async def _show(self, task: Task) -> A2AObject:
+    async def _show(self, task: Task, *, with_history: bool = True) -> A2AObject:
         """Converts a task for A2A, after reading its large values and what it waits for."""
         task = await blobs.load_task(self._client.engine, task)
+        journal = await self._journal(task) if with_history else []
         if task.state is not TaskState.SUSPENDED:
-            return model.to_a2a(task, {})
+            return model.to_a2a(task, {}, journal)
         (fields,) = await self._client.engine.run(get_checkpoints(shard_of(task.id), [task.id]))
-        return model.to_a2a(task, read_wait(task, fields))
+        return model.to_a2a(task, read_wait(task, fields), journal)
+
+    async def _journal(self, task: Task) -> list[Entry]:
+        """Reads the journal, for the history. A task without arguments is shown without one."""
+        return [] if task.args is None else await get_entries(self._client.engine, task.id)
 
     async def _updates(
         self, task: Task, last: A2AObject, *, until_input: bool

@@ -328,7 +328,9 @@ async def integrations(run: ScenarioRun) -> None:
                 "a2a/reserve_task", 0, (run.name, f"{run.name}{index}", run.name, index, 60_000), id
             )
         )
-    await run.call(Call("tasks/signal_task", 0, (run.name, run.name, "input", "{}", 60_000), id))
+    await run.call(
+        Call("tasks/signal_task", 0, (run.name, run.name, "input", "{}", 60_000, ""), id)
+    )
     await run.call(Call("http/reserve_task", 0, (run.name, "0", run.name, "new", 60_000), id))
     await run.call(Call("a2a/list_tasks", 0, (run.name, 0), id))
     register = RegisterWrite(run.value().encode(), 0, bytes(8)).apply(Register.decode(b"", key=""))

@@ -421,3 +421,41 @@ async def test_a_damaged_key_harms_only_its_own_message(url: str, me: Caller) ->
 
         assert "unrecognized-data" in await refusal(own.send(request))
         assert (await own.list_page({}, 10, since_ms=0, after=None))[0]["totalSize"] == 1
+
+
+@pytest.mark.integration
+def test_the_history_has_all_turns(redis_url: str, namespace: str) -> None:
+    """They keep their ids, a repeated answer is one turn, and other waits stay private."""
+    travel = Agent("travel")
+    question = "Which city, #1 or #2? " + "Think well. " * 12
+
+    @travel.task
+    async def plan(ctx: Context, text: str) -> None:
+        await ctx.step("private", str.upper, text)
+        await ctx.wait_signal("a2a.input", key=question)
+        with suppress(errors.WaitExpired):
+            await ctx.wait_signal("a2a.input.other", timeout=0.001)
+        await ctx.wait_first(signals=["a2a.input", "other"], key="private")
+        await ctx.wait_signal("a2a.input")
+        await ctx.wait_signal("a2a.input")
+
+    async def main() -> None:
+        async with (
+            connect_async(redis_url, namespace=namespace) as client,
+            InProcessWorker(client, travel, queues=["inbox"]),
+        ):
+            agent = at(client, "travel", ADA)
+            task = await agent.send({"message": sending("trip")["message"]})
+            expected = task["history"]
+            for answer in ("Oslo", {"nights": 2}, "yes", "yes"):
+                message = sending(answer, taskId=task["id"], contextId=task["contextId"])["message"]
+                expected += [task["status"]["message"], message | {"role": "ROLE_USER"}]
+                for _ in range(2):
+                    task = await agent.send({"message": message})
+
+            assert task["status"]["state"] == "TASK_STATE_COMPLETED"
+            assert task["history"] == (await agent.get(task["id"]))["history"] == expected
+            assert expected[1]["parts"] == [{"text": question}]
+            assert len({turn["messageId"] for turn in expected}) == 9
+
+    asyncio.run(main())

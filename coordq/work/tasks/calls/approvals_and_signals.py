@@ -212,10 +212,13 @@ def send_signal(
     return Call("tasks/send_signal", shard, args, read)
 
 
-def signal_task(task_id: str, name: str, value: Any, *, nonce: str, keep_s: int) -> Call[bool]:
+def signal_task(
+    task_id: str, name: str, value: Any, *, nonce: str, keep_s: int, message_id: str = ""
+) -> Call[bool]:
     """Sends a signal to one task. The reply is False if its handler does not wait for it.
 
-    A call with the same `nonce` has no further effect for `keep_s` seconds.
+    A call with the same `nonce` has no further effect for `keep_s` seconds. A `message_id` is
+    stored beside the value.
     """
     args: NamedArguments = {
         "id": task_id,
@@ -223,6 +226,7 @@ def signal_task(task_id: str, name: str, value: Any, *, nonce: str, keep_s: int)
         "signal": check_name("signal", name),
         "value": dump_value(value),
         "keep_ms": keep_s * 1000,
+        "message": message_id,
     }
     return named_call("tasks/signal_task", shard_of(task_id), args, bool)
 
