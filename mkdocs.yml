@@ -143,6 +143,7 @@ nav:
       - Coordination:
           - coordination/consensus.md
           - coordination/etcd.md
+          - coordination/hierarchy.md
           - coordination/gossip.md
           - coordination/verdicts.md
   - Production:

@@ -8,6 +8,7 @@ import runpy
 import signal
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -21,6 +22,7 @@ pytestmark = pytest.mark.integration
 
 PROGRAMS = DOCS / "examples/coordination"
 Bank = runpy.run_path(str(PROGRAMS / "bank.py"))["Bank"]
+Region = runpy.run_path(str(PROGRAMS / "regions.py"))["Region"]
 
 
 def run(name: str, **environment: str) -> list[str]:
@@ -125,3 +127,30 @@ def test_a_snapshot_keeps_the_log_short(persistent_url: str, namespace: str) -> 
 
         assert [entry.index for entry in bank.log.read()] == [3, 4]
         assert Bank(client.consensus).catch_up() == {"ann": 30, "bob": 165, "eve": 105}
+
+
+def test_the_regions_print_what_their_guide_shows(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """A second run sells nothing more."""
+    monkeypatch.setenv("COORDQ_URL", f"embedded://{tmp_path}")
+    guide = (DOCS / "coordination/hierarchy.md").read_text()
+
+    for _ in range(2):
+        runpy.run_path(str(PROGRAMS / "regions.py"), run_name="__main__")
+        assert f"```text\n{capsys.readouterr().out}```" in guide
+
+
+def test_racing_regions_sell_each_seat_once(persistent_url: str, namespace: str) -> None:
+    """That includes a batch whose seller has died before its region heard of it."""
+    with coordq.connect(persistent_url, namespace=namespace) as client:
+        top = client.consensus.with_timeout(60)
+        regions = [Region(top, "eu"), Region(top, "us")]
+        assert regions[0].ask_for_more(0) == regions[0].ask_for_more(0) == 2
+
+        with ThreadPoolExecutor(6) as threads:
+            sold = list(threads.map(lambda n: regions[n % 2].sell(f"buyer-{n}"), range(12)))
+
+        buyers = {one.name: len(one.group.get("sales").value["buyers"]) for one in regions}
+        assert sum(sold) == 5
+        assert buyers == top.get("shares").value
