@@ -27,6 +27,7 @@ SETTINGS = {
     "GOSSIP": "The gossip members to join. Defaults to those that are registered in Redis.",
     "GOSSIP_KEY": "The key that encrypts gossip.",
     "GOSSIP_KEY_FILE": "A file with that key. It takes precedence over `COORDQ_GOSSIP_KEY`.",
+    "GOSSIP_SLOWDOWN": "Multiplies the intervals of gossip, for large fleets. 1 (default) to 100.",
     "JUDGES_FILE": "The signed list of judges. Without it, the list is kept in etcd.",
     "OPERATOR_PUBLIC_KEY": "The key that must have signed the list of judges.",
     "MEMORY_STORE": "Where long-term memory is kept: a Postgres or SQLite URL, or `redis`.",

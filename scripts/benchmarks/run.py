@@ -72,7 +72,7 @@ STEPS: dict[str, Step] = {
     "cluster": lambda _: cluster.compare_primaries(),
     "durability": lambda _: durability.durability(),
     "gossip": lambda _: gossip.convergence(),
-    "gossip-1000": lambda _: gossip.convergence([1000]),
+    "gossip-1000": lambda _: gossip.large_fleet(),
     "gossip-false-deaths": lambda _: gossip.false_deaths(),
     "clocks": lambda _: clocks.clocks(),
     "claims": claims.claims,

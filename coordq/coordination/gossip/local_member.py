@@ -104,7 +104,8 @@ class LocalMember:
         """Workers and supervisors that died or left, with the time of that, oldest first."""
         self._reports: dict[str, MemberReport] | None = None
         """The answers to the running query; None between queries."""
-        self._may_broadcast_at = clock.monotonic() + SPREAD_S
+        self._spread_s = SPREAD_S * self.node.slowdown
+        self._may_broadcast_at = clock.monotonic() + self._spread_s
         self._broadcast_at = float("-inf")
         self._lock = threading.Lock()
         self._closed = threading.Event()
@@ -158,8 +159,8 @@ class LocalMember:
         return member
 
     def _on_joined(self, seeds: Sequence[str], find_seeds: FindSeeds | None) -> None:
-        busy_s = len(self.members()) / PASSED_ON_PER_S
-        self._may_broadcast_at = clock.monotonic() + SPREAD_S + busy_s
+        busy_s = len(self.members()) / PASSED_ON_PER_S * self.node.slowdown
+        self._may_broadcast_at = clock.monotonic() + self._spread_s + busy_s
         self._seeds = tuple(seeds)
         self._find_seeds = find_seeds
 
@@ -258,7 +259,7 @@ class LocalMember:
         if os.getpid() != self._pid:
             return
         atexit.unregister(self.close)
-        self._closed.wait(self._broadcast_at + SPREAD_S - clock.monotonic())
+        self._closed.wait(self._broadcast_at + self._spread_s - clock.monotonic())
         self._closed.set()
         self._new_seeds.set()
         self.node.close()

@@ -24,18 +24,26 @@ from coordq.coordination.gossip.model import (
 )
 from coordq.errors import ClientClosed, InvalidOption, PayloadTooLarge, missing_extra
 from coordq.fleet.supervisor.membership.gossip_view import member_name
+from coordq.work.process.gossip import gossip_slowdown
 
-TIMING: Final = {
-    # A member is probed by somebody once in an interval, on average. A suspect is declared dead
-    # after suspicion_mult * max(1, log10(members)) intervals: 2 s up to 10 members, 6 s at 1,000.
+INTERVALS_S: Final = {
+    # A member is probed by somebody once in an interval, on average.
     "probe_interval": 0.5,
     "probe_timeout": 0.25,
-    "suspicion_mult": 4,
     # News needs about log4(members) + ln(members) / 3 rounds: 6 at 300 members.
     "gossip_interval": 0.1,
-    "gossip_nodes": 3,
+    # kinship's defaults. A death must be remembered for as long as older news is under way.
+    "push_pull_interval": 30.0,
+    "reconnect_interval": 30.0,
+    "gossip_to_the_dead": 30.0,
+    "dead_reclaim": 30.0,
 }
-CLIENT_TIMING: Final = TIMING | {"gossip_nodes": 64}
+"""Each is multiplied by COORDQ_GOSSIP_SLOWDOWN."""
+SUSPICION_MULT: Final = 4
+"""A suspect is declared dead after SUSPICION_MULT * max(1, log10(members)) probe intervals: 2 s up
+to 10 members, 6 s at 1,000."""
+FANOUT: Final = 3
+CLIENT_FANOUT: Final = 64
 """A new member passes on all that it learned by joining before it sends a broadcast. A client may
 not stay long, so it sends the same number of packets in fewer rounds."""
 EVENTS_MAX: Final = 4096
@@ -96,7 +104,7 @@ class GossipNode:
 
     Raises:
         InvalidOption: An address cannot be used.
-        InvalidSetting: kinship is not installed.
+        InvalidSetting: kinship is not installed, or COORDQ_GOSSIP_SLOWDOWN is not valid.
     """
 
     def __init__(
@@ -111,6 +119,7 @@ class GossipNode:
     ) -> None:
         self.name = member_name(name)
         self._keys = tuple(keys)
+        self.slowdown = gossip_slowdown()
         self._cluster = _start(
             bind,
             advertise,
@@ -120,7 +129,9 @@ class GossipNode:
             meta=dict(metadata),
             event_buffer=EVENTS_MAX,
             join_retries=1,
-            **(CLIENT_TIMING if metadata.get("kind") == "client" else TIMING),
+            suspicion_mult=SUSPICION_MULT,
+            gossip_nodes=CLIENT_FANOUT if metadata.get("kind") == "client" else FANOUT,
+            **{field: seconds * self.slowdown for field, seconds in INTERVALS_S.items()},
         )
         self.address: str = self._cluster.local.addr
 
@@ -136,7 +147,7 @@ class GossipNode:
             return [_member(member) for member in self._cluster.members()]
 
     def member(self, name: str) -> GossipMember | None:
-        """Returns one member; one that is dead or has left is known for 30 s."""
+        """Returns one member; one that is dead or has left is known for at least 30 s."""
         with _translating_errors():
             member = self._cluster.member(name)
         return None if member is None else _member(member)
@@ -186,15 +197,20 @@ class GossipNode:
             stats = self._cluster.stats()
         return stats.probes_sent, stats.tcp_ping_acks
 
+    def refutations(self) -> int:
+        """Returns how often it has heard that it is suspected or dead, and has denied that."""
+        with _translating_errors():
+            return int(self._cluster.stats().refutations)
+
     def packets_received(self) -> int:
         """Returns how many packets it has received since it started."""
         with _translating_errors():
             return int(self._cluster.stats().packets_received)
 
     def close(self) -> None:
-        """Says that it leaves, for at most a second, and stops."""
+        """Says that it leaves, for at most a second times the slowdown, and stops."""
         with suppress(_kinship().KinshipClosed):
-            self._cluster.close(LEAVE_S)
+            self._cluster.close(LEAVE_S * self.slowdown)
 
 
 class GossipSubscription:

@@ -122,7 +122,8 @@ async def _publish(member: LocalMember, read_status: Callable[[], GossipStatus])
         status = read_status()
         if status.load is not None and clock.monotonic() >= load_due:
             load = f"{status.load:.2f}"
-            load_due = clock.monotonic() + max(1, len(member.members()) / LOAD_UPDATES_PER_S)
+            pause_s = max(1, len(member.members()) / LOAD_UPDATES_PER_S)
+            load_due = clock.monotonic() + pause_s * member.node.slowdown
         capabilities = _join_capabilities(status.capabilities)
         if capabilities.endswith(",...") and capabilities != sent.get("capabilities"):
             _log.warning("too many capabilities: gossip finds this worker only by %s", capabilities)

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from contextlib import AbstractAsyncContextManager, nullcontext
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from coordq.base import features
+from coordq.base.settings import get as get_setting
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import InvalidOption
+from coordq.errors import InvalidOption, InvalidSetting
 
 if TYPE_CHECKING:
     from coordq.coordination.gossip.model import GossipEvent
     from coordq.fleet.supervisor.settings import SupervisorSettings
     from coordq.work.worker.settings import WorkerSettings
+
+SLOWDOWN_MAX: Final = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +49,18 @@ class ProcessGossip:
     def events(self, *, from_start: bool) -> list[GossipEvent]:
         """Returns the events since the last call, or with `from_start` one per live member."""
         return []
+
+
+def gossip_slowdown(default: float = 1) -> float:
+    """Returns the factor for all intervals and timeouts of gossip. Raises InvalidSetting."""
+    value = get_setting("GOSSIP_SLOWDOWN") or default
+    with suppress(ValueError):
+        if 1 <= float(value) <= SLOWDOWN_MAX:
+            return float(value)
+    raise InvalidSetting(
+        f"COORDQ_GOSSIP_SLOWDOWN is {value!r:.40}. Give a number from 1 to {SLOWDOWN_MAX}, the "
+        "same for all members."
+    )
 
 
 def process_gossip(

@@ -17,6 +17,7 @@ from typing import Any, Self
 from coordq.base import clock, settings
 from coordq.coordination.gossip.keyring import read_keyring
 from coordq.coordination.gossip.node import GossipNode
+from coordq.work.process.gossip import gossip_slowdown
 
 POLL_S = 0.02
 TIMEOUT_S = 120
@@ -28,11 +29,11 @@ METADATA = {"load": "0.00"}
 class MemberProcess:
     """The process, from outside. It ends with its parent. Commands: the methods of `MemberHost`."""
 
-    def __init__(self, key: str) -> None:
+    def __init__(self, key: str, slowdown: float = 1) -> None:
         self._process = subprocess.Popen(
             [sys.executable, "-m", "benchmarks.coordination.gossip_members"],
             cwd=Path(__file__).parents[2],
-            env=settings.environment(COORDQ_GOSSIP_KEY=key),
+            env=settings.environment(COORDQ_GOSSIP_KEY=key, COORDQ_GOSSIP_SLOWDOWN=str(slowdown)),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -114,6 +115,14 @@ class MemberHost:
         members = self._nodes[0].members() if self._nodes else []
         return sum(member.state == "suspect" for member in members)
 
+    def count_refutations(self) -> int:
+        """How often its members have denied a suspicion of themselves, since they started."""
+        return sum(node.refutations() for node in self._nodes)
+
+    def fewest_alive(self) -> int:
+        """The lowest number of members that any of its members takes for alive."""
+        return min(sum(one.state == "alive" for one in node.members()) for node in self._nodes)
+
     def usage(self) -> tuple[int, int, float]:
         """The packets received, the probes sent and the CPU seconds used so far."""
         packets = sum(node.packets_received() for node in self._nodes)
@@ -134,9 +143,11 @@ class MemberHost:
                 return fact == "dead"
             return fact in {member.state, member.metadata.get("load")}
 
-        deadline = clock.monotonic() + TIMEOUT_S
+        deadline = clock.monotonic() + TIMEOUT_S * gossip_slowdown()
         for node in self._nodes:
-            while not knows(node) and clock.monotonic() < deadline:
+            while not knows(node):
+                if clock.monotonic() > deadline:
+                    raise RuntimeError(f"{node.name} has not learned that {name} is {fact}.")
                 time.sleep(POLL_S)
         return clock.monotonic()
 

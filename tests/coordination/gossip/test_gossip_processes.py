@@ -163,3 +163,13 @@ def test_the_benchmarks_run() -> None:
 
     assert 0 < times["gossip, 6 members: all know a death, max, s"] < 120
     assert counts["gossip, 3 members, 0.2 s at full load: false deaths"] == 0
+
+
+@pytest.mark.long
+def test_the_benchmark_of_a_large_fleet_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its figures name the slowdown."""
+    monkeypatch.setenv("COORDQ_GOSSIP_SLOWDOWN", "1.5")
+
+    figures = gossip.large_fleet(6, quiet_probes=1, processes=1)
+
+    assert figures["gossip, 6 members, slowdown 1.5: all know a death, s"] > 0

@@ -2,6 +2,8 @@
 
 A death counts only once it has lasted. After a partition has healed, kinship 0.4 may call a healthy
 member dead until that member hears of it and refutes it.
+
+All times are multiplied by COORDQ_GOSSIP_SLOWDOWN, as those of the members are.
 """
 
 from __future__ import annotations
@@ -10,6 +12,8 @@ import hashlib
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
+
+from coordq.work.process.gossip import gossip_slowdown
 
 if TYPE_CHECKING:
     from coordq.coordination.gossip.model import GossipEvent, GossipMember
@@ -38,6 +42,7 @@ class GossipView:
         self._known: dict[str, _Observation] = {}
         self._started_ms: int | None = None
         self._now_ms = 0
+        self._slowdown = 1.0
 
     def update(self, events: Iterable[GossipEvent], now_ms: int) -> None:
         """Takes the events since the last call. An event of each member must follow events-lost."""
@@ -51,10 +56,12 @@ class GossipView:
             elif event.kind != "broadcast":
                 self._observe(event.member)
         for name, observation in list(self._known.items()):
-            if not observation.live and now_ms - observation.since_ms > FORGET_MS:
+            if not observation.live and now_ms - observation.since_ms > FORGET_MS * self._slowdown:
                 del self._known[name]
 
     def _observe(self, member: GossipMember) -> None:
+        if not self._known:  # not earlier: without gossip, the setting must have no effect
+            self._slowdown = gossip_slowdown()
         observation = self._known.setdefault(
             member.name, _Observation(member, member.live, self._now_ms)
         )
@@ -75,15 +82,18 @@ class GossipView:
         """Returns whether gossip has not reached a worker for CONFIRM_MS."""
         observation = self._known.get(member_name(worker))
         if observation is None:
-            return self._now_ms - (self._started_ms or 0) >= CONFIRM_MS
-        return not observation.live and self._now_ms - observation.since_ms >= CONFIRM_MS
+            return self._now_ms - (self._started_ms or 0) >= CONFIRM_MS * self._slowdown
+        return (
+            not observation.live
+            and self._now_ms - observation.since_ms >= CONFIRM_MS * self._slowdown
+        )
 
     def is_alive(self, worker: str) -> bool:
         """Returns whether gossip has reached a worker for CONFIRM_MS, and does not suspect it."""
         observation = self._known.get(member_name(worker))
         if observation is None or not observation.live or observation.member.state != "alive":
             return False
-        return self._now_ms - observation.since_ms >= CONFIRM_MS
+        return self._now_ms - observation.since_ms >= CONFIRM_MS * self._slowdown
 
     def is_missed(self, worker: str) -> bool:
         """Returns whether gossip suspects a worker, or has lost it in the last minute."""
@@ -105,7 +115,9 @@ class GossipView:
         observation = self._known.get(member_name(worker))
         if observation is None or self.is_lost(worker):
             return False
-        return observation.member.cut_off or (silence_ms >= DETECTION_MS and self.is_alive(worker))
+        return observation.member.cut_off or (
+            silence_ms >= DETECTION_MS * self._slowdown and self.is_alive(worker)
+        )
 
     def evidence(self, workers: Iterable[str]) -> str:
         """Returns what gossip adds to a finding, from "; " on.
