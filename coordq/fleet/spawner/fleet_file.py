@@ -148,10 +148,6 @@ class GroupConfig(Table):
 
     targets: Targets
     """Files, folders or modules with tasks, as for `coordq worker`."""
-    judges: AgentNames | None = None
-    """Runs these agents as judges, with keys and a list that are made at the first start."""
-    judge_key: FilledText | None = None
-    """Runs the judge whose private key is in this file."""
     queues: Queues = ()
     """In strict order, or with weights. By default the queues that the tasks name take turns."""
     workers: Annotated[int, whole(0, WORKERS_MAX)] | None = None
@@ -176,6 +172,10 @@ class GroupConfig(Table):
     stall: StallConfig = Field(default_factory=StallConfig)
     restart: RestartConfig = Field(default_factory=RestartConfig)
     autoscale: AutoscaleConfig = Field(default_factory=AutoscaleConfig)
+    judges: AgentNames | None = None
+    """Runs these agents as judges, with keys and a list that are made at the first start."""
+    judge_key: FilledText | None = None
+    """Runs the judge whose private key is in this file."""
 
     @model_validator(mode="after")
     def _check_judges(self) -> Self:

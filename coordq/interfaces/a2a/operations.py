@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import AsyncGenerator, Callable, Collection
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
@@ -12,7 +11,6 @@ from coordq import errors
 from coordq.base.content_hash import digest
 from coordq.base.ids import as_id, is_id, shard_of
 from coordq.base.names import check_name
-from coordq.base.wording import warn_once
 from coordq.client import AsyncClient
 from coordq.fleet.agents.directory import AgentView
 from coordq.interfaces.a2a import calls, model
@@ -21,13 +19,11 @@ from coordq.interfaces.a2a.model import A2AFailure, A2AObject, no_such_agent
 from coordq.interfaces.a2a.output import with_output
 from coordq.interfaces.policy.api import CallerPolicy
 from coordq.interfaces.policy.reporting import log_call
-from coordq.interfaces.policy.routing import fits, read_routing
 from coordq.interfaces.policy.tokens import LOCAL_CALLER, Caller
 from coordq.work.explain.sentences import read_wait
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls.approvals_and_signals import signal_task
 from coordq.work.tasks.calls.task_data import get_checkpoints
-from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.catalog.model import TaskDefinition
 from coordq.work.tasks.model import Task, TaskState, task_not_found
 from coordq.work.tasks.option_values import CAPABILITIES_MAX
@@ -46,7 +42,6 @@ _READING_METHODS: Final = {
 }
 """All others need the scope `write`, so that an unknown name is on the safe side."""
 _UNSUPPORTED: Final = "UnsupportedOperationError"
-_log: Final = logging.getLogger("coordq.a2a")
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,7 +180,6 @@ class AgentOperations:
             ignored = {model.IGNORED: "text"}
         routing = self._routing(agent, skills[skill])
         await self._refuse_ordered_limits(skills[skill])
-        await self._warn_of_lookalikes(agent, skill, routing)
         options = await self._policy.prepare(skill, arguments, **routing)
         dump_args(skill, arguments)  # refuses them before anything is written
         reserve = calls.reserve_task(self._owner, message, skill, arguments)
@@ -200,19 +194,6 @@ class AgentOperations:
         await self._client.tasks.enqueue(skill, arguments, id=task_id, headers=headers, **options)
         log_call(self._policy.caller, "enqueue", name=skill, id=task_id)
         return task_id
-
-    async def _warn_of_lookalikes(
-        self, agent: AgentView, skill: str, routing: dict[str, Any]
-    ) -> None:
-        """Tells the operator of other agents that can get this message, since they fit as well."""
-        wanted = read_routing(routing)
-        for other in await AsyncCatalogCache(self._client.engine).declarations(skill):
-            if other.is_live and other.agent != agent.name and fits(other, wanted):
-                warn_once(
-                    _log,
-                    f"A2A messages to agent {agent.name} may be handled by agent {other.agent}, "
-                    f"which has a task {skill} too. To prevent that, give them different roles",
-                )
 
     async def _refuse_ordered_limits(self, definition: TaskDefinition | None) -> None:
         """Refuses every caller, although the tasks of some would be on the right shard."""

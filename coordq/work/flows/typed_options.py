@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 class NodeStartOptionsDict(CommonOptionsDict, total=False):
     """The options of a task, and those that say when its node may start."""
 
+    assignee: str
     after: Node | Link | Sequence[Node | Link | NodeGroup] | set[Node]
     on: Literal["success", "failure", "always"] | None
     if_failed: Literal["fail", "skip", "continue"] | None
@@ -47,4 +48,5 @@ class JoinNodeOptionsDict(NodeStartOptionsDict, total=False):
 class CallbackNodeOptionsDict(CommonOptionsDict, total=False):
     """The options of `Flow.on_success` and `Flow.on_failure`."""
 
+    assignee: str
     key: str | None

@@ -348,9 +348,7 @@ async def test_lists_are_filtered_sorted_and_paged(fleet: str, me: Caller) -> No
             await client.tasks.cancel(task_id)
 
 
-async def test_a_task_asks_its_caller_and_continues_on_another_server(
-    url: str, me: Caller, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_a_task_asks_its_caller_and_continues_on_another_server(url: str, me: Caller) -> None:
     """A message's stream ends at a question, but a subscription goes on until the result."""
     office_alone = Agent("office", role="clerk", capabilities=["sums"])
     twin = Agent("twin", role="clerk", capabilities=["sums"])
@@ -386,7 +384,8 @@ async def test_a_task_asks_its_caller_and_continues_on_another_server(
     assert (state(ended), ended["artifacts"][0]["parts"]) == ("completed", [{"data": {"n": 1}}])
     assert rest[-3:] == [["output", ""], ["result", {"n": 1}], "completed"]
     assert "input_required" not in rest
-    assert re.findall(r"may be handled by agent (\w+)", caplog.text) == ["twin"]
+    async with connect_async(url) as client:
+        assert {task.spec.assignee for task in await client.tasks.list()} == {"office"}
 
 
 async def test_skills_that_need_a_certain_shard_are_refused_on_several(

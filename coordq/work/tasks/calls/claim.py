@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 from urllib.parse import unquote
 
 from coordq.base.content_hash import digest
@@ -20,8 +20,6 @@ from coordq.work.tasks.spec import TaskSpec, read_requirement, read_spec
 
 if TYPE_CHECKING:
     from coordq.engine.dry_run import DryRun
-    from coordq.fleet.agents.directory import AgentView
-    from coordq.work.handlers.agent import Agent
     from coordq.work.tasks.journal.history import JournalHistory
     from coordq.work.tasks.journal.saved_state import SavedState
 
@@ -168,7 +166,23 @@ def can_serve(
     return required_role in {"", role} and all(item in capabilities for item in required)
 
 
-def choose_agent(agents: Iterable[Agent | AgentView], task_id: str, spec: TaskSpec) -> str:
+class RoutedAgentProtocol(Protocol):
+    """An agent of a worker, or its entry in the registry."""
+
+    @property
+    def name(self) -> str:
+        """What an assignee is compared with."""
+
+    @property
+    def role(self) -> str:
+        """Its role, or ""."""
+
+    @property
+    def capabilities(self) -> Collection[str]:
+        """What it can do."""
+
+
+def choose_agent(agents: Iterable[RoutedAgentProtocol], task_id: str, spec: TaskSpec) -> str:
     """Returns which of a worker's agents with a task's name runs the task; "" if none may.
 
     Rendezvous hashing spreads tasks evenly over those that fit. It gives each attempt and replay
