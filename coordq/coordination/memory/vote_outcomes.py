@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.coordination.memory.validation import invalid_entry
@@ -15,6 +15,13 @@ from coordq.work.flows.synthesis import same_json
 
 ANSWER_MAX: Final = 500
 """Characters of an answer that the reason of a vote repeats."""
+
+
+class OutcomeProtocol(Protocol):
+    """A `Synthesis` or a `Verdict`."""
+
+    def to_json(self) -> dict[str, Any]:
+        """Returns its fields as plain JSON."""
 
 
 class VoteOutcome(NamedTuple):

@@ -15,8 +15,8 @@ from coordq.base.json_fields import read_json
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import CoordqError
 from coordq.fleet.breakers.api import AsyncBreakersAPI
+from coordq.work.handlers.handler import HandlerTable
 from coordq.work.tasks.calls.finish import TaskOutcome
-from coordq.work.worker.executor.handler_table import HandlerTable
 from coordq.work.worker.executor.task_runner import TaskExecutorProtocol
 
 BLAMELESS: Final = (

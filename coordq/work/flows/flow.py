@@ -52,6 +52,7 @@ from coordq.work.flows.synthesis_node import synthesis_args
 from coordq.work.flows.task_validation import CheckedTask, CheckedTaskBuilder
 from coordq.work.flows.typed_options import (
     CallbackNodeOptionsDict,
+    FlowDefaultsDict,
     JoinNodeOptionsDict,
     MapNodeOptionsDict,
     NodeOptionsDict,
@@ -60,7 +61,6 @@ from coordq.work.flows.typed_options import (
 from coordq.work.tasks.builtin_names import APPROVAL, EXPAND, SIGNAL, SYNTHESIZE, TIMER
 from coordq.work.tasks.option_values import to_seconds, to_unix_ms
 from coordq.work.tasks.options import merge_options
-from coordq.work.tasks.typed_options import CommonOptionsDict
 
 EDGE_OPTIONS: Final = tuple(field.name for field in fields(EdgeOptions))
 """Names of the options that say when a task may start, not how it runs."""
@@ -98,7 +98,7 @@ class Flow:
         ttl: Duration = TTL_S,
         description: str = "",
         labels: Mapping[str, str] | None = None,
-        **options: Unpack[CommonOptionsDict],
+        **options: Unpack[FlowDefaultsDict],
     ) -> None:
         self.name = check_name("flow", name)
         self._tasks = CheckedTaskBuilder(name, options)

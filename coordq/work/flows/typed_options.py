@@ -12,10 +12,15 @@ if TYPE_CHECKING:
     from coordq.work.flows.node import Link, Node, NodeGroup
 
 
-class NodeStartOptionsDict(CommonOptionsDict, total=False):
-    """The options of a task, and those that say when its node may start."""
+class FlowDefaultsDict(CommonOptionsDict, total=False):
+    """The options that a flow can give to all its tasks."""
 
     assignee: str
+
+
+class NodeStartOptionsDict(FlowDefaultsDict, total=False):
+    """The options of a task, and those that say when its node may start."""
+
     after: Node | Link | Sequence[Node | Link | NodeGroup] | set[Node]
     on: Literal["success", "failure", "always"] | None
     if_failed: Literal["fail", "skip", "continue"] | None
@@ -45,8 +50,7 @@ class JoinNodeOptionsDict(NodeStartOptionsDict, total=False):
     fallback: Any
 
 
-class CallbackNodeOptionsDict(CommonOptionsDict, total=False):
+class CallbackNodeOptionsDict(FlowDefaultsDict, total=False):
     """The options of `Flow.on_success` and `Flow.on_failure`."""
 
-    assignee: str
     key: str | None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -24,6 +24,7 @@ from coordq.work.handlers.key_fields import with_key_templates
 from coordq.work.handlers.signature import Signature, make_caller
 from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.tasks.backoff import Backoff
+from coordq.work.tasks.calls.claim import Claim, choose_agent
 from coordq.work.tasks.option_table import TaskOptions
 from coordq.work.tasks.option_values import to_seconds
 
@@ -188,3 +189,33 @@ class Handler:
 def _is_async(fn: Callable[..., Any]) -> bool:
     """Returns whether `fn` is an async function, or an object with an async `__call__`."""
     return inspect.iscoroutinefunction(fn) or inspect.iscoroutinefunction(type(fn).__call__)
+
+
+class HandlerTable(dict[str, Handler]):
+    """Handlers by key. That is their name, or `<name> <agent>` if several agents have the name."""
+
+    def __init__(self, handlers: Iterable[Handler]) -> None:
+        super().__init__()
+        by_name: dict[str, dict[str, Handler]] = {}
+        for handler in handlers:
+            by_name.setdefault(handler.name, {})[handler.agent.name] = handler
+        self.shared: dict[str, list[Agent]] = {
+            name: [handler.agent for handler in by_agent.values()]
+            for name, by_agent in by_name.items()
+            if len(by_agent) > 1
+        }
+        """The agents of each name that several have."""
+        for name, by_agent in by_name.items():
+            for agent, handler in by_agent.items():
+                self[f"{name} {agent}" if name in self.shared else name] = handler
+
+    def key_of(self, claim: Claim) -> str:
+        """Returns the key of a claim's handler. The table lacks it if no agent fits."""
+        name = claim.handler_name
+        if name not in self.shared:
+            return name
+        return f"{name} {choose_agent(self.shared[name], claim.id, claim.spec)}"
+
+    def keys_of(self, agent: Agent) -> list[str]:
+        """Returns the keys of an agent's tasks."""
+        return [f"{name} {agent.name}" if name in self.shared else name for name in agent.handlers]

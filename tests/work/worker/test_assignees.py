@@ -40,8 +40,8 @@ def reviewer(name: str, **options: Any) -> Agent:
 
 def test_the_agent_that_a_task_asks_for_runs_it(client: Client) -> None:
     """Neither a batch nor the built-in nodes of a flow may mix agents up."""
-    flow = Flow("reviews")
-    parts = flow.task("skim", {"part": 1}, assignee="ravi")
+    flow = Flow("reviews", assignee="ravi")
+    parts = flow.task("skim", {"part": 1})
     flow.synthesize("vote", [parts])
     with InProcessWorker(client, *map(reviewer, NAMES)):
         skims = [client.tasks.enqueue("skim", {"part": 1}, assignee=name) for name in NAMES]

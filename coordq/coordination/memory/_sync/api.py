@@ -13,7 +13,7 @@ from contextlib import suppress
 from copy import copy
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from typing import Any, Final, Self, TypeVar
 
 from coordq.base import features
 from coordq.base.durations import Duration, as_seconds
@@ -45,6 +45,7 @@ from coordq.coordination.memory.stores.terms import query_terms
 from coordq.coordination.memory.tiers._sync.cold_tier import STORE_ERRORS, ColdTier
 from coordq.coordination.memory.tiers._sync.mover import TierMover
 from coordq.coordination.memory.validation import GLOBAL, TIERS, TYPES, one_or_many
+from coordq.coordination.memory.vote_outcomes import OutcomeProtocol
 from coordq.coordination.memory.work_history import recorder_settings
 from coordq.coordination.memory.work_history._sync import task_summaries
 from coordq.coordination.memory.work_history.model import (
@@ -88,10 +89,6 @@ from coordq.work.tasks.listing._sync.search import TaskSearch
 from coordq.work.tasks.listing.model import Selection
 from coordq.work.tasks.model import Task, TaskState
 from coordq.work.tasks.progress import parse_progress
-
-if TYPE_CHECKING:
-    from coordq.coordination.verdicts.model import Verdict
-    from coordq.work.flows.synthesis import Synthesis
 
 _SOLUTIONS_MAX: Final = 50
 RUNNING_MAX: Final = 10_000
@@ -455,7 +452,7 @@ class MemoryAPI(APIBase):
     def consensus(
         self,
         decision: str,
-        votes: Synthesis | Verdict | Iterable[ExpertVote | Mapping[str, Any]] | Mapping[str, Any],
+        votes: OutcomeProtocol | Iterable[ExpertVote | Mapping[str, Any]] | Mapping[str, Any],
         rationale: str = "",
         tags: Iterable[str] = (),
         *,

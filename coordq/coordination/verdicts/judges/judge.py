@@ -52,9 +52,9 @@ from coordq.errors import (
 from coordq.fleet.agents.calls import register_agent
 from coordq.fleet.agents.model import make_profile
 from coordq.work.handlers.agent import Agent
+from coordq.work.handlers.handler import HandlerTable
 from coordq.work.process.main_process import run_main
 from coordq.work.process.spawner_link import SpawnerLink
-from coordq.work.worker.executor.handler_table import HandlerTable
 from coordq.work.worker.executor.loader import load
 
 OPEN_MAX: Final = 10_000

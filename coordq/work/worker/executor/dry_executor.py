@@ -10,10 +10,10 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from coordq.engine import dry_run
+from coordq.work.handlers.handler import HandlerTable
 from coordq.work.worker.executor import outcomes
 from coordq.work.worker.executor.context_backend import ContextBackend
 from coordq.work.worker.executor.executor import Executor
-from coordq.work.worker.executor.handler_table import HandlerTable
 from coordq.work.worker.executor.spending import SpendingRecorder
 
 if TYPE_CHECKING:

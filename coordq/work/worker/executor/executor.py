@@ -38,6 +38,7 @@ from coordq.work.handlers.context import (
     ReporterProtocol,
     no_client,
 )
+from coordq.work.handlers.handler import HandlerTable
 from coordq.work.handlers.replay.clean_up import CLEAN_UP_S
 from coordq.work.handlers.replay.loop_watch import LoopWatch
 from coordq.work.process import logs, trace_export
@@ -58,7 +59,6 @@ from coordq.work.worker.executor.batcher import TaskBatcher
 from coordq.work.worker.executor.containment.working_directory import working_directory
 from coordq.work.worker.executor.context_backend import ContextBackend
 from coordq.work.worker.executor.execution import Execution
-from coordq.work.worker.executor.handler_table import HandlerTable
 from coordq.work.worker.executor.isolated_process import Isolation, run_isolated
 from coordq.work.worker.executor.middleware_chain import MiddlewareChain
 from coordq.work.worker.executor.outcomes import Chance
