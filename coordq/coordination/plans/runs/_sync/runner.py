@@ -33,6 +33,7 @@ from coordq.fleet.agents._sync.track_record_cache import find_agents
 from coordq.fleet.agents.calls import get_agents
 from coordq.fleet.agents.directory import Directory
 from coordq.fleet.agents.track_record import AgentResolver
+from coordq.work.claims._sync.claim_next import with_inputs
 from coordq.work.claims.model import HeldClaim
 from coordq.work.flows import calls
 from coordq.work.flows._sync.declared_options import prepare_nodes
@@ -40,6 +41,7 @@ from coordq.work.flows._sync.lookup import delete_flow
 from coordq.work.flows._sync.submission import submit_flow
 from coordq.work.flows.model import CompiledFlow
 from coordq.work.flows.status.calls import FlowGraphPage, get_graph_page
+from coordq.work.limits.model import check_units
 from coordq.work.tasks._sync import operations
 from coordq.work.tasks.calls import enqueue
 from coordq.work.tasks.calls.cancel import cancel_first_page
@@ -230,15 +232,21 @@ class ItemRuns:
         return Call("plan_runs/drive", self.shard, (self.plan, task_id, replaces, wake_after), read)
 
     def claim(self, run: ItemRun, me: str, lease_ms: int) -> HeldClaim | None:
-        """Claims the task of a run; None if it is not ready. It needs no worker or supervisor."""
+        """Claims the task of a run; None if it is not ready. It needs no worker or supervisor.
+
+        Raises Conflict if a limit has no room for it.
+        """
         if not run.is_free:
             self.requeue_due()
         nonce = uuid4().hex
         call = claim_one(run.id, claimant=f"{me}:{nonce}", nonce=nonce, lease_ms=lease_ms)
         try:
-            return HeldClaim(self._engine.run(call), me, lease_ms)
-        except (Conflict, TaskNotFound):
+            claim = self._engine.run(call)
+        except (Conflict, TaskNotFound) as error:
+            if "limit" in error.facts:
+                raise
             return None
+        return HeldClaim(with_inputs(self._engine, claim), me, lease_ms)
 
     def requeue_due(self) -> None:
         """Makes the tasks ready whose lease has expired, or whose retry is due."""
@@ -334,13 +342,15 @@ class ItemRuns:
         return resolved
 
     def _read_run(self, item: bytes, *row: bytes) -> ItemRun:
-        entry, outcome, record, reported, due, flow_state, total, left = row
+        entry, outcome, record, reported, due, flow_state, total, left, cost = row
         run_id, kind, name, estimate_ms, incarnation = entry.decode().split(" ")
         if not is_id(run_id) or shard_of(run_id) != self.shard:
             raise ValueError("it names no task or flow of the plan's shard")
         run = ItemRun(
             item.decode(), run_id, kind == "flow", name, read_ms(estimate_ms), "", incarnation
         )
+        if cost:
+            run = replace(run, cost=check_units("cost", float(cost)))
         if record:
             run = replace(run, due_ms=read_ms(int(float(due or 0))))
             return _with_record(run, record, parse_progress(reported))
