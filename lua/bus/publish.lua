@@ -138,6 +138,18 @@ local function append(call, channel, lane, at, amount)
   return ids, headers
 end
 
+-- Keeps copies of `amount` messages from ARGV[at] on, if they go to mailboxes.
+local function copy_messages(stream, at, amount)
+  local kind = string.sub(stream, 2, 2)
+  if kind ~= CHANNEL.MAILBOX and kind ~= CHANNEL.BROADCAST then return end
+  --- @include bus/lib/message_copies
+  for _ = 1, amount do
+    add_copy(stream, ARGV[at + 1], ARGV[at + 2])
+    at = at + MESSAGE_FIELDS
+  end
+  renew_copies()
+end
+
 -- Publishes `amount` messages from ARGV[at] on. Returns <receivers> and <taken> for the reply.
 local function publish_batch(call, channel, lane, at, amount)
   load_groups(channel, call.version)
@@ -155,6 +167,7 @@ local function publish_batch(call, channel, lane, at, amount)
     channel.published = channel.published + #ids
     channel.filled = true
     announce(call, channel, stream, ids)
+    copy_messages(stream, at, #ids)
     table.insert(call.used_channels, now_text)
     table.insert(call.used_channels, channel.name)
   end

@@ -134,12 +134,15 @@ def add_other_things(client: coordq.Client) -> dict[str, list[str]]:
     """Adds the demo's flow, a session and a plan. Returns the queries of their pages."""
     flow = client.flows.run(audit_flow([Path(f"{index}.py") for index in range(FLOW_FILES)]))
     session = client.sessions.open("review", agent="ada")
+    client.agents.register("ada")
+    client.bus.publish_many([("@ada", f"Message {index}") for index in range(BATCH)])
     with client.plans.open("release", me="ada") as plan:
         for index in range(BATCH):
             session.say(f"Turn {index}")
             plan.add(f"item-{index}", title=f"Item {index}")
     return {
         "/flows/show": [f"id={flow.id}"],
+        "/agents/agent": ["name=ada"],
         "/agents/session": [f"id={session.id}"],
         "/plans/show": ["name=release"],
     }

@@ -56,3 +56,8 @@ def full_channels(root: str) -> str:
 def dead_letters(root: str) -> str:
     """Dead letters of the bus: STREAM, capped, see lua/bus/lib/dead_letter_message.lua."""
     return f"{root}bus:dead"
+
+
+def copies(root: str) -> str:
+    """Copies of messages to mailboxes: STREAM, capped, expires, see bus/lib/message_copies."""
+    return f"{root}bus:copies"

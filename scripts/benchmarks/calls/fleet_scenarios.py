@@ -195,6 +195,7 @@ async def full_topic(run: ScenarioRun) -> None:
         publish.publish(0, [encode_message(topic, 2)], mode="shed", nonce=f"s{run.name}")
     )
     await bus.full_channels()
+    await bus.recent(run.name)
     await bus.dead_letters.requeue((await bus.dead_letters.list(limit=1))[0].id)
     await run.call(unsubscribe(0, run.name))
 

@@ -138,6 +138,21 @@ def test_a_topology_with_cycles_is_drawn(
     assert f">{peers}</td>" in content
 
 
+@pytest.mark.integration
+def test_an_agents_page_shows_its_messages_and_takes_none(
+    client: Client, dashboard: DashboardProcess
+) -> None:
+    """Bodies come from others, so they are escaped."""
+    client.agents.register("ada")
+    with client.bus.subscribe("@ada"):
+        client.bus.send("ada", "<b>review this", sender="bob")
+
+    content = dashboard.content("/agents/agent?name=ada", dashboard.cookie())
+
+    assert "&lt;b&gt;review this" in content
+    assert client.bus.group("@ada").counters["taken"] == 0
+
+
 def test_a_plan_is_a_live_board(client: Client, tab: Tab) -> None:
     """An item moves to the column of its status, and the lost write is shown."""
     sample.add_plan_and_memory(client)

@@ -8,6 +8,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Self
 from weakref import WeakSet
 
+from coordq.fleet.bus.copies._sync.reader import CopyReader
+
 from coordq.base import tracing
 from coordq.base.blocking_waits import blocking_call_hook, waiting
 from coordq.base.clock import monotonic
@@ -42,6 +44,7 @@ from coordq.fleet.bus.causal._sync import order as causal_order
 from coordq.fleet.bus.causal.clock import CausalContext
 from coordq.fleet.bus.causal.options import causal_options, check_context
 from coordq.fleet.bus.channel import BROADCAST, check_channel, mailbox, shard_of_channel
+from coordq.fleet.bus.copies.model import MessageCopy
 from coordq.fleet.bus.dead_letters._sync.api import BusDeadLettersAPI
 from coordq.fleet.bus.model import OutgoingMessage
 from coordq.fleet.bus.publishing import TIMEOUT_S, Item, OverflowPolicy, PublishResult
@@ -233,6 +236,23 @@ class BusAPI(APIBase):
         if wait_s is not None and published.receivers:
             check_delivered(self.delivery(published.id, wait=wait_s))
         return published
+
+    def recent(self, agent: str, /, *, limit: int = 50) -> list[MessageCopy]:
+        """Returns copies of the direct messages and broadcasts from and to an agent, newest first.
+
+        It consumes nothing, and includes messages that have been handled. Each shard keeps about
+        the last 2,000 of all agents, until a day after the last one. Topics, turns of sessions and
+        the answers to questions have no copies.
+
+        Args:
+            limit: How many at most. Defaults to 50.
+
+        Raises:
+            InvalidInput: The name is not valid (`invalid-name`).
+            InvalidOption: The limit is not valid.
+        """
+        copies = CopyReader(self._engine, agent).read(whole("limit", limit, 1))
+        return copies[::-1]
 
     def delivery(self, message_id: str, /, *, wait: Duration | None = None) -> DeliveryReport:
         """Returns which groups have acknowledged a message, hold it, or have given it up.

@@ -77,6 +77,11 @@ def _agents(visit: Visit) -> Context:
     return visit.view(views | {"topics": _topics, "sessions": _sessions})
 
 
+def _agent(visit: Visit) -> Context:
+    agent = visit.client.agents.get(visit.params["name"].strip())
+    return {"agent": agent, "copies": visit.slice(visit.client.bus.recent(agent.name))}
+
+
 def _session(visit: Visit) -> Context:
     session = visit.client.sessions.get(visit.params["id"].strip())
     view = session.get()
@@ -88,6 +93,7 @@ def _session(visit: Visit) -> Context:
 
 PAGES: Final = (
     Page("/agents", "Agents", "agents.html", _agents),
+    Page("/agents/agent", "Agent", "agent.html", _agent),
     Page("/agents/session", "Session", "session.html", _session),
 )
 ACTIONS: Final[dict[str, Action]] = {}

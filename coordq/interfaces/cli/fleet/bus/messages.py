@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import sys
+import time
+from collections.abc import Iterator
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from coordq.base import clock
 from coordq.base.wording import pluralize
 from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
 from coordq.interfaces.cli.fleet.bus import channels
@@ -14,10 +19,11 @@ from coordq.interfaces.cli.fleet.bus.message_body import body_options, read_bodi
 from coordq.interfaces.cli.fleet.bus.sessions import session_command
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION
-from coordq.interfaces.cli.views.table import print_json_line, print_text
+from coordq.interfaces.cli.views.table import print_text
 from coordq.interfaces.text_format import format_time_of_day, one_line, value_text
 
 if TYPE_CHECKING:
+    from coordq.fleet.bus.copies.model import MessageCopy
     from coordq.fleet.bus.model import Message
 
 _EXAMPLES: Final = """\b
@@ -29,6 +35,8 @@ Examples:
   coordq bus tail 'orders.*' 'task.failed'
 """
 BATCH_SIZE: Final = 500
+EARLIER_COPIES: Final = 10
+POLL_S: Final = 0.2
 
 
 bus_command = CLIGroup(
@@ -131,31 +139,57 @@ def bus_tail(
 
     PATTERN is a topic such as 'orders.*' or 'audit.**', or an event such as 'task.failed'. Other
     consumers still get all messages, unless --group names their group.
+
+    With @AGENT, print copies of the messages from and to that agent, beginning with the last ten.
+    Its mailbox stays as it is.
     """
     if not patterns and group is None:
         raise click.UsageError("Give topics, such as 'orders.*', or a --group.")
+    if group is None and any(pattern.startswith("@") for pattern in patterns):
+        if len(patterns) > 1:
+            raise click.UsageError("Give either one @AGENT or topics.")
+        for copy in islice(_follow_copies(cli, patterns[0][1:], options["for"]), count):
+            cli.print_item(copy, _message_line(copy.message) + ("..." if copy.truncated else ""))
+        return
     with cli.connect() as client, client.bus.subscribe(*patterns, group=group) as subscription:
         cli.print_note(f"reading {' '.join(patterns) or group}")
         while count != 0:
             delivery = subscription.receive(options["for"])
             if delivery is None:
                 break
-            _print_message(cli, delivery.message)
+            cli.print_item(delivery.message, _message_line(delivery.message))
             delivery.ack()
             count = None if count is None else count - 1
 
 
-def _print_message(cli: GlobalOptions, message: Message) -> None:
-    if cli.json:
-        print_json_line(message)
-        return
+def _follow_copies(cli: GlobalOptions, agent: str, idle_s: float | None) -> Iterator[MessageCopy]:
+    """Yields the copies of an agent's messages, until none has come for `idle_s`."""
+    from coordq.fleet.bus.copies._sync.reader import CopyReader
+
+    reader = CopyReader(cli.client.engine, agent)
+    copies = reader.read(EARLIER_COPIES)
+    cli.print_note(f"reading copies of @{agent}")
+    last_s = clock.monotonic()
+    while True:
+        yield from copies
+        if copies:
+            last_s = clock.monotonic()
+        elif idle_s is not None and clock.monotonic() - last_s >= idle_s:
+            return
+        time.sleep(POLL_S)
+        copies = reader.read(sys.maxsize)
+        if reader.has_gap:
+            print_text("coordq: messages came too fast, so some may not be shown", err=True)
+
+
+def _message_line(message: Message) -> str:
     parts = [format_time_of_day(message.sent_ms) if message.sent_ms else "--:--:--"]
     parts.append(message.channel)
     if message.sender:
         parts.append(f"from {message.sender}")
     if message.kind not in {"message", "event"}:
         parts.append(f"({message.kind})")
-    print_text(f"{'  '.join(parts)}  {one_line(value_text(message.body))}")
+    return f"{'  '.join(parts)}  {one_line(value_text(message.body))}"
 
 
 def _take_message(options: dict[str, Any]) -> tuple[Any, dict[str, Any]]:

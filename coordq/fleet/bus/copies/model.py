@@ -1,0 +1,51 @@
+"""The copy of a message, and how it is decoded. See lua/bus/lib/message_copies.lua."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from coordq.base.untrusted_data import READ_ERRORS
+from coordq.fleet.bus.channel import BROADCAST, PRIORITIES
+from coordq.fleet.bus.model import PACKED, Message, dump, read_message
+
+PREVIEW_BYTES: Final = 2048
+
+
+@dataclass(frozen=True, slots=True)
+class MessageCopy:
+    """A message as it was sent. `client.bus.delivery` says what has become of it."""
+
+    message: Message
+    truncated: bool
+    """Whether the body had more than 2 KiB. Then `message.body` is the start of its JSON text."""
+
+    def to_json(self) -> dict[str, Any]:
+        """Returns the fields of the message, and `truncated`, as plain JSON."""
+        return self.message.to_json() | {"truncated": self.truncated}
+
+
+def read_copy(fields: Sequence[bytes], agent: str) -> MessageCopy | None:
+    """Decodes an entry. Returns None if it is damaged, or neither from nor for the agent."""
+    try:
+        place, extent = fields[0].decode().split()
+        channel = place[1:]
+        header, _, body = fields[1].partition(b"\n")
+        if channel not in {BROADCAST, f"@{agent}"} and agent.encode() not in header:
+            return None  # most entries, which need not be parsed
+        truncated = extent == "part"
+        body = _preview(body) if truncated else body
+        message = read_message(channel, PRIORITIES[place[0]], header, body)
+    except (*READ_ERRORS, zlib.error):
+        return None
+    is_receiver = channel in {BROADCAST, f"@{agent}"}
+    return MessageCopy(message, truncated) if is_receiver or message.sender == agent else None
+
+
+def _preview(start: bytes) -> bytes:
+    """Returns the start of a body as a JSON string."""
+    if start.startswith(PACKED):
+        start = zlib.decompressobj().decompress(start.removeprefix(PACKED), PREVIEW_BYTES)
+    return dump(start.decode(errors="ignore"))

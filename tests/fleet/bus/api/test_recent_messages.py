@@ -1,0 +1,65 @@
+"""Looking at an agent's messages shows copies, and takes nothing from its mailbox."""
+
+from __future__ import annotations
+
+import json
+from random import Random
+
+import pytest
+from coordq.fleet.bus.copies._sync.reader import CopyReader
+
+from coordq import Client
+from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
+from tests.fixtures.commands import Shell
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.fixture(autouse=True)
+def _mailboxes(client: Client) -> None:
+    for name in ("ada", "bob"):
+        client.bus.add_group(ConsumerGroup(f"@{name}"))
+
+
+def test_sent_and_received_messages_are_listed_after_they_were_handled(client: Client) -> None:
+    """A working agent's mailbox is nearly always empty."""
+    client.bus.send("ada", "in")
+    client.bus.send("bob", "out", sender="ada")
+    client.bus.send("bob", "of others", sender="adam")
+    client.bus.broadcast("all")
+    with client.bus.subscribe("@ada") as mailbox:
+        mailbox.ack_many(mailbox.receive_many(2, timeout=60))
+
+    assert [copy.message.body for copy in client.bus.recent("ada")] == ["all", "out", "in"]
+    assert [copy.message.body for copy in client.bus.recent("ada", limit=1)] == ["all"]
+
+
+@pytest.mark.parametrize("compress", [False, True])
+def test_a_long_body_is_truncated(client: Client, *, compress: bool) -> None:
+    """Copies count against no capacity, so they must be small."""
+    body = Random(1).randbytes(10_000).hex()
+    client.bus.send("ada", body, compress=compress)
+
+    (copy,) = client.bus.recent("ada")
+
+    assert (copy.truncated, copy.message.body) == (True, json.dumps(body)[:2048])
+
+
+def test_tail_leaves_the_mailbox_alone(shell: Shell, client: Client) -> None:
+    """It prints each message once."""
+    client.bus.publish_many([("@ada", number) for number in range(3)])
+
+    lines = shell("bus", "tail", "@ada", "--for", "300ms").stdout.splitlines()
+
+    assert [line.split()[-1] for line in lines] == ["0", "1", "2"]
+    assert shell.json("bus", "tail", "@ada", "--count", "1")["body"] == 0
+    group = client.bus.group("@ada")
+    assert (group.lag, group.counters["taken"], group.consumers) == (3, 0, {})
+
+
+def test_a_reader_that_falls_behind_knows_it(client: Client) -> None:
+    """`bus tail` then says that its output is incomplete."""
+    reader = CopyReader(client.engine, "ada")
+    for amount, has_gap in ((1, False), (250, False), (2500, True), (0, False)):
+        client.bus.publish_many([("@ada", 0)] * amount)
+        assert (len(reader.read(5000)) < amount, reader.has_gap) == (has_gap, has_gap)
