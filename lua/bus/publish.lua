@@ -8,7 +8,7 @@ ARGV[1]  nonce     new for every call, the same when a call is repeated after a 
                    later; "!<message id>:<channel> <owner>" for longer, see
                    bus/lib/publish_deduplication
 ARGV[2]  mode      wait | reject | shed | loop: what happens to messages that find no room
-ARGV[3...] batches  each for one channel and lane:
+ARGV[3...] batches  each for one channel, lane and audience (see bus/lib/audience):
          channel   a topic, @<agent>, *, ~<session> or !<group>
          lane      a LANE
          amount    how many follow, each: expires_ms (from now; 0 = never), header, body. A small
@@ -58,17 +58,22 @@ local function get_handler_nonces()
   return { find = find_handler_nonce, save = save_handler_nonce }
 end
 
+local function get_audiences()
+  --- @include bus/lib/audience
+  return { of = audience_of, split = split_by_audience, skip = skip_new_entries }
+end
+
 local BATCH_FIELDS, MESSAGE_FIELDS = 3, 3
 
 -- Lists a stream as unread for the groups of its channel. For many groups it only begins an
 -- announcement, and the call ends with this batch.
-local function announce(call, channel, stream, ids)
+local function announce(call, channel, stream, ids, skipped)
   if channel.group_count > MANY_GROUPS or call.announcement ~= '' then
     if call.announcement == '' then call.announcement = stream .. ' ' .. ids[1] end
     return redis.call('HSET', KEYS[1] .. 'bus:announcements', call.announcement, '0')
   end
   for group in pairs(channel.group_states) do
-    mark_unread(group, stream, #ids)
+    if not skipped[group] then mark_unread(group, stream, #ids) end
   end
 end
 
@@ -150,28 +155,42 @@ local function copy_messages(stream, at, amount)
   renew_copies()
 end
 
+-- Returns how many groups get a message, and their names. For a broadcast with an audience, the
+-- list of the other groups follows.
+local function find_receivers(channel, header)
+  local audience = channel.name == CHANNEL.BROADCAST and get_audiences().of(header)
+  if not audience then return channel.active_groups, channel.group_names end
+  local receivers, others = get_audiences().split(channel, audience)
+  return #receivers, table.concat(receivers, ','), others
+end
+
 -- Publishes `amount` messages from ARGV[at] on. Returns <receivers> and <taken> for the reply.
 local function publish_batch(call, channel, lane, at, amount)
   load_groups(channel, call.version)
-  if channel.active_groups == 0 then
+  local receivers, receiver_names, others = find_receivers(channel, ARGV[at + 1] or '')
+  if receivers == 0 then
     local is_mailbox = string.sub(channel.name, 1, 1) == CHANNEL.MAILBOX
     return is_mailbox and -1 or 0, amount
   end
   local stream = lane .. channel.name
-  if call.full[stream] then return channel.active_groups, 0 end
+  if call.full[stream] then return receivers, 0 end
   create_lane(channel, lane, channel.group_states)
   local ids, headers = append(call, channel, lane, at, amount)
   if #ids > 0 then
-    log_deliveries('published', stream, channel.group_names, ids, headers)
-    set_pending_acks(channel, lane, ids, channel.group_count)
+    log_deliveries('published', stream, receiver_names, ids, headers)
+    local skipped, skipped_count = {}, 0
+    if others then
+      skipped, skipped_count = get_audiences().skip(channel, lane, ids, others)
+    end
+    set_pending_acks(channel, lane, ids, channel.group_count - skipped_count)
     channel.published = channel.published + #ids
     channel.filled = true
-    announce(call, channel, stream, ids)
+    announce(call, channel, stream, ids, skipped)
     copy_messages(stream, at, #ids)
     table.insert(call.used_channels, now_text)
     table.insert(call.used_channels, channel.name)
   end
-  if #ids == amount or call.paused then return channel.active_groups, #ids end
+  if #ids == amount or call.paused then return receivers, #ids end
 
   -- The channel is full. If inactive groups were the reason, try the rest again without them.
   if ARG.mode == 'wait' or ARG.mode == 'loop' then
@@ -184,14 +203,14 @@ local function publish_batch(call, channel, lane, at, amount)
   end
   if not get_room_makers().drop_inactive_groups(channel) then
     call.full[stream] = true
-    return channel.active_groups, #ids
+    return receivers, #ids
   end
   channel.group_states = nil -- so that load_groups reads them again
   call.paused = work_left <= 0
-  if call.paused then return channel.active_groups, #ids end
-  local receivers, taken =
+  if call.paused then return receivers, #ids end
+  local remaining_receivers, taken =
     publish_batch(call, channel, lane, at + MESSAGE_FIELDS * #ids, amount - #ids)
-  return receivers, #ids + taken
+  return remaining_receivers, #ids + taken
 end
 
 -- Returns what a batch costs, or nil if it must wait for the next call. Adding the groups to a new

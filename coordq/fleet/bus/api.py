@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 from weakref import WeakSet
 
 from coordq.base import tracing
@@ -21,7 +21,7 @@ from coordq.engine.async_batcher import AsyncBatcher
 from coordq.engine.async_concurrency import per_loop, sleep
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import chunks
-from coordq.errors import ChannelFull, CoordqError, NotFound, invalid_message
+from coordq.errors import ChannelFull, CoordqError, NotFound, invalid_message, suppress_errors
 from coordq.fleet.bus import operations, publishing, request_reply, topology_check
 from coordq.fleet.bus.async_reply_waiter import AsyncReplyWaiter
 from coordq.fleet.bus.calls import queries
@@ -62,6 +62,8 @@ if TYPE_CHECKING:
     from coordq.fleet.bus.routed_message import RoutedSendResult
     from coordq.fleet.routing.api import AsyncRoutingAPI
 
+T = TypeVar("T")
+
 
 class AsyncBusAPI(AsyncAPIBase):
     """The messages of a namespace."""
@@ -70,7 +72,7 @@ class AsyncBusAPI(AsyncAPIBase):
         self,
         engine: AsyncEngine,
         routing: AsyncRoutingAPI,
-        topology: Callable[[], Awaitable[AccessView]],
+        topology: Callable[..., Awaitable[AccessView]],
     ) -> None:
         super().__init__(engine)
         self.dead_letters = AsyncBusDeadLettersAPI(engine)
@@ -138,7 +140,7 @@ class AsyncBusAPI(AsyncAPIBase):
         if once is not False:
             policy = publishing.publish_once(policy, once, envelope.get("id"))
         if topology_check.needs_topology_check(topic, envelope):
-            envelope = topology_check.allowed(await self._topology(), topic, envelope)
+            envelope = await self._decide(topology_check.allowed, topic, envelope)
         with tracing.sending("publish", topic) as add_to_span:
             message = publishing.new_message(self._shards, topic, body, envelope)
             add_to_span([message])
@@ -169,11 +171,18 @@ class AsyncBusAPI(AsyncAPIBase):
         policy = publishing.overflow_policy(on_full, timeout)
         items = list(items)
         if topology_check.any_needs_check(items, envelope):
-            items = topology_check.all_allowed(await self._topology(), items, envelope)
+            items = await self._decide(topology_check.all_allowed, items, envelope)
         with tracing.sending("publish", None) as add_to_span:
             messages = publishing.new_messages(self._shards, items, envelope)
             add_to_span(messages)
             return await self._publish(messages, policy, causal)
+
+    async def _decide(self, check: Callable[..., T], *args: object) -> T:
+        """Calls a function of `topology_check`. Raises Refused (topology-denied)."""
+        with suppress_errors("topology-denied"):
+            return check(await self._topology(), *args)
+        # The cached view may not know yet of the stand-in whose message the caller answers.
+        return check(await self._topology(max_age=0), *args)
 
     async def _publish(
         self,
@@ -214,6 +223,8 @@ class AsyncBusAPI(AsyncAPIBase):
         self, body: Any, /, *, wait: Duration | None = None, **options: Any
     ) -> PublishResult:
         """Sends a message to all agents that have a mailbox. Options are those of `publish`.
+
+        It leaves out the `sender`, and the agents to which the topology does not let it send.
 
         Args:
             wait: Seconds to wait until all have acknowledged it.

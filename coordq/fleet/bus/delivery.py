@@ -126,7 +126,13 @@ class AsyncDelivery:
         self._replies += 1
         self._nonce = self._nonce or uuid4().hex
         await self._buffer.reply(
-            self.message, body, self._replies, kind, sender=sender, nonce=self._nonce
+            self.message,
+            body,
+            self._replies,
+            kind,
+            group=self.group,
+            sender=sender,
+            nonce=self._nonce,
         )
 
     def __repr__(self) -> str:

@@ -28,7 +28,7 @@ from coordq.errors import (
     too_large,
 )
 from coordq.fleet.bus.causal.clock import CausalClock, CausalRelation, read_clock
-from coordq.fleet.bus.channel import LANES
+from coordq.fleet.bus.channel import BROADCAST, LANES
 from coordq.work.tasks.payload import FLAT, why_not_json
 
 TEXT_MAX: Final = 200
@@ -38,6 +38,9 @@ TRACE_HEADERS_MAX: Final = 4 * tracing.CONTEXT_MAX
 """Encoding makes a context up to three times as long, and adds its names."""
 EXPIRES_MAX_S: Final = 365 * 86_400
 SCHEMA_MAX: Final = 1_000_000
+ONLY: Final = "+"
+EXCEPT: Final = "-"
+"""An audience is one of these two, and names between spaces; see lua/bus/lib/audience.lua."""
 
 _ONLY_ID_BYTES: Final = 30
 """Bytes of an envelope with only an id, as most messages have."""
@@ -92,6 +95,8 @@ class Message(NamedTuple):
     """Other readings of fields that were typed as key=value, see `tasks/ambiguous_values.py`."""
     trace_headers: str = ""
     """The rest of its trace context, such as baggage, in the form of a URL's query."""
+    audience: str = ""
+    """Whom a broadcast is for, see `is_for`."""
 
     @property
     def topic(self) -> str:
@@ -102,6 +107,13 @@ class Message(NamedTuple):
     def sent_ms(self) -> int:
         """When the sender created it, in milliseconds since 1970; 0 if unknown."""
         return created_ms(self.id) if is_id(self.id) else 0
+
+    def is_for(self, agent: str) -> bool:
+        """Returns whether it was sent to an agent's mailbox, directly or in a broadcast."""
+        if self.channel != BROADCAST:
+            return self.channel == f"@{agent}"
+        is_named = f" {agent} " in self.audience
+        return is_named if self.audience.startswith(ONLY) else not is_named
 
     def compare(self, other: Message) -> CausalRelation:
         """Returns what this message is to the other one: before, after, concurrent, or the same.
@@ -123,7 +135,7 @@ class Message(NamedTuple):
         """Returns the fields as plain JSON, without what only coordq needs."""
         hidden = (
             *("reply_to", "topology_version", "clock", "hops", "via"),
-            *("other_readings", "trace_headers"),
+            *("other_readings", "trace_headers", "audience"),
         )
         values = {name: value for name, value in self._asdict().items() if name not in hidden}
         return {**values, "sent_ms": self.sent_ms}
@@ -140,6 +152,7 @@ class OutgoingMessage(NamedTuple):
     body: bytes
     expires_ms: int = 0
     """Time from its publication until it expires; 0 means never."""
+    audience: str = ""
 
     def with_clock(self, clock: CausalClock) -> OutgoingMessage:
         """Returns a copy with a clock in its envelope."""
@@ -155,12 +168,15 @@ class EnvelopeTemplate(NamedTuple):
     """The part of the envelope after the id."""
     expires_ms: int
     compress: bool
+    audience: str
 
     def encode_message(self, channel: str, body: Any, id_: str) -> OutgoingMessage:
         """Encodes a message for a valid channel. Raises as `dump`."""
         header = b'{"i":"%b"%b}' % (id_.encode(), self.rest)
         text = dump(body, compress=self.compress)
-        return OutgoingMessage(id_, channel, self.lane, header, text, self.expires_ms)
+        return OutgoingMessage(
+            id_, channel, self.lane, header, text, self.expires_ms, self.audience
+        )
 
 
 def new_template(
@@ -178,6 +194,7 @@ def new_template(
     hops: int = 0,
     via: str = "",
     other_readings: str = "",
+    audience: str = "",
     expires: Duration | None = None,
     compress: bool = False,
 ) -> EnvelopeTemplate:
@@ -196,6 +213,7 @@ def new_template(
         trace, trace_headers = tracing.as_envelope(tracing.current_context())
     # A field with its default becomes "", which is not stored.
     fields: dict[str, object] = {
+        "audience": audience,  # first, where bus/lib/audience looks for it
         "sender": sender,
         "kind": kind if kind != "message" else "",
         "correlation_id": correlation_id,
@@ -209,7 +227,7 @@ def new_template(
         "via": via,
         "other_readings": other_readings,
     }
-    return EnvelopeTemplate(lane, _encode_fields(fields), _expires_ms(expires), compress)
+    return EnvelopeTemplate(lane, _encode_fields(fields), _expires_ms(expires), compress, audience)
 
 
 def encode_message(
@@ -283,6 +301,7 @@ def _expires_ms(expires: object) -> int:
 
 
 _ENCODED: Final[dict[str, tuple[str, Callable[[str, object], object]]]] = {
+    "audience": ("n", partial(_check_text, longest=BODY_MAX)),
     "sender": ("f", _check_text),
     "kind": ("k", _check_text),
     "correlation_id": ("c", _check_text),

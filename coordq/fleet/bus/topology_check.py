@@ -1,4 +1,4 @@
-"""Checks whether the topology lets an agent send a message."""
+"""Decides who receives an agent's message, by the topology at the time when it is sent."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Any
 
 from coordq.engine.codes import CHANNEL
 from coordq.errors import Refused
+from coordq.fleet.bus.model import EXCEPT, ONLY
 from coordq.fleet.topology.access import AccessView
 
 
@@ -30,8 +31,7 @@ def any_needs_check(items: Sequence[Any], envelope: dict[str, Any]) -> bool:
 def allowed(view: AccessView, channel: str, envelope: dict[str, Any]) -> dict[str, Any]:
     """Returns the envelope with the version of the topology that allows it.
 
-    For a broadcast, each receiver checks again whether the sender may send to it.
-    Raises Refused (topology-denied).
+    A broadcast also gets its audience. Raises Refused (topology-denied).
     """
     if not needs_topology_check(channel, envelope):
         return envelope
@@ -46,9 +46,33 @@ def allowed(view: AccessView, channel: str, envelope: dict[str, Any]) -> dict[st
             receiver=receiver,
             version=decision.version,
         )
+    if channel == CHANNEL.BROADCAST and isinstance(sender, str):
+        envelope = envelope | {"audience": _audience(view, sender)}
     if not view.version:  # no topology is set
         return envelope
     return envelope | {"topology_version": view.version}
+
+
+def _audience(view: AccessView, sender: str) -> str:
+    """Returns whom a broadcast is for. Raises Refused (topology-denied)."""
+    topology = view.topology
+    positions = view.positions(sender)
+    is_member = [name in view for name in positions]
+    if topology is None or (topology.non_members == "allow" and not all(is_member)):
+        # A sender may be any text, but only the name of an agent has a mailbox.
+        return "" if " " in sender else f"{EXCEPT} {sender} "
+    if not any(is_member):
+        raise Refused(
+            view.can_send(sender, topology.members[0]).reason,
+            code="topology-denied",
+            sender=sender,
+            receiver=CHANNEL.BROADCAST,
+            version=view.version,
+        )
+    peers = {peer for name in positions for peer in view.peers(name)}.difference(positions)
+    if topology.non_members == "allow":
+        return f"{EXCEPT} {' '.join(sorted(set(topology.members) - peers))} "
+    return f"{ONLY} {' '.join(sorted(peers))} "
 
 
 def all_allowed(view: AccessView, items: Sequence[Any], envelope: dict[str, Any]) -> list[Any]:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
+from itertools import product
 from typing import Final
 
 from coordq.base.json_fields import JSONFields
@@ -29,9 +31,28 @@ class AccessView:
     Without a topology every agent may send to every other.
     """
 
-    __slots__ = ("_allowed", "_managers", "_members", "_peers", "topology", "version")
+    __slots__ = (
+        "_allowed",
+        "_managers",
+        "_members",
+        "_peers",
+        "_replaced",
+        "stand_ins",
+        "topology",
+        "version",
+    )
 
-    def __init__(self, version: int = 0, topology: Topology | None = None) -> None:
+    def __init__(
+        self,
+        version: int = 0,
+        topology: Topology | None = None,
+        stand_ins: Mapping[str, str] | None = None,
+    ) -> None:
+        self.stand_ins = dict(stand_ins or {})
+        """Who acts for each absent agent. It is empty without a topology."""
+        self._replaced: dict[str, list[str]] = {}
+        for absent, stand_in in self.stand_ins.items():
+            self._replaced.setdefault(stand_in, []).append(absent)
         self.version = version
         self.topology = topology
         self._allowed: Final = AccessDecision(True, "", version)  # noqa: FBT003 - the decision
@@ -42,8 +63,20 @@ class AccessView:
     def can_send(self, sender: str, receiver: str) -> AccessDecision:
         """Returns whether `sender` may send to `receiver`, and why not.
 
-        "" stands for a program that is no agent: it may always send.
+        "" stands for a program that is no agent: it may always send. A stand-in also has the links
+        of the agents that it replaces.
         """
+        decision = self._check_link(sender, receiver)
+        if decision.ok or not self._replaced:
+            return decision
+        pairs = product(self.positions(sender), self.positions(receiver))
+        return self._allowed if any(self._check_link(*pair) for pair in pairs) else decision
+
+    def positions(self, agent: str) -> tuple[str, ...]:
+        """Returns the agents whose links an agent has: itself, and those that it stands in for."""
+        return agent, *self._replaced.get(agent, ())
+
+    def _check_link(self, sender: str, receiver: str) -> AccessDecision:
         topology = self.topology
         if topology is None or sender == receiver or not sender or not receiver:
             return self._allowed
@@ -70,12 +103,10 @@ class AccessView:
                 is delivered if it was allowed then; with in_flight=return only if it is allowed
                 now.
         """
-        decision = self.can_send(sender, receiver)
-        if decision.ok or self.topology is None:
-            return decision
-        if self.topology.in_flight == "deliver" and sent_under < self.version:
-            return self._allowed
-        return decision
+        returns = self.topology is not None and self.topology.in_flight == "return"
+        if returns and sent_under < self.version:
+            return self.can_send(sender, receiver)
+        return self._allowed
 
     def peers(self, agent: str) -> frozenset[str]:
         """Returns the members to which an agent may send, without itself."""

@@ -7,7 +7,9 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
+from coordq.engine import agent_keys, keys
 from coordq.engine.async_engine import AsyncEngine
+from coordq.fleet.agents.calls import read_stand_ins, resolve_stand_ins
 from coordq.fleet.supervisor import cache_invalidation
 from coordq.fleet.supervisor.election_mode import get_binding
 from coordq.fleet.supervisor.stored_settings import StoredSettings, StoredTopology
@@ -47,17 +49,27 @@ class TopologyCache:
         )
 
     async def compare(self, now_s: float) -> AccessView:
-        """Reads the version, and the topology only if there is a newer one."""
+        """Reads the version and the stand-ins, and the topology only if there is a newer one."""
         view, set_ms, compared_s = self._known
         known_version = view.version if compared_s >= 0 else None  # None: never compared
         newer = await self._engine.run(calls.get_topology(known_version, set_ms))
         if newer is not None:
             view = AccessView(newer.version, newer.topology)
             set_ms = newer.set_ms
+        if view.topology is not None:
+            stand_ins = await get_stand_ins(self._engine)
+            if stand_ins != view.stand_ins:
+                view = AccessView(view.version, view.topology, stand_ins)
         _, _, compared_s = self._known
         if now_s >= compared_s:  # else a later comparison was faster
             self._known = view, set_ms, now_s
         return view
+
+
+async def get_stand_ins(engine: AsyncEngine) -> dict[str, str]:
+    """Returns who acts for each absent agent."""
+    key = agent_keys.stand_ins(keys.root(engine.namespace, 0))
+    return resolve_stand_ins(read_stand_ins(await engine.execute(0, "HGETALL", key)))
 
 
 async def set_topology(

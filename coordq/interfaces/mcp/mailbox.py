@@ -11,6 +11,7 @@ from coordq.engine import keys
 from coordq.errors import CoordqError, NotFound
 from coordq.fleet.bus import keys as bus_keys
 from coordq.fleet.bus.channel import shard_of_channel
+from coordq.fleet.topology.current import get_stand_ins
 from coordq.interfaces.mcp.answer_size import CONTENT_MAX, encode, part_of
 from coordq.interfaces.mcp.tool import Answer, without_empty
 
@@ -74,8 +75,11 @@ async def count_unread(client: AsyncClient, agent: str) -> int:
 async def _count_unread(client: AsyncClient, agent: str) -> int:
     mailbox = f"@{agent}"  # the name of both its channel and its group
     count = 0
-    with suppress(NotFound):
-        count = (await client.bus.channel(mailbox)).entries
+    stand_ins = await get_stand_ins(client.engine)
+    replaced = [name for name, stand_in in stand_ins.items() if stand_in == agent]
+    for name in (agent, *replaced):
+        with suppress(NotFound):
+            count += (await client.bus.channel(f"@{name}")).entries
     shard = shard_of_channel(BROADCASTS, client.engine.shards)
     root = keys.root(client.engine.namespace, shard)
     for key in (bus_keys.unread_index(root, mailbox), bus_keys.in_flight(root, mailbox)):

@@ -10,6 +10,8 @@ local function add_copy(stream, header, body)
   local COPIES_MAX = '2000'
   local BYTES_MAX = 2048
   local text = header
+  -- An audience of hundreds would be too large, so such a broadcast is shown only for its sender.
+  if #header > 2 * BYTES_MAX then text = string.gsub(header, '^({"i":"%w+","n":")[^"]*', '%1+') end
   if body ~= '' then text = text .. '\n' .. string.sub(body, 1, BYTES_MAX) end
   local field = stream .. (#body > BYTES_MAX and ' part' or ' whole')
   -- A message must not depend on what somebody has stored at this key.

@@ -69,6 +69,10 @@ local function read_stream(receiver, group, settings, stream, amount)
   else
     redis.call('ZADD', unread_key, 'XX', unread_rank(stream), stream)
   end
+  if string.sub(stream, 2) == CHANNEL.BROADCAST then
+    --- @include bus/lib/audience
+    entries = skip_read_entries(group, stream, entries)
+  end
   entries = drop_expired(group, stream, entries)
   if #entries == 0 then return end
   hold_entries(receiver, group, settings, stream, entries)

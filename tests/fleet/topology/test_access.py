@@ -100,7 +100,7 @@ def test_checks_agree_with_the_links(kind: str) -> None:
 
 @pytest.mark.parametrize(
     ("in_flight", "sent_under", "delivered"),
-    [("deliver", 6, True), ("deliver", 7, False), ("return", 6, False), ("return", 7, False)],
+    [("deliver", 6, True), ("deliver", 7, True), ("return", 6, False), ("return", 7, True)],
 )
 def test_messages_in_flight_are_delivered_or_returned(
     in_flight: str, sent_under: int, *, delivered: bool

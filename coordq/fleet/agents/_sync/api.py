@@ -373,7 +373,7 @@ class AgentsAPI(APIBase):
         check_name("operator", by)
         if stand_in is not None and check_agent_name(stand_in) == name:
             raise Refused(f"Agent {name!r} cannot stand in for itself.", name=name)
-        with cache_invalidation.AGENTS.changing():
+        with cache_invalidation.AGENTS.changing(), cache_invalidation.TOPOLOGY.changing():
             status = self._engine.run(calls.set_stand_in(name, stand_in or "", set_by=by))
         if status in ("unknown", "nobody"):
             missing = name if status == "unknown" else stand_in

@@ -5,10 +5,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 from weakref import WeakSet
-
-from coordq.fleet.bus.copies._sync.reader import CopyReader
 
 from coordq.base import tracing
 from coordq.base.blocking_waits import blocking_call_hook, waiting
@@ -22,7 +20,7 @@ from coordq.engine.call import chunks
 from coordq.engine.sync_batcher import Batcher
 from coordq.engine.sync_concurrency import per_loop, sleep
 from coordq.engine.sync_engine import Engine
-from coordq.errors import ChannelFull, CoordqError, NotFound, invalid_message
+from coordq.errors import ChannelFull, CoordqError, NotFound, invalid_message, suppress_errors
 from coordq.fleet.bus import publishing, request_reply, topology_check
 from coordq.fleet.bus._sync import operations
 from coordq.fleet.bus._sync.operations import publish_messages
@@ -44,6 +42,7 @@ from coordq.fleet.bus.causal._sync import order as causal_order
 from coordq.fleet.bus.causal.clock import CausalContext
 from coordq.fleet.bus.causal.options import causal_options, check_context
 from coordq.fleet.bus.channel import BROADCAST, check_channel, mailbox, shard_of_channel
+from coordq.fleet.bus.copies._sync.reader import CopyReader
 from coordq.fleet.bus.copies.model import MessageCopy
 from coordq.fleet.bus.dead_letters._sync.api import BusDeadLettersAPI
 from coordq.fleet.bus.model import OutgoingMessage
@@ -63,6 +62,8 @@ if TYPE_CHECKING:
     from coordq.fleet.bus.routed_message import RoutedSendResult
     from coordq.fleet.routing._sync.api import RoutingAPI
 
+T = TypeVar("T")
+
 
 class BusAPI(APIBase):
     """The messages of a namespace."""
@@ -71,7 +72,7 @@ class BusAPI(APIBase):
         self,
         engine: Engine,
         routing: RoutingAPI,
-        topology: Callable[[], AccessView],
+        topology: Callable[..., AccessView],
     ) -> None:
         super().__init__(engine)
         self.dead_letters = BusDeadLettersAPI(engine)
@@ -137,7 +138,7 @@ class BusAPI(APIBase):
         if once is not False:
             policy = publishing.publish_once(policy, once, envelope.get("id"))
         if topology_check.needs_topology_check(topic, envelope):
-            envelope = topology_check.allowed(self._topology(), topic, envelope)
+            envelope = self._decide(topology_check.allowed, topic, envelope)
         with tracing.sending("publish", topic) as add_to_span:
             message = publishing.new_message(self._shards, topic, body, envelope)
             add_to_span([message])
@@ -168,11 +169,18 @@ class BusAPI(APIBase):
         policy = publishing.overflow_policy(on_full, timeout)
         items = list(items)
         if topology_check.any_needs_check(items, envelope):
-            items = topology_check.all_allowed(self._topology(), items, envelope)
+            items = self._decide(topology_check.all_allowed, items, envelope)
         with tracing.sending("publish", None) as add_to_span:
             messages = publishing.new_messages(self._shards, items, envelope)
             add_to_span(messages)
             return self._publish(messages, policy, causal)
+
+    def _decide(self, check: Callable[..., T], *args: object) -> T:
+        """Calls a function of `topology_check`. Raises Refused (topology-denied)."""
+        with suppress_errors("topology-denied"):
+            return check(self._topology(), *args)
+        # The cached view may not know yet of the stand-in whose message the caller answers.
+        return check(self._topology(max_age=0), *args)
 
     def _publish(
         self,
@@ -213,6 +221,8 @@ class BusAPI(APIBase):
         self, body: Any, /, *, wait: Duration | None = None, **options: Any
     ) -> PublishResult:
         """Sends a message to all agents that have a mailbox. Options are those of `publish`.
+
+        It leaves out the `sender`, and the agents to which the topology does not let it send.
 
         Args:
             wait: Seconds to wait until all have acknowledged it.

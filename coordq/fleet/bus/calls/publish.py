@@ -56,12 +56,13 @@ def publish(
     """
     args: list[Argument] = [nonce, mode]
     run_lengths: list[int] = []
-    # The script takes runs: consecutive messages with the same channel and lane (priority).
-    for (channel, lane), messages_of_stream in groupby(messages, attrgetter("channel", "lane")):
+    # The script takes runs: consecutive messages with the same channel, lane and audience.
+    runs = groupby(messages, attrgetter("channel", "lane", "audience"))
+    for (channel, lane, _), messages_of_stream in runs:
         run = list(messages_of_stream)
         run_lengths.append(len(run))
         args += (channel, lane, len(run))
-        for _id, _channel, _lane, header, body, expires_ms in run:
+        for _id, _channel, _lane, header, body, expires_ms, _audience in run:
             if expires_ms or len(header) + len(body) > JOINED_MAX:
                 args += (expires_ms, header, body)
             else:

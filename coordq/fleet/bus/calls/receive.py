@@ -88,7 +88,7 @@ class Settlement:
     """The outcome of messages of one group from one place."""
 
     action: str
-    """One of SETTLEMENT. Only workers use DEFER, RUN_ALONE and DROP."""
+    """One of SETTLEMENT. Only workers use DEFER and RUN_ALONE."""
     group: str
     place: str
     entries: tuple[tuple[str, int], ...]

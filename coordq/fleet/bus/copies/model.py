@@ -40,8 +40,8 @@ def read_copy(fields: Sequence[bytes], agent: str) -> MessageCopy | None:
         message = read_message(channel, PRIORITIES[place[0]], header, body)
     except (*READ_ERRORS, zlib.error):
         return None
-    is_receiver = channel in {BROADCAST, f"@{agent}"}
-    return MessageCopy(message, truncated) if is_receiver or message.sender == agent else None
+    is_involved = message.sender == agent or message.is_for(agent)
+    return MessageCopy(message, truncated) if is_involved else None
 
 
 def _preview(start: bytes) -> bytes:

@@ -18,7 +18,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import random
 from collections.abc import Awaitable, Collection, Coroutine, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Protocol
 from uuid import uuid4
@@ -39,16 +41,15 @@ from coordq.fleet.bus.calls.receive import (
     TRACEBACK_SEPARATOR,
     ReceivedEntry,
 )
-from coordq.fleet.bus.channel import BROADCAST
 from coordq.fleet.bus.listeners.dispatcher import MessageDispatcher
 from coordq.fleet.bus.listeners.listener_groups import GAP_TOPIC, ListenerGroups
-from coordq.fleet.bus.listeners.mailbox_takeover import StandInTracker
 from coordq.fleet.bus.listeners.message_claim import MessageClaim, ReceivedEntryState, message_claim
 from coordq.fleet.bus.listeners.nonce_expiry import NonceExpiry
 from coordq.fleet.bus.listeners.shard_consumer import ShardConsumer
 from coordq.fleet.bus.model import Message
 from coordq.fleet.bus.request_reply import PROPAGATED_ERRORS
 from coordq.fleet.bus.sessions.calls import SYSTEM, reply_to
+from coordq.fleet.bus.stand_ins import CHECK_S, StandInTracker
 from coordq.fleet.bus.subscriptions.prefetch_buffer import UNREADABLE
 from coordq.fleet.bus.subscriptions.received_messages import read_messages
 from coordq.work.handlers.listener import Listener
@@ -111,10 +112,7 @@ class MessageConsumer:
         )
         self.groups = ListenerGroups(engine, listeners, process=name)
         self._groups = self.groups.listeners
-        mailboxes = {group for group, members in self._groups.items() if members[0].reads_mailbox}
-        self._stand_ins = StandInTracker(
-            engine, mailboxes, on_change=self._read_mailboxes_of_others
-        )
+        self._stand_ins = StandInTracker(engine, self._groups)
         self._refusals = BackgroundTasks()
         """Tasks that pass on or give up the messages that no listener gets."""
         self._nonces = NonceExpiry(engine)
@@ -139,13 +137,15 @@ class MessageConsumer:
         """Creates all groups: what is published from now on is received, sooner or later."""
         for consumer in self._consumers:
             await consumer.subscribe()
-        await self._stand_ins.update_topology()
+        if self._stand_ins.mailboxes:
+            await self._stand_ins.update()
 
     async def start(self) -> None:
         """Starts to receive."""
         for consumer in self._consumers:
             await consumer.start()
-        self._stand_ins.start()
+        if self._stand_ins.mailboxes:
+            self._loops.keep_running(self._follow_stand_ins)
         self._loops.keep_running(self._nonces.run)
 
     def drain(self) -> None:
@@ -188,7 +188,6 @@ class MessageConsumer:
 
     async def close(self) -> None:
         """Stops receiving, and closes the connections."""
-        await self._stand_ins.close()
         await self._refusals.close()
         await self._loops.close()
         await self._nonces.close()
@@ -224,10 +223,17 @@ class MessageConsumer:
         """Returns the calls that send the settlements kept since `withhold_settlements`."""
         return [call for consumer in self._consumers for call in consumer.withheld_calls()]
 
-    def _read_mailboxes_of_others(self, names: Iterable[str]) -> None:
-        names = tuple(names)
-        for consumer in self._consumers:
-            consumer.read_mailboxes_of_others(names)
+    async def _follow_stand_ins(self) -> None:
+        """Reads the mailboxes of the absent agents that ours replace, for as long as they do."""
+        known: dict[str, str] = {}
+        while True:
+            if self._stand_ins.replaced != known:
+                known = self._stand_ins.replaced
+                for consumer in self._consumers:
+                    consumer.read_mailboxes_of_others(tuple(known))
+            await asyncio.sleep(CHECK_S * random.uniform(0.9, 1.1))
+            with suppress(CoordqError):
+                await self._stand_ins.update()
 
     def _room_of(self, group: str) -> dict[str, int]:
         """Returns how many more messages each listener of a group may get, by route."""
@@ -275,8 +281,9 @@ class MessageConsumer:
         received = entry.received
         group = self._stand_ins.own_group(received.group)
         listener = self.groups.own_listener(group, message.channel, message.kind)
-        if group != received.group and self._is_duplicate_broadcast(received.group, message):
-            reason = f"the agent is away, and its stand-in {group} gets the broadcast itself"
+        if group != received.group and (
+            reason := self._stand_ins.drop_reason(received.group, message)
+        ):
             self._end_message(consumer, entry, SETTLEMENT.DROP, reason=reason)
             return
         # Only a message with a sender or a suspicion can be refused.
@@ -325,13 +332,7 @@ class MessageConsumer:
         """Returns why no listener may get a message, as `<code>: <text>`; "" if one may."""
         if received.suspicion == CRASHED:
             return "crashed: its process ended or stopped answering again, when it ran alone"
-        return self._stand_ins.rejection_reason(received.group, message)
-
-    def _is_duplicate_broadcast(self, group: str, message: Message) -> bool:
-        """Returns whether a broadcast from another's mailbox is in our own mailbox too."""
-        if message.channel != BROADCAST or group in self._groups:
-            return False
-        return not self._stand_ins.rejection_reason(self._stand_ins.own_group(group), message)
+        return self._stand_ins.return_reason(received.group, message)
 
     async def _pass_on(
         self, consumer: ShardConsumer, entry: ReceivedEntryState, message: Message

@@ -16,6 +16,7 @@ from coordq.fleet.bus import operations
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
 from coordq.fleet.bus.calls.listener_registry import register_subscription
 from coordq.fleet.bus.calls.receive import ReceiveResult, Settlement, ack_and_receive
+from coordq.fleet.bus.stand_ins import StandInTracker
 
 HEARTBEAT_S: Final = 2.0
 _log = logging.getLogger("coordq")
@@ -36,6 +37,7 @@ class GroupMember:
         """After `join`, the group as Redis knows it."""
         self.consumer = consumer
         self.shards = engine.shards
+        self.stand_ins = StandInTracker(engine, [group.name])
         self._requested = group
         self._named = named
         self._adds_patterns = bool(group.patterns) and not group.ephemeral
@@ -62,9 +64,11 @@ class GroupMember:
         self, shard: int, limit: int, settled: Sequence[Settlement] = ()
     ) -> ReceiveResult:
         """Settles messages and fetches up to `limit`. Raises NotFound (group-not-found)."""
+        if limit and self.stand_ins.is_stale:
+            await self.stand_ins.update()
         taken = await self._engine.run(self._call(shard, limit, settled))
         self._joined.add(shard)
-        if taken.missing_groups:
+        if self.group.name in taken.missing_groups:
             name = self.group.name
             if not self._owns_group:
                 raise NotFound(
@@ -105,10 +109,12 @@ class GroupMember:
                 await operations.delete_group(self._engine, self.group.name)
 
     def _call(self, shard: int, limit: int, settled: Sequence[Settlement]) -> Call[ReceiveResult]:
+        # A call that fetches nothing may have to give back mail of an agent that has returned.
+        others = self.stand_ins.replaced if limit else self.stand_ins.ever_replaced
         return ack_and_receive(
             shard,
             self.consumer,
-            [self.group.name],
+            [self.group.name, *others],
             limit=limit,
             nonce=uuid4().hex,
             settlements=settled,

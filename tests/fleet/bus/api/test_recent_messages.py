@@ -6,10 +6,10 @@ import json
 from random import Random
 
 import pytest
-from coordq.fleet.bus.copies._sync.reader import CopyReader
 
 from coordq import Client
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
+from coordq.fleet.bus.copies._sync.reader import CopyReader
 from tests.fixtures.commands import Shell
 
 pytestmark = pytest.mark.integration

@@ -13,8 +13,8 @@ from coordq import Agent, Client, connect_async
 from coordq.engine import agent_keys, keys, scripts
 from coordq.fleet.agents.calls import StandIn, resolve_stand_ins
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
-from coordq.fleet.bus.listeners.mailbox_takeover import StandInTracker
 from coordq.fleet.bus.model import Message
+from coordq.fleet.bus.stand_ins import StandInTracker
 from coordq.testing import InProcessWorker
 from tests.fixtures.processes import NewWorker
 from tests.fleet.agents.agent_states import wait_until_hosted
@@ -150,11 +150,9 @@ def test_stand_in_reads_a_broadcast_that_only_the_other_agent_may_receive(
     client.bus.broadcast("lunch", sender="eve")
 
     wait_until(lambda: read(tmp_path) == ["bob lunch"], what="bob in the place of ann")
-    wait_until(
-        lambda: client.bus.dead_letters.list(group="@bob"), what="that it was not for bob himself"
-    )
     wait_until(lambda: is_empty(client, "@ann", "@bob"), what="empty mailboxes")
     assert read(tmp_path) == ["bob lunch"]
+    assert client.bus.dead_letters.list() == []
 
 
 def test_stand_in_of_a_stand_in_acts_for_both_agents() -> None:
@@ -197,21 +195,20 @@ async def test_a_worker_follows_the_end_of_stand_ins_and_of_the_topology(url: st
     """It does not stand in for an agent that it has itself."""
     others: list[list[str]] = []
     async with connect_async(url) as client:
-        tracker = StandInTracker(
-            client.engine, {"@bob", "@eve"}, on_change=lambda names: others.append(list(names))
-        )
+        tracker = StandInTracker(client.engine, {"@bob", "@eve"})
         for name in ("ann", "bob", "eve"):
             await client.agents.register(name)
             await client.agents.unregister(name)
         for stand_in in ("bob", None):
             for name in ("ann", "eve"):
                 await client.agents.set_stand_in(name, stand_in)
-            await tracker._update()
+            await tracker.update()
+            others.append(list(tracker.replaced))
         assert others == [["@ann"], []]
 
-        await client.topology.set("star", ["ann", "bob", "eve"], hub="ann")
-        await tracker._update()
-        message = Message("1", "@bob", 1, sender="eve", topology_version=1)
-        assert tracker.rejection_reason("@bob", message).startswith("topology-denied")
-        assert tracker.rejection_reason("@bob", message._replace(topology_version=2)) == ""
-        assert tracker.rejection_reason("readers", message) == ""
+        await client.topology.set("star", ["ann", "bob", "eve"], hub="ann", in_flight="return")
+        await tracker.update()
+        message = Message("1", "@bob", 1, sender="eve")
+        assert tracker.return_reason("@bob", message).startswith("topology-denied")
+        assert tracker.return_reason("@bob", message._replace(topology_version=1)) == ""
+        assert tracker.return_reason("readers", message) == ""

@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import chain, groupby
+from operator import attrgetter
 from typing import Final
 
 from coordq.base.clock import monotonic
@@ -75,7 +76,7 @@ def publish_in_order(
 ) -> list[PublishResult]:
     """Publishes messages, each after the one before. After a failed one, none is published."""
     results: list[PublishResult] = []
-    for _, group in groupby(messages, lambda message: (message.channel, message.lane)):
+    for _, group in groupby(messages, attrgetter("channel", "lane", "audience")):
         run = list(group)
         for _, indexes in publishing.batches(run, engine.shards):
             batch = [run[index] for index in indexes]

@@ -8,6 +8,8 @@ from collections.abc import Sequence
 from typing import Final
 from uuid import uuid4
 
+from coordq.fleet.bus._sync.stand_ins import StandInTracker
+
 from coordq.engine.call import Call
 from coordq.engine.sync_engine import Engine
 from coordq.errors import NotFound, suppress_errors
@@ -35,6 +37,7 @@ class GroupMember:
         """After `join`, the group as Redis knows it."""
         self.consumer = consumer
         self.shards = engine.shards
+        self.stand_ins = StandInTracker(engine, [group.name])
         self._requested = group
         self._named = named
         self._adds_patterns = bool(group.patterns) and not group.ephemeral
@@ -59,9 +62,11 @@ class GroupMember:
 
     def receive(self, shard: int, limit: int, settled: Sequence[Settlement] = ()) -> ReceiveResult:
         """Settles messages and fetches up to `limit`. Raises NotFound (group-not-found)."""
+        if limit and self.stand_ins.is_stale:
+            self.stand_ins.update()
         taken = self._engine.run(self._call(shard, limit, settled))
         self._joined.add(shard)
-        if taken.missing_groups:
+        if self.group.name in taken.missing_groups:
             name = self.group.name
             if not self._owns_group:
                 raise NotFound(
@@ -102,10 +107,12 @@ class GroupMember:
                 operations.delete_group(self._engine, self.group.name)
 
     def _call(self, shard: int, limit: int, settled: Sequence[Settlement]) -> Call[ReceiveResult]:
+        # A call that fetches nothing may have to give back mail of an agent that has returned.
+        others = self.stand_ins.replaced if limit else self.stand_ins.ever_replaced
         return ack_and_receive(
             shard,
             self.consumer,
-            [self.group.name],
+            [self.group.name, *others],
             limit=limit,
             nonce=uuid4().hex,
             settlements=settled,

@@ -55,7 +55,7 @@ PREFETCH_S: Final = 0.1
 GAP: Final = f"{EVENTS}bus.gap"
 """The stream name of the notice that events were missed. Redis does not store that notice."""
 EVENTS_EVERY_S: Final = 0.25
-"""How often to fetch events: nothing wakes those who wait for them."""
+"""How often to fetch events and the mail of absent agents, for which nothing wakes a consumer."""
 UNREADABLE: Final = "coordq did not write it"
 
 
@@ -71,6 +71,8 @@ class PrefetchBuffer:
         self.consumer = member.consumer
         self.prefetch = min(whole("prefetch", prefetch, 1), PREFETCH_MAX)
         self.messages: deque[PrefetchedMessage] = deque()
+        self._returned_questions: list[tuple[Message, str, str]] = []
+        """Those that the topology has taken back, each with its group and the reason."""
         self.next_shard = 0
         """The shard that the next fetch asks first."""
         self._fetched = 0
@@ -137,10 +139,17 @@ class PrefetchBuffer:
         return True
 
     def reply(
-        self, message: Message, body: Any, number: int, kind: str, *, sender: str, nonce: str
+        self,
+        message: Message,
+        body: Any,
+        number: int,
+        kind: str,
+        *,
+        group: str,
+        sender: str,
+        nonce: str,
     ) -> None:
         """Sends a reply. Raises InvalidInput (invalid-message) when the message is no question."""
-        group = self.group.name
         self._engine.run(
             reply_to(message, body, group, number=number, kind=kind, sender=sender, nonce=nonce)
         )
@@ -150,7 +159,8 @@ class PrefetchBuffer:
 
         Returns for how many seconds to wait if nothing came.
         """
-        wait_s = EVENTS_EVERY_S if self.group.wants_events else BLOCK_S
+        must_poll = self.group.wants_events or self.member.stand_ins.replaced
+        wait_s = EVENTS_EVERY_S if must_poll else BLOCK_S
         want = max(limit, self._batch_size())
         first = self.next_shard
         shards = self.member.shards
@@ -162,8 +172,8 @@ class PrefetchBuffer:
             amount = want - len(self.messages)
             taken = self.member.receive(shard, amount, settled.pop(shard, ()))
             self._fetched += len(taken.entries)
-            dead_letters = self.add(shard, taken)
-            self.settle({shard: dead_letters})
+            self.settle({shard: self.add(shard, taken)})
+            self._answer_returned()
             if taken.entries or taken.more:
                 wait_s = 0
             elif taken.next_due_ms is not None:
@@ -260,15 +270,21 @@ class PrefetchBuffer:
             )
 
     def add(self, shard: int, fetched: ReceiveResult) -> list[Settlement]:
-        """Keeps fetched messages. Returns how to settle entries that cannot be read."""
+        """Keeps fetched messages. Returns how to settle the entries that are not delivered."""
         unreadable: list[ReceivedEntry] = []
         now = monotonic()
         accept = self.accept
+        reads_mailbox = bool(self.member.stand_ins.mailboxes)
+        withheld: list[Settlement] = []
         for received in fetched.entries:
             entry = EntryAck(received, shard, 1, now)
             try:
                 if received.place[0] != EVENTS:
-                    accept(PrefetchedMessage(received.message(), entry))
+                    message = received.message()
+                    if reads_mailbox and (settled := self._withhold(received, message)):
+                        withheld += settled
+                    else:
+                        accept(PrefetchedMessage(message, entry))
                     continue
                 events = [
                     PrefetchedMessage(message, entry) for message in read_messages(shard, received)
@@ -279,7 +295,25 @@ class PrefetchBuffer:
                 unreadable.append(received)
             entry.open_messages = len(events)
             self.messages += events
-        return settle_all(SETTLEMENT.DEAD_LETTER, unreadable, reason=UNREADABLE)
+        return withheld + settle_all(SETTLEMENT.DEAD_LETTER, unreadable, reason=UNREADABLE)
+
+    def _withhold(self, received: ReceivedEntry, message: Message) -> list[Settlement]:
+        """Returns how to settle mail that must not be delivered; nothing for other mail."""
+        stand_ins = self.member.stand_ins
+        if reason := stand_ins.drop_reason(received.group, message):
+            return settle_all(SETTLEMENT.DROP, [received], reason=reason)
+        if reason := stand_ins.return_reason(received.group, message):
+            if message.reply_to:
+                self._returned_questions.append((message, received.group, reason))
+            return settle_all(SETTLEMENT.DEAD_LETTER, [received], reason=reason)
+        return []
+
+    def _answer_returned(self) -> None:
+        """Tells those who wait for an answer that the topology has taken their question back."""
+        while self._returned_questions:
+            message, group, reason = self._returned_questions.pop()
+            body = {"code": "topology-denied", "message": reason}
+            self.reply(message, body, 1, "error", group=group, sender="", nonce=uuid4().hex)
 
     def accept(self, prefetched: PrefetchedMessage) -> None:
         """Keeps one message for delivery."""

@@ -1,0 +1,97 @@
+# Generated from ../stand_ins.py by scripts/generate_sync_client.py: do not edit.
+"""What workers and subscriptions both have to know in order to read a mailbox.
+
+A stand-in also reads the mailboxes of the agents that it replaces. Mail stays in those, so nothing
+has to move when an agent leaves or returns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Final
+
+from coordq.base.clock import monotonic
+from coordq.engine import agent_keys, keys
+from coordq.engine.codes import CHANNEL
+from coordq.engine.sync_engine import Engine
+from coordq.fleet.bus.channel import BROADCAST, mailbox
+from coordq.fleet.bus.model import Message
+from coordq.fleet.supervisor import cache_invalidation
+from coordq.fleet.topology._sync.current import TopologyCache, get_stand_ins
+
+CHECK_S: Final = 2.0
+"""How soon a stand-in begins to read the mailbox of an absent agent."""
+
+
+class StandInTracker:
+    """Follows stand-ins and the topology for a consumer.
+
+    Args:
+        groups: Those of the consumer. Without a mailbox among them, nothing is read from Redis.
+    """
+
+    def __init__(self, engine: Engine, groups: Collection[str]) -> None:
+        self._engine = engine
+        self.mailboxes = {group for group in groups if group[0] == CHANNEL.MAILBOX}
+        self.replaced: dict[str, str] = {}
+        """Mailbox of an absent agent -> ours, whose agent replaces it now."""
+        self.ever_replaced: dict[str, str] = {}
+        """The same for all since the start: messages taken for them may still be handled."""
+        self._topology = TopologyCache(engine)
+        self._updated_s = float("-inf")
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether it is time for `update`."""
+        if not self.mailboxes:
+            return False
+        has_changed = cache_invalidation.TOPOLOGY.changed_since(self._updated_s)
+        return has_changed or monotonic() - self._updated_s >= CHECK_S
+
+    def update(self) -> None:
+        """Reads the topology and the stand-ins."""
+        now_s = monotonic()
+        replaced = {
+            mailbox(name): mailbox(stand_in)
+            for name, stand_in in (self._read(now_s)).items()
+            if mailbox(stand_in) in self.mailboxes and mailbox(name) not in self.mailboxes
+        }
+        self._updated_s = now_s
+        if replaced == self.replaced:
+            return
+        # Whoever handles the new mail must send with the new links, through whichever client.
+        with cache_invalidation.TOPOLOGY.changing():
+            self.replaced = replaced
+            self.ever_replaced |= replaced
+
+    def _read(self, now_s: float) -> dict[str, str]:
+        """Brings the topology up to date, and returns who acts for each absent agent."""
+        root = keys.root(self._engine.namespace, 0)
+        names = agent_keys.stand_ins(root), keys.topology(root)
+        if not self._engine.execute(0, "EXISTS", *names) and not self._topology.view.version:
+            return {}  # as in most fleets: one command is enough to see it
+        view = self._topology.compare(now_s)
+        return view.stand_ins if view.topology else get_stand_ins(self._engine)
+
+    def own_group(self, group: str) -> str:
+        """Returns the stand-in's mailbox for an absent agent's, and else `group` itself."""
+        return self.ever_replaced.get(group, group)
+
+    def drop_reason(self, group: str, message: Message) -> str:
+        """Returns why a stand-in needs no broadcast from an absent agent's mailbox, or ""."""
+        own = self.own_group(group)
+        if own == group or message.channel != BROADCAST:
+            return ""
+        if message.sender == own[1:]:
+            return f"the agent is away, and its stand-in {own} has sent the broadcast"
+        if message.is_for(own[1:]) and not self.return_reason(own, message):
+            return f"the agent is away, and its stand-in {own} gets the broadcast itself"
+        return ""
+
+    def return_reason(self, group: str, message: Message) -> str:
+        """Returns why a later topology with in_flight="return" takes a message back, or ""."""
+        if group[0] != CHANNEL.MAILBOX or message.channel not in {group, BROADCAST}:
+            return ""
+        view = self._topology.view
+        decision = view.can_deliver(message.sender, group[1:], message.topology_version)
+        return "" if decision else f"topology-denied: {decision.reason}"

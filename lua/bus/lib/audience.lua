@@ -1,0 +1,86 @@
+--[[
+bus/lib/audience: keeps a broadcast from the mailboxes for which its sender has not meant it.
+
+The audience follows the id in a header, as "n":"+ ada bob " for only these agents, or "n":"- ada "
+for all others. A broadcast without one is for everybody.
+
+All mailboxes read the same stream, so the others have to skip the entry. They do so when it is
+published if they have read all before it, and otherwise when they reach it.
+]]
+--- @include bus/lib/channel
+local function audience_of(header)
+  return string.match(header, '^{"i":"%w+","n":"([^"]*)"')
+end
+
+local function is_in_audience(group, header)
+  local audience = audience_of(header)
+  if not audience then return true end
+  local is_named = string.find(audience, ' ' .. string.sub(group, 2) .. ' ', 1, true) ~= nil
+  return is_named == (string.sub(audience, 1, 1) == '+')
+end
+
+-- Finishes those of a group's new entries that are not meant for it, and returns the rest.
+local function skip_read_entries(group, stream, entries)
+  local remaining = {}
+  for _, entry in ipairs(entries) do
+    local id, fields = unpack(entry)
+    if is_in_audience(group, fields[2]) then
+      remaining[#remaining + 1] = entry
+    else
+      local size = size_of(fields)
+      redis.call('XACK', KEYS[1] .. 'bus:s:' .. stream, group, id)
+      remove_acknowledged(group, stream, { id }, tostring(size))
+      spend_work(6 + size / WORK.BYTES_PER_UNIT)
+    end
+  end
+  return remaining
+end
+
+-- Divides the active groups of a channel into those of an audience, and the others.
+local function split_by_audience(channel, audience)
+  local is_named = {}
+  for name in string.gmatch(audience, ' ([^ ]+)') do
+    is_named[CHANNEL.MAILBOX .. name] = true
+  end
+  local named = {}
+  local unnamed = {}
+  for group, status in pairs(channel.group_states) do
+    if status == MEMBERSHIP.ACTIVE then
+      table.insert(is_named[group] and named or unnamed, group)
+    end
+  end
+  if string.sub(audience, 1, 1) == '+' then return named, unnamed end
+  return unnamed, named
+end
+
+local function is_before(id, other)
+  local ms, number = string.match(id, '^(%d+)-(%d+)$')
+  local other_ms, other_number = string.match(other, '^(%d+)-(%d+)$')
+  if ms == other_ms then return tonumber(number) < tonumber(other_number) end
+  return (tonumber(ms) or 0) < tonumber(other_ms)
+end
+
+-- Moves groups past new entries, if they have read all earlier ones. Returns the set of these
+-- groups, and their number.
+local function skip_new_entries(channel, lane, ids, groups)
+  local GROUPS_MAX = 100
+  local key = KEYS[1] .. 'bus:s:' .. lane .. channel.name
+  local channel_key = KEYS[1] .. 'bus:ch:' .. channel.name
+  local previous = redis.call('XREVRANGE', key, '(' .. ids[1], '-', 'COUNT', 1)[1]
+  local skipped = {}
+  local count = 0
+  for i = 1, math.min(#groups, GROUPS_MAX) do
+    local group = groups[i]
+    local read_field = 'read:' .. lane .. group
+    local last_read = redis.call('HGET', channel_key, read_field) or '0-0'
+    if not previous or not is_before(last_read, previous[1]) then
+      redis.pcall('XGROUP', 'SETID', key, group, ids[#ids])
+      redis.call('HSET', channel_key, read_field, ids[#ids])
+      redis.pcall('HINCRBY', channel_key, 'done:' .. group, #ids)
+      skipped[group] = true
+      count = count + 1
+    end
+    spend_work(2)
+  end
+  return skipped, count
+end
