@@ -81,6 +81,7 @@ LUA_KEYS = {
     "bus:group-versions:<group>": (
         "A group's settings and listeners in each version of the code: HASH, expires."
     ),
+    "bus:successor:<group>": "The new group of a renamed listener: STRING, expires.",
     "bus:last-receive:<consumer>": (
         "The last messages of a consumer, for repeated calls: STRING, expires."
     ),

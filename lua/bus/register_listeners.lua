@@ -207,6 +207,7 @@ if #ARGV >= ARG_INDEX.named then
     { unpack(ARGV, ARG_INDEX.named) }
   )
 end
+if action == 'join' then redis.pcall('HDEL', KEYS[1] .. 'bus:g:' .. group, 'retired_until') end
 local texts, removed = remove_ended()
 add_member(worker, LEASE_MS)
 local added = redis.call('HSET', versions_key, ARG.version, ARG.text) == 1

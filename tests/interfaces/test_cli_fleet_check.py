@@ -39,7 +39,7 @@ def failures(shell: Shell, *words: str) -> dict[str, str]:
     result = shell("fleet", "check", "--json", *PATIENT, *words)
     report = json.loads(result.stdout)
     names = [one["check"] for one in report["checks"]]
-    assert names == ["writable", "topology", "agents", "latency", "deadlocks", "size"]
+    assert names == ["writable", "topology", "agents", "latency", "topics", "deadlocks", "size"]
     assert result.exit_code == (0 if report["ok"] else 1)
     return {one["check"]: one["message"] for one in report["checks"] if not one["ok"]}
 

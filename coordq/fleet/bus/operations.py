@@ -65,6 +65,11 @@ async def delete_group(engine: AsyncEngine, name: str) -> None:
         existed |= await engine.run(consumer_group.unsubscribe(shard, name))
     if not existed:
         raise _unknown(name)
+    await detach_removed_groups(engine)
+
+
+async def detach_removed_groups(engine: AsyncEngine) -> None:
+    """Frees all channels of the groups that were removed."""
     for shard in range(engine.shards):
         cursor = _FIRST_CHANNEL
         for _ in range(CLEANUP_PAGES_MAX):

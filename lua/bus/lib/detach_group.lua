@@ -2,17 +2,18 @@
 bus/lib/detach_group: drops a channel's messages for a group that no longer subscribes to it.
 
 A named group that still exists gets dead letters instead: the version of the code that wanted them
-may come back. The parameter `drops` is {left = how many entries this call may still drop}.
+may come back. The parameter `drops` is {left = how many entries this call may still drop}. It may
+also have `reason`, for the dead letters, or `record`, a function that replaces record_dropped.
 ]]
 --- @include bus/lib/delivery_log
 --- @include bus/lib/dead_letter_message
 -- Logs dropped entries, as dead letters if the group stays. `entries` has the fields of each id.
-local function record_dropped(group, stream, ids, entries)
+local function record_dropped(group, stream, ids, entries, reason)
   local settings = get_group_settings(group)
   local headers = {}
   local kept = settings and not settings.ephemeral
-  local reason = kept and 'unsubscribed: no live member of the group asks for this topic'
-    or 'the group is not subscribed any more'
+  reason = reason or 'unsubscribed: no live member of the group asks for this topic'
+  if not kept then reason = 'the group is not subscribed any more' end
   for i, fields in ipairs(entries) do
     headers[i] = fields[2] or ''
     if kept and fields[2] then
@@ -71,7 +72,8 @@ local function drop_from_stream(group, stream, drops)
       spend_work(2 + sizes[i] / WORK.BYTES_PER_UNIT)
     end
     remove_acknowledged(group, stream, ids, table.concat(sizes, ' '))
-    record_dropped(group, stream, ids, entries)
+    local record = drops.record or record_dropped
+    record(group, stream, ids, entries, drops.reason)
     drops.left = drops.left - #ids
     spend_work(15)
     if redis.call('HEXISTS', KEYS[1] .. 'bus:removed-groups', group) == 1 then

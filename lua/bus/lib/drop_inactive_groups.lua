@@ -3,10 +3,13 @@ bus/lib/drop_inactive_groups: frees a full channel of the messages of inactive g
 
 An ephemeral group is inactive when its consumers have been silent for a minute, or for ten seconds
 since a publisher found the channel full (field `blocks` of bus:g:<group>).
+
+A retired group (see bus/retire_group) stays, but its oldest messages become dead letters.
 ]]
 --- @include bus/lib/remove_group
 --- @include bus/lib/detach_group
 --- @include bus/lib/has_live_member
+--- @include bus/lib/done_counters
 --- @include durability/lib/last_stall
 local GROUPS_PER_CHECK = 100
 
@@ -30,6 +33,28 @@ local function is_inactive(group)
     redis.call('HSET', key, 'blocks', string.format('%.0f', now))
   end
   return now - last_call > SILENT_MS or now - blocking_since > BLOCKING_MS
+end
+
+local function is_retired(group)
+  local until_ms = tonumber(redis.call('HGET', KEYS[1] .. 'bus:g:' .. group, 'retired_until'))
+  return until_ms ~= nil and until_ms > now and not has_live_member(group)
+end
+
+-- Makes dead letters of some messages, if the group holds up most of the channel. Returns whether
+-- the publisher should try again.
+local function give_up_oldest(channel, group)
+  local AMOUNT_MAX = 50
+  local lag = read_lags(channel, { group })[1]
+  if 2 * lag <= channel.entries then return false end
+  local amount = math.min(AMOUNT_MAX, math.ceil(lag / 10))
+  local drops = { left = amount, reason = 'retired: its listener is gone, and the topic is full' }
+  set_work_left(math.max(work_left, 1)) -- each call has to get further
+  for lane in string.gmatch(channel.lanes, '.') do
+    -- An ordered group does not list a stream while it holds an entry, which may go now.
+    mark_unread(group, lane .. channel.name, 1)
+    drop_from_stream(group, lane .. channel.name, drops)
+  end
+  return drops.left < amount
 end
 
 -- Returns which page of the channel's groups to check, or false for none. Refused publishers come
@@ -67,6 +92,8 @@ local function drop_inactive_groups(channel)
         remove_group(group, 'ephemeral')
         status = MEMBERSHIP.LEAVING
         redis.call('HSET', KEYS[1] .. 'bus:channel-groups:' .. channel.name, group, status)
+        changed = true
+      elseif is_retired(group) and give_up_oldest(channel, group) then
         changed = true
       end
     end

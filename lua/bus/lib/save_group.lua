@@ -69,6 +69,10 @@ local function save_group(group, settings, wants_events)
   elseif before then
     redis.pcall('XGROUP', 'DESTROY', KEYS[1] .. 'events', group)
   end
-  if not before or (known or '') ~= patterns then change_patterns(group, known, patterns) end
+  if not before or (known or '') ~= patterns then
+    change_patterns(group, known, patterns)
+    -- bus/retire_group needs to know which messages it has missed.
+    redis.call('HSET', KEYS[1] .. 'bus:g:' .. group, 'complete_since', now_text)
+  end
   redis.call('HSET', KEYS[1] .. 'bus:g:' .. group, 'seen', now_text)
 end

@@ -157,7 +157,11 @@ async def messages(run: ScenarioRun) -> None:
     dead = [letter.id for letter in await bus.dead_letters.list(group=run.name, limit=1000)]
     await bus.dead_letters.requeue(*dead[::2])
     await bus.dead_letters.purge(*dead[1::2])
-    await bus.delete_group(run.name)
+    renamed = f"{run.name}-renamed"
+    await bus.add_group(new_group(renamed, f"{run.name}.*"))
+    while await run.call(listener_registry.retire_group(0, run.name, renamed)) == "moving":
+        pass
+    await bus.delete_group(renamed)
 
 
 @scenario

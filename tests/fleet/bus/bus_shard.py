@@ -166,7 +166,7 @@ class BusShard:
                 for member, score in self._scored(name):
                     self.execute("ZADD", name, f"{max(0, score - ms):.0f}", member)
             if kind.startswith(("bus:g:", "bus:ch:")):
-                for field in ("seen", "blocks", "checked"):
+                for field in ("seen", "blocks", "checked", "retired_until"):
                     if self.execute("HEXISTS", name, field):
                         self.execute("HINCRBY", name, field, -ms)
 

@@ -12,6 +12,7 @@ from coordq.fleet.bus.calls.listener_registry import (
     group_version,
     register_listeners,
     renew_listeners,
+    retire_group,
 )
 from coordq.fleet.bus.calls.publish import expire_nonces, find_channel_cycle
 from coordq.fleet.bus.calls.receive import (
@@ -115,3 +116,16 @@ def expire_nonces_of_listener(bus: BusShard) -> tuple[Call[Any], Check]:
         assert 0 < bus.execute("TTL", key) <= 300
 
     return expire_nonces(0, ["=a"]), check
+
+
+@case
+def hand_group_over(bus: BusShard) -> tuple[Call[Any], Check]:
+    """The successor gets the message once."""
+    bus.subscribe("old", "t.*")
+    bus.publish("t.x", 1)
+    bus.subscribe("new", "t.*")
+
+    def check(state: str) -> None:
+        assert (state, len(bus.unread("n!new", "new"))) == ("gone", 1)
+
+    return retire_group(0, "old", "new"), check

@@ -64,6 +64,11 @@ def delete_group(engine: Engine, name: str) -> None:
         existed |= engine.run(consumer_group.unsubscribe(shard, name))
     if not existed:
         raise _unknown(name)
+    detach_removed_groups(engine)
+
+
+def detach_removed_groups(engine: Engine) -> None:
+    """Frees all channels of the groups that were removed."""
     for shard in range(engine.shards):
         cursor = _FIRST_CHANNEL
         for _ in range(CLEANUP_PAGES_MAX):

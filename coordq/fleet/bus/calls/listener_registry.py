@@ -101,6 +101,11 @@ def renew_listeners(shard: int, worker: str, versions: Sequence[GroupVersion]) -
     )
 
 
+def retire_group(shard: int, group: str, successor: str) -> Call[str]:
+    """Retires a group without a listener. Returns in-use, retired, moving or gone."""
+    return Call("bus/retire_group", shard, (group, successor), bytes.decode)
+
+
 def get_listeners(
     shard: int, group: str, *, restarting: bool = False
 ) -> Call[list[list[RegisteredListener]]]:

@@ -17,6 +17,7 @@ from coordq.errors import CoordqError, RedisUnreachable
 from coordq.fleet.supervisor.spawner_registry import list_spawners
 from coordq.fleet.topology.validate import find_problems
 from coordq.interfaces.cli.click_base import CLICommand, option
+from coordq.interfaces.cli.doctor.fleet_checks import check_full_channels
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION
 from coordq.interfaces.cli.views.table import Cell, print_fields, print_json
@@ -42,9 +43,9 @@ def check_command(cli: GlobalOptions, *, agents: int, max_latency: float, timeou
     """Check that the fleet is ready for work, such as after a deploy.
 
     The fleet must not be read-only, the topology must be valid, all registered agents must answer,
-    a message must arrive in time, nothing may be deadlocked, and enough agents must be online. The
-    agents of a group that `coordq fleet up` has scaled to zero count as online. The exit code is 1
-    if one of these checks fails.
+    a message must arrive in time, no topic or mailbox may be full, nothing may be deadlocked, and
+    enough agents must be online. The agents of a group that `coordq fleet up` has scaled to zero
+    count as online. The exit code is 1 if one of these checks fails.
     """
     client = cli.client
     tracing.tracer = None  # or each of its messages would be a trace
@@ -56,6 +57,7 @@ def check_command(cli: GlobalOptions, *, agents: int, max_latency: float, timeou
         "topology": _run(partial(_check_topology, client, pings, on_demand)),
         "agents": _check_answers(pings),
         "latency": _run(partial(_check_latency, client, max_latency, timeout)),
+        "topics": _run(partial(_check_topics, client)),
         "deadlocks": _run(partial(_check_deadlocks, client)),
         "size": _check_size(pings, on_demand, agents),
     }
@@ -150,6 +152,12 @@ def _check_latency(client: Client, limit_s: float, timeout_s: float) -> CheckRes
             delivery.ack()
     message = f"a message took {median(took_s) * 1000:.1f} ms, and may take {limit_s * 1000:g} ms"
     return median(took_s) < limit_s, message
+
+
+def _check_topics(client: Client) -> CheckResult:
+    for full in check_full_channels(client):
+        return False, full.message
+    return True, "no topic or mailbox is full"
 
 
 def _check_deadlocks(client: Client) -> CheckResult:

@@ -6,8 +6,10 @@ import asyncio
 import logging
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Final
+from functools import cached_property
+from typing import TYPE_CHECKING, Final
 
+from coordq.base import features
 from coordq.base.content_hash import short_hash
 from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import READ_ERRORS
@@ -21,6 +23,9 @@ from coordq.work.handlers.catalog_entry import describe_handler, module_of
 from coordq.work.tasks.catalog import calls
 from coordq.work.tasks.catalog.declared_options import get_declarations
 from coordq.work.tasks.catalog.listener_groups import AgentListeners, store_listener_groups
+
+if TYPE_CHECKING:
+    from coordq.fleet.bus.listeners.retirement import GroupRetirement
 
 RENEW_S: Final = 30
 """How often a worker checks that the catalog still has its tasks, which a failover may lose."""
@@ -63,6 +68,7 @@ class CatalogPublisher:
         self._worker = worker
         self._versions = [AgentVersion(agent) for agent in agents if agent.handlers]
         self._listeners = [_listeners_of(agent, queues) for agent in agents] if queues else []
+        self._gone_groups: set[str] = set()
         self._removed_names: set[str] = set()
         self._has_failed = False
 
@@ -71,7 +77,9 @@ class CatalogPublisher:
         with skip_replica_wait():
             for version in self._versions:
                 await self._publish(version)
-            await store_listener_groups(self._engine, self._listeners)
+            self._listeners = await store_listener_groups(
+                self._engine, self._listeners, self._gone_groups
+            )
 
     async def publish(self) -> None:
         """Calls `store`, but only logs an error, after which `renew` soon tries again."""
@@ -90,8 +98,19 @@ class CatalogPublisher:
             # This is no part of `publish`, where a lost shard would hold up the start.
             with suppress(CoordqError):
                 await self._remove_from_shards()
-            await asyncio.sleep(RETRY_S if self._has_failed else RENEW_S)
+            pause_s = RETRY_S if self._has_failed else RENEW_S
+            if any(entry.former for entry in self._listeners):
+                self._gone_groups = await self._retirement.run(self._listeners, pause_s)
+            else:
+                self._gone_groups = set()
+                await asyncio.sleep(pause_s)
             await self.publish()
+
+    @cached_property
+    def _retirement(self) -> GroupRetirement:
+        with features.loading:
+            from coordq.fleet.bus.listeners.retirement import GroupRetirement
+        return GroupRetirement(self._engine)
 
     async def _publish(self, version: AgentVersion) -> None:
         register = calls.register_worker(version.digest, version.agent.name, self._worker)
@@ -125,5 +144,6 @@ class CatalogPublisher:
 
 def _listeners_of(agent: Agent, queues: Sequence[str]) -> AgentListeners:
     # Each process gets all messages of a fan-out listener, so more workers would not help it.
-    groups = {listener.group for listener in agent.listeners.values() if not listener.fanout}
-    return AgentListeners(agent.name, queues, sorted(groups))
+    shared = [listener for listener in agent.listeners.values() if not listener.fanout]
+    modules = {listener.group: module_of(listener) for listener in shared}
+    return AgentListeners(agent.name, queues, sorted(modules), modules, former={})

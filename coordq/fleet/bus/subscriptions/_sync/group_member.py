@@ -8,12 +8,11 @@ from collections.abc import Sequence
 from typing import Final
 from uuid import uuid4
 
-from coordq.fleet.bus._sync.stand_ins import StandInTracker
-
 from coordq.engine.call import Call
 from coordq.engine.sync_engine import Engine
 from coordq.errors import NotFound, suppress_errors
 from coordq.fleet.bus._sync import operations
+from coordq.fleet.bus._sync.stand_ins import StandInTracker
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
 from coordq.fleet.bus.calls.listener_registry import register_subscription
 from coordq.fleet.bus.calls.receive import ReceiveResult, Settlement, ack_and_receive

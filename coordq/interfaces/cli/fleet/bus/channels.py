@@ -1,4 +1,4 @@
-"""`coordq bus list`, `show`, `groups`, `capacity` and `delivery`."""
+"""`coordq bus list`, `show`, `groups`, `delete-group`, `capacity` and `delivery`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from coordq.base.wording import join_names, pluralize
 from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION, SIZE
-from coordq.interfaces.cli.shared_options import limit_option
+from coordq.interfaces.cli.shared_options import confirm, limit_option, yes_option
 from coordq.interfaces.cli.views.table import (
     Cell,
     Column,
@@ -127,6 +127,18 @@ def bus_groups(cli: GlobalOptions, *, names: tuple[str, ...]) -> None:
     """
     views = [cli.client.bus.group(name) for name in names] if names else cli.client.bus.groups()
     cli.print_table(views, _GROUP_COLUMNS, empty="There are no consumer groups.")
+
+
+@click.command("delete-group", cls=CLICommand)
+@click.argument("name")
+@yes_option
+def bus_delete_group(cli: GlobalOptions, *, name: str, yes: bool) -> None:
+    """Delete a consumer group, with the messages that wait for it."""
+    lag = cli.client.bus.group(name).lag
+    subject = f"group {name} with {pluralize(lag, 'message')}"
+    confirm(f"Delete {subject}?", yes=yes)
+    cli.client.bus.delete_group(name)
+    cli.print({"name": name, "dropped": lag}, f"deleted {subject}")
 
 
 @click.command("capacity", cls=CLICommand)

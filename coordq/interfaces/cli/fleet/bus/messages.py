@@ -47,6 +47,7 @@ bus_command = CLIGroup(
         channels.bus_list,
         channels.bus_show,
         channels.bus_groups,
+        channels.bus_delete_group,
         channels.bus_capacity,
         channels.bus_delivery,
         bus_dead_letter,

@@ -1,0 +1,50 @@
+--[[
+bus/lib/requeue_message: stores a message again, whatever the capacity of the channel is.
+]]
+--- @include lib/clock
+--- @include bus/lib/channel
+--- @include bus/lib/group
+--- @include bus/lib/match_groups
+--- @include bus/lib/delivery_log
+-- Adds a message that was first published to `original` to the channel `name`. `expires_at` may be
+-- "". Returns how many groups get it, or nil if the call has only prepared a channel of many groups.
+local function requeue_message(name, lane, header, body, original, expires_at)
+  local version = redis.call('GET', KEYS[1] .. 'bus:version') or '0'
+  local groups = {}
+  local channel = load_channel(name)
+  local group_states = update_channel_groups(channel, version)
+  if not group_states then return nil end
+  for group in pairs(group_states) do
+    groups[#groups + 1] = group
+  end
+  if #groups == 0 then return 0 end
+  create_lane(channel, lane, group_states)
+  local stream = lane .. name
+  -- stylua: ignore
+  local fields = {
+    ENTRY_FIELD.HEADER, header,
+    ENTRY_FIELD.BODY, body,
+    ENTRY_FIELD.ORIGINAL_CHANNEL, original,
+  }
+  if expires_at ~= '' then
+    table.insert(fields, ENTRY_FIELD.EXPIRES)
+    table.insert(fields, expires_at)
+  end
+  local added = redis.call('XADD', KEYS[1] .. 'bus:s:' .. stream, '*', unpack(fields))
+  set_pending_acks(channel, lane, { added }, #groups)
+  log_deliveries('requeued', stream, table.concat(groups, ','), { added }, { header })
+  if #groups > MANY_GROUPS then -- the consumers that wake up tell the others
+    redis.call('HSET', KEYS[1] .. 'bus:announcements', stream .. ' ' .. added, '0')
+  end
+  for i = 1, math.min(#groups, MANY_GROUPS) do
+    mark_unread(groups[i], stream, 1)
+  end
+  channel.published = channel.published + 1
+  channel.filled = true
+  local size = #header + #body + ENTRY_BYTES
+  channel.used_bytes = channel.used_bytes + size
+  channel.largest = math.max(channel.largest, size)
+  spend_work(15 + 3 * #groups + size / WORK.BYTES_PER_UNIT)
+  redis.call('ZADD', KEYS[1] .. 'bus:channels', string.format('%.0f', now), name)
+  return #groups
+end

@@ -1,0 +1,95 @@
+--[[
+bus/retire_group: keeps the group of a listener that is gone from holding up its topics.
+
+KEYS[1]  root       prefix of every key of the shard
+
+ARGV[1]  group      one that the caller's release no longer has
+ARGV[2]  successor  the group of the same listener under its new name; "" if it was removed
+
+Returns  in-use     the group has a live member, as in a rolling deploy, and keeps its messages
+         retired    it stays subscribed, since a rollback may bring its listener back
+         moving     some messages went to the successor; call again
+         gone       all have, and the group is removed; or there was no such group
+
+The field `retired_until` of bus:g:<group> lets bus/lib/drop_inactive_groups make room in a full
+channel. It is a lease, so that nothing is given up while the whole fleet is down.
+
+The field `complete_since` says from when on a group has all messages of its patterns. The successor
+gets those from before through its channel !<group>, and has the later ones itself. For 30 days,
+STRING bus:successor:<group> leads requeued dead letters there too.
+]]
+--- @include bus/lib/detach_group
+--- @include bus/lib/remove_group
+--- @include bus/lib/has_live_member
+--- @include bus/lib/requeue_message
+local REMEMBERED_MS = '2592000000'
+local group = ARG.group
+local successor = ARG.successor
+local counters_key = KEYS[1] .. 'bus:g:' .. group
+local unread_key = KEYS[1] .. 'bus:unread-index:' .. group
+
+local function can_hand_over(settings)
+  local next_settings = get_group_settings(successor)
+  -- Events are not stored for each group, so they cannot be moved.
+  if not next_settings or settings.wants_events then return false end
+  for pattern in string.gmatch(settings.patterns, ' [^ ]+') do
+    if not string.find(next_settings.patterns .. ' ', pattern .. ' ', 1, true) then return false end
+  end
+  return true
+end
+
+-- Gives the successor those entries that it lacks. The parameters are those of record_dropped.
+local function hand_over(_, stream, ids, entries)
+  local lane, name = string.match(stream, '^(.)(.*)$')
+  local since = redis.call('HGET', KEYS[1] .. 'bus:g:' .. successor, 'complete_since')
+  local complete_ms = tonumber(since) or math.huge
+  if name == CHANNEL.ONE_GROUP .. group then complete_ms = math.huge end
+  local headers = {}
+  for i, fields in ipairs(entries) do
+    local header, body, expires_at, original = split_fields(fields)
+    headers[i] = header
+    if header ~= '' and tonumber(string.match(ids[i], '^%d+')) <= complete_ms then
+      if original == '' then original = name end
+      requeue_message(CHANNEL.ONE_GROUP .. successor, lane, header, body, original, expires_at)
+    end
+  end
+  log_deliveries('dropped', stream, group, ids, headers, 'renamed: ' .. successor .. ' gets it')
+end
+
+-- Returns a stream in which the group may have messages left, or nil.
+local function next_stream()
+  local held = redis.call('ZRANGE', KEYS[1] .. 'bus:in-flight:' .. group, 0, 0)[1]
+  return held and string.match(held, '^%S+') or redis.call('ZRANGE', unread_key, 0, 0)[1]
+end
+
+-- Returns whether the group has no messages left.
+local function move_messages()
+  local MOVES_MAX = 50
+  local drops = { left = MOVES_MAX, record = hand_over }
+  for stream in next_stream do
+    mark_unread(group, stream, 1) -- an ordered group does not list a stream while it holds an entry
+    local exists = redis.call('EXISTS', KEYS[1] .. 'bus:s:' .. stream) == 1
+    if work_left <= 0 or (exists and not drop_from_stream(group, stream, drops)) then
+      return false
+    end
+    redis.call('ZREM', unread_key, stream)
+    spend_work(10)
+  end
+  return true
+end
+
+local settings = get_group_settings(group)
+if not settings then return 'gone' end
+if has_live_member(group) then return 'in-use' end
+if not can_hand_over(settings) then
+  redis.call('HSET', counters_key, 'retired_until', string.format('%.0f', now + LEASE_MS))
+  return 'retired'
+end
+-- After a rollback half-way, the successor must not rely on this group for what it gives up here.
+redis.call('HSET', counters_key, 'complete_since', now_text)
+local is_empty = move_messages()
+write_channels()
+if not is_empty then return 'moving' end
+remove_group(group, 'renamed')
+redis.call('SET', KEYS[1] .. 'bus:successor:' .. group, successor, 'PX', REMEMBERED_MS)
+return 'gone'
