@@ -144,12 +144,12 @@ local function append(call, channel, lane, at, amount)
 end
 
 -- Keeps copies of `amount` messages from ARGV[at] on, if they go to mailboxes.
-local function copy_messages(stream, at, amount)
-  local kind = string.sub(stream, 2, 2)
+local function copy_messages(channel, lane, at, amount)
+  local kind = string.sub(channel.name, 1, 1)
   if kind ~= CHANNEL.MAILBOX and kind ~= CHANNEL.BROADCAST then return end
   --- @include bus/lib/message_copies
   for _ = 1, amount do
-    add_copy(stream, ARGV[at + 1], ARGV[at + 2])
+    add_copy(lane .. channel.name, ARGV[at + 1], ARGV[at + 2])
     at = at + MESSAGE_FIELDS
   end
   renew_copies()
@@ -186,7 +186,7 @@ local function publish_batch(call, channel, lane, at, amount)
     channel.published = channel.published + #ids
     channel.filled = true
     announce(call, channel, stream, ids, skipped)
-    copy_messages(stream, at, #ids)
+    copy_messages(channel, lane, at, #ids)
     table.insert(call.used_channels, now_text)
     table.insert(call.used_channels, channel.name)
   end

@@ -85,7 +85,7 @@ def test_a_script_builds_every_key_from_its_root(name: str) -> None:
     code = without_comments(scripts.load(name).source)
 
     # of XGROUP, XINFO and XREADGROUP the key comes after a word
-    words = r"(?!(?:CREATE|DESTROY|DELCONSUMER|CONSUMERS|GROUPS?)')"
+    words = r"(?!(?:CREATE|DESTROY|DELCONSUMER|SETID|CONSUMERS|GROUPS?)')"
     assert re.findall(rf"redis\.p?call\('(?!INFO')[A-Z]+',\s*'{words}", code) == []
     assert re.findall(r"['\"]cq:", code) == []
 

@@ -73,8 +73,8 @@ local function skip_new_entries(channel, lane, ids, groups)
     local group = groups[i]
     local read_field = 'read:' .. lane .. group
     local last_read = redis.call('HGET', channel_key, read_field) or '0-0'
-    if not previous or not is_before(last_read, previous[1]) then
-      redis.pcall('XGROUP', 'SETID', key, group, ids[#ids])
+    local has_read_all = not previous or not is_before(last_read, previous[1])
+    if has_read_all and not redis.pcall('XGROUP', 'SETID', key, group, ids[#ids]).err then
       redis.call('HSET', channel_key, read_field, ids[#ids])
       redis.pcall('HINCRBY', channel_key, 'done:' .. group, #ids)
       skipped[group] = true

@@ -21,6 +21,17 @@ local function drop_expired(group, stream, entries)
   return remaining or entries
 end
 
+-- Few calls need this library, so its functions are only created on demand.
+local function apply_audiences(...)
+  --- @include bus/lib/audience
+  return skip_read_entries(...)
+end
+
+local function skip_broadcasts_for_others(group, stream, entries)
+  if string.sub(stream, 2) ~= CHANNEL.BROADCAST then return entries end
+  return apply_audiences(group, stream, entries)
+end
+
 -- Returns the next turn of a session for a group, and skips those that are for others; nil if the
 -- work_left ends first.
 local function next_turn(receiver, group, key)
@@ -69,10 +80,7 @@ local function read_stream(receiver, group, settings, stream, amount)
   else
     redis.call('ZADD', unread_key, 'XX', unread_rank(stream), stream)
   end
-  if string.sub(stream, 2) == CHANNEL.BROADCAST then
-    --- @include bus/lib/audience
-    entries = skip_read_entries(group, stream, entries)
-  end
+  entries = skip_broadcasts_for_others(group, stream, entries)
   entries = drop_expired(group, stream, entries)
   if #entries == 0 then return end
   hold_entries(receiver, group, settings, stream, entries)

@@ -138,3 +138,21 @@ async def test_large_arguments_and_results_come_in_parts(team_url: str, fleet: C
     assert all("cut" in one and len(encode(one)) <= ANSWER_MAX for one in (claim, cut))
     assert json.loads("".join(part["text"] for part in args)) == value
     assert json.loads("".join(part["text"] for part in result))["result"] == value
+
+
+@pytest.mark.integration
+async def test_a_client_gets_the_mail_of_whom_it_replaces_but_not_its_own_broadcast(
+    url: str, client: Client
+) -> None:
+    """The rules are those of workers."""
+    async with tools(url, "ada") as ada, tools(url, "bob") as bob:
+        await ada("agent_register")
+        await bob("agent_register")
+        await ada("message_send", to="*", body="hands off")
+        client.bus.send("bob", "unread")
+        client.agents.set_stand_in("bob", "ada")
+
+        answer = await ada("message_read", wait=30)
+
+    assert [message["body"] for message in answer["messages"]] == ["unread"]
+    assert "unread_messages" not in answer
