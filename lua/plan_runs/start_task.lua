@@ -19,6 +19,7 @@ Returns  {"started", id}  the item has this run, perhaps from a call whose reply
          else as tasks/enqueue or tasks/spawn
 ]]
 --- @once
+--- @include tasks/lib/spawn
 --- @include lib/read_only
 --- @include tasks/lib/create_tasks
 --- @include plan_runs/lib/plan_runs
@@ -31,12 +32,7 @@ local function create_run()
   return create_tasks(ARG.on_full, groups)
 end
 
-local function spawn_run()
-  --- @include tasks/lib/spawn
-  return spawn_child(ARG.spawn, create_run)
-end
-
-local answer = ARG.spawn == '' and create_run() or spawn_run()
+local answer = ARG.spawn == '' and create_run() or spawn_child(ARG.spawn, create_run)
 if groups[1].refusal then
   return redis.error_reply('CANNOTORDER ' .. string.sub(groups[1].refusal, 2))
 end

@@ -57,7 +57,12 @@ def explain_task(
     task = details.task
     if task.held and task.state is TaskState.SCHEDULED:
         return _explain_held(details)
-    if task.name == PLAN and task.state is TaskState.SCHEDULED and task.progress and not task.error:
+    if (
+        task.name == PLAN
+        and task.state is TaskState.SCHEDULED
+        and task.progress
+        and not task.attempt
+    ):
         return f"It waits for the items of its plan. {task.progress.get('message', '')}"
     state = _explain_state(details, workers, claimants, stopped, advice)
     if task.held:
@@ -224,6 +229,8 @@ def _explain_retention(task: Task, status: RetentionStatus) -> str:
 def _how_to_retry(task: Task) -> str:
     if (task.error or {}).get("reason") == "budget-exceeded":
         return ""  # its error names the command, and a plain retry would fail again
+    if task.reason == "task-failed" and f" {task.id}`" in _message(task):
+        return ""  # so does the error of a plan, with the tasks that have to be retried first
     if task.superseded:
         return " A later call with its unique key has superseded it, so it cannot be retried."
     flow = task.spec.flow

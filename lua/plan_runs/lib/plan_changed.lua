@@ -5,6 +5,7 @@ That task, the plan's driver, keeps no state. It snoozes when it has started all
 the next edit or end of an item cuts the snooze short. HASH plan:<plan> has these fields for it:
 
   driver    the id of the last task that has run the plan, which may be of any shard
+  terms     its budget and tenant, see plan_runs/drive
   changes   counts the edits and the ends of items
   sleeper   the driver's id again, from just before its snooze until the next change
 ]]

@@ -140,8 +140,8 @@ end
 
 -- `child` is nil if it is on another shard.
 local function note_if_outside_flow(request, parent, child)
-  local flow = request.is_attached and not parent.is_remote and option(parent, OPTION.FLOW)
-  if flow and flow ~= (child and option(child, OPTION.FLOW)) then
+  local own_flow = request.is_attached and not parent.is_remote and option(parent, OPTION.FLOW)
+  if own_flow and own_flow ~= (child and option(child, OPTION.FLOW)) then
     redis.call('HSET', request.hash, 'outside_flow', 1)
   end
 end

@@ -232,6 +232,35 @@ def test_the_flow_of_an_item_belongs_to_the_task_that_starts_it(client: Client) 
     expect(client, a="cancelled")
 
 
+def test_a_later_run_cannot_change_the_tenant_or_drop_the_budget(client: Client) -> None:
+    """Another tenant would get the first one's results."""
+    edit(client, a=item("a"))
+    client.tasks.enqueue("lead", tenant="acme", budget=500).result(WITHOUT_POLLING_S)
+
+    with pytest.raises(TaskFailed, match="another tenant"):
+        client.tasks.enqueue("lead", tenant="rival", budget=500).result(WITHOUT_POLLING_S)
+    with pytest.raises(Conflict, match="budget"):
+        client.plans.run("release", tenant="acme")
+    assert client.plans.run("release", tenant="acme", budget=1).result(WITHOUT_POLLING_S)
+
+
+def test_why_leads_to_the_items_and_to_one_command_that_goes_on(client: Client) -> None:
+    """The orchestrator alone would only fail again."""
+    broken.add("held")
+    edit(client, slow=item("held"))
+    handle = client.tasks.enqueue("lead")
+    wait_until(lambda: "way: slow" in client.tasks.why(handle.id))
+    client.tasks.signal("go", ttl=600)
+    wait_until(lambda: handle.get().state == "failed")
+    broken.clear()
+
+    _, command = client.tasks.why(handle.id).split("`coordq retry ")
+    for task_id in command.partition("`")[0].split():
+        client.tasks.retry(task_id)
+
+    assert list(handle.result(WITHOUT_POLLING_S)) == ["slow"]
+
+
 def test_a_full_queue_only_delays_its_items(client: Client) -> None:
     """The driver does not use up its attempts."""
     edit(client, **{name: item(name, options={"queue": "small"}) for name in "abc"})

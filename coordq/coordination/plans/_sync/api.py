@@ -28,6 +28,7 @@ from coordq.errors import InvalidInput, InvalidOption
 from coordq.work.tasks import arguments
 from coordq.work.tasks._sync.api import TaskHandle
 from coordq.work.tasks.builtin_names import PLAN
+from coordq.work.tasks.options import current_tenant
 from coordq.work.tasks.typed_options import TaskOptionsDict
 
 if TYPE_CHECKING:
@@ -118,7 +119,8 @@ class PlansAPI(APIBase):
 
         Raises:
             NotFound: The plan does not exist (`plan-not-found`).
-            Conflict: Another task is running the plan.
+            Conflict: Another task is running the plan, or its last run had another tenant, or a
+                budget while this one has none.
             InvalidInput: It is called in a task.
             CoordqError: The errors of `client.tasks.enqueue`.
         """
@@ -129,7 +131,9 @@ class PlansAPI(APIBase):
                 "are cancelled with it."
             )
         storage.load(self._engine, cursor)  # it raises if there is no such plan
-        ItemRuns(self._engine, name, cursor.shard).check_not_driven()
+        tenant = options.get("tenant") or current_tenant()
+        runs = ItemRuns(self._engine, name, cursor.shard)
+        runs.check_may_drive(str(tenant), has_budget=options.get("budget") is not None)
         handle: TaskHandle[Any] = self._client.tasks.enqueue(
             PLAN, {"plan": name, "again": bool(again)}, **options
         )

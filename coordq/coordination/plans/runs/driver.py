@@ -73,7 +73,7 @@ class _PlanDriver:
         self._ends_at = clock.monotonic() + RUN_MAX_S
 
     async def run(self) -> dict[str, str]:
-        await self._runs.become_driver(self._ctx.task_id)
+        await self._runs.become_driver(self._ctx.task_id, self._ctx._claim.spec)
         await self._repeat_unsuccessful()
         while clock.monotonic() < self._ends_at:
             changes = await self._runs.count_changes(self._ctx.task_id)
@@ -160,11 +160,13 @@ class _PlanDriver:
             f"Item {item} can never start: {outlook.describe_obstacle(item)}."
             for item in islice(outlook.waiting, NAMES_MAX)
         ]
+        failed_runs = islice(outlook.failed.values(), NAMES_MAX)
+        to_retry = [*failed_runs, self._ctx.task_id, self._ctx._claim.spec.parent]
         message = (
             f"Plan {self._plan.name!r} cannot go on: of its items, {len(outlook.done)} are done, "
             f"{len(outlook.failed)} have failed, and {len(outlook.waiting)} can never start. "
-            f"{' '.join(problems)} Retry those runs or edit the plan, and go on with "
-            f"`coordq retry {self._ctx.task_id}`."
+            f"{' '.join(problems)} Mend the causes, and then retry these tasks in this order: "
+            f"`coordq retry {' '.join(filter(None, to_retry))}`."
         )
         # With this class, a higher budget retries it together with the items that it has stopped.
         raise mark_final(TaskFailed(message, id=self._ctx.task_id))

@@ -59,6 +59,7 @@ from coordq.work.tasks.payload import dump_args
 from coordq.work.tasks.progress import Progress, parse_progress
 from coordq.work.tasks.record import StatusWord, status_words
 from coordq.work.tasks.shards.calls import RoomNeeded
+from coordq.work.tasks.spec import TaskSpec
 
 READ_MAX: Final = 100
 AGENTS_CACHED: Final = 10_000
@@ -193,15 +194,28 @@ class ItemRuns:
         message = f"Plan {self.plan!r} was deleted: open it anew."
         return NotFound(message, code="plan-not-found", name=self.plan)
 
-    async def check_not_driven(self, except_by: str = "") -> str:
-        """Returns the plan's last driver, or "". Raises Conflict if it has not ended."""
+    async def check_may_drive(self, tenant: str, *, has_budget: bool, task_id: str = "") -> str:
+        """Returns the plan's last driver, or "". Raises Conflict if no other may follow it."""
         key = plan_keys.plan(self.root, self.plan)
-        stored: bytes | None = await self._engine.execute(self.shard, "HGET", key, "driver")
-        driver = (stored or b"").decode(errors="replace")
-        if is_id(driver) and driver != except_by:
-            with suppress(TaskNotFound):
-                if not (await self._engine.run(get_task(driver))).task.state.ended:
-                    raise self._driven_by(driver)
+        stored = await self._engine.execute(self.shard, "HMGET", key, "driver", "terms")
+        driver, terms = (str(text or b"", errors="replace") for text in stored)
+        if not is_id(driver) or driver == task_id:
+            return driver
+        had_budget, _, earlier_tenant = terms.partition(" ")
+        if tenant != earlier_tenant:
+            raise Conflict(
+                f"Plan {self.plan!r} was run for another tenant, whose results its items have. Run "
+                "it for the same tenant, or make a plan with another name."
+            )
+        with suppress(TaskNotFound):
+            if not (await self._engine.run(get_task(driver))).task.state.ended:
+                raise self._driven_by(driver)
+        if had_budget == "1" and not has_budget:
+            raise Conflict(
+                f"Plan {self.plan!r} was run under a budget, which a new run does not inherit. "
+                f"Give it a budget, or go on with `coordq retry {driver}`.",
+                id=driver,
+            )
         return driver
 
     def _driven_by(self, driver: str) -> Conflict:
@@ -210,16 +224,20 @@ class ItemRuns:
             id=driver,
         )
 
-    async def become_driver(self, task_id: str) -> None:
+    async def become_driver(self, task_id: str, spec: TaskSpec) -> None:
         """Makes a task the only one that runs the plan. Raises Conflict."""
-        earlier = await self.check_not_driven(except_by=task_id)
-        await self._engine.run(self.drive_call(task_id, replaces=earlier))
+        has_budget = bool(spec.budget_owners(task_id))
+        earlier = await self.check_may_drive(spec.tenant, has_budget=has_budget, task_id=task_id)
+        terms = f"{has_budget:d} {spec.tenant}"
+        await self._engine.run(self.drive_call(task_id, replaces=earlier, terms=terms))
 
     async def count_changes(self, driver: str, *, wake_after: str = "") -> str:
         """Returns a count. If it is still `wake_after`, the next change wakes the driver."""
         return await self._engine.run(self.drive_call(driver, wake_after=wake_after))
 
-    def drive_call(self, task_id: str, *, replaces: str = "", wake_after: str = "") -> Call[str]:
+    def drive_call(
+        self, task_id: str, *, replaces: str = "", wake_after: str = "", terms: str = ""
+    ) -> Call[str]:
         """The call of `become_driver` and `count_changes`."""
 
         def read(reply: list[bytes]) -> str:
@@ -230,7 +248,8 @@ class ItemRuns:
                 raise self._driven_by(driver)
             return changes
 
-        return Call("plan_runs/drive", self.shard, (self.plan, task_id, replaces, wake_after), read)
+        args = (self.plan, task_id, replaces, wake_after, terms)
+        return Call("plan_runs/drive", self.shard, args, read)
 
     async def claim(self, run: ItemRun, me: str, lease_ms: int) -> HeldClaim | None:
         """Claims the task of a run; None if it is not ready. It needs no worker or supervisor.

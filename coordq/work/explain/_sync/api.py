@@ -14,6 +14,7 @@ from coordq.errors import FlowNotFound, TaskNotFound, UnrecognizedData
 from coordq.work.claims._sync.claim_next import active_claimants, is_left_to_workers
 from coordq.work.explain._sync.wait_graph import explain_deadlock, find_awaited_held_tasks
 from coordq.work.explain.sentences import (
+    SHOWN_MAX,
     explain_awaited_held_task,
     explain_expired,
     explain_handed_over,
@@ -32,11 +33,12 @@ from coordq.work.limits.calls import LimitWait, OrderedPlace
 from coordq.work.limits.model import encode_limit_name
 from coordq.work.limits.step_calls import get_waiting_steps
 from coordq.work.tasks.blobs._sync.api import read_records
+from coordq.work.tasks.builtin_names import PLAN
 from coordq.work.tasks.calls import queries
 from coordq.work.tasks.calls.read_only import parse_read_only
 from coordq.work.tasks.calls.task_data import get_checkpoints
 from coordq.work.tasks.history._sync.api import find_summary
-from coordq.work.tasks.journal._sync.api import get_steps
+from coordq.work.tasks.journal._sync.api import get_children, get_steps
 from coordq.work.tasks.model import Task, TaskState, read_task
 from coordq.work.tasks.queues._sync.stats import read_workers
 from coordq.work.tasks.rewind._sync.api import read_advice
@@ -99,7 +101,8 @@ def _explain_state(engine: Engine, details: queries.TaskDetails) -> str:
         return _explain_waiting(engine, details.task)
     if details.task.state is TaskState.SUSPENDED:
         (fields,) = engine.run(get_checkpoints(shard_of(task_id), [task_id]))
-        return explain_suspended(details.task, fields, now_ms=clock.redis_now_ms())
+        sentence = explain_suspended(details.task, fields, now_ms=clock.redis_now_ms())
+        return sentence + _explain_plans(engine, task_id)
     if process := _handed_over_to(engine, details.task):
         return explain_handed_over(process)
     waiting_steps = _explain_waiting_steps(engine, details.task)
@@ -121,6 +124,18 @@ def _explain_state(engine: Engine, details: queries.TaskDetails) -> str:
     read_only = parse_read_only(stopped)
     sentence = explain(details, workers, claimants=claimants, stopped=read_only, advice=advice)
     return sentence + waiting_steps + _explain_step_retries(engine, details.task)
+
+
+def _explain_plans(engine: Engine, task_id: str) -> str:
+    """Returns further sentences about the items for which `ctx.run_plan` waits."""
+    text = ""
+    with suppress(TaskNotFound, UnrecognizedData):
+        children = get_children(engine, task_id)
+        for child_id in [children[key] for key in children if key.startswith("plan.")][-SHOWN_MAX:]:
+            child = (engine.run(queries.get_task(child_id))).task
+            if child.name == PLAN and child.progress and not child.state.ended:
+                text += f" Task {child_id} runs a plan. {child.progress.get('message', '')}"
+    return text
 
 
 def _explain_waiting_steps(engine: Engine, task: Task) -> str:
