@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 from weakref import WeakSet
 
 from coordq.base import tracing
@@ -21,7 +21,7 @@ from coordq.engine.async_batcher import AsyncBatcher
 from coordq.engine.async_concurrency import per_loop, sleep
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import chunks
-from coordq.errors import ChannelFull, CoordqError, NotFound, invalid_message
+from coordq.errors import ChannelFull, CoordqError, NotFound, invalid_message, suppress_errors
 from coordq.fleet.bus import operations, publishing, request_reply, topology_check
 from coordq.fleet.bus.async_reply_waiter import AsyncReplyWaiter
 from coordq.fleet.bus.calls import queries
@@ -42,6 +42,8 @@ from coordq.fleet.bus.causal import order as causal_order
 from coordq.fleet.bus.causal.clock import CausalContext
 from coordq.fleet.bus.causal.options import causal_options, check_context
 from coordq.fleet.bus.channel import BROADCAST, check_channel, mailbox, shard_of_channel
+from coordq.fleet.bus.copies.model import MessageCopy
+from coordq.fleet.bus.copies.reader import CopyReader
 from coordq.fleet.bus.dead_letters.api import AsyncBusDeadLettersAPI
 from coordq.fleet.bus.model import OutgoingMessage
 from coordq.fleet.bus.operations import publish_messages
@@ -60,6 +62,8 @@ if TYPE_CHECKING:
     from coordq.fleet.bus.routed_message import RoutedSendResult
     from coordq.fleet.routing.api import AsyncRoutingAPI
 
+T = TypeVar("T")
+
 
 class AsyncBusAPI(AsyncAPIBase):
     """The messages of a namespace."""
@@ -68,7 +72,7 @@ class AsyncBusAPI(AsyncAPIBase):
         self,
         engine: AsyncEngine,
         routing: AsyncRoutingAPI,
-        topology: Callable[[], Awaitable[AccessView]],
+        topology: Callable[..., Awaitable[AccessView]],
     ) -> None:
         super().__init__(engine)
         self.dead_letters = AsyncBusDeadLettersAPI(engine)
@@ -136,7 +140,7 @@ class AsyncBusAPI(AsyncAPIBase):
         if once is not False:
             policy = publishing.publish_once(policy, once, envelope.get("id"))
         if topology_check.needs_topology_check(topic, envelope):
-            envelope = topology_check.allowed(await self._topology(), topic, envelope)
+            envelope = await self._decide(topology_check.allowed, topic, envelope)
         with tracing.sending("publish", topic) as add_to_span:
             message = publishing.new_message(self._shards, topic, body, envelope)
             add_to_span([message])
@@ -167,11 +171,18 @@ class AsyncBusAPI(AsyncAPIBase):
         policy = publishing.overflow_policy(on_full, timeout)
         items = list(items)
         if topology_check.any_needs_check(items, envelope):
-            items = topology_check.all_allowed(await self._topology(), items, envelope)
+            items = await self._decide(topology_check.all_allowed, items, envelope)
         with tracing.sending("publish", None) as add_to_span:
             messages = publishing.new_messages(self._shards, items, envelope)
             add_to_span(messages)
             return await self._publish(messages, policy, causal)
+
+    async def _decide(self, check: Callable[..., T], *args: object) -> T:
+        """Calls a function of `topology_check`. Raises Refused (topology-denied)."""
+        with suppress_errors("topology-denied"):
+            return check(await self._topology(), *args)
+        # The cached view may not know yet of the stand-in whose message the caller answers.
+        return check(await self._topology(max_age=0), *args)
 
     async def _publish(
         self,
@@ -213,6 +224,8 @@ class AsyncBusAPI(AsyncAPIBase):
     ) -> PublishResult:
         """Sends a message to all agents that have a mailbox. Options are those of `publish`.
 
+        It leaves out the `sender`, and the agents to which the topology does not let it send.
+
         Args:
             wait: Seconds to wait until all have acknowledged it.
 
@@ -235,6 +248,23 @@ class AsyncBusAPI(AsyncAPIBase):
         if wait_s is not None and published.receivers:
             check_delivered(await self.delivery(published.id, wait=wait_s))
         return published
+
+    async def recent(self, agent: str, /, *, limit: int = 50) -> list[MessageCopy]:
+        """Returns copies of the direct messages and broadcasts from and to an agent, newest first.
+
+        It consumes nothing, and includes messages that have been handled. Each shard keeps about
+        the last 2,000 of all agents, until a day after the last one. Topics, turns of sessions and
+        the answers to questions have no copies.
+
+        Args:
+            limit: How many at most. Defaults to 50.
+
+        Raises:
+            InvalidInput: The name is not valid (`invalid-name`).
+            InvalidOption: The limit is not valid.
+        """
+        copies = await CopyReader(self._engine, agent).read(whole("limit", limit, 1))
+        return copies[::-1]
 
     async def delivery(self, message_id: str, /, *, wait: Duration | None = None) -> DeliveryReport:
         """Returns which groups have acknowledged a message, hold it, or have given it up.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import AsyncGenerator, Callable, Collection
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
@@ -12,7 +11,6 @@ from coordq import errors
 from coordq.base.content_hash import digest
 from coordq.base.ids import as_id, is_id, shard_of
 from coordq.base.names import check_name
-from coordq.base.wording import warn_once
 from coordq.client import AsyncClient
 from coordq.fleet.agents.directory import AgentView
 from coordq.interfaces.a2a import calls, model
@@ -21,14 +19,14 @@ from coordq.interfaces.a2a.model import A2AFailure, A2AObject, no_such_agent
 from coordq.interfaces.a2a.output import with_output
 from coordq.interfaces.policy.api import CallerPolicy
 from coordq.interfaces.policy.reporting import log_call
-from coordq.interfaces.policy.routing import fits, read_routing
 from coordq.interfaces.policy.tokens import LOCAL_CALLER, Caller
 from coordq.work.explain.sentences import read_wait
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls.approvals_and_signals import signal_task
 from coordq.work.tasks.calls.task_data import get_checkpoints
-from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.catalog.model import TaskDefinition
+from coordq.work.tasks.journal.api import get_entries
+from coordq.work.tasks.journal.model import Entry
 from coordq.work.tasks.model import Task, TaskState, task_not_found
 from coordq.work.tasks.option_values import CAPABILITIES_MAX
 from coordq.work.tasks.payload import dump_args
@@ -46,7 +44,6 @@ _READING_METHODS: Final = {
 }
 """All others need the scope `write`, so that an unknown name is on the safe side."""
 _UNSUPPORTED: Final = "UnsupportedOperationError"
-_log: Final = logging.getLogger("coordq.a2a")
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +108,8 @@ class AgentOperations:
         is_sent = "message" in request
         task = await (self._accept(request) if is_sent else self._get(request.get("id", "")))
         if is_sent:  # the outcome of a fast task arrives in updates, like that of a slow one
-            first = model.to_a2a(replace(task, state=TaskState.RUNNING, result=None), {})
+            running = replace(task, state=TaskState.RUNNING, result=None)
+            first = model.to_a2a(running, {}, await self._journal(task))
         elif task.state.ended:
             raise A2AFailure(f"Task {task.id} has ended. Read it with GetTask.", _UNSUPPORTED)
         else:
@@ -122,9 +120,9 @@ class AgentOperations:
             async for event in events:
                 yield event
 
-    async def get(self, task_id: str) -> A2AObject:
+    async def get(self, task_id: str, *, with_history: bool = True) -> A2AObject:
         """Returns a task of the caller."""
-        return await self._show(await self._get(task_id))
+        return await self._show(await self._get(task_id), with_history=with_history)
 
     async def cancel(self, task_id: str) -> A2AObject:
         """Cancels a task, and returns it when it has stopped or after CANCEL_WAIT_S."""
@@ -151,7 +149,8 @@ class AgentOperations:
             with suppress(errors.TaskNotFound, errors.UnrecognizedData):  # expired, or damaged
                 task = await self._get(listed.id)
                 task = task if request.get("includeArtifacts") else replace(task, result=None)
-                page["tasks"].append(await self._show(task))
+                with_history = request.get("historyLength") != 0
+                page["tasks"].append(await self._show(task, with_history=with_history))
         return page, _page_position(matches[size - 1]) if len(matches) > size else None
 
     async def extended_card(self, url: str) -> A2AObject:
@@ -185,7 +184,6 @@ class AgentOperations:
             ignored = {model.IGNORED: "text"}
         routing = self._routing(agent, skills[skill])
         await self._refuse_ordered_limits(skills[skill])
-        await self._warn_of_lookalikes(agent, skill, routing)
         options = await self._policy.prepare(skill, arguments, **routing)
         dump_args(skill, arguments)  # refuses them before anything is written
         reserve = calls.reserve_task(self._owner, message, skill, arguments)
@@ -200,19 +198,6 @@ class AgentOperations:
         await self._client.tasks.enqueue(skill, arguments, id=task_id, headers=headers, **options)
         log_call(self._policy.caller, "enqueue", name=skill, id=task_id)
         return task_id
-
-    async def _warn_of_lookalikes(
-        self, agent: AgentView, skill: str, routing: dict[str, Any]
-    ) -> None:
-        """Tells the operator of other agents that can get this message, since they fit as well."""
-        wanted = read_routing(routing)
-        for other in await AsyncCatalogCache(self._client.engine).declarations(skill):
-            if other.is_live and other.agent != agent.name and fits(other, wanted):
-                warn_once(
-                    _log,
-                    f"A2A messages to agent {agent.name} may be handled by agent {other.agent}, "
-                    f"which has a task {skill} too. To prevent that, give them different roles",
-                )
 
     async def _refuse_ordered_limits(self, definition: TaskDefinition | None) -> None:
         """Refuses every caller, although the tasks of some would be on the right shard."""
@@ -263,7 +248,14 @@ class AgentOperations:
         if message.get("contextId") not in (None, task.spec.headers.get(model.CONTEXT_ID)):
             raise A2AFailure(f"Task {task.id} has another contextId.")
         nonce = digest(self._owner.key, message["messageId"], message["taskId"], value)
-        call = signal_task(task.id, model.INPUT_SIGNAL, value, nonce=nonce, keep_s=calls.KEEP_S)
+        call = signal_task(
+            task.id,
+            model.INPUT_SIGNAL,
+            value,
+            nonce=nonce,
+            keep_s=calls.KEEP_S,
+            message_id=message["messageId"],
+        )
         if not await self._client.engine.run(call):
             why = "has ended" if task.state.ended else "does not wait for a message"
             raise A2AFailure(
@@ -282,13 +274,18 @@ class AgentOperations:
             return task
         raise task_not_found(task_id[:ID_MAX])
 
-    async def _show(self, task: Task) -> A2AObject:
+    async def _show(self, task: Task, *, with_history: bool = True) -> A2AObject:
         """Converts a task for A2A, after reading its large values and what it waits for."""
         task = await blobs.load_task(self._client.engine, task)
+        journal = await self._journal(task) if with_history else []
         if task.state is not TaskState.SUSPENDED:
-            return model.to_a2a(task, {})
+            return model.to_a2a(task, {}, journal)
         (fields,) = await self._client.engine.run(get_checkpoints(shard_of(task.id), [task.id]))
-        return model.to_a2a(task, read_wait(task, fields))
+        return model.to_a2a(task, read_wait(task, fields), journal)
+
+    async def _journal(self, task: Task) -> list[Entry]:
+        """Reads the journal, for the history. A task without arguments is shown without one."""
+        return [] if task.args is None else await get_entries(self._client.engine, task.id)
 
     async def _updates(
         self, task: Task, last: A2AObject, *, until_input: bool

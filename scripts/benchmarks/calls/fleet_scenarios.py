@@ -159,7 +159,11 @@ async def messages(run: ScenarioRun) -> None:
     dead = [letter.id for letter in await bus.dead_letters.list(group=run.name, limit=1000)]
     await bus.dead_letters.requeue(*dead[::2])
     await bus.dead_letters.purge(*dead[1::2])
-    await bus.delete_group(run.name)
+    renamed = f"{run.name}-renamed"
+    await bus.add_group(new_group(renamed, f"{run.name}.*"))
+    while await run.call(listener_registry.retire_group(0, run.name, renamed)) == "moving":
+        pass
+    await bus.delete_group(renamed)
 
 
 @scenario
@@ -197,6 +201,7 @@ async def full_topic(run: ScenarioRun) -> None:
         publish.publish(0, [encode_message(topic, 2)], mode="shed", nonce=f"s{run.name}")
     )
     await bus.full_channels()
+    await bus.recent(run.name)
     await bus.dead_letters.requeue((await bus.dead_letters.list(limit=1))[0].id)
     await run.call(unsubscribe(0, run.name))
 
@@ -334,7 +339,9 @@ async def integrations(run: ScenarioRun) -> None:
                 "a2a/reserve_task", 0, (run.name, f"{run.name}{index}", run.name, index, 60_000), id
             )
         )
-    await run.call(Call("tasks/signal_task", 0, (run.name, run.name, "input", "{}", 60_000), id))
+    await run.call(
+        Call("tasks/signal_task", 0, (run.name, run.name, "input", "{}", 60_000, ""), id)
+    )
     await run.call(Call("http/reserve_task", 0, (run.name, "0", run.name, "new", 60_000), id))
     await run.call(Call("a2a/list_tasks", 0, (run.name, 0), id))
     register = RegisterWrite(run.value().encode(), 0, bytes(8)).apply(Register.decode(b"", key=""))

@@ -11,11 +11,12 @@ consumer does not keep work from idle ones.
 
 from __future__ import annotations
 
+import logging
 import os
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import islice
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 from uuid import uuid4
 
 from coordq.base.clock import monotonic
@@ -23,8 +24,9 @@ from coordq.base.number_validation import whole
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.call import BLOCK_S, chunks
 from coordq.engine.codes import SETTLEMENT
+from coordq.engine.sync_concurrency import sleep
 from coordq.engine.sync_engine import Engine
-from coordq.errors import ClientClosed
+from coordq.errors import ClientClosed, NotReplicated, RedisUnreachable
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
 from coordq.fleet.bus.calls.receive import (
     EVENTS,
@@ -46,6 +48,7 @@ from coordq.fleet.bus.subscriptions.received_messages import (
     read_messages,
     settlements,
 )
+from coordq.work.process.redis_outages import OutageLog
 
 PREFETCH: Final = 16
 PREFETCH_MAX: Final = 500
@@ -55,8 +58,12 @@ PREFETCH_S: Final = 0.1
 GAP: Final = f"{EVENTS}bus.gap"
 """The stream name of the notice that events were missed. Redis does not store that notice."""
 EVENTS_EVERY_S: Final = 0.25
-"""How often to fetch events: nothing wakes those who wait for them."""
+"""How often to fetch events and the mail of absent agents, for which nothing wakes a consumer."""
 UNREADABLE: Final = "coordq did not write it"
+OUTAGE_PAUSE_S: Final = 0.25
+T = TypeVar("T")
+
+_log = logging.getLogger("coordq")
 
 
 class PrefetchBuffer:
@@ -71,12 +78,17 @@ class PrefetchBuffer:
         self.consumer = member.consumer
         self.prefetch = min(whole("prefetch", prefetch, 1), PREFETCH_MAX)
         self.messages: deque[PrefetchedMessage] = deque()
+        self._returned_questions: list[tuple[Message, str, str]] = []
+        """Those that the topology has taken back, each with its group and the reason."""
         self.next_shard = 0
         """The shard that the next fetch asks first."""
         self._fetched = 0
         """How many entries the last fetch brought."""
         self._fetched_s = self._heartbeat_s = monotonic()
         self._pid = os.getpid()
+        self.waits_for_redis = True
+        """False once it closes, so that an outage does not keep a program from ending."""
+        self._outage = OutageLog(_log, meanwhile=f"subscription {member.group.name} waits")
 
     @property
     def is_inherited(self) -> bool:
@@ -99,8 +111,25 @@ class PrefetchBuffer:
 
     def close(self) -> None:
         """Gives back all messages, and leaves the group."""
+        self.waits_for_redis = False
         self.settle(self.drain())
         self.member.leave()
+
+    def pause_in_outage(self, error: RedisUnreachable) -> None:
+        """Logs an outage once, and pauses before the next try. Raises `error` if there is none."""
+        # Without replicas Redis still applies each fetch, which would use up the deliveries.
+        if not self.waits_for_redis or isinstance(error, NotReplicated):
+            raise error
+        self._outage.failed(error)
+        sleep(OUTAGE_PAUSE_S)
+
+    def outlast_outage(self, send: Callable[..., T], *args: Any) -> T:
+        """Repeats a call until Redis answers it, or the subscription closes."""
+        while True:
+            try:
+                return send(*args)
+            except RedisUnreachable as error:
+                self.pause_in_outage(error)
 
     def settle(self, settled: Settled) -> None:
         """Tells Redis what became of entries."""
@@ -117,7 +146,7 @@ class PrefetchBuffer:
         """Acknowledges messages, in one round trip per shard."""
         complete = [message.entry for message in messages if message.acknowledge()]
         try:
-            self.settle(settlements(SETTLEMENT.ACK, complete))
+            self.outlast_outage(self.settle, settlements(SETTLEMENT.ACK, complete))
         except BaseException:
             for entry in complete:
                 entry.undo()
@@ -131,26 +160,36 @@ class PrefetchBuffer:
     def extend_visibility(self, entry: EntryAck) -> bool:
         """Keeps an entry for another visibility timeout. False: another consumer has it."""
         call = extend_visibility(entry.shard, self.consumer, [entry.received])
-        if self._engine.run(call) == 0:
+        if self.outlast_outage(self._engine.run, call) == 0:
             return False
         entry.since = monotonic()
         return True
 
     def reply(
-        self, message: Message, body: Any, number: int, kind: str, *, sender: str, nonce: str
+        self,
+        message: Message,
+        body: Any,
+        number: int,
+        kind: str,
+        *,
+        group: str,
+        sender: str,
+        nonce: str,
     ) -> None:
         """Sends a reply. Raises InvalidInput (invalid-message) when the message is no question."""
-        group = self.group.name
-        self._engine.run(
-            reply_to(message, body, group, number=number, kind=kind, sender=sender, nonce=nonce)
-        )
+        call = reply_to(message, body, group, number=number, kind=kind, sender=sender, nonce=nonce)
+        if kind == "part":  # a late repeat could reach the asker twice
+            self._engine.run(call)
+        else:
+            self.outlast_outage(self._engine.run, call)
 
     def fetch(self, limit: int, settled: Settled) -> float:
         """Asks the shards in turn until it has `limit` messages, and settles `settled` on the way.
 
         Returns for how many seconds to wait if nothing came.
         """
-        wait_s = EVENTS_EVERY_S if self.group.wants_events else BLOCK_S
+        must_poll = self.group.wants_events or self.member.stand_ins.replaced
+        wait_s = EVENTS_EVERY_S if must_poll else BLOCK_S
         want = max(limit, self._batch_size())
         first = self.next_shard
         shards = self.member.shards
@@ -162,13 +201,14 @@ class PrefetchBuffer:
             amount = want - len(self.messages)
             taken = self.member.receive(shard, amount, settled.pop(shard, ()))
             self._fetched += len(taken.entries)
-            dead_letters = self.add(shard, taken)
-            self.settle({shard: dead_letters})
+            self.settle({shard: self.add(shard, taken)})
+            self._answer_returned()
             if taken.entries or taken.more:
                 wait_s = 0
             elif taken.next_due_ms is not None:
                 wait_s = min(wait_s, max(1, taken.next_due_ms) / 1000)
         self.settle(settled)  # for the shards that were not asked
+        self._outage.answered()
         self._fetched_s = monotonic()
         return wait_s
 
@@ -260,15 +300,21 @@ class PrefetchBuffer:
             )
 
     def add(self, shard: int, fetched: ReceiveResult) -> list[Settlement]:
-        """Keeps fetched messages. Returns how to settle entries that cannot be read."""
+        """Keeps fetched messages. Returns how to settle the entries that are not delivered."""
         unreadable: list[ReceivedEntry] = []
         now = monotonic()
         accept = self.accept
+        reads_mailbox = bool(self.member.stand_ins.mailboxes)
+        withheld: list[Settlement] = []
         for received in fetched.entries:
             entry = EntryAck(received, shard, 1, now)
             try:
                 if received.place[0] != EVENTS:
-                    accept(PrefetchedMessage(received.message(), entry))
+                    message = received.message()
+                    if reads_mailbox and (settled := self._withhold(received, message)):
+                        withheld += settled
+                    else:
+                        accept(PrefetchedMessage(message, entry))
                     continue
                 events = [
                     PrefetchedMessage(message, entry) for message in read_messages(shard, received)
@@ -279,7 +325,25 @@ class PrefetchBuffer:
                 unreadable.append(received)
             entry.open_messages = len(events)
             self.messages += events
-        return settle_all(SETTLEMENT.DEAD_LETTER, unreadable, reason=UNREADABLE)
+        return withheld + settle_all(SETTLEMENT.DEAD_LETTER, unreadable, reason=UNREADABLE)
+
+    def _withhold(self, received: ReceivedEntry, message: Message) -> list[Settlement]:
+        """Returns how to settle mail that must not be delivered; nothing for other mail."""
+        stand_ins = self.member.stand_ins
+        if reason := stand_ins.drop_reason(received.group, message):
+            return settle_all(SETTLEMENT.DROP, [received], reason=reason)
+        if reason := stand_ins.return_reason(received.group, message):
+            if message.reply_to:
+                self._returned_questions.append((message, received.group, reason))
+            return settle_all(SETTLEMENT.DEAD_LETTER, [received], reason=reason)
+        return []
+
+    def _answer_returned(self) -> None:
+        """Tells those who wait for an answer that the topology has taken their question back."""
+        while self._returned_questions:
+            message, group, reason = self._returned_questions.pop()
+            body = {"code": "topology-denied", "message": reason}
+            self.reply(message, body, 1, "error", group=group, sender="", nonce=uuid4().hex)
 
     def accept(self, prefetched: PrefetchedMessage) -> None:
         """Keeps one message for delivery."""
