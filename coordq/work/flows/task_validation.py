@@ -126,7 +126,7 @@ class CheckedTaskBuilder:
         elif is_by_name(name):
             options = mark_undeclared(options)  # see declared_options.py
         if self._defaults:
-            options = merge_options(self._defaults, options)
+            options = merge_options(self._defaults_of(name), options)
         if self._parent:
             options = with_tenant(options, self._parent.tenant)
         if not FLAT.issuperset(map(type, values.values())):
@@ -163,8 +163,17 @@ class CheckedTaskBuilder:
         options: Mapping[str, Any],
     ) -> CheckedTask:
         """Returns a task that coordq implements itself. Raises InvalidOption, InvalidFlow."""
-        template, delay_ms = self.template(key, name, merge_options(self._defaults, options))
+        template, delay_ms = self.template(
+            key, name, merge_options(self._defaults_of(name), options)
+        )
         return CheckedTask(name, template, delay_ms, self.dump(name, args, key), inputs)
+
+    def _defaults_of(self, name: str) -> Mapping[str, Any]:
+        """Returns the flow's defaults for a task. No agent of the user runs coordq's own tasks."""
+        if not str(name).startswith(RESERVED):
+            return self._defaults
+        of_agents = ("assignee", "role", "capabilities")
+        return {key: value for key, value in self._defaults.items() if key not in of_agents}
 
     def dump(self, name: str, values: Mapping[str, Any], key: str = "") -> bytes:
         """Arguments as JSON. Raises InvalidArguments, InvalidFlow, PayloadTooLarge."""
@@ -186,6 +195,8 @@ class CheckedTaskBuilder:
                 refuse(
                     self.flow, key, f"{option}= cannot be used in a flow: {NOT_IN_FLOWS[option]}"
                 )
+        if options.get("assignee") and str(name).startswith(RESERVED):
+            refuse(self.flow, key, "coordq runs this node itself: leave out assignee=")
         delay = options.get("delay", 0)
         if delay:
             options = {name: value for name, value in options.items() if name != "delay"}
