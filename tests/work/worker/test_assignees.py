@@ -56,7 +56,7 @@ def test_the_flow_of_an_item_runs_as_its_assignee(client: Client) -> None:
     """The assignee is a default for its nodes."""
     with InProcessWorker(client, *map(reviewer, NAMES)), client.plans.open("p", me="lead") as plan:
         nodes = {"review": {}, "vote": {"synthesize": ["review"]}}
-        item = plan.add("a", flow={"tasks": nodes}, assignee="rosa")
+        item = plan.add("a", flow={"name": "a", "tasks": nodes}, assignee="rosa")
 
         assert plan.start(item).result(timeout=60)["vote"]["majority"] == "rosa"
         plan.refresh()
