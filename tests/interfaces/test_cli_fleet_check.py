@@ -52,7 +52,7 @@ def test_a_working_fleet_passes(fleet: Client, shell: Shell) -> None:
     result = shell("fleet", "check", "--agents", "2", *PATIENT)
 
     assert result.exit_code == 0
-    assert [line.split()[0] for line in result.stdout.splitlines()] == ["ok"] * 6
+    assert [line.split()[0] for line in result.stdout.splitlines()] == ["ok"] * 7
     assert [one.name for one in fleet.bus.groups()] == [one.name for one in groups]
 
 
