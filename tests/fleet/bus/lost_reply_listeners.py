@@ -121,9 +121,9 @@ def expire_nonces_of_listener(bus: BusShard) -> tuple[Call[Any], Check]:
 @case
 def hand_group_over(bus: BusShard) -> tuple[Call[Any], Check]:
     """The successor gets the message once."""
-    bus.subscribe("old", "t.*")
+    bus.subscribe(ConsumerGroup("old", ("t.*",)))
     bus.publish("t.x", 1)
-    bus.subscribe("new", "t.*")
+    bus.subscribe(ConsumerGroup("new", ("t.*",)))
 
     def check(state: str) -> None:
         assert (state, len(bus.unread("n!new", "new"))) == ("gone", 1)
