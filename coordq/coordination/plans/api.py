@@ -112,7 +112,8 @@ class AsyncPlansAPI(AsyncAPIBase):
         Args:
             again: Also starts, once more, the items whose runs have failed or were cancelled.
             **options: For the task `coordq.plan`, which any worker of its `queue` runs. The items
-                are its children, so its `budget`, `tenant` and `total_timeout` cover all of them.
+                are its children, so they share its `budget` and `tenant`. After its
+                `total_timeout` no further item starts, and those that have started go on.
 
         Returns:
             The handle of that task. Its result has the id of the run of each item that has

@@ -222,6 +222,7 @@ local function get_retention()
   end
 
   -- The flow of a plan's item is cancelled as a whole, with the nodes that it has added itself.
+  -- Its field cancel_with_parent lets a driver that is retried go on with it.
   -- Returns whether the child is in such a flow.
   local function cancel_flow_of_item(parent, child)
     local flow = option(child, OPTION.FLOW)
@@ -233,7 +234,7 @@ local function get_retention()
     if cancelled_at or state ~= 'running' and state ~= 'building' then return true end
     local reason = 'task ' .. parent.id .. ', which started its flow, or an ancestor was cancelled'
     redis.call('HSETNX', flow_key, 'name', '-')
-    redis.call('HSET', flow_key, 'state', 'running', 'cancel', now_text)
+    redis.call('HSET', flow_key, 'state', 'running', 'cancel', now_text, 'cancel_with_parent', 1)
     redis.call('HSET', flow_key, 'cancel_at', 0, 'cancel_reason', reason)
     redis.call('ZADD', KEYS[1] .. 'due', now, DUE.FLOW_CANCEL .. flow)
     add_markers(child.queue, '*', 1)

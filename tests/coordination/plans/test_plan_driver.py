@@ -9,6 +9,9 @@ import pytest
 
 import coordq
 from coordq import Agent, Client, Context, Flow
+from coordq.base.ids import shard_of
+from coordq.coordination.plans import keys as plan_keys
+from coordq.engine import keys
 from coordq.errors import Conflict, NotFound, TaskFailed
 from coordq.testing import InlineRunner, InProcessWorker
 from tests.waiting import wait_until
@@ -75,6 +78,11 @@ def item(name: str, *after: str, **fields: Any) -> dict[str, Any]:
     return {"task": "work", "args": {"name": name}, "after": after} | fields
 
 
+def flow_item(name: str) -> dict[str, Any]:
+    """Returns the fields of an item with a flow."""
+    return {"flow": {"name": "one", "tasks": {"only": {"task": "work", "args": {"name": name}}}}}
+
+
 def edit(client: Client, **items: dict[str, Any]) -> None:
     """Adds or changes items, and closes the plan again."""
     with client.plans.open("release", me="test") as plan:
@@ -133,7 +141,7 @@ def test_a_waiting_plan_holds_no_worker_and_hears_of_edits_and_claims(client: Cl
     with client.plans.open("release", me="ada") as plan:
         claim = plan.claim()
     assert claim is not None
-    wait_until(lambda: "Under way: by_hand." in client.tasks.why(handle.id))
+    wait_until(lambda: f"under way: by_hand (run {claim.id})." in client.tasks.why(handle.id))
     claim.finish()
 
     assert set(handle.result(WITHOUT_POLLING_S)) == {"by_hand", "last", "new"}
@@ -191,9 +199,12 @@ def test_a_budget_stops_the_plan_until_it_is_raised(client: Client, after: tuple
     assert worked == ["a", "b"]
 
 
-def test_items_are_cancelled_and_retried_with_their_orchestrator(client: Client) -> None:
+@pytest.mark.parametrize("held", [item("held"), flow_item("held")], ids=["task", "flow"])
+def test_items_are_cancelled_and_retried_with_their_orchestrator(
+    client: Client, held: dict[str, Any]
+) -> None:
     """Those that have not begun stay as they are."""
-    edit(client, a=item("held"), b=item("b", "a"))
+    edit(client, a=held, b=item("b", "a"))
     handle = client.tasks.enqueue("lead")
     expect(client, a="blocked")
     (driver,) = client.tasks.children(handle.id).values()
@@ -243,6 +254,66 @@ def test_a_full_queue_only_delays_its_items(client: Client) -> None:
 
     assert sorted(worked) == ["a", "b", "c"]
     assert len(client.tasks.children(handle.id)) == 3
+
+
+def test_an_item_that_ends_its_cancel_after_the_retry_goes_on(client: Client) -> None:
+    """An agent outside the workers holds it meanwhile."""
+    edit(client, a=item("a", options={"queue": "outside"}))
+    handle = client.plans.run("release")
+    held = wait_until(lambda: client.tasks.claim(me="ada", queues=["outside"], allow_declared=["work"], lease=600))
+    handle.cancel()
+    wait_until(lambda: handle.get().state.ended and client.tasks.get(held.id).cancel_requested)
+    edit(client, b=item("b"))
+    client.tasks.retry(handle.id)
+    wait_until(lambda: worked == ["b"], within=WITHOUT_POLLING_S)
+
+    client.tasks.cancel(held.id, force=True)
+
+    with InProcessWorker(client, agent, queues=["outside"]):
+        assert handle.result(WITHOUT_POLLING_S)["a"] == held.id
+
+
+def test_again_waits_for_room_in_a_queue(client: Client) -> None:
+    """The other items start meanwhile."""
+    edit(client, a=item("a", options={"queue": "small"}), b=item("b"))
+    with client.plans.open("release", me="test") as plan:
+        plan.start("a").cancel()
+    client.queues.set("small", max_backlog=1)
+    client.tasks.enqueue("names", queue="small")
+
+    handle = client.plans.run("release", again=True, max_attempts=1)
+    wait_until(lambda: worked == ["b"] and handle.get().state == "scheduled")
+
+    with InProcessWorker(client, agent, queues=["small"]):
+        assert set(handle.result(WITHOUT_POLLING_S)) == {"a", "b"}
+
+
+def test_the_results_of_early_items_outlive_a_long_plan(client: Client) -> None:
+    """The defaults of other tasks and flows are over within a day."""
+    edit(client, a=item("a"), b=item("b", options={"result_ttl": 900}), c=flow_item("c"))
+
+    runs = client.plans.run("release", tenant="acme").result(WITHOUT_POLLING_S)
+
+    assert [client.tasks.get(runs[name]).spec.result_ttl for name in "ab"] == [90 * 86_400, 900]
+    shard = shard_of(runs["c"])
+    flow_key = keys.flow(keys.root(client.namespace, shard), runs["c"])
+    assert int(client.engine.execute(shard, "HGET", flow_key, "ttl_s")) == 90 * 86_400
+    assert client.tasks.result(client.flows.get(runs["c"]).nodes[0].id) == "acme"
+
+
+def test_a_damaged_run_fails_the_plan_until_it_is_detached(client: Client) -> None:
+    """Its item looks ready, but no start has an effect."""
+    edit(client, a=item("a"), b=item("b"))
+    with client.plans.open("release", me="test") as plan:
+        shard = shard_of(plan.start("b").id)
+        runs_key = plan_keys.plan_runs(keys.root(client.namespace, shard), "release")
+        client.engine.execute(shard, "HSET", runs_key, "item:a", "junk")
+
+        with pytest.raises(TaskFailed, match=r"plan\.detach\('a'\)"):
+            client.plans.run("release").result(WITHOUT_POLLING_S)
+        plan.detach("a")
+
+    assert set(client.plans.run("release").result(WITHOUT_POLLING_S)) == {"a", "b"}
 
 
 def test_an_empty_a_missing_and_a_deleted_plan(client: Client) -> None:

@@ -206,7 +206,8 @@ class Plan(PlanView, APIBase):
 
         The task gets the item's args, options, role, capabilities, priority and estimate; for the
         nodes of its flow, all but args and estimate are defaults. The item then follows its run,
-        see `refresh`. If it has a run already, that is returned, with `created` False.
+        see `refresh`. If it has a run already, that is returned, with `created` False. The
+        task's `result_ttl`, or the `ttl` of the item's own flow, is 90 days by default.
 
         In a task, the run becomes its child: it shares the task's budgets, tenant and trace, and
         is cancelled with it. To start all items in their order, use `client.plans.run`.
@@ -382,6 +383,7 @@ class Plan(PlanView, APIBase):
             if item["estimate"]:
                 given.setdefault("estimate", item["estimate"])
             options = CatalogCache(self._client.engine).resolve(item["task"], given)
+            options = {"result_ttl": PLAN_ITEM_KEPT_S, **options}
             request = self._runs.task_request(item["task"], item["args"], options)
             check_not_reserved(item["task"])
             return self._runs.start_task(start, request)

@@ -13,7 +13,7 @@ import asyncio
 from contextlib import suppress
 from itertools import islice
 from textwrap import shorten
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import clock, inline
 from coordq.base.blocking_waits import waiting
@@ -59,6 +59,11 @@ async def drive_plan(ctx: Context, name: str, *, again: bool) -> dict[str, str]:
         raise Snooze(TRY_AGAIN_S) from error  # a plan may take weeks, and must not use up attempts
 
 
+def _without_waiting(item: dict[str, Any]) -> dict[str, Any]:
+    """Returns options for a start. A wait for one full queue would hold up all other items."""
+    return {} if item["options"].get("on_full") == "force" else {"on_full": "reject"}
+
+
 class _PlanDriver:
     """One run of the task."""
 
@@ -70,46 +75,77 @@ class _PlanDriver:
         self._refused: dict[str, str] = {}
         """Why items cannot be started as they are."""
         self._without_room: set[str] = set()
+        self._started: set[str] = set()
+        """The runs that its starts have returned."""
+        self._stay_failed: set[str] = set()
+        """The unsuccessful runs that it will not repeat."""
         self._ends_at = clock.monotonic() + RUN_MAX_S
 
     async def run(self) -> dict[str, str]:
         await self._runs.become_driver(self._ctx.task_id)
-        await self._repeat_unsuccessful()
+        changes = ""
         while clock.monotonic() < self._ends_at:
-            changes = await self._runs.count_changes(self._ctx.task_id)
+            if not (self._refused or self._without_room):  # any change since may have resolved them
+                changes = await self._runs.count_changes(self._ctx.task_id)
             await self._plan.refresh()
             await self._plan.sync()  # afterwards, for the items that a task has added at its end
             outlook = await self._start_ready()
-            if outlook is None:
+            if outlook is None or await self._repeat_unsuccessful(outlook):
                 continue
             self._ctx.progress(len(outlook.done), len(outlook.statuses), outlook.describe_wait())
-            if outlook.can_go_on:
+            if outlook.can_go_on or self._without_room:
                 await self._wait_for_change(changes)
             elif await self._runs.count_changes(self._ctx.task_id) == changes:
                 return await self._conclude(outlook)
+            self._refused.clear()
+            self._without_room.clear()
         raise Snooze(0)
 
-    async def _repeat_unsuccessful(self) -> None:
-        """Revives the items that were cancelled with this task, and with `again` earlier ones."""
-        await self._plan.refresh()
-        with self._plan._replica.lock:
-            failed = look_at(self._plan, {}).failed
-        if not failed:
-            return
-        runs = await self._runs.get(list(failed))
-        children = await self._ctx.client.tasks.children(self._ctx.task_id)
-        own_items = {key.rpartition(".")[0].partition("/")[0] for key in children}
-        for item, run in runs.items():
-            if item in own_items:
-                await self._revive(run, is_child=run.id in children.values())
-            elif self._again and not run.is_claim:
-                with suppress(Conflict, NotFound, InvalidInput):  # it stays failed
-                    await self._plan.start(item, again=True)
+    async def _repeat_unsuccessful(self, outlook: PlanOutlook) -> bool:
+        """Repeats what was cancelled with this task, and with `again` what others have started.
 
-    async def _revive(self, run: ItemRun, *, is_child: bool) -> None:
-        if is_child and run.status == "cancelled" and run.was_cancelled_with_parent:
-            with suppress(Conflict, NotFound):
-                await self._ctx.client.tasks.retry(run.id)
+        Each round does this, because a cancelled item may end only after this task was retried.
+        Returns whether it has repeated any.
+        """
+        items = [
+            item
+            for item, run_id in outlook.failed.items()
+            if run_id and run_id not in self._stay_failed and item not in self._without_room
+        ]
+        if not items:
+            return False
+        children = await self._ctx.client.tasks.children(self._ctx.task_id)
+        own_tasks = set(children.values())
+        own_flow_items = {key.partition("/")[0] for key in children if "/" in key}
+        has_repeated = False
+        for item, run in (await self._runs.get(items)).items():
+            is_own = item in own_flow_items if run.is_flow else run.id in own_tasks
+            try:
+                with suppress(Conflict, NotFound, InvalidInput):
+                    if await (self._revive(run) if is_own else self._start_again(run)):
+                        has_repeated = True
+                        continue
+                self._stay_failed.add(run.id)
+            except QueueFull:
+                self._without_room.add(item)
+        return has_repeated
+
+    async def _revive(self, run: ItemRun) -> bool:
+        client = self._ctx.client
+        if not await self._runs.was_cancelled_with_parent(run):
+            return False
+        driver = await client.tasks.get(self._ctx.task_id, load_blobs=False)
+        if driver.cancel_requested or driver.state.ended:
+            raise Snooze(0)  # that cancel is meant for this run, and has not reached it yet
+        await (client.flows if run.is_flow else client.tasks).retry(run.id)
+        return True
+
+    async def _start_again(self, run: ItemRun) -> bool:
+        if not self._again or run.is_claim or run.status not in {"failed", "cancelled"}:
+            return False
+        options = _without_waiting(self._plan[run.item].to_dict())
+        await self._plan.start(run.item, again=True, **options)
+        return True
 
     async def _start_ready(self) -> PlanOutlook | None:
         """Starts a page of the ready items. Returns the outlook only if there were none."""
@@ -123,16 +159,21 @@ class _PlanDriver:
                 for name in ready[:STARTS_PER_ROUND]
             ]
         for fields, start in starts:
-            # A wait for one full queue would hold up the items of all others.
-            on_full = {} if fields["options"].get("on_full") == "force" else {"on_full": "reject"}
             try:
                 with suppress_errors("plan-item-not-found"):
-                    await plan._start_item(fields, None, on_full, start)
+                    await self._start(fields, start)
             except QueueFull:
                 self._without_room.add(start.item)
             except InvalidInput as error:
                 self._refused[start.item] = error.message
         return None if starts else outlook
+
+    async def _start(self, fields: dict[str, Any], start: ItemStart) -> None:
+        run = await self._plan._start_item(fields, None, _without_waiting(fields), start)
+        if run.id in self._started:  # the item does not show it, and would stay ready for ever
+            advice = f"Forget it with `plan.detach({start.item!r})`."
+            self._refused[start.item] = f"It has a run that cannot be read. {advice}"
+        self._started.add(run.id)
 
     async def _wait_for_change(self, seen: str) -> None:
         """Returns if the plan changes within a moment, and raises Snooze otherwise."""
@@ -146,8 +187,6 @@ class _PlanDriver:
                 break
         if await self._runs.count_changes(task_id, wake_after=seen) == seen:
             raise Snooze(TRY_AGAIN_S if self._without_room else SNOOZE_S)
-        self._refused.clear()
-        self._without_room.clear()
 
     async def _conclude(self, outlook: PlanOutlook) -> dict[str, str]:
         if not outlook.failed and not outlook.waiting:

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from coordq.errors import InvalidFlow, InvalidOption
+from coordq.work.claims.model import PLAN_ITEM_KEPT_S
 from coordq.work.flows.file.parser import parse_standalone
 from coordq.work.flows.file.values import FieldReader
 from coordq.work.flows.flow import Flow
@@ -23,7 +24,7 @@ def flow_of(item: Mapping[str, Any], flow: object, overrides: Mapping[str, Any])
     options = {name: value for name, value in merged.items() if name not in _FOR_WHOLE_FLOW}
     flow = item["flow"] if flow is None else flow
     if isinstance(flow, str | dict):
-        return parse_standalone(flow, f"flow of item {item['id']}", options)
+        return parse_standalone(flow, f"flow of item {item['id']}", options, ttl_s=PLAN_ITEM_KEPT_S)
     if not isinstance(flow, Flow):
         raise InvalidFlow(f"{flow!r:.60} is not a flow: give a Flow, or what a flow file holds.")
     if ignored := [name for name in options if name != "priority" or name in overrides]:

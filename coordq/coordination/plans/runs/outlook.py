@@ -20,8 +20,8 @@ class PlanOutlook:
     """With the ids of their runs."""
     ready: list[str] = field(default_factory=list)
     """Those that have a task or flow, and can start now."""
-    active: list[str] = field(default_factory=list)
-    """Those whose run has not ended."""
+    active: dict[str, str] = field(default_factory=dict)
+    """Those whose run has not ended, with its id."""
     left_to_agents: list[str] = field(default_factory=list)
     """Those that could start, but have no task, or a status that somebody has set."""
     failed: dict[str, str | None] = field(default_factory=dict)
@@ -38,7 +38,7 @@ class PlanOutlook:
     def describe_wait(self) -> str:
         """Returns sentences about the items that the plan is waiting for."""
         groups = {
-            "Under way": self.active,
+            "Queued or under way": [f"{item} (run {run})" for item, run in self.active.items()],
             "Waiting for room in a queue": self.ready,
             "Waiting for an agent to claim them or to change their status": self.left_to_agents,
             "Failed": list(self.failed),
@@ -76,7 +76,7 @@ def look_at(plan: PlanView, refused: Mapping[str, str]) -> PlanOutlook:
         elif status in {"failed", "cancelled"} or item.id in refused:
             outlook.failed[item.id] = run
         elif run is not None:
-            outlook.active.append(item.id)
+            outlook.active[item.id] = run
         elif undone := [other for other in item.after if statuses.get(other) != "done"]:
             outlook.waiting[item.id] = undone
         elif status == "todo" and (item.task is not None or item.flow is not None):

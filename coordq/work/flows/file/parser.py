@@ -82,17 +82,22 @@ def parse_file(text: str, path: Path, parameters: Mapping[str, str] | None = Non
 
 
 def parse_standalone(
-    content: str | dict[str, Any], source: str, options: Mapping[str, Any] | None = None
+    content: str | dict[str, Any],
+    source: str,
+    options: Mapping[str, Any] | None = None,
+    *,
+    ttl_s: int = TTL_S,
 ) -> Flow:
     """Builds a flow from the text or the data of a flow file. Raises InvalidInput.
 
     Args:
         source: Its name in errors.
         options: For its nodes, unless it has its own.
+        ttl_s: How long it is kept, unless it says so itself.
     """
     path = Path(source)
     data = load_data(content, path, {}) if isinstance(content, str) else content
-    return _FlowFileParser(path, options or {}).parse(data)
+    return _FlowFileParser(path, options or {}).parse({"ttl": ttl_s, **data})
 
 
 def load_data(text: str, path: Path, parameters: Mapping[str, str]) -> dict[str, Any]:

@@ -229,6 +229,15 @@ class ItemRuns:
 
         return Call("plan_runs/drive", self.shard, (self.plan, task_id, replaces, wake_after), read)
 
+    def was_cancelled_with_parent(self, run: ItemRun) -> bool:
+        """Returns whether a run has ended because the task that started it was cancelled."""
+        if run.status != "cancelled":
+            return False
+        if not run.is_flow:
+            return run.was_cancelled_with_parent
+        key = keys.flow(self.root, run.id)
+        return bool(self._engine.execute(self.shard, "HEXISTS", key, "cancel_with_parent"))
+
     def claim(self, run: ItemRun, me: str, lease_ms: int) -> HeldClaim | None:
         """Claims the task of a run; None if it is not ready. It needs no worker or supervisor."""
         if not run.is_free:
