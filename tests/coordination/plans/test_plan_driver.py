@@ -199,6 +199,22 @@ def test_a_budget_stops_the_plan_until_it_is_raised(client: Client, after: tuple
     assert worked == ["a", "b"]
 
 
+def test_a_higher_budget_reaches_the_plan_through_the_nodes_of_a_map(client: Client) -> None:
+    """Their parent is the node that has added them, which has succeeded."""
+    nodes = {"names": {}, "work": {"map": {"over": "names", "into": "name"}}}
+    edit(client, a={"flow": {"name": "grows", "tasks": nodes}})
+    handle = client.tasks.enqueue("lead", budget=100)
+    wait_until(lambda: client.tasks.budgets(handle.id)[0].spent == 100)
+    client.tasks.signal("go", ttl=600)
+    with pytest.raises(TaskFailed, match="budget"):
+        handle.result(WITHOUT_POLLING_S)
+
+    client.tasks.retry(handle.id, budget=1000)
+
+    handle.result(WITHOUT_POLLING_S)
+    assert worked == ["mapped", "held mapped"]
+
+
 @pytest.mark.parametrize("held", [item("held"), flow_item("held")], ids=["task", "flow"])
 def test_items_are_cancelled_and_retried_with_their_orchestrator(
     client: Client, held: dict[str, Any]
@@ -260,7 +276,9 @@ def test_an_item_that_ends_its_cancel_after_the_retry_goes_on(client: Client) ->
     """An agent outside the workers holds it meanwhile."""
     edit(client, a=item("a", options={"queue": "outside"}))
     handle = client.plans.run("release")
-    held = wait_until(lambda: client.tasks.claim(me="ada", queues=["outside"], allow_declared=["work"], lease=600))
+    held = wait_until(
+        lambda: client.tasks.claim(me="ada", queues=["outside"], allow_declared=["work"], lease=600)
+    )
     handle.cancel()
     wait_until(lambda: handle.get().state.ended and client.tasks.get(held.id).cancel_requested)
     edit(client, b=item("b"))

@@ -30,6 +30,7 @@ from coordq.errors import (
     TaskFailed,
     suppress_errors,
 )
+from coordq.work.flows.api import flow_failed
 from coordq.work.handlers.replay.final_errors import mark_final
 from coordq.work.tasks.control_exceptions import Snooze
 from coordq.work.tasks.option_table import PRIORITIES
@@ -214,8 +215,14 @@ class _PlanDriver:
         run_id = outlook.failed[item]
         if run_id is None:
             return f"Item {item} has the status failed."
-        cause = ""
-        with suppress(NotFound):  # it is a flow, or has expired
-            error = (await self._ctx.client.tasks.get(run_id, load_blobs=False)).error or {}
-            cause = f": {shorten(str(error.get('message')), 150).removesuffix('.')}"
-        return f"Item {item} {outlook.describe_end(item)} (run {run_id}){cause}."
+        cause = shorten(await self._find_cause(run_id), 250).removesuffix(".")
+        return f"Item {item} {outlook.describe_end(item)} (run {run_id}): {cause}."
+
+    async def _find_cause(self, run_id: str) -> str:
+        client = self._ctx.client
+        with suppress(NotFound):
+            error = (await client.tasks.get(run_id, load_blobs=False)).error or {}
+            return str(error.get("message"))
+        with suppress(NotFound):
+            return flow_failed(await client.flows.get(run_id)).message
+        return "its record is gone, so only again=True repeats it"

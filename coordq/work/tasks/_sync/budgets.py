@@ -64,16 +64,28 @@ def set_budget(engine: Engine, task: Task, cap: float, *, leave: Collection[str]
         failed = {task_id: child for task_id, child in failed.items() if task_id not in leave}
         leave = {child.id for child in failed.values() if child.spec.parent in leave}
     stopped = [child for child in failed.values() if child.reason == "budget-exceeded"]
+    parents: dict[str, str] = {}
     for child in stopped:  # the list grows by the parents that failed because they waited for these
-        parent = failed.get(child.spec.parent)
+        parents[child.id] = _find_waiting_parent(engine, child)
+        parent = failed.get(parents[child.id])
         if parent and parent.reason == "task-failed":
             stopped.append(failed.pop(parent.id))
-    parents = {child.id: child.spec.parent for child in stopped}
     # children first, or a parent would find them failed again
     for task_id in sorted(parents, key=lambda child_id: _depth(child_id, parents), reverse=True):
         answer = (requeue(engine, [task_id], partial(requeue_tasks, states=DEAD)))[task_id]
         if answer.is_refusal:
             _log.warning("Task %s stays a dead letter: %s.", task_id, describe_refusal(answer))
+
+
+def _find_waiting_parent(engine: Engine, task: Task) -> str:
+    """Returns the id of a task's parent, but skips the nodes that have only added it to a flow."""
+    with suppress(TaskNotFound):
+        while task.spec.flow and task.spec.parent:
+            parent = (engine.run(get_task(task.spec.parent))).task
+            if parent.state is not TaskState.SUCCEEDED:
+                break
+            task = parent
+    return task.spec.parent
 
 
 def _failed_descendants(engine: Engine, task_id: str) -> dict[str, Task]:
