@@ -277,7 +277,7 @@ def _next_turn(messages: str | list[Json]) -> tuple[str, list[ToolCall]]:
             prompt = _text_of(message["content"])
             results.clear()
         elif message.get("role") == "tool" or "output" in message:
-            results.append(_text_of(message.get("output", message.get("content", ""))))
+            results.append(_text_of(message["output" if "output" in message else "content"]))
     if not prompt.startswith("script "):
         return prompt, []
     asked = 0

@@ -52,7 +52,8 @@ def _time_flow(client: Client) -> float:
     flow = Flow("graph")
     nodes: dict[str, Any] = {}
     for item, after in _graph().items():
-        nodes[item] = flow.task("build", {"item": item}, key=item, after=[*map(nodes.get, after)])
+        parents = [nodes[other] for other in after]
+        nodes[item] = flow.task("build", {"item": item}, key=item, after=parents)
     began = clock.monotonic()
     client.flows.run(flow).result(TIMEOUT_S)
     return clock.monotonic() - began

@@ -21,7 +21,7 @@ NAMES = ["rita", "ravi", "rosa"]
 def reviewer(name: str, **options: Any) -> Agent:
     agent = Agent(name, role="reviewer", capabilities={"text", f"{name}-skill"})
 
-    @agent.task(**options)
+    @agent.task(**options)  # type: ignore[untyped-decorator]
     async def review(ctx: Context) -> str:
         began = await ctx.step("begin", lambda: name)
         await ctx.sleep(0.01)
@@ -32,7 +32,7 @@ def reviewer(name: str, **options: Any) -> Agent:
         return [name] * len(part)
 
     @agent.task
-    async def ask(ctx: Context) -> list[str]:
+    async def ask(ctx: Context) -> Any:
         return await ctx.wait_for([await ctx.spawn("review", assignee=one) for one in NAMES])
 
     return agent

@@ -59,7 +59,7 @@ class GroupRetirement:
         # Another agent that shares a group may be merely down.
         others = [entry for entry in stored if entry.field not in fields]
         declared = {group for entry in (*own, *others) for group in entry.groups}
-        successors = {}
+        successors: dict[str, str] = {}
         for entry in own:
             if former := [group for group in entry.former if group not in declared]:
                 patterns = await self._read_patterns([*entry.groups, *former])
