@@ -60,7 +60,7 @@ from coordq.errors import (
 from coordq.fleet.agents._sync.selection import update_directory
 from coordq.work.claims._sync.api import ClaimedTask
 from coordq.work.claims.calls import Claimant
-from coordq.work.claims.model import make_claimant
+from coordq.work.claims.model import PLAN_ITEM_KEPT_S, make_claimant
 from coordq.work.flows._sync.api import FlowHandle
 from coordq.work.tasks import arguments
 from coordq.work.tasks._sync.api import CLAIM_LEASE_S, TaskHandle
