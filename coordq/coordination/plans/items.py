@@ -9,6 +9,7 @@ from coordq.base.durations import as_seconds
 from coordq.base.names import check_name
 from coordq.base.wording import did_you_mean
 from coordq.coordination.plans.crdt.conflicts import read_hash
+from coordq.coordination.plans.crdt.dependencies import after_write
 from coordq.coordination.plans.crdt.edits import FIELD_RULES, FieldWrite, invalid
 from coordq.coordination.plans.crdt.generation import PlanGeneration
 from coordq.coordination.plans.crdt.item_state import ItemState
@@ -80,7 +81,7 @@ class PlanItem(StateHandle):
     options = _ItemField[dict[str, Any]]({})
     """More options of its task, as in a flow file: `{"queue": "ci", "timeout": "5m"}`."""
     after = _ItemField[list[str]]([])
-    """The items that must be done before it starts."""
+    """The items that must be done before it starts. Concurrent changes merge as in a set."""
     run = _ItemField[str | None](None)
     """The id of the task or flow that it follows; `plan.start` sets it."""
 
@@ -155,6 +156,16 @@ class PlanItem(StateHandle):
         with self._state(to_edit=True) as state:
             self._replica.edit(list(item_writes(self._replica.generation, state, values)))
 
+    def add_after(self, *items: str | PlanItem) -> None:
+        """Adds items to `after`, and keeps all that are in it.
+
+        Raises:
+            InvalidInput: One is this item, or is no id (`invalid-plan-edit`).
+            NotFound: This item was removed (`plan-item-not-found`).
+        """
+        with self._state(to_edit=True):  # no edit of another agent arrives in between
+            self.update(after=[*self.after, *items])
+
     def to_dict(self) -> dict[str, Any]:
         """All values at one moment, as JSON."""
         with self._state():
@@ -185,7 +196,9 @@ def item_writes(
     """The writes for the arguments of `PlanItem.update`."""
     item = state.name
     for field, value in values.items():
-        if field in FIELD_RULES:
+        if field == "after":
+            yield from _after_writes(state, value)
+        elif field in FIELD_RULES:
             yield from _value_writes(state, field, value)
         elif field == "description":
             yield from _text_writes(state, "" if value is None else value)
@@ -220,6 +233,17 @@ def _text_writes(state: ItemState, text: object) -> Iterator[FieldWrite]:
         yield state.description_write("set", text)
 
 
+def _after_writes(state: ItemState, value: object) -> Iterator[FieldWrite]:
+    if isinstance(value, str | PlanItem):  # as in a flow
+        value = [value]
+    new = _texts(state.name, "after", value)
+    if state.name in new:
+        raise invalid(state.name, "after", new, "other items")
+    old = state.value("after", [])
+    if new != old:
+        yield after_write(state.name, old, new)
+
+
 def _value_writes(state: ItemState, field: str, value: object) -> Iterator[FieldWrite]:
     if value is not None:
         yield FieldWrite(state.name, field, "set", _stored_value(state.name, field, value))
@@ -232,12 +256,8 @@ def _stored_value(item: str, field: str, value: Any) -> Any:
         return as_seconds(value)
     if field == "status" and value not in STATUSES and str(value).lower() in _MEANT_STATUS:
         raise invalid(item, field, value, repr(_MEANT_STATUS[str(value).lower()]))
-    if field == "after" and isinstance(value, str | PlanItem):  # as in a flow
-        value = [value]
-    if field in {"capabilities", "after"}:
-        value = _texts(item, field, value)
-    if field == "after" and item in value:
-        raise invalid(item, field, value, "other items")
+    if field == "capabilities":
+        return _texts(item, field, value)
     return value
 
 

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from coordq.coordination.plans.crdt.edits import FieldWrite
 from coordq.coordination.plans.crdt.loro_document import first_text_peer
 from coordq.coordination.plans.crdt.replica import Replica
 from tests.coordination.plans.replicas import exchange, new_replica, pair, send, trim
@@ -126,6 +127,48 @@ def test_edits_of_a_removed_item_do_not_reach_its_successor(last: int, *, trimme
 
     assert bob.plan["docs"].to_dict() == expected
     assert [(one.lost_by, one.kept_by) for one in ada.conflicts()] == [("bob", "ada")] * 5
+
+
+@with_trim
+@either_last
+@pytest.mark.parametrize("before", [[], ["old"]])
+def test_changes_of_after_merge_as_a_set(before: list[str], last: int, *, trimmed: bool) -> None:
+    """The item would otherwise start without one of its inputs."""
+    ada, bob = team = pair()
+    ada.plan["docs"].update(after=before)
+    exchange(ada, bob)
+    ahead(team[last])
+    ada.plan["docs"].update(after=["a", "both"])
+    bob.plan["docs"].add_after("b", "both")
+    if trimmed:
+        trim(ada, bob)
+    exchange(ada, bob)
+    assert (bob.plan["docs"].after, lost(bob)) == (["a", "b", "both"], [])
+
+    trim(ada, bob)
+    assert bob.plan["docs"].after == ["a", "b", "both"]
+    ada.plan["docs"].update(after=None)
+    bob.plan["docs"].add_after("c")
+    exchange(ada, bob)
+    assert (bob.plan["docs"].after, lost(bob)) == (["c"], [])
+
+    ada.plan.remove("docs")
+    assert ada.plan.add("docs", after="d").after == ["d"]
+
+
+@either_last
+def test_an_after_of_version_0_1_replaces_the_list_and_reports_the_loss(last: int) -> None:
+    """Its writes do not say what they have changed."""
+    ada, bob = team = pair()
+    ada.edit([FieldWrite("docs", "after", "set", ["old"])])
+    exchange(ada, bob)
+    ahead(team[last])
+    ada.edit([FieldWrite("docs", "after", "set", ["a"])])
+    bob.plan["docs"].add_after("b")
+    exchange(ada, bob)
+
+    expected = (["a", "b"], []) if last else (["a"], [("after", ["a"], ["b", "old"])])
+    assert (bob.plan["docs"].after, lost(bob)) == expected
 
 
 @with_trim

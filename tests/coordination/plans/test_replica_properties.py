@@ -92,6 +92,7 @@ class Network:
 
     def churn(self, one: Replica, number: int) -> None:
         values = {"description": f"😀 {number} " * (number % 4), "labels": [str(number % 2)]}
+        values["after"] = [f"input-{bit}" for bit in (1, 2, 4) if number & bit]
         if "b" not in one.plan:
             one.plan.add("b", reads=["a"], **values)
         elif number % 3 == 0:

@@ -128,6 +128,8 @@ class LostWrites:
 
     def _overwrites(self, kept: AppliedWrite, lost: AppliedWrite) -> bool:
         """Whether a write to a field takes away the effect of a concurrent one."""
+        if kept.write.is_difference:
+            return False
         has_seen = self._generation.document.has_seen
         removals = (removal for own in self._removals[kept.write.item].values() for removal in own)
         missed = [

@@ -54,7 +54,8 @@ class FieldWrite(NamedTuple):
     value: Any = None
     observed: Sequence[str] = ()
     """For a label: the edits that had added it, as far as the writer knew. For a description: the
-    edit that had set it, and for a splice also the `text_name` of that write."""
+    edit that had set it, and for a splice also the `text_name` of that write. For `after`, see
+    `dependencies.py`."""
 
     @property
     def content(self) -> tuple[str, str, str, Any]:
@@ -65,6 +66,11 @@ class FieldWrite(NamedTuple):
     def adds_item(self) -> bool:
         """Whether it adds its item."""
         return self.field == "exists" and self.action == "set"
+
+    @property
+    def is_difference(self) -> bool:
+        """Whether it adds to and removes from `after`, and so merges with concurrent writes."""
+        return self.field == "after" and self.action == "set" and bool(self.observed)
 
     @property
     def text_name(self) -> str:
@@ -187,6 +193,8 @@ def _broken_rule(write: FieldWrite) -> str | None:
     """Returns None for a valid write, or else what the error should ask for."""
     _, field, action, value, observed = write
     group = str.partition(field, ".")[:2]
+    if write.is_difference and not has_shape(observed, [str]):
+        return "the list that it was before"
     if action == "set" and field in FIELD_RULES:
         test, wanted = FIELD_RULES[field]
         return None if test(value) else wanted

@@ -2,7 +2,8 @@
 
 Fields are last-writer-wins registers, labels an observed-remove set, counters sums (Shapiro et al.,
 "A comprehensive study of Convergent and Commutative Replicated Data Types", 2011). A description is
-a register too; loro merges the splices that were made in the text of its last write.
+a register too; loro merges the splices that were made in the text of its last write. The register
+of `after` has its last write, with the value that `dependencies.py` has merged.
 
 An item that is removed and added again is a new *incarnation*. It is identified by the edits that
 have added it: several, if agents added it concurrently.
@@ -19,6 +20,7 @@ from typing import Any, Final, NamedTuple
 
 from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import check_shape
+from coordq.coordination.plans.crdt.dependencies import DependencySet
 from coordq.coordination.plans.crdt.edits import (
     FieldWrite,
     check_origin,
@@ -57,6 +59,7 @@ class ItemState:
     """The values and the history of one item or shared value."""
 
     __slots__ = (
+        "_after",
         "_hash",
         "_removed",
         "added_by",
@@ -85,6 +88,7 @@ class ItemState:
         self.history: list[AppliedWrite] = []
         self._removed = IN_SNAPSHOT
         """The position of its last removal. Writes before that have no effect."""
+        self._after: DependencySet | None = None
         self._hash: int | None = None
 
     @property
@@ -197,6 +201,7 @@ class ItemState:
         if writes and applied.write.removes_item:
             self._removed = applied.position
             self.registers = {}
+            self._after = None
             self.labels = {}
             self.counters = {}
             self.added_by = {}
@@ -218,6 +223,8 @@ class ItemState:
         _, field, action, value, observed = applied.write
         if field == "description" and action == "set":
             self.text_write = max(applied, self.text_write, key=_POSITION)
+        elif field == "after" and action in {"set", "unset"}:
+            self._merge_after(applied)
         elif action in {"set", "unset"}:
             self.registers[field] = max(applied, self.registers.get(field, applied), key=_POSITION)
         elif action == "increment":
@@ -230,13 +237,28 @@ class ItemState:
             if adds:
                 self.labels[value] = adds
 
+    def _merge_after(self, applied: AppliedWrite) -> None:
+        if self._after is None:
+            self._after = DependencySet()
+            if in_snapshot := self.current("after"):
+                self._after.merge(IN_SNAPSHOT, in_snapshot.write)
+        self._after.merge(applied.position, applied.write)
+        last = max(applied, self.registers.get("after", applied), key=_POSITION)
+        if last.write.is_difference:
+            last = last._replace(write=last.write._replace(value=self._after.names()))
+        self.registers["after"] = last
+
     def line(self) -> bytes:
         """The state as one line of a snapshot."""
         first_kept = len(self.history) - HISTORY_KEPT
         history = []
         for index, applied in enumerate(self.history):
             _, field, action, value, _ = applied.write
-            is_current = self.current(field) is applied
+            current = self.current(field)
+            is_current = current is applied
+            if current and applied.write.is_difference and current.position == applied.position:
+                is_current = True
+                value = current.write.value  # with what concurrent writes have changed
             if is_current or (index >= first_kept and len(to_json(value)) <= _OLD_VALUE_MAX):
                 origin = (applied.edit, applied.by, applied.at_ms)
                 history.append([field, action, value, *origin, int(is_current)])

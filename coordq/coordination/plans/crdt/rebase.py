@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from coordq.coordination.plans.crdt.dependencies import rebased_after_write
 from coordq.coordination.plans.crdt.edits import FieldWrite, PlanEdit, hash_of, shortened, to_json
 from coordq.coordination.plans.crdt.generation import PlanGeneration
 from coordq.coordination.plans.crdt.item_state import IN_SNAPSHOT, AppliedWrite, ItemState
@@ -38,7 +39,7 @@ class OwnEdit:
 
 def precondition(state: ItemState, write: FieldWrite) -> str | None:
     """What must be unchanged for a write to be repeated. Writes that commute need nothing."""
-    if not state.exists or write.field.startswith("reads."):
+    if not state.exists or write.is_difference or write.field.startswith("reads."):
         return None
     if write.removes_item:
         return f"{state.without_run().content_hash():x}"
@@ -79,6 +80,8 @@ def repeated(generation: PlanGeneration, own: OwnEdit, not_removed: set[str]) ->
             continue  # setting it again would discard the splices that others are making
         if write.field == "description" and write.action != "conflict" and unchanged:
             writes.append(state.description_write(write.action, write.value))
+        elif write.is_difference and unchanged:
+            writes.append(rebased_after_write(write, state.value("after", ())))
         elif write.adds_item and write.item in not_removed:
             continue  # its removal is the conflict, and so is each field that differs
         elif write.action == "conflict" or state.has(write) or unchanged:

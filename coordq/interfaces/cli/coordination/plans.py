@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import click
 
-from coordq.base.wording import did_you_mean
+from coordq.base.wording import did_you_mean, pluralize
 from coordq.errors import NotFound
 from coordq.interfaces.cli.click_base import CLIGroup, option
 from coordq.interfaces.cli.global_options import GlobalOptions
@@ -59,13 +59,16 @@ def plan_show(cli: GlobalOptions, *, name: str, item: str | None) -> None:
         cli.print_fields(mask_item(cli.client, plan[item].to_dict()), views.item_fields)
         return
     progress = plan.progress()
+    conflicts = len(plan.conflicts())
     if cli.json:
         facts = {"name": name, "digest": plan.digest(), "progress": progress}
         items = {key: mask_item(cli.client, fields) for key, fields in plan.to_dict().items()}
-        print_json({**facts, "items": items})
+        print_json({**facts, "conflicts": conflicts, "items": items})
         return
     print_text(*views.progress_lines(name, progress), "")
     print_table(views.ITEM_COLUMNS, plan, empty="It has no items.")
+    if conflicts:
+        print_text("", f"{pluralize(conflicts, 'conflict')}: see `coordq plan conflicts {name}`")
 
 
 @plan_command.command("history")

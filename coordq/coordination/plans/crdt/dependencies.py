@@ -1,0 +1,59 @@
+"""Merges the writes to `after` as a set: for each element, the last write that changed it counts.
+
+A write has the new list and the one that its writer saw, and only their difference takes effect.
+Version 0.1.0 reads just the new list. Its own writes, and those in a snapshot, replace the whole.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from coordq.coordination.plans.crdt.edits import FieldWrite
+from coordq.coordination.plans.crdt.loro_document import EditPosition
+
+
+def after_write(item: str, old: Iterable[str], new: Iterable[str]) -> FieldWrite:
+    """The write that changes an item's `after` from one list to another."""
+    # The "" tells an empty old list from none, since an empty `observed` is not stored.
+    return FieldWrite(item, "after", "set", sorted(new), ["", *sorted(old)])
+
+
+def rebased_after_write(write: FieldWrite, current: Iterable[str]) -> FieldWrite:
+    """A write with the same difference, whose lists also have what others have changed since."""
+    added, removed = _difference(write)
+    untouched = set(current) - added - removed
+    return after_write(write.item, untouched | removed, untouched | added)
+
+
+def _difference(write: FieldWrite) -> tuple[set[str], set[str]]:
+    """What a write adds, and what it removes."""
+    old = set(write.observed[1:] if write.is_difference else ())
+    new = set(write.value)
+    return new - old, old - new
+
+
+class DependencySet:
+    """The value of one item's `after`. Writes may arrive in any order."""
+
+    def __init__(self) -> None:
+        self._changes: dict[str, tuple[EditPosition, bool]] = {}
+        """For each element, its last change, and whether that has added it."""
+        self._replaced: EditPosition | None = None
+
+    def merge(self, position: EditPosition, write: FieldWrite) -> None:
+        """Applies a write that sets or unsets `after`."""
+        if self._replaced is not None and position < self._replaced:
+            return
+        if not write.is_difference:
+            self._replaced = position
+            changes = self._changes.items()
+            self._changes = {name: change for name, change in changes if change[0] > position}
+        if write.action == "set":
+            added, removed = _difference(write)
+            for name in added | removed:
+                change = position, name in added
+                self._changes[name] = max(change, self._changes.get(name, change))
+
+    def names(self) -> list[str]:
+        """The elements, sorted."""
+        return sorted(name for name, (_, is_added) in self._changes.items() if is_added)
