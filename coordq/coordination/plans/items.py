@@ -196,9 +196,7 @@ def item_writes(
     """The writes for the arguments of `PlanItem.update`."""
     item = state.name
     for field, value in values.items():
-        if field == "after":
-            yield from _after_writes(state, value)
-        elif field in FIELD_RULES:
+        if field in FIELD_RULES:
             yield from _value_writes(state, field, value)
         elif field == "description":
             yield from _text_writes(state, "" if value is None else value)
@@ -245,7 +243,9 @@ def _after_writes(state: ItemState, value: object) -> Iterator[FieldWrite]:
 
 
 def _value_writes(state: ItemState, field: str, value: object) -> Iterator[FieldWrite]:
-    if value is not None:
+    if field == "after":
+        yield from _after_writes(state, value)
+    elif value is not None:
         yield FieldWrite(state.name, field, "set", _stored_value(state.name, field, value))
     elif state.current(field):
         yield FieldWrite(state.name, field, "unset")

@@ -19,7 +19,7 @@ from coordq.base import tracing
 from coordq.base.durations import Duration, as_seconds
 from coordq.base.ids import created_ms, is_id, new_id
 from coordq.base.json_fields import read_json
-from coordq.base.names import TRACEPARENT
+from coordq.base.names import TRACEPARENT, check_name
 from coordq.base.number_validation import DIGITS_MAX, has_long_number, is_number, is_whole
 from coordq.errors import (
     InvalidInput,
@@ -29,6 +29,7 @@ from coordq.errors import (
 )
 from coordq.fleet.bus.causal.clock import CausalClock, CausalRelation, read_clock
 from coordq.fleet.bus.channel import BROADCAST, LANES
+from coordq.work.tasks.options import current_tenant
 from coordq.work.tasks.payload import FLAT, why_not_json
 
 TEXT_MAX: Final = 200
@@ -38,6 +39,7 @@ TRACE_HEADERS_MAX: Final = 4 * tracing.CONTEXT_MAX
 """Encoding makes a context up to three times as long, and adds its names."""
 EXPIRES_MAX_S: Final = 365 * 86_400
 SCHEMA_MAX: Final = 1_000_000
+_TIME_MAX_MS: Final = 2**45
 ONLY: Final = "+"
 EXCEPT: Final = "-"
 """An audience is one of these two, and names between spaces; see lua/bus/lib/audience.lua."""
@@ -97,6 +99,10 @@ class Message(NamedTuple):
     """The rest of its trace context, such as baggage, in the form of a URL's query."""
     audience: str = ""
     """Whom a broadcast is for, see `is_for`."""
+    tenant: str = ""
+    """The tenant of the handler that sent it, which its listeners get; "" for none."""
+    published_ms: int = 0
+    """Set if its id was derived from an older one, and has that one's time. Read `sent_ms`."""
 
     @property
     def topic(self) -> str:
@@ -106,6 +112,8 @@ class Message(NamedTuple):
     @property
     def sent_ms(self) -> int:
         """When the sender created it, in milliseconds since 1970; 0 if unknown."""
+        if 0 < self.published_ms <= _TIME_MAX_MS:
+            return self.published_ms
         return created_ms(self.id) if is_id(self.id) else 0
 
     def is_for(self, agent: str) -> bool:
@@ -135,7 +143,7 @@ class Message(NamedTuple):
         """Returns the fields as plain JSON, without what only coordq needs."""
         hidden = (
             *("reply_to", "topology_version", "clock", "hops", "via"),
-            *("other_readings", "trace_headers", "audience"),
+            *("other_readings", "trace_headers", "audience", "published_ms"),
         )
         values = {name: value for name, value in self._asdict().items() if name not in hidden}
         return {**values, "sent_ms": self.sent_ms}
@@ -195,6 +203,8 @@ def new_template(
     via: str = "",
     other_readings: str = "",
     audience: str = "",
+    tenant: str | None = None,
+    published_ms: int = 0,
     expires: Duration | None = None,
     compress: bool = False,
 ) -> EnvelopeTemplate:
@@ -203,6 +213,7 @@ def new_template(
     Raises InvalidInput (invalid-message), InvalidOption (invalid-time).
 
     Args:
+        tenant: By default that of the handler that runs in this context; "" for none.
         expires: The time after which the message is not delivered any more.
         compress: Compress bodies of 4 KiB or more.
     """
@@ -226,6 +237,8 @@ def new_template(
         "hops": hops or "",
         "via": via,
         "other_readings": other_readings,
+        "tenant": current_tenant() if tenant is None else tenant,
+        "published_ms": published_ms or "",
     }
     return EnvelopeTemplate(lane, _encode_fields(fields), _expires_ms(expires), compress, audience)
 
@@ -288,6 +301,12 @@ def _check_version(field: str, value: object) -> int:
     return value
 
 
+def _check_time(field: str, value: object) -> int:
+    if not is_whole(value, 1, _TIME_MAX_MS):
+        raise invalid_message(f"{field}={value!r}: give milliseconds since 1970.")
+    return value
+
+
 def _expires_ms(expires: object) -> int:
     if expires is None:
         return 0
@@ -314,10 +333,12 @@ _ENCODED: Final[dict[str, tuple[str, Callable[[str, object], object]]]] = {
     "hops": ("h", _check_version),
     "via": ("w", _check_text),
     "other_readings": ("u", partial(_check_text, longest=OTHER_READINGS_MAX)),
+    "tenant": ("e", check_name),
+    "published_ms": ("m", _check_time),
 }
 """By field of a message: its key in the stored envelope, and the check of its value."""
 _FIELDS: Final = {"i": ("id", str)} | {
-    key: (field, int if check is _check_version else str)
+    key: (field, int if check in {_check_version, _check_time} else str)
     for field, (key, check) in _ENCODED.items()
 }
 """By key in the stored envelope: the field of the message, and its type."""

@@ -142,7 +142,7 @@ def _template(fields: dict[str, Any], to: str) -> EnvelopeTemplate:
         option = str(error).split("'")[1]
         raise invalid_message(
             f"A message has no {option!r}; it has: priority, sender, kind, correlation_id, "
-            "causation_id, trace, schema, expires, compress."
+            "causation_id, trace, schema, tenant, expires, compress."
         ) from error
 
 

@@ -341,7 +341,10 @@ class Context(Generic[ClientT]):
 
     @property
     def tenant(self) -> str | None:
-        """The tenant of this task, which its children inherit. None if it has no tenant."""
+        """The tenant of this task, which its children inherit. None if it has no tenant.
+
+        In a listener it is the tenant of the handler that sent the message.
+        """
         return getattr(self._claim.spec, "tenant", "") or None
 
     @property
@@ -1089,6 +1092,7 @@ class Context(Generic[ClientT]):
             claim: Any = self._claim
             owner = claim.id if self.message is None else claim.note_published(message_id)
             envelope |= {"id": message_id, "once": NonceOwner(owner)}
+            envelope["published_ms"] = clock.redis_now_ms()  # the id has the time of its cause
         call = self._any_client.bus.publish(topic, body, **envelope)
         return self._must_be_awaited(sending_method(topic), call)
 
@@ -1152,7 +1156,7 @@ class Context(Generic[ClientT]):
         return {option: value for option, value in envelope.items() if value} | options
 
     def _origin(self) -> dict[str, str]:
-        """Cause, correlation and trace of what the handler sends."""
+        """Cause, correlation, tenant and trace of what the handler sends."""
         claim: Any = self._claim
         message = self.message
         correlation = claim.spec.flow if message is None else message.correlation_id
@@ -1162,6 +1166,7 @@ class Context(Generic[ClientT]):
         return {
             "causation_id": claim.id,
             "correlation_id": correlation or claim.id,
+            "tenant": self.tenant or "",
             "trace": trace,
             "trace_headers": trace_headers,
         }

@@ -103,7 +103,7 @@ def current_tenant() -> str:
     claims = current_claims.get()
     if not claims:
         return ""
-    specs = [getattr(claim, "spec", None) for claim in claims]  # a listener's claim has none
+    specs = [getattr(claim, "spec", None) for claim in claims]
     tenants: set[str] = {getattr(spec, "tenant", "") for spec in specs}
     return tenants.pop() if len(tenants) == 1 else ""  # a batch may have several
 

@@ -72,6 +72,7 @@ def test_conflicts_name_both_sides(shell: Shell, ada: Plan, bob: Plan) -> None:
     (found,) = shell.json("plan", "conflicts", "p")
 
     assert {found["kept_by"], found["lost_by"]} == {"ada", "bob"}
+    assert "1 conflict: see" in shell("plan", "show", "p").stdout
     assert "blocked (bob)" in shell("plan", "conflicts", "p").stdout
 
 

@@ -223,10 +223,9 @@ class ItemState:
         _, field, action, value, observed = applied.write
         if field == "description" and action == "set":
             self.text_write = max(applied, self.text_write, key=_POSITION)
-        elif field == "after" and action in {"set", "unset"}:
-            self._merge_after(applied)
         elif action in {"set", "unset"}:
-            self.registers[field] = max(applied, self.registers.get(field, applied), key=_POSITION)
+            last = max(applied, self.registers.get(field, applied), key=_POSITION)
+            self.registers[field] = self._merge_after(applied, last) if field == "after" else last
         elif action == "increment":
             if total := self.counters.pop(field, 0) + Fraction(str(value)):
                 self.counters[field] = total
@@ -237,16 +236,16 @@ class ItemState:
             if adds:
                 self.labels[value] = adds
 
-    def _merge_after(self, applied: AppliedWrite) -> None:
+    def _merge_after(self, applied: AppliedWrite, last: AppliedWrite) -> AppliedWrite:
+        """Applies a write to `after`, and returns the last one with the merged value."""
         if self._after is None:
             self._after = DependencySet()
             if in_snapshot := self.current("after"):
                 self._after.merge(IN_SNAPSHOT, in_snapshot.write)
         self._after.merge(applied.position, applied.write)
-        last = max(applied, self.registers.get("after", applied), key=_POSITION)
         if last.write.is_difference:
-            last = last._replace(write=last.write._replace(value=self._after.names()))
-        self.registers["after"] = last
+            return last._replace(write=last.write._replace(value=self._after.names()))
+        return last
 
     def line(self) -> bytes:
         """The state as one line of a snapshot."""

@@ -80,12 +80,10 @@ def repeated(generation: PlanGeneration, own: OwnEdit, not_removed: set[str]) ->
             continue  # setting it again would discard the splices that others are making
         if write.field == "description" and write.action != "conflict" and unchanged:
             writes.append(state.description_write(write.action, write.value))
-        elif write.is_difference and unchanged:
-            writes.append(rebased_after_write(write, state.value("after", ())))
         elif write.adds_item and write.item in not_removed:
             continue  # its removal is the conflict, and so is each field that differs
         elif write.action == "conflict" or state.has(write) or unchanged:
-            writes.append(write)
+            writes.append(_with_current_after(state, write))
         elif not write.field.startswith("reads."):
             if write.removes_item:
                 not_removed.add(write.item)
@@ -97,6 +95,11 @@ def repeated(generation: PlanGeneration, own: OwnEdit, not_removed: set[str]) ->
             }
             writes.append(FieldWrite(write.item, write.field, "conflict", sides))
     return own.edit._replace(writes=writes)
+
+
+def _with_current_after(state: ItemState, write: FieldWrite) -> FieldWrite:
+    """Brings the lists in a change of `after` up to date, since version 0.1.0 takes them whole."""
+    return rebased_after_write(write, state.value("after", ())) if write.is_difference else write
 
 
 def missed_writes(old: PlanGeneration, new: PlanGeneration) -> Iterator[AppliedWrite]:

@@ -106,7 +106,8 @@ class BusAPI(APIBase):
         Fields of the envelope: priority (critical, normal or low), sender, kind, correlation_id,
         causation_id, trace (a W3C traceparent; default: the current one), schema, id; expires:
         the time after which the message is not delivered; compress: True for a body
-        of 4 KiB or more. In a listener also max_hops, as in `ctx.publish`.
+        of 4 KiB or more. In a listener also max_hops, as in `ctx.publish`. With tenant, its
+        listeners run for that tenant instead of the current handler's, or with "" for none.
 
         Args:
             topic: Words with dots, such as `orders.created`.

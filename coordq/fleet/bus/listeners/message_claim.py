@@ -36,8 +36,8 @@ _SEVERITY: Final = {
 
 
 @lru_cache(maxsize=_SPECS)
-def _spec(channel: str, name: str, deliveries: int) -> TaskSpec:
-    return TaskSpec(channel, name, max_attempts=deliveries)
+def _spec(channel: str, name: str, deliveries: int, tenant: str) -> TaskSpec:
+    return TaskSpec(channel, name, max_attempts=deliveries, tenant=tenant)
 
 
 @dataclass(slots=True, eq=False)
@@ -207,7 +207,7 @@ class MessageClaim:
     def spec(self) -> TaskSpec:
         """The specification of a task with as many attempts as there are deliveries."""
         deliveries = self.max_deliveries or self.listener.max_deliveries
-        spec = _spec(self.message.channel, self.listener.name, deliveries)
+        spec = _spec(self.message.channel, self.listener.name, deliveries, self.message.tenant)
         readings = self.message.other_readings
         return replace(spec, headers={ambiguous_values.HEADER: readings}) if readings else spec
 

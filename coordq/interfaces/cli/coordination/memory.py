@@ -106,6 +106,7 @@ def memory_add(cli: GlobalOptions, *, content: str, **options: Any) -> None:
 @option("--scope SCOPE", "global (default), team:NAME, agent:NAME or '*'.", multiple=True)
 @option("--me NAME", "Without --scope: also search this agent's scope.")
 @option("--team NAME", "Without --scope: also search this team's scope.")
+@option("--tenant NAME", "Without --scope: also search this tenant's scope.")
 @option("--limit", "How many to list at most.", type=int, default=10)
 @option(
     "--embedder",
@@ -117,7 +118,7 @@ def memory_search(cli: GlobalOptions, *, words: tuple[str, ...], **options: Any)
     """List the entries that fit WORDS, best first; without WORDS the newest."""
     memory, arguments = _prepare(cli, options)
     entries = memory.search(" ".join(words), **arguments)
-    empty = "No entry was found. --scope '*' also searches those of all teams and agents."
+    empty = "No entry was found. --scope '*' also searches those of all teams, agents and tenants."
     cli.print_table(entries, _COLUMNS, empty=empty)
 
 
@@ -250,7 +251,8 @@ def _stats_value(value: object) -> str:
 def _prepare(cli: GlobalOptions, options: dict[str, Any]) -> tuple[MemoryAPI, dict[str, Any]]:
     """Returns the part of the memory that the options select, and the remaining arguments."""
     arguments = given_options(options, tag="tags", tier="tiers", memory_namespace="namespace")
-    view = {name: arguments.pop(name, None) for name in ("namespace", "me", "team", "embedder")}
+    names = ("namespace", "me", "team", "tenant", "embedder")
+    view = {name: arguments.pop(name, None) for name in names}
     return cli.client.memory.using(**view), arguments
 
 

@@ -12,7 +12,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from coordq.base import features
-from coordq.base.blocking_waits import current_claims, refuse_wait_in_task, refused_namespace
+from coordq.base.blocking_waits import (
+    current_claims,
+    current_message_claim,
+    refuse_wait_in_task,
+    refused_namespace,
+)
 from coordq.base.ids import shard_of
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
@@ -56,6 +61,8 @@ async def check_tenant_slot(engine: AsyncEngine, awaited: str, tenant: str) -> N
     """Raises CoordqError (blocking-wait) if the handler holds a slot that `tenant`'s tasks need."""
     is_allowed_by_user = refused_namespace.get() == ""  # otherwise it waits in another namespace
     if not tenant or tenant != current_tenant() or not is_allowed_by_user:
+        return
+    if current_message_claim():  # a listener holds no slot of its tenant
         return
     views = await engine.run(get_limits(LIMITS_SHARD, f"tenant:{tenant}"))
     if any(view.limit and view.limit.concurrency for view in views):

@@ -52,6 +52,7 @@ def test_publish_and_receive(client: Client, another: Client) -> None:
             "kind": "news",
             "correlation_id": "c",
             "causation_id": "t",
+            "tenant": "acme",
             "schema": 2,
         }
         published = another.bus.publish("orders.created", {"n": 1}, trace=trace, **envelope)

@@ -11,10 +11,12 @@ from typing import Any
 import pytest
 
 from coordq import Client
+from coordq.base import clock
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
 from coordq.fleet.bus.model import Message
 from coordq.fleet.bus.subscriptions.sync_subscription import Subscription
 from coordq.testing import InProcessWorker
+from tests.fixtures.commands import Shell
 from tests.fixtures.processes import NewThreadWorker, NewWorker
 from tests.waiting import wait_until
 from tests.work.worker.worker_process import WorkerProcess
@@ -96,6 +98,16 @@ AGENTS = """
             note("refused", at, "nothing")
         except CoordqError as error:
             note("refused", at, error.code)
+
+    @ada.task
+    def reports(ctx: Context) -> None:
+        ctx.client.bus.publish("reports", "a secret")
+
+    @bob.on("reports")
+    async def remembers(ctx: Context, body: str) -> None:
+        await ctx.memory.using(embedder="none").add(body)
+        task = await ctx.client.tasks.enqueue("speaks", delay="1h")
+        await ctx.publish("said.remembered", task.id)
 
     @ada.on("task.failed")
     async def alarms(ctx: Context) -> None:
@@ -300,3 +312,39 @@ def test_invalid_messages_raise_errors_with_codes(client: Client, tmp_path: Path
     wait_until(lambda: len(lines(tmp_path, "refused")) == len(REFUSED), what="all errors")
     codes = dict(line.split() for line in lines(tmp_path, "refused"))
     assert [codes[str(at)] for at in range(len(REFUSED))] == [code for _, code in REFUSED]
+
+
+@pytest.mark.integration
+@pytest.mark.usefixtures("thread_worker")
+def test_a_listener_has_the_tenant_of_the_sender(
+    client: Client, receive: Receive, redis_url: str, namespace: str
+) -> None:
+    """Other tenants would otherwise find what it remembers."""
+    client.tasks.enqueue("reports", tenant="acme")
+
+    message = receive()
+
+    assert message.tenant == client.tasks.get(message.body).spec.tenant == "acme"
+    shell = Shell(redis_url, namespace)
+    search = ("memory", "search", "secret", "--embedder", "none", "--tenant")
+    assert [entry["scope"] for entry in shell.json(*search, "acme")] == ["tenant:acme"]
+    assert shell.json(*search, "globex") == []
+
+
+@pytest.mark.integration
+def test_each_message_of_a_batch_has_its_tenant_and_the_time_of_publishing(
+    client: Client, receive: Receive, new_thread_worker: NewThreadWorker, targets: tuple[str]
+) -> None:
+    """Its id has the time of its task, which may have waited for days."""
+    tenants = ["acme", "globex"]
+    for number, tenant in enumerate(tenants):
+        client.tasks.enqueue("many", {"numbers": number}, tenant=tenant)
+    enqueued_ms = clock.redis_now_ms()
+    wait_until(lambda: clock.redis_now_ms() > enqueued_ms)
+    new_thread_worker(targets=targets, concurrency=4)
+
+    received = (one for one in iter(receive, None) if one.topic == "said.each")
+    each = [next(received) for _ in tenants]
+
+    assert {one.body: one.tenant for one in each} == dict(enumerate(tenants))
+    assert all(one.sent_ms > enqueued_ms for one in each)
