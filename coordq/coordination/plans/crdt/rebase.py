@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from coordq.coordination.plans.crdt.dependencies import rebased_after_write
 from coordq.coordination.plans.crdt.edits import FieldWrite, PlanEdit, hash_of, shortened, to_json
 from coordq.coordination.plans.crdt.generation import PlanGeneration
 from coordq.coordination.plans.crdt.item_state import IN_SNAPSHOT, AppliedWrite, ItemState
@@ -38,7 +39,7 @@ class OwnEdit:
 
 def precondition(state: ItemState, write: FieldWrite) -> str | None:
     """What must be unchanged for a write to be repeated. Writes that commute need nothing."""
-    if not state.exists or write.field.startswith("reads."):
+    if not state.exists or write.is_difference or write.field.startswith("reads."):
         return None
     if write.removes_item:
         return f"{state.without_run().content_hash():x}"
@@ -82,7 +83,7 @@ def repeated(generation: PlanGeneration, own: OwnEdit, not_removed: set[str]) ->
         elif write.adds_item and write.item in not_removed:
             continue  # its removal is the conflict, and so is each field that differs
         elif write.action == "conflict" or state.has(write) or unchanged:
-            writes.append(write)
+            writes.append(_with_current_after(state, write))
         elif not write.field.startswith("reads."):
             if write.removes_item:
                 not_removed.add(write.item)
@@ -94,6 +95,11 @@ def repeated(generation: PlanGeneration, own: OwnEdit, not_removed: set[str]) ->
             }
             writes.append(FieldWrite(write.item, write.field, "conflict", sides))
     return own.edit._replace(writes=writes)
+
+
+def _with_current_after(state: ItemState, write: FieldWrite) -> FieldWrite:
+    """Brings the lists in a change of `after` up to date, since version 0.1.0 takes them whole."""
+    return rebased_after_write(write, state.value("after", ())) if write.is_difference else write
 
 
 def missed_writes(old: PlanGeneration, new: PlanGeneration) -> Iterator[AppliedWrite]:
