@@ -148,7 +148,7 @@ class PlanItem(StateHandle):
                 `reads` is given again.
 
         Raises:
-            Conflict: It would change the assignee while the item's task or flow is under way.
+            Conflict: It would change what runs, by whom or after what, while that is under way.
             InvalidInput: A value is not valid (`invalid-plan-edit`).
             NotFound: The plan has no such item (`plan-item-not-found`).
             PayloadTooLarge: The edit is larger than 256 KiB.

@@ -288,6 +288,18 @@ def test_why_leads_to_the_items_and_to_one_command_that_goes_on(client: Client) 
     assert list(handle.result(WITHOUT_POLLING_S)) == ["slow"]
 
 
+def test_changes_that_come_too_late_for_a_run_are_refused(client: Client) -> None:
+    """They would have no effect. A planner may still repeat what it has written."""
+    edit(client, a=item("held"))
+    client.plans.run("release")
+    expect(client, a="blocked")
+
+    edit(client, a=item("held", title="New"))
+    for change in (item("other"), item("held", "b"), item("held", role="reviewer")):
+        with pytest.raises(Conflict, match="has been started"):
+            edit(client, a=change)
+
+
 def test_a_full_queue_only_delays_its_items(client: Client) -> None:
     """The driver does not use up its attempts."""
     edit(client, **{name: item(name, options={"queue": "small"}) for name in "abc"})

@@ -239,20 +239,14 @@ class Replica:
                 self.on_edit()
 
     def _is_change(self, state: ItemState, write: FieldWrite) -> bool:
-        """Whether a write changes anything. Raises Conflict for an assignee that comes too late."""
+        """Whether a write changes anything. Raises Conflict if it comes too late for a run."""
         if not state.exists:
             return True
-        if write.field != "assignee" or self.me.startswith("task:"):
+        if self.me.startswith("task:"):
             return not state.has(write)
         if state.has(write):  # choosing the agent that happened to run it last is a change
-            return bool(write.value) and not state.is_assigned
-        is_started = state.current("run") and (state.current("task") or state.current("flow"))
-        if is_started and state.value("status") in {"queued", "running", "blocked"}:
-            raise Conflict(
-                f"Item {write.item!r} has been started, so its assignee cannot change. Cancel its "
-                "run, refresh the plan, change the assignee, and start it with again=True.",
-                item=write.item,
-            )
+            return write.field == "assignee" and bool(write.value) and not state.is_assigned
+        _check_not_started(state, write.field.partition(".")[0])
         return True
 
     def _commit(self, edit: PlanEdit, text: str) -> None:
@@ -488,3 +482,18 @@ class Replica:
         page = [due.pop() for _ in range(min(limit or len(due), len(due)))]
         self._titles.refresh(map(self.generation.item, page))
         return [] if due else self._titles.hints()
+
+
+def _check_not_started(state: ItemState, field: str) -> None:
+    """Raises Conflict if an item has an unfinished run, which has taken this field already."""
+    if not state.current("run") or state.value("status") not in {"queued", "running", "blocked"}:
+        return
+    taken = {"task", "flow", "args", "options"}
+    if state.current("task") or state.current("flow"):  # each claim looks at these anew
+        taken |= {"assignee", "role", "capabilities", "after"}
+    if field in taken:
+        raise Conflict(
+            f"Item {state.name!r} has been started, so its {field} cannot change. Cancel its run, "
+            "refresh the plan, make the change, and start or claim it with again=True.",
+            item=state.name,
+        )
