@@ -15,10 +15,10 @@ from coordq.coordination.plans import calls
 from coordq.coordination.plans import keys as plan_keys
 from coordq.coordination.plans.calls import PlanInfo, PlanOptions
 from coordq.coordination.plans.plan import AsyncPlan
-from coordq.coordination.plans.plan_view import PlanView
+from coordq.coordination.plans.plan_copy import AsyncPlanCopy, read_copy
 from coordq.coordination.plans.replication import storage
 from coordq.coordination.plans.replication.open_plans import OpenPlans
-from coordq.coordination.plans.replication.stored_plan import first_cursor, read_only_replica
+from coordq.coordination.plans.replication.stored_plan import first_cursor
 from coordq.coordination.plans.runs.parent import ItemParent
 from coordq.coordination.plans.runs.runner import ItemRuns
 from coordq.engine import keys
@@ -29,6 +29,7 @@ from coordq.errors import InvalidInput, InvalidOption
 from coordq.work.tasks import arguments
 from coordq.work.tasks.api import AsyncTaskHandle
 from coordq.work.tasks.builtin_names import PLAN
+from coordq.work.tasks.options import current_tenant
 from coordq.work.tasks.typed_options import TaskOptionsDict
 
 if TYPE_CHECKING:
@@ -86,9 +87,10 @@ class AsyncPlansAPI(AsyncAPIBase):
         opening = plans.thread.submit(lambda: plans.open(name, me, options, create=create))
         return AsyncPlan(self._client, plans, await result_of(opening))
 
-    async def get(self, name: str) -> PlanView:
-        """Returns a read-only copy of a plan as it is stored now, which needs no closing.
+    async def get(self, name: str) -> AsyncPlanCopy:
+        """Returns a read-only copy of a plan as it is now, which needs no closing.
 
+        Started items have the present state of their runs, even if nobody has the plan open.
         Unlike `open`, it writes nothing to Redis, and the copy receives no later edits.
 
         Raises:
@@ -96,10 +98,7 @@ class AsyncPlansAPI(AsyncAPIBase):
             NotFound: The plan does not exist (`plan-not-found`).
             UnrecognizedData: What is stored cannot be read by this version.
         """
-        cursor = first_cursor(name, self._shards)
-        options = await storage.read_options(self._engine, cursor)
-        stored = await storage.load(self._engine, cursor)
-        return PlanView(await run_in_thread(lambda: read_only_replica(stored, options.window_ms)))
+        return await read_copy(self._engine, name)
 
     async def run(
         self, name: str, /, *, again: bool = False, **options: Unpack[TaskOptionsDict]
@@ -122,7 +121,8 @@ class AsyncPlansAPI(AsyncAPIBase):
 
         Raises:
             NotFound: The plan does not exist (`plan-not-found`).
-            Conflict: Another task is running the plan.
+            Conflict: Another task is running the plan, or its last run had another tenant, or a
+                budget while this one has none.
             InvalidInput: It is called in a task.
             CoordqError: The errors of `client.tasks.enqueue`.
         """
@@ -133,7 +133,9 @@ class AsyncPlansAPI(AsyncAPIBase):
                 "are cancelled with it."
             )
         await storage.load(self._engine, cursor)  # it raises if there is no such plan
-        await ItemRuns(self._engine, name, cursor.shard).check_not_driven()
+        tenant = options.get("tenant") or current_tenant()
+        runs = ItemRuns(self._engine, name, cursor.shard)
+        await runs.check_may_drive(str(tenant), has_budget=options.get("budget") is not None)
         handle: AsyncTaskHandle[Any] = await self._client.tasks.enqueue(
             PLAN, {"plan": name, "again": bool(again)}, **options
         )

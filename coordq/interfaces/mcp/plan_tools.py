@@ -1,7 +1,7 @@
 """The tools for shared plans.
 
-Each call opens a replica and closes it, so a server keeps nothing, and no edit is sent after its
-call has reported an error.
+A call that writes opens a replica and closes it, so a server keeps nothing, and no edit is sent
+after its call has reported an error.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from coordq.base.wording import did_you_mean
 from coordq.coordination.plans.crdt.replica import Replica
 from coordq.coordination.plans.items import STATUSES
 from coordq.coordination.plans.plan_view import PlanView
-from coordq.coordination.plans.runs.model import ENDED_STATUSES
+from coordq.coordination.plans.runs.model import ENDED_STATUSES, FREE_STATUSES
 from coordq.coordination.plans.runs.readiness import find_obstacle, waits_for
 from coordq.errors import Conflict, CoordqError, InvalidInput, NotFound
 from coordq.interfaces.masking import ItemMask, mask_edits
@@ -52,23 +52,23 @@ async def plan_show(
     """Show the items of a shared plan, their status, and the latest conflicts between edits."""
     if not plan:
         return {"plans": [summary.name for summary in await ctx.client.plans.list()]}
-    async with await ctx.client.plans.open(plan, me="mcp", create=False) as replica:
-        if item:
-            return without_empty(
-                **await _masked_fields(ctx, replica[item]),
-                outcome=await _outcome(ctx, replica[item]),
-            )
-        items = replica.items()
-        conflicts = mask_edits(await replica.conflicts())
-        chosen = [entry for entry in items if status in {"", entry.status}]
-        end = offset + limit
-        answer = without_empty(
-            counts=dict(Counter(entry.status for entry in items)),
-            next_offset=end if len(chosen) > end else None,
-            conflicts=[_fields(one, _CONFLICT_FIELDS) for one in conflicts[-CONFLICTS_SHOWN:]],
+    copy = await ctx.client.plans.get(plan)
+    if item:
+        return without_empty(
+            **await _masked_fields(ctx, copy[item]),
+            outcome=await _outcome(ctx, copy[item]),
         )
-        answer["items"] = [_fields(entry, _SUMMARY_FIELDS) for entry in chosen[offset:end]]
-        return answer
+    items = copy.items()
+    conflicts = mask_edits(await copy.all_conflicts())
+    chosen = [entry for entry in items if status in {"", entry.status}]
+    end = offset + limit
+    answer = without_empty(
+        counts=dict(Counter(entry.status for entry in items)),
+        next_offset=end if len(chosen) > end else None,
+        conflicts=[_fields(one, _CONFLICT_FIELDS) for one in conflicts[-CONFLICTS_SHOWN:]],
+    )
+    answer["items"] = [_fields(entry, _SUMMARY_FIELDS) for entry in chosen[offset:end]]
+    return answer
 
 
 async def _masked_fields(ctx: ToolContext, item: PlanItem) -> Answer:
@@ -204,7 +204,7 @@ async def claim_item(
 ) -> tuple[AsyncClaimedTask | None, Answer]:
     """Claims an item, or the next one that fits. Returns its task, and what to tell the agent."""
     async with await ctx.client.plans.open(plan, me=me.name, create=False) as replica:
-        obstacle = find_obstacle(replica, item, (me.role, me.capabilities)) if item else None
+        obstacle = find_obstacle(replica, item, me) if item else None
         # An item that waits for others is left to `replica.claim`, whose error can name a cycle.
         if obstacle and "after" not in obstacle.facts:
             raise Conflict(f"Item {item!r} cannot be claimed. {_why_not(replica, item, me)}")
@@ -236,22 +236,21 @@ async def claim_item(
 def _why_not(plan: AsyncPlan, name: str, me: AgentView) -> str:
     """Says why an agent did not get an item."""
     item = plan[name]
-    obstacle = find_obstacle(plan, name, (me.role, me.capabilities))
+    obstacle = find_obstacle(plan, name, me)
     if item.run and item.status in {"running", "blocked"}:
         if item.assignee == me.name:
             return "You have it. Its token is in `unfinished`."
         return f"{item.assignee or 'A worker'} has it."
     if item.run and item.status == "queued" and not isinstance(obstacle, Conflict):
         return f"It waits for a retry or a worker. Ask task_why about {item.run}."
-    if obstacle and item.status not in ENDED_STATUSES:
+    is_withheld = item.status not in FREE_STATUSES and not item.run
+    if obstacle and item.status not in ENDED_STATUSES and not is_withheld:
         has_task = "It has a task or flow: enqueue that with `start` of plan_edit."
         return obstacle.message if isinstance(obstacle, Conflict) else has_task
     return _advice_for_status(item)
 
 
 def _advice_for_status(item: PlanItem) -> str:
-    if item.status == "todo" and item.assignee:
-        return f"It is assigned to {item.assignee}. To take it over, name it as `item`."
     advice = f"Its status is {item.status}. To have it done, set it to todo with plan_edit."
     return advice if item.status in STATUSES else f"{advice} If it is finished, set it to done."
 

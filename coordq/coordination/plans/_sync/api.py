@@ -13,11 +13,11 @@ from coordq.base.process_local import ProcessLocal
 from coordq.coordination.plans import calls
 from coordq.coordination.plans import keys as plan_keys
 from coordq.coordination.plans._sync.plan import Plan
+from coordq.coordination.plans._sync.plan_copy import PlanCopy, read_copy
 from coordq.coordination.plans.calls import PlanInfo, PlanOptions
-from coordq.coordination.plans.plan_view import PlanView
 from coordq.coordination.plans.replication._sync import storage
 from coordq.coordination.plans.replication.open_plans import OpenPlans
-from coordq.coordination.plans.replication.stored_plan import first_cursor, read_only_replica
+from coordq.coordination.plans.replication.stored_plan import first_cursor
 from coordq.coordination.plans.runs._sync.parent import ItemParent
 from coordq.coordination.plans.runs._sync.runner import ItemRuns
 from coordq.engine import keys
@@ -28,6 +28,7 @@ from coordq.errors import InvalidInput, InvalidOption
 from coordq.work.tasks import arguments
 from coordq.work.tasks._sync.api import TaskHandle
 from coordq.work.tasks.builtin_names import PLAN
+from coordq.work.tasks.options import current_tenant
 from coordq.work.tasks.typed_options import TaskOptionsDict
 
 if TYPE_CHECKING:
@@ -85,9 +86,10 @@ class PlansAPI(APIBase):
         opening = plans.thread.submit(lambda: plans.open(name, me, options, create=create))
         return Plan(self._client, plans, result_of(opening))
 
-    def get(self, name: str) -> PlanView:
-        """Returns a read-only copy of a plan as it is stored now, which needs no closing.
+    def get(self, name: str) -> PlanCopy:
+        """Returns a read-only copy of a plan as it is now, which needs no closing.
 
+        Started items have the present state of their runs, even if nobody has the plan open.
         Unlike `open`, it writes nothing to Redis, and the copy receives no later edits.
 
         Raises:
@@ -95,10 +97,7 @@ class PlansAPI(APIBase):
             NotFound: The plan does not exist (`plan-not-found`).
             UnrecognizedData: What is stored cannot be read by this version.
         """
-        cursor = first_cursor(name, self._shards)
-        options = storage.read_options(self._engine, cursor)
-        stored = storage.load(self._engine, cursor)
-        return PlanView(run_in_thread(lambda: read_only_replica(stored, options.window_ms)))
+        return read_copy(self._engine, name)
 
     def run(
         self, name: str, /, *, again: bool = False, **options: Unpack[TaskOptionsDict]
@@ -121,7 +120,8 @@ class PlansAPI(APIBase):
 
         Raises:
             NotFound: The plan does not exist (`plan-not-found`).
-            Conflict: Another task is running the plan.
+            Conflict: Another task is running the plan, or its last run had another tenant, or a
+                budget while this one has none.
             InvalidInput: It is called in a task.
             CoordqError: The errors of `client.tasks.enqueue`.
         """
@@ -132,7 +132,9 @@ class PlansAPI(APIBase):
                 "are cancelled with it."
             )
         storage.load(self._engine, cursor)  # it raises if there is no such plan
-        ItemRuns(self._engine, name, cursor.shard).check_not_driven()
+        tenant = options.get("tenant") or current_tenant()
+        runs = ItemRuns(self._engine, name, cursor.shard)
+        runs.check_may_drive(str(tenant), has_budget=options.get("budget") is not None)
         handle: TaskHandle[Any] = self._client.tasks.enqueue(
             PLAN, {"plan": name, "again": bool(again)}, **options
         )

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
@@ -14,35 +15,38 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 from coordq.base import clock
 from coordq.base.durations import Duration
 from coordq.base.names import check_name
-from coordq.base.untrusted_data import read_each
-from coordq.coordination.plans import keys as plan_keys
+from coordq.coordination.plans._sync.plan_copy import read_forecasts
 from coordq.coordination.plans.crdt.cycles import dependency_cycles
 from coordq.coordination.plans.items import PlanItem, item_id
 from coordq.coordination.plans.model import PlanChange, PlanConflict
 from coordq.coordination.plans.plan_view import PlanView
 from coordq.coordination.plans.progress import (
     MILESTONES_MAP,
-    ItemForecast,
     PlanMilestone,
     PlanProgress,
     compute_plan_progress,
 )
+from coordq.coordination.plans.replication._sync import storage
 from coordq.coordination.plans.replication.open_plans import OpenPlans
 from coordq.coordination.plans.replication.replicator import ChangeBuffer, Replicator
-from coordq.coordination.plans.replication.stored_plan import read_conflict
 from coordq.coordination.plans.runs._sync.runner import ItemRuns
-from coordq.coordination.plans.runs.forecast import forecast_item, with_flow, with_task
+from coordq.coordination.plans.runs.claim_tasks import claim_args, claim_options
+from coordq.coordination.plans.runs.forecast import forecast_item
 from coordq.coordination.plans.runs.item_tasks import flow_of, options_of
-from coordq.coordination.plans.runs.model import CLAIM_TASK, ENDED_STATUSES, ItemRun, ItemStart
+from coordq.coordination.plans.runs.model import (
+    CLAIM_TASK,
+    ENDED_STATUSES,
+    FREE_STATUSES,
+    ItemRun,
+    ItemStart,
+)
 from coordq.coordination.plans.runs.readiness import find_obstacle, not_claimable
-from coordq.engine import keys
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.sync_concurrency import result_of
 from coordq.errors import (
     ClientClosed,
     Conflict,
     CoordqError,
-    FlowNotFound,
     InvalidInput,
     InvalidOption,
     NotFound,
@@ -56,10 +60,8 @@ from coordq.errors import (
 from coordq.fleet.agents._sync.selection import update_directory
 from coordq.work.claims._sync.api import ClaimedTask
 from coordq.work.claims.calls import Claimant
-from coordq.work.claims.model import PLAN_ITEM_KEPT_S, PLAN_ITEMS_QUEUE, make_claimant
+from coordq.work.claims.model import PLAN_ITEM_KEPT_S, make_claimant
 from coordq.work.flows._sync.api import FlowHandle
-from coordq.work.flows._sync.lookup import get_flow_view, read_flow_progress
-from coordq.work.flows.status.critical_path import read_durations
 from coordq.work.tasks import arguments
 from coordq.work.tasks._sync.api import CLAIM_LEASE_S, TaskHandle
 from coordq.work.tasks.builtin_names import check_not_reserved
@@ -90,6 +92,7 @@ class Plan(PlanView, APIBase):
         self._replicator = replicator
         self.name = replicator.name
         self.me = replicator.exchange.me
+        self._has_lost_a_claim = False
 
     @property
     def unsent(self) -> int:
@@ -129,10 +132,7 @@ class Plan(PlanView, APIBase):
             CoordqError: The errors of `sync`.
         """
         self._call(self._replicator.report_all)
-        cursor = self._replicator.exchange.cursor
-        key = plan_keys.plan_conflicts(keys.root(self._namespace, cursor.shard), cursor.name)
-        texts = self._engine.execute(cursor.shard, "LRANGE", key, -1000, -1)
-        return read_each("conflict", read_conflict, zip(texts))
+        return storage.read_conflicts(self._engine, self._replicator.exchange.cursor)
 
     def watch(self, timeout: Duration | None = None) -> Iterator[PlanChange]:
         """Yields the changes made from this call on, here or elsewhere, until the plan is closed.
@@ -247,11 +247,13 @@ class Plan(PlanView, APIBase):
 
         Of all agents that claim an item at once, exactly one gets it. The item then follows the
         claim as it follows a run. After `release`, or when the lease expires, it can be claimed
-        again.
+        again. An item that was assigned goes only to its `assignee`. The item's `args` and
+        `options` apply as they were when an agent first tried to claim it.
 
         Args:
             item: The item or its id. By default, the most urgent one that is free and fits. Items
-                whose `assignee` is this agent come first, and those of others are left to them.
+                whose `assignee` is this agent come first. Equally urgent items are taken in order,
+                or at random once this replica has lost one to another agent.
             role: The role of the agent. An item fits if it names this role or none. If neither
                 this nor `capabilities` is given, both are those of `plan.me` in the registry.
             capabilities: Those of the agent. An item fits if it needs no others.
@@ -261,11 +263,14 @@ class Plan(PlanView, APIBase):
 
         Returns:
             The claim, as from `client.tasks.claim`; end it with `finish`, `fail` or `release`. Its
-            `args["item"]` is the id. None if the item is claimed or waits for a retry, or if none
-            was given and none is free.
+            `args` are those of the item, with `plan` and the id as `item`. None if the item is
+            claimed or waits for a retry, or if none was given and none is free.
 
         Raises:
-            Conflict: If the item has ended, does not fit, or an item in its `after` is not done.
+            Conflict: If the given item has ended, does not fit, is assigned to another agent, or
+                has to wait for a limit or for an item in its `after`.
+            InvalidOption: If the item has an option or argument that a claim cannot have. If none
+                was given, this is raised only when no other item is free.
             InvalidInput: If the item has a task or flow (invalid-plan-edit).
             NotFound: If the plan has no such item (plan-item-not-found).
             Refused: If the item is part of a cycle (dependency-cycle).
@@ -284,26 +289,64 @@ class Plan(PlanView, APIBase):
             return self._claim_item(item, me, again=again)
         if again:
             raise InvalidOption("again=True needs an item: give its id.", option="again")
+        return self._claim_next(me)
+
+    def _claim_next(self, me: Claimant) -> ClaimedTask | None:
+        """Tries the free items until it gets one."""
+        free = self._free_items()
+        invalid = None
+        while item := self._pop_claimable(free, me):
+            try:
+                with suppress_errors("plan-item-not-found", "invalid-plan-edit"):  # it has changed
+                    if task := self._claim_item(item.id, me, again=False):
+                        return task
+            except Conflict as error:
+                if "limit" in error.facts:
+                    # Items with the same options would only add to the tasks that wait for it.
+                    free = [other for other in free if other.run or other.options != item.options]
+            except InvalidInput as error:  # it must not keep the agent from the other items
+                invalid = invalid or error
+            if item.status not in FREE_STATUSES and not self._has_lost_a_claim:
+                self._has_lost_a_claim = True
+                free = self._in_claim_order(free)
+        if invalid:
+            raise invalid
+        return None
+
+    def _free_items(self) -> list[PlanItem]:
+        """Syncs, and returns the items that nobody has, in the order in which to try them."""
         self._call(self._replicator.sync)
         self._runs.requeue_due()
         runs = self._follow()
+        return self._in_claim_order(
+            item
+            for item in self
+            if (runs[item.id].is_free if item.id in runs else item.status == "todo")
+        )
+
+    def _pop_claimable(self, items: list[PlanItem], me: Claimant) -> PlanItem | None:
+        """Removes items up to the first that `me` may claim, and returns that one."""
         with self._replica.lock:
-            free = [
-                candidate
-                for candidate in self
-                if (
-                    runs[candidate.id].is_free
-                    if candidate.id in runs
-                    else candidate.status == "todo" and candidate.assignee in {None, me.name}
-                )
-                and not find_obstacle(self, candidate.id, (me.role, me.capabilities))
-            ]
-            free.sort(key=lambda one: (one.assignee != me.name, PRIORITIES.index(one.priority)))
-        for name in [candidate.id for candidate in free]:
-            with suppress_errors(Conflict, "plan-item-not-found", "invalid-plan-edit"):  # changed
-                if task := self._claim_item(name, me, again=False):
-                    return task
+            while items:
+                item = items.pop(0)
+                # Each try syncs, so the replica knows what others have taken meanwhile.
+                is_free = item in self and item.status in FREE_STATUSES
+                if is_free and not find_obstacle(self, item.id, me):
+                    return item
         return None
+
+    def _in_claim_order(self, items: Iterable[PlanItem]) -> list[PlanItem]:
+        """Sorts items by their urgency, the assigned ones first."""
+
+        def rank(item: PlanItem) -> tuple[bool, int, bool]:
+            may_wait_for_limit = item.run and item.options
+            return not item.is_assigned, PRIORITIES.index(item.priority), not may_wait_for_limit
+
+        with self._replica.lock:
+            listed = list(items)
+            if self._has_lost_a_claim:  # agents that keep to one order all try the same item
+                random.shuffle(listed)
+            return sorted(listed, key=rank)
 
     def _registered_profile(self) -> tuple[str, Collection[str]]:
         """Returns the role and capabilities of this agent; none if it is not in the registry."""
@@ -319,20 +362,14 @@ class Plan(PlanView, APIBase):
             raise not_claimable(name)
         self._check_ready(name, me, again=again)
         if run is None or start.replaces:
-            options = {
-                "queue": PLAN_ITEMS_QUEUE,
-                "estimate": fields["estimate"] or 0,
-                "result_ttl": PLAN_ITEM_KEPT_S,
-            }
-            args = {"plan": self._replicator.name, "item": name}
+            options = claim_options(fields, self._shards)
+            args = claim_args(fields, self.name)
             request = self._runs.task_request(CLAIM_TASK, args, options)
             run = self._started_run(name, self._runs.start_task(start, request))
         held = self._runs.claim(run, me.name, me.lease_ms) if run.is_claim else None
-        if held is None:
-            return None
-        with suppress(CoordqError):  # the caller has the claim, and the item follows later
+        with suppress(CoordqError):  # the caller may have the claim, and the item follows later
             self._follow([name])
-        return ClaimedTask(self._client, held)
+        return ClaimedTask(self._client, held) if held else None
 
     def _prepare_start(
         self, item: str | PlanItem, *, again: bool
@@ -395,8 +432,7 @@ class Plan(PlanView, APIBase):
     def _check_ready(self, name: str, me: Claimant | None, *, again: bool) -> None:
         """Raises unless `me` may claim an item, or, without `me`, unless it may be started."""
         with self._replica.lock:
-            profile = (me.role, me.capabilities) if me else None
-            if (error := find_obstacle(self, name, profile, again=again)) is None:
+            if (error := find_obstacle(self, name, me, again=again)) is None:
                 return
             cycles = dependency_cycles(self._replica.generation, [name])
         cycle = next((conflict.kept for conflict in cycles if name in conflict.kept), None)
@@ -519,35 +555,8 @@ class Plan(PlanView, APIBase):
         if self._replicator.is_online:
             runs = self._follow()
             shard = self._replicator.exchange.cursor.shard
-            items = self._read_forecasts(shard, self.to_dict(), runs, clock.redis_now_ms())
+            items = read_forecasts(self._engine, shard, self.to_dict(), runs, clock.redis_now_ms())
         else:
             items = {key: forecast_item(item, {}) for key, item in self.to_dict().items()}
         declared = self.map(MILESTONES_MAP).to_dict()
         return compute_plan_progress(items, declared, now_ms=clock.redis_now_ms())
-
-    def _read_forecasts(
-        self,
-        shard: int,
-        items: Mapping[str, Mapping[str, Any]],
-        runs: Mapping[str, ItemRun],
-        now_ms: int,
-    ) -> dict[str, ItemForecast]:
-        """Returns what is expected of each item, by its run, by history, or by its estimate."""
-        flat = self._engine.execute(
-            shard, "HGETALL", keys.task_durations(keys.root(self._namespace, shard))
-        )
-        durations_ms = read_durations(dict(zip(flat[::2], flat[1::2], strict=True)))
-        forecasts = {}
-        for key, item in items.items():
-            run = runs.get(key)
-            forecasts[key] = expected = forecast_item(item, durations_ms)
-            if run is None or run.status in ENDED_STATUSES:
-                continue
-            if not run.is_flow:
-                forecasts[key] = with_task(expected, run, durations_ms, now_ms)
-                continue
-            with suppress(FlowNotFound, UnrecognizedData):
-                view = get_flow_view(self._engine, run.id, nodes=True)
-                flow = read_flow_progress(self._engine, view)
-                forecasts[key] = with_flow(expected, flow.forecast)
-        return forecasts

@@ -9,6 +9,8 @@ from coordq.work.tasks.progress import Progress
 
 FOLLOWED_FIELDS: Final = frozenset({"exists", "run", "status", "progress", "assignee"})
 ENDED_STATUSES: Final = ("done", "failed", "cancelled")
+FREE_STATUSES: Final = ("todo", "queued")
+"""The statuses of an item that nobody has begun, or that was given back."""
 CLAIM_TASK: Final = "plan-item"
 """The name of the task that stands for a claimed item. No worker runs it."""
 PROGRESS_STEP: Final = 5
@@ -52,6 +54,8 @@ class ItemRun:
     """When a delayed task becomes ready; 0: it is not delayed."""
     progress: Progress | None = None
     """What a task has reported, or how many nodes of a flow have ended."""
+    cost: float = 0
+    """The units that the task, or the nodes of the flow, had reported when they last stopped."""
     was_cancelled_with_parent: bool = False
 
     @property
@@ -75,7 +79,8 @@ class ItemRun:
         # A chosen assignee is needed for the next start. It only gives way to an agent that really
         # has the task, as when the choice was made at the same moment as the start.
         is_taken = self.worker and self.status == "running" and not self.is_flow
-        keeps_assignee = is_assigned and not (self.is_claim or is_taken)
+        # With a claim it always stays, since it decides who may claim the item next.
+        keeps_assignee = is_assigned and (self.is_claim or not is_taken)
         if self.worker is not None and not keeps_assignee:
             fields["assignee"] = self.worker or None
         if self.status == "done":

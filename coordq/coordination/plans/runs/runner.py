@@ -34,6 +34,7 @@ from coordq.fleet.agents.calls import get_agents
 from coordq.fleet.agents.directory import Directory
 from coordq.fleet.agents.track_record import AgentResolver
 from coordq.fleet.agents.track_record_cache import find_agents
+from coordq.work.claims.claim_next import with_inputs
 from coordq.work.claims.model import HeldClaim
 from coordq.work.flows import calls
 from coordq.work.flows.declared_options import prepare_nodes
@@ -41,6 +42,7 @@ from coordq.work.flows.lookup import delete_flow
 from coordq.work.flows.model import CompiledFlow
 from coordq.work.flows.status.calls import FlowGraphPage, get_graph_page
 from coordq.work.flows.submission import submit_flow
+from coordq.work.limits.model import check_units
 from coordq.work.tasks import operations
 from coordq.work.tasks.calls import enqueue
 from coordq.work.tasks.calls.cancel import cancel_first_page
@@ -57,6 +59,7 @@ from coordq.work.tasks.payload import dump_args
 from coordq.work.tasks.progress import Progress, parse_progress
 from coordq.work.tasks.record import StatusWord, status_words
 from coordq.work.tasks.shards.calls import RoomNeeded
+from coordq.work.tasks.spec import TaskSpec
 
 READ_MAX: Final = 100
 AGENTS_CACHED: Final = 10_000
@@ -191,15 +194,28 @@ class ItemRuns:
         message = f"Plan {self.plan!r} was deleted: open it anew."
         return NotFound(message, code="plan-not-found", name=self.plan)
 
-    async def check_not_driven(self, except_by: str = "") -> str:
-        """Returns the plan's last driver, or "". Raises Conflict if it has not ended."""
+    async def check_may_drive(self, tenant: str, *, has_budget: bool, task_id: str = "") -> str:
+        """Returns the plan's last driver, or "". Raises Conflict if no other may follow it."""
         key = plan_keys.plan(self.root, self.plan)
-        stored: bytes | None = await self._engine.execute(self.shard, "HGET", key, "driver")
-        driver = (stored or b"").decode(errors="replace")
-        if is_id(driver) and driver != except_by:
-            with suppress(TaskNotFound):
-                if not (await self._engine.run(get_task(driver))).task.state.ended:
-                    raise self._driven_by(driver)
+        stored = await self._engine.execute(self.shard, "HMGET", key, "driver", "terms")
+        driver, terms = (str(text or b"", errors="replace") for text in stored)
+        if not is_id(driver) or driver == task_id:
+            return driver
+        had_budget, _, earlier_tenant = terms.partition(" ")
+        if tenant != earlier_tenant:
+            raise Conflict(
+                f"Plan {self.plan!r} was run for another tenant, whose results its items have. Run "
+                "it for the same tenant, or make a plan with another name."
+            )
+        with suppress(TaskNotFound):
+            if not (await self._engine.run(get_task(driver))).task.state.ended:
+                raise self._driven_by(driver)
+        if had_budget == "1" and not has_budget:
+            raise Conflict(
+                f"Plan {self.plan!r} was run under a budget, which a new run does not inherit. "
+                f"Give it a budget, or go on with `coordq retry {driver}`.",
+                id=driver,
+            )
         return driver
 
     def _driven_by(self, driver: str) -> Conflict:
@@ -208,16 +224,20 @@ class ItemRuns:
             id=driver,
         )
 
-    async def become_driver(self, task_id: str) -> None:
+    async def become_driver(self, task_id: str, spec: TaskSpec) -> None:
         """Makes a task the only one that runs the plan. Raises Conflict."""
-        earlier = await self.check_not_driven(except_by=task_id)
-        await self._engine.run(self.drive_call(task_id, replaces=earlier))
+        has_budget = bool(spec.budget_owners(task_id))
+        earlier = await self.check_may_drive(spec.tenant, has_budget=has_budget, task_id=task_id)
+        terms = f"{has_budget:d} {spec.tenant}"
+        await self._engine.run(self.drive_call(task_id, replaces=earlier, terms=terms))
 
     async def count_changes(self, driver: str, *, wake_after: str = "") -> str:
         """Returns a count. If it is still `wake_after`, the next change wakes the driver."""
         return await self._engine.run(self.drive_call(driver, wake_after=wake_after))
 
-    def drive_call(self, task_id: str, *, replaces: str = "", wake_after: str = "") -> Call[str]:
+    def drive_call(
+        self, task_id: str, *, replaces: str = "", wake_after: str = "", terms: str = ""
+    ) -> Call[str]:
         """The call of `become_driver` and `count_changes`."""
 
         def read(reply: list[bytes]) -> str:
@@ -228,7 +248,8 @@ class ItemRuns:
                 raise self._driven_by(driver)
             return changes
 
-        return Call("plan_runs/drive", self.shard, (self.plan, task_id, replaces, wake_after), read)
+        args = (self.plan, task_id, replaces, wake_after, terms)
+        return Call("plan_runs/drive", self.shard, args, read)
 
     async def was_cancelled_with_parent(self, run: ItemRun) -> bool:
         """Returns whether a run has ended because the task that started it was cancelled."""
@@ -240,15 +261,21 @@ class ItemRuns:
         return bool(await self._engine.execute(self.shard, "HEXISTS", key, "cancel_with_parent"))
 
     async def claim(self, run: ItemRun, me: str, lease_ms: int) -> HeldClaim | None:
-        """Claims the task of a run; None if it is not ready. It needs no worker or supervisor."""
+        """Claims the task of a run; None if it is not ready. It needs no worker or supervisor.
+
+        Raises Conflict if a limit has no room for it.
+        """
         if not run.is_free:
             await self.requeue_due()
         nonce = uuid4().hex
         call = claim_one(run.id, claimant=f"{me}:{nonce}", nonce=nonce, lease_ms=lease_ms)
         try:
-            return HeldClaim(await self._engine.run(call), me, lease_ms)
-        except (Conflict, TaskNotFound):
+            claim = await self._engine.run(call)
+        except (Conflict, TaskNotFound) as error:
+            if "limit" in error.facts:
+                raise
             return None
+        return HeldClaim(await with_inputs(self._engine, claim), me, lease_ms)
 
     async def requeue_due(self) -> None:
         """Makes the tasks ready whose lease has expired, or whose retry is due."""
@@ -344,13 +371,15 @@ class ItemRuns:
         return resolved
 
     def _read_run(self, item: bytes, *row: bytes) -> ItemRun:
-        entry, outcome, record, reported, due, flow_state, total, left = row
+        entry, outcome, record, reported, due, flow_state, total, left, cost = row
         run_id, kind, name, estimate_ms, incarnation = entry.decode().split(" ")
         if not is_id(run_id) or shard_of(run_id) != self.shard:
             raise ValueError("it names no task or flow of the plan's shard")
         run = ItemRun(
             item.decode(), run_id, kind == "flow", name, read_ms(estimate_ms), "", incarnation
         )
+        if cost:
+            run = replace(run, cost=check_units("cost", float(cost)))
         if record:
             run = replace(run, due_ms=read_ms(int(float(due or 0))))
             return _with_record(run, record, parse_progress(reported))
