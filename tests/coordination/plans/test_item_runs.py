@@ -388,8 +388,13 @@ def test_an_item_that_workers_run_cannot_be_claimed(fleet: PlanFleet) -> None:
     """Nor while it still has such a run. Once that has ended, `again` replaces it."""
     ada = fleet.open("ada")
     ada.add("flow", flow={"name": "f", "tasks": {"t": {}}})
-    ada.start(ada.add("a", task="t"))
-    ada["a"].update(task=None)
+    ada.add("a", task="t")
+    ada.sync()
+    bob = fleet.open("bob")
+    bob.go_offline()  # or it would know of the run, and refuse the edit
+    ada.start("a")
+    bob["a"].update(task=None)
+    bob.go_online()
     for item in ("flow", "a"):
         with raises_code("invalid-plan-edit", match="cannot be claimed"):
             ada.claim(item)
