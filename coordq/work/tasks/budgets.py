@@ -12,6 +12,7 @@ from functools import partial
 from coordq.base.ids import shard_of
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import PAGE
 from coordq.engine.scan import scan_pairs
 from coordq.errors import InvalidOption, TaskNotFound
 from coordq.work.limits.model import check_units
@@ -62,7 +63,7 @@ async def set_budget(
             budget.spent,
             cap,
         )
-    failed = await _failed_descendants(engine, task.id)
+    failed = await _failed_descendants(engine, task)
     while leave:
         failed = {task_id: child for task_id, child in failed.items() if task_id not in leave}
         leave = {child.id for child in failed.values() if child.spec.parent in leave}
@@ -91,20 +92,37 @@ async def _find_waiting_parent(engine: AsyncEngine, task: Task) -> str:
     return task.spec.parent
 
 
-async def _failed_descendants(engine: AsyncEngine, task_id: str) -> dict[str, Task]:
+async def _failed_descendants(engine: AsyncEngine, owner: Task) -> dict[str, Task]:
     """Reads the dead letters that count against a task's budget.
 
     Every descendant that can run again needs the task with the budget, see lua/tasks/lib/spawn.lua.
+    Only the nodes that the flow of a plan's item has added itself are found through that flow.
     """
-    shard = shard_of(task_id)
+    shard = shard_of(owner.id)
     failed = {}
-    key = keys.needed_by(keys.root(engine.namespace, shard), task_id)
-    for member in await scan_pairs(engine, shard, "ZSCAN", key):
+    key = keys.needed_by(keys.root(engine.namespace, shard), owner.id)
+    candidates = list(await scan_pairs(engine, shard, "ZSCAN", key))
+    seen_flows = {owner.spec.flow}
+    while candidates:
         with suppress(TaskNotFound):
-            task = (await engine.run(get_task(member))).task
-            if task.state is TaskState.FAILED and task_id in task.spec.inherited_budgets:
+            task = (await engine.run(get_task(candidates.pop(0)))).task
+            if owner.id not in task.spec.inherited_budgets:
+                continue
+            if task.state is TaskState.FAILED:
                 failed[task.id] = task
+            if task.spec.flow and task.spec.flow not in seen_flows:
+                seen_flows.add(task.spec.flow)
+                candidates += await _read_node_ids(engine, task.spec.flow)
     return failed
+
+
+async def _read_node_ids(engine: AsyncEngine, flow_id: str) -> list[str]:
+    shard = shard_of(flow_id)
+    key = keys.flow_ids(keys.root(engine.namespace, shard), flow_id)
+    ids: list[str] = []
+    while page := await engine.execute(shard, "LRANGE", key, len(ids), len(ids) + PAGE - 1):
+        ids += [node_id.decode() for node_id in page]
+    return ids
 
 
 def _depth(task_id: str, parents: dict[str, str]) -> int:
