@@ -83,7 +83,7 @@ SECTIONS: Final[Sections] = {
         "a2a": CommandSpec("fleet.a2a", "Serve the registered agents with the A2A protocol."),
     },
     "Coordination between agents": {
-        "plan": CommandSpec("coordination.plans", "Read shared plans."),
+        "plan": CommandSpec("coordination.plans", "Read and run shared plans."),
         "memory": CommandSpec(
             "coordination.memory", "Add, search and forget what agents remember."
         ),

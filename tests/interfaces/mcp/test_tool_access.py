@@ -231,9 +231,9 @@ async def test_a_message_goes_to_an_agent_a_topic_or_all(url: str, client: Clien
     async with tools(url, "ada") as ada:
         await ada("agent_register")
         with client.bus.subscribe("news", group="readers"):
-            for to in ("topic:news", "@ada", "*"):
-                assert (await ada("message_send", to=to, body=1))["receivers"] == 1
-        assert len((await ada("message_read", wait=50))["messages"]) == 2
+            for to, receivers in {"topic:news": 1, "@ada": 1, "*": 0}.items():  # all but itself
+                assert (await ada("message_send", to=to, body=1))["receivers"] == receivers
+        assert len((await ada("message_read", wait=50))["messages"]) == 1
         assert await ada("message_read", wait=0.001) == {"messages": []}
 
         message_id = (await ada("message_send", to="ada", body="x" * CONTENT_MAX))["id"]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from typing import Final, Generic, TypeVar
 from uuid import uuid4
@@ -42,6 +42,8 @@ class AsyncCompletionWaiter(Generic[T]):
         self._listeners: dict[int, asyncio.Task[None]] = {}
         self._tasks = BackgroundTasks()
         self._closed = False
+        self._has_given_up = False
+        """Whether a wait has ended early. Its message may come late, and be from before a retry."""
 
     async def wait(self, subject: str, timeout: float | None) -> T:
         """Returns how a task or flow ends, or has ended.
@@ -78,6 +80,9 @@ class AsyncCompletionWaiter(Generic[T]):
             self._listeners[shard] = self._tasks.start(self._listen(shard))
         try:
             yield partial(self._receive, subject, future)
+        except BaseException:
+            self._has_given_up = True
+            raise
         finally:
             futures = waiting.get(subject, [])
             if future in futures:
@@ -110,7 +115,7 @@ class AsyncCompletionWaiter(Generic[T]):
                 reply = await connection.block("BLPOP", key, timeout_s=BLOCK_S)
                 ends = read_each("completion", self._kind.read, [reply[1:]]) if reply else []
                 if ends:
-                    _resolve(waiting, *ends[0])
+                    await self._deliver(waiting, *ends[0])
                 if not ends or monotonic() >= check_at:
                     await self._check(waiting)
                     check_at = monotonic() + CHECK_EVERY_S
@@ -119,6 +124,13 @@ class AsyncCompletionWaiter(Generic[T]):
         finally:
             del self._listeners[shard]  # before the connection closes: a new caller starts another
             await connection.close()
+
+    async def _deliver(self, waiting: _Waiting[T], subject: str, ended: T) -> None:
+        if self._has_given_up and subject in waiting:
+            with suppress(NotFound, UnrecognizedData):  # then the message is all that is left
+                await self._look_up(waiting, [subject])
+                return
+        _resolve(waiting, subject, ended)
 
     async def _check(self, waiting: _Waiting[T]) -> None:
         """Asks Redis for all that is awaited: a message may have been lost with a server."""

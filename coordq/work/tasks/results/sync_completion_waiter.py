@@ -20,6 +20,7 @@ from coordq.base.untrusted_data import read_each
 from coordq.engine import keys
 from coordq.engine.call import BLOCK_S, blocking
 from coordq.engine.sync_engine import Engine
+from coordq.errors import NotFound
 from coordq.work.tasks.results._sync.handler_waits import check_may_block, new_cycle_detector
 from coordq.work.tasks.results.completion import CompletionKind
 
@@ -51,6 +52,8 @@ class CompletionWaiter(Generic[T]):
         self._engine = engine
         self._kind = kind
         self._mailbox = ProcessLocal(_Mailbox)
+        self._has_given_up = False
+        """Whether a wait has ended early. Its message may come late, and be from before a retry."""
 
     @property
     def mailbox(self) -> str:
@@ -77,6 +80,9 @@ class CompletionWaiter(Generic[T]):
         receivers = mailbox.receivers.setdefault(shard_of(subject), {})
         try:
             yield partial(self._receive, subject, inbox, receivers)
+        except BaseException:
+            self._has_given_up = True
+            raise
         finally:
             with mailbox.lock:
                 mailbox.inboxes[subject].remove(inbox)
@@ -97,6 +103,9 @@ class CompletionWaiter(Generic[T]):
             ended = self._next(shard_of(subject), inbox, receivers, monotonic() + block_s)
             if ended is None:  # the message may have been lost with a server
                 (ended,) = self._engine.run(self._kind.watch([subject], self.mailbox))
+            elif self._has_given_up:
+                with suppress(NotFound):  # it has expired, so the message is all that is left
+                    (ended,) = self._engine.run(self._kind.watch([subject], self.mailbox))
             if ended is not None:
                 return ended
             if detector:
