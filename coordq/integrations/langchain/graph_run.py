@@ -125,7 +125,7 @@ class GraphRun(BaseCallbackHandler):
     def new_key(self) -> Iterator[str]:
         """Yields the key of the calling node's next step, which runs inside the block.
 
-        coordq cannot count the uses of a key itself, since each node has its own asyncio task.
+        A step cannot count the uses of a key itself, since each node has its own asyncio task.
         """
         self._check_thread()
         key = self.key_of(current_namespace())

@@ -6,11 +6,13 @@ import asyncio
 import logging
 import random
 from collections.abc import Awaitable
-from typing import Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
-from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call
 from coordq.errors import CoordqError, RedisAccessDenied, RedisUnreachable
+
+if TYPE_CHECKING:
+    from coordq.engine.async_engine import AsyncEngine
 
 LAST_CALL_S: Final = 1.0
 REFUSAL_PAUSE_S: Final = 1.0

@@ -22,7 +22,8 @@ async def ask_model(prompt: str) -> str:
 async def ask(prompt: str) -> str:
     """Calls the model in a step, whose key is LangGraph's name for this run of the node."""
     ctx: coordq.Context = coordq.current_context()
-    return await ctx.step(get_config()["metadata"]["langgraph_checkpoint_ns"], ask_model, prompt)
+    key = get_config().get("metadata", {})["langgraph_checkpoint_ns"]
+    return await ctx.step(key, ask_model, prompt)
 
 
 async def outline(state: Article) -> Article:

@@ -317,7 +317,7 @@ def test_an_item_that_ends_its_cancel_after_the_retry_goes_on(client: Client) ->
     """An agent outside the workers holds it meanwhile."""
     edit(client, a=item("a", options={"queue": "outside"}))
     handle = client.plans.run("release")
-    held = wait_until(
+    held: Any = wait_until(
         lambda: client.tasks.claim(me="ada", queues=["outside"], allow_declared=["work"], lease=600)
     )
     handle.cancel()

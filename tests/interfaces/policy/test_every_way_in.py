@@ -207,7 +207,7 @@ def release_unique_keys(client: coordq.Client) -> None:
 
 def test_the_tasks_declare_every_option() -> None:
     """A new option has to join the test below."""
-    assert {*OPTIONS, *UNIQUE} == set(NAMES) - {"id", "at"}
+    assert {*OPTIONS, *UNIQUE} == set(NAMES) - {"id", "at", "assignee"}  # no decorator has these
 
 
 @pytest.mark.parametrize("name", FUNCTIONS)
@@ -238,4 +238,6 @@ def test_every_way_in_stores_the_same_task(
         assert not new_tasks()
     else:
         (task_id,) = wait_until(new_tasks, what=f"a task, after the answer {answer}")
-        assert declared_part(client.tasks.get(task_id).spec) == expected.spec
+        assignee = "office" if way == "a2a" else ""  # its address is that of an agent
+        stored = declared_part(client.tasks.get(task_id).spec)
+        assert stored == replace(expected.spec, assignee=assignee)
