@@ -55,12 +55,11 @@ class LocalProvider(ThreadingHTTPServer):
     Args:
         quota: The tokens that its bucket holds. Defaults to no limit.
         period_s: The time in which the empty bucket fills.
-        latency_s: How long each call takes.
     """
 
     request_queue_size = 1024
 
-    def __init__(self, quota: int = 0, period_s: float = 60, latency_s: float = 0) -> None:
+    def __init__(self, quota: int = 0, period_s: float = 60) -> None:
         super().__init__(("127.0.0.1", 0), _ProviderHandler)
         self.url = f"http://127.0.0.1:{self.server_port}/v1"
         self.calls: list[PaidCall] = []
@@ -72,7 +71,6 @@ class LocalProvider(ThreadingHTTPServer):
         self.held_call = 0
         """The number of a call, from 1, that stops after its first word until `release` is set."""
         self.release = threading.Event()
-        self.latency_s = latency_s
         self._quota = quota
         self._tokens_per_s = quota / period_s
         self._full_at = 0.0
@@ -134,7 +132,6 @@ class _ProviderHandler(BaseHTTPRequestHandler):
             error = {"message": number.code, "type": number.code, "code": number.code}
             self._send_json(number.status, {"error": error}, number.headers)
             return
-        time.sleep(self.server.latency_s)
         is_chat = self.path.endswith("/chat/completions")
         if not request.get("stream"):
             self._hold(number)

@@ -132,7 +132,8 @@ async def _explain_plans(engine: AsyncEngine, task_id: str) -> str:
     text = ""
     with suppress(TaskNotFound, UnrecognizedData):
         children = await get_children(engine, task_id)
-        for child_id in [children[key] for key in children if key.startswith("plan.")][-SHOWN_MAX:]:
+        driver_ids = [child_id for key, child_id in children.items() if key.startswith("plan.")]
+        for child_id in driver_ids[-SHOWN_MAX:]:
             child = (await engine.run(queries.get_task(child_id))).task
             if child.name == PLAN and child.progress and not child.state.ended:
                 text += f" Task {child_id} runs a plan. {child.progress.get('message', '')}"

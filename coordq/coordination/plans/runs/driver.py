@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 from coordq.base import clock, inline
 from coordq.base.blocking_waits import waiting
 from coordq.coordination.plans.runs.model import ItemRun, ItemStart
-from coordq.coordination.plans.runs.outlook import NAMES_MAX, PlanOutlook, look_at
+from coordq.coordination.plans.runs.outlook import PlanOutlook, classify_items
 from coordq.errors import (
     Conflict,
     InvalidInput,
@@ -48,6 +48,8 @@ SNOOZE_S: Final = 60.0
 """When it looks without being woken, since a failover may have lost that."""
 TRY_AGAIN_S: Final = 2.0
 STARTS_PER_ROUND: Final = 100
+NAMES_MAX: Final = 10
+"""How many failed items, and how many that can never start, its error names."""
 
 
 async def drive_plan(ctx: Context, name: str, *, again: bool) -> dict[str, str]:
@@ -60,7 +62,7 @@ async def drive_plan(ctx: Context, name: str, *, again: bool) -> dict[str, str]:
         raise Snooze(TRY_AGAIN_S) from error  # a plan may take weeks, and must not use up attempts
 
 
-def _without_waiting(item: dict[str, Any]) -> dict[str, Any]:
+def _on_full_option(item: dict[str, Any]) -> dict[str, Any]:
     """Returns options for a start. A wait for one full queue would hold up all other items."""
     return {} if item["options"].get("on_full") == "force" else {"on_full": "reject"}
 
@@ -144,7 +146,7 @@ class _PlanDriver:
     async def _start_again(self, run: ItemRun) -> bool:
         if not self._again or run.is_claim or run.status not in {"failed", "cancelled"}:
             return False
-        options = _without_waiting(self._plan[run.item].to_dict())
+        options = _on_full_option(self._plan[run.item].to_dict())
         await self._plan.start(run.item, again=True, **options)
         return True
 
@@ -152,7 +154,7 @@ class _PlanDriver:
         """Starts a page of the ready items. Returns the outlook only if there were none."""
         plan = self._plan
         with plan._replica.lock:
-            outlook = look_at(plan, self._refused)
+            outlook = classify_items(plan, self._refused)
             ready = [name for name in outlook.ready if name not in self._without_room]
             ready.sort(key=lambda name: PRIORITIES.index(plan[name].priority))
             starts = [
@@ -170,7 +172,7 @@ class _PlanDriver:
         return None if starts else outlook
 
     async def _start(self, fields: dict[str, Any], start: ItemStart) -> None:
-        run = await self._plan._start_item(fields, None, _without_waiting(fields), start)
+        run = await self._plan._start_item(fields, None, _on_full_option(fields), start)
         if run.id in self._started:  # the item does not show it, and would stay ready for ever
             advice = f"Forget it with `plan.detach({start.item!r})`."
             self._refused[start.item] = f"It has a run that cannot be read. {advice}"

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Final
 
 from coordq.base.wording import join_names
 from coordq.coordination.plans.plan_view import PlanView
-
-NAMES_MAX: Final = 10
 
 
 @dataclass(slots=True)
@@ -62,7 +59,7 @@ class PlanOutlook:
         return "was cancelled" if self.statuses[item] == "cancelled" else "has failed"
 
 
-def look_at(plan: PlanView, refused: Mapping[str, str]) -> PlanOutlook:
+def classify_items(plan: PlanView, refused: Mapping[str, str]) -> PlanOutlook:
     """Sorts the items. Those in `refused` could not be started, and count as failed."""
     items = plan.items()
     statuses = {item.id: item.status for item in items}

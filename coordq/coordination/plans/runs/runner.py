@@ -109,7 +109,7 @@ class ItemRuns:
         parent = None if is_claim else ItemParent.find(self._engine, self.shard)
         if parent is not None:
             await parent.check_budgets(start.item)
-            task_id = await parent.id_for(f"{self.plan} {start}")
+            task_id = await parent.new_child_id(f"{self.plan} {start}")
             await parent.announce(start.item, task_id)
             request = request._replace(id=task_id, template=parent.for_child(request.template))
         make_call = partial(self.start_task_call, start, parent=parent)
@@ -132,7 +132,7 @@ class ItemRuns:
         if parent is None:
             inner = replace(inner, args=("", *inner.args))
         else:
-            inner = parent.spawning(inner, start.item, request.id)
+            inner = parent.with_spawn_request(inner, start.item, request.id)
         return self._once("plan_runs/start_task", inner, start, entry)
 
     async def start_flow(

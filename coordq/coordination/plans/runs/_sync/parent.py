@@ -54,7 +54,7 @@ class ItemParent:
         """Returns a template that names this parent and its budgets."""
         return template.for_child_of(self._claim.id, self._claim.spec)
 
-    def id_for(self, start: str) -> str:
+    def new_child_id(self, start: str) -> str:
         """Returns the id of a new child. `start` tells it from those for other items and runs."""
         if shard_of(self._claim.id) == self._shard:
             return new_id(self._shard)
@@ -71,7 +71,7 @@ class ItemParent:
             self._engine.run(announce_spawn(self._claim.key, _child(name, task_id), task_id))
             flush_outbox(self._engine, own_shard, self._shard)
 
-    def spawning(self, call: Call[Any], name: str, task_id: str) -> Call[Any]:
+    def with_spawn_request(self, call: Call[Any], name: str, task_id: str) -> Call[Any]:
         """Puts the request of a spawn before the arguments of a call."""
         spawn = as_spawn(call, self._claim.key, _child(name, task_id), task_id)
         return replace(spawn, script=call.script)
@@ -87,7 +87,7 @@ class ItemParent:
     def adopt_call(self, name: str, task_id: str) -> Call[None]:
         """The call for one node on the plan's shard."""
         call = Call("plan_runs/adopt_node", self._shard, (), lambda _: None)
-        return self.spawning(call, name, task_id)
+        return self.with_spawn_request(call, name, task_id)
 
     def keep_budgets(self) -> None:
         """Lets the owners of budgets on other shards learn that the new children need them."""

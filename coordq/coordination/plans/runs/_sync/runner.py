@@ -108,7 +108,7 @@ class ItemRuns:
         parent = None if is_claim else ItemParent.find(self._engine, self.shard)
         if parent is not None:
             parent.check_budgets(start.item)
-            task_id = parent.id_for(f"{self.plan} {start}")
+            task_id = parent.new_child_id(f"{self.plan} {start}")
             parent.announce(start.item, task_id)
             request = request._replace(id=task_id, template=parent.for_child(request.template))
         make_call = partial(self.start_task_call, start, parent=parent)
@@ -131,7 +131,7 @@ class ItemRuns:
         if parent is None:
             inner = replace(inner, args=("", *inner.args))
         else:
-            inner = parent.spawning(inner, start.item, request.id)
+            inner = parent.with_spawn_request(inner, start.item, request.id)
         return self._once("plan_runs/start_task", inner, start, entry)
 
     def start_flow(
