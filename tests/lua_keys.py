@@ -58,6 +58,10 @@ LUA_KEYS = {
         "Consumers of all groups and their last calls: ZSET, score in milliseconds."
     ),
     "bus:consumers:<group>": "Consumers of a group and when each joined: HASH.",
+    "bus:dead-counts": "How many dead letters each group has: ZSET.",
+    "bus:dead-dropped": "How many dead letters each group has lost to the cap: HASH, expires.",
+    "bus:dead-groups": "The group of each dead letter: HASH.",
+    "bus:dead-index": "Dead letters by group and age: ZSET, see bus/lib/dead_letter_index.",
     "bus:deferred:<group>|<route>": (
         "Messages that wait for one listener: ZSET, expires, see lua/bus/lib/listener_delivery.lua."
     ),
@@ -74,7 +78,6 @@ LUA_KEYS = {
     "bus:explicit-settings": (
         "The settings that were named for each group, which listeners keep: HASH."
     ),
-    "bus:g:<group>": "A group's counters: HASH.",
     "bus:group-members:<group>|<version>": (
         "The workers that run a version of a group: ZSET, score = until when, expires."
     ),

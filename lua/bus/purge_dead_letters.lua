@@ -10,4 +10,5 @@ Returns  how many were deleted
 --- @once
 -- A full Redis allows this first write, and then all others: it frees memory.
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
-return redis.call('XDEL', KEYS[1] .. 'bus:dead', unpack(ARGV))
+--- @include bus/lib/dead_letter_index
+return delete_dead_letters(ARGV)

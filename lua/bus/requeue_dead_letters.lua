@@ -12,6 +12,7 @@ The letter of one group goes to the channel !<group>, so that no other group get
 Capacities do not apply here.
 ]]
 --- @once
+--- @include bus/lib/dead_letter_index
 --- @include bus/lib/requeue_message
 local at = tonumber(table.remove(ARGV)) or ARG_INDEX.ids
 local requeued = 0
@@ -47,7 +48,7 @@ local function requeue(id)
   local receivers = requeue_message(name, lane, header, body, letter[DEAD_FIELD.CHANNEL], '')
   if not receivers then return true end
   if receivers == 0 then return end
-  redis.call('XDEL', KEYS[1] .. 'bus:dead', id)
+  delete_dead_letters({ id })
   requeued = requeued + 1
 end
 

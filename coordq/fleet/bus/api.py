@@ -336,7 +336,10 @@ class AsyncBusAPI(AsyncAPIBase):
                     get_open_deliveries(shard, line.place, line.entry_id, page)
                 )
                 states |= {delivery.group: delivery for delivery in open_deliveries}
-        return tuple(states[name] for name in sorted(lines[-1].groups.split(",")))
+        return tuple(
+            queries.credit_stand_in(states[name], states)
+            for name in sorted(lines[-1].groups.split(","))
+        )
 
     async def _read_delivery_log(self, shard: int, message_id: str) -> list[DeliveryLogLine]:
         """Reads all lines about a message, the newest first; none if the first one has expired."""

@@ -18,6 +18,11 @@ def groups(root: str) -> str:
     return f"{root}bus:groups"
 
 
+def group_counters(root: str, group: str) -> str:
+    """A group's counters: HASH."""
+    return f"{root}bus:g:{group}"
+
+
 def unread_index(root: str, group: str) -> str:
     """Streams with something unread for a group, in order: ZSET."""
     return f"{root}bus:unread-index:{group}"

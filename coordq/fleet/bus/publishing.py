@@ -16,7 +16,7 @@ from coordq.engine.call import BatchCalls, Call
 from coordq.engine.codes import CHANNEL
 from coordq.errors import AgentNotFound, ChannelFull, InvalidInput, InvalidOption, invalid_message
 from coordq.fleet.bus.calls.publish import BATCH_BYTES, BATCH_MAX, MODES, PublishReply, publish
-from coordq.fleet.bus.calls.queries import describe_lags
+from coordq.fleet.bus.calls.queries import deletion_hint, describe_lags
 from coordq.fleet.bus.channel import check_channel, shard_of_channel
 from coordq.fleet.bus.model import EnvelopeTemplate, OutgoingMessage, new_template
 from coordq.work.handlers.hop_limit import MAX_HOPS, MAX_HOPS_RANGE, next_hop
@@ -241,7 +241,7 @@ def channel_full(
     others = f" {amount - len(full)} of {amount} were published." if amount > 1 else ""
     return ChannelFull(
         f"Channel {channel!r} is full: {describe_lags(lags)}.{others} Start more consumers, try "
-        "again later, or raise its capacity with `coordq bus capacity`.",
+        f"again later, or raise its capacity with `coordq bus capacity`.{deletion_hint(lags)}",
         channel=channel,
         group=next(iter(lags), None),
         ids=[message.id for message in full],

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from coordq.engine.async_engine import AsyncEngine
 
 LAST_CALL_S: Final = 1.0
+OUTAGE_PAUSE_S: Final = 0.25
 REFUSAL_PAUSE_S: Final = 1.0
 """The longest pause after a refusal."""
 

@@ -1,19 +1,19 @@
 --[[
 bus/lib/dead_letter_message: makes a dead letter of a message that will not be delivered again.
 
-STREAM bus:dead keeps about ten thousand of them, with the fields of DEAD_FIELD.
+STREAM bus:dead has them, with the fields of DEAD_FIELD. bus/lib/dead_letter_index caps it.
 ]]
 --- @include bus/lib/channel
 --- @include bus/lib/group
+--- @include bus/lib/dead_letter_index
 -- `fields` are those of the message's entry. In `reason`, a traceback may follow the character 31.
 local function add_dead_letter(group, channel, lane, reason, attempts, fields)
-  local DEAD_MAX = '10000'
   local header, body, _, original = split_fields(fields)
   local traceback
   reason, traceback = string.match(reason, '^([^\31]*)\31?(.*)$')
   -- stylua: ignore
-  redis.call(
-    'XADD', KEYS[1] .. 'bus:dead', 'MAXLEN', '~', DEAD_MAX, '*',
+  local id = redis.call(
+    'XADD', KEYS[1] .. 'bus:dead', '*',
     DEAD_FIELD.GROUP, group,
     DEAD_FIELD.CHANNEL, original ~= '' and original or channel,
     DEAD_FIELD.LANE, lane,
@@ -23,6 +23,7 @@ local function add_dead_letter(group, channel, lane, reason, attempts, fields)
     DEAD_FIELD.BODY, body,
     DEAD_FIELD.TRACEBACK, traceback
   )
+  index_dead_letter(group, id)
   spend_work(4 + (#header + #body + #traceback) / WORK.BYTES_PER_UNIT)
   if group ~= '' then change_counter(group, 'dead', 1) end
 end

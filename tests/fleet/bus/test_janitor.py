@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from coordq import Client
 from coordq.engine import keys
 from coordq.engine.async_engine import open_async_engine
+from coordq.engine.codes import DEAD_FIELD
 from coordq.errors import StaleEpoch
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
+from coordq.fleet.bus.calls.listener_registry import retire_group
+from coordq.fleet.bus.keys import dead_letters
 from coordq.fleet.bus.services import PAGE_PAUSE_S, WALK_EVERY_S, BusJanitor
 from coordq.fleet.supervisor.calls import publish_epoch
 from coordq.fleet.supervisor.leader_service import LeadershipTerm
@@ -122,3 +126,54 @@ def test_former_leader_closes_no_session(bus: BusShard, client: Client, redis_ur
         bus.execute("HGET", lua_key(bus.root, "bus:session:<session_id>", session.id), "state")
         == b"open"
     )
+
+
+def reject_one(client: Client, group: str) -> None:
+    with client.bus.subscribe(group, group=group) as messages:
+        client.bus.publish(group, 1)
+        next(iter(messages)).reject("a bug")
+
+
+@pytest.mark.integration
+def test_the_group_with_the_most_dead_letters_loses_its_oldest(
+    bus: BusShard, client: Client, redis_url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A removed listener on a busy topic leaves the others theirs. The loss is logged once."""
+    letters = client.bus.dead_letters
+    reject_one(client, "rare")
+    bus.subscribe(ConsumerGroup("gone", ("busy",)))
+    client.bus.set_channel_capacity("busy", max_entries=500)
+    for start in range(0, 11_000, 250):
+        bus.run(retire_group(0, "gone", ""))
+        client.bus.publish_many([("busy", start + number) for number in range(250)])
+    reject_one(client, "rare")
+
+    for _ in range(2):
+        clean(bus, redis_url, BusJanitor())
+
+    kept = letters.list(limit=20_000)
+    bodies = sorted(letter.message().body for letter in kept if letter.group == "gone")
+    lost = bodies[0]
+    assert (len(kept), bodies) == (10_000, list(range(lost, lost + 9998)))
+    assert caplog.text.count(f"group gone has lost its {lost} oldest") == 1
+    events = [event for event in client.events() if event.kind == "bus-dead-letters-dropped"]
+    assert [(event.subject, event.detail) for event in events] == [("gone", str(lost))]
+
+    ids = [letter.id for letter in kept]
+    with ThreadPoolExecutor() as threads:
+        requeued = threads.submit(letters.requeue, *ids[:600])
+        assert letters.purge(*ids) + requeued.result() == 10_000
+    index = [lua_key(bus.root, f"bus:dead-{part}") for part in ("counts", "groups", "index")]
+    assert bus.execute("EXISTS", *index) == 0
+
+
+@pytest.mark.integration
+def test_dead_letters_from_before_an_upgrade_make_room(bus: BusShard, client: Client) -> None:
+    """They are in no index, and there may be a few more than the cap."""
+    add = "for _ = 1, 10001 do redis.call('XADD', KEYS[1], '*', ARGV[1], 'old') end"
+    bus.execute("EVAL", add, 1, dead_letters(bus.root), DEAD_FIELD.GROUP)
+
+    reject_one(client, "rare")
+
+    assert client.bus.dead_letters.list(limit=1)[0].group == "rare"
+    assert bus.execute("XLEN", dead_letters(bus.root)) == 10_000

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from coordq.base.untrusted_data import READ_ERRORS, log_unreadable
 from coordq.coordination.memory.model import MemoryEntry
-from coordq.coordination.memory.work_history.model import FLEET_EVENTS, UNKNOWN_TENANT, MemoryRule
+from coordq.coordination.memory.work_history.model import FLEET_EVENTS, MemoryRule
 from coordq.coordination.memory.work_history.recorder_settings import (
     RecorderSettings,
     get_settings,
@@ -39,7 +39,7 @@ from coordq.fleet.agents.track_record import AgentResolver, OpenRuns, count_runs
 from coordq.fleet.agents.track_record_cache import find_agents, with_agents
 from coordq.work.tasks.blobs.api import load_task
 from coordq.work.tasks.calls.queries import get_task
-from coordq.work.tasks.events.model import Event, read_entry
+from coordq.work.tasks.events.model import UNKNOWN_TENANT, Event, read_entry
 from coordq.work.tasks.model import Task
 
 STREAM_PAGE: Final = 200

@@ -37,8 +37,6 @@ TASK_EVENT_TAG: Final = "task-event"
 FLEET_EVENT_TAG: Final = "fleet-event"
 FLEET_EVENTS: Final = ("partition-detected", "partition-healed")
 OWN_SCOPE: Final = "agent"
-UNKNOWN_TENANT: Final = "_unknown"
-"""The tenant of a task whose record was gone when its event was read, if the fleet has tenants."""
 _PATTERN: Final = re.compile(r"[^\s\[\]]{1,200}")
 SNAPSHOT_NAMESPACE: Final = "plan-snapshots"
 """The part of the memory for snapshots of plans, so that they do not crowd other searches."""

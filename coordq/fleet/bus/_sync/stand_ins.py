@@ -11,10 +11,14 @@ from collections.abc import Collection
 from typing import Final
 
 from coordq.base.clock import monotonic
+from coordq.base.untrusted_data import count_or_zero
 from coordq.engine import agent_keys, keys
 from coordq.engine.codes import CHANNEL
 from coordq.engine.sync_engine import Engine
-from coordq.fleet.bus.channel import BROADCAST, mailbox
+from coordq.fleet.bus import keys as bus_keys
+from coordq.fleet.bus.calls.queries import LEFT_TO_STAND_IN, SENT_BY_STAND_IN
+from coordq.fleet.bus.calls.receive import ReceivedEntry
+from coordq.fleet.bus.channel import BROADCAST, mailbox, shard_of_channel
 from coordq.fleet.bus.model import Message
 from coordq.fleet.supervisor import cache_invalidation
 from coordq.fleet.topology._sync.current import TopologyCache, get_stand_ins
@@ -37,6 +41,8 @@ class StandInTracker:
         """Mailbox of an absent agent -> ours, whose agent replaces it now."""
         self.ever_replaced: dict[str, str] = {}
         """The same for all since the start: messages taken for them may still be handled."""
+        self._created_ms: dict[str, int] = {}
+        """By mailbox of ours that stands in: since when it gets broadcasts."""
         self._topology = TopologyCache(engine)
         self._updated_s = float("-inf")
 
@@ -56,6 +62,8 @@ class StandInTracker:
             for name, stand_in in (self._read(now_s)).items()
             if mailbox(stand_in) in self.mailboxes and mailbox(name) not in self.mailboxes
         }
+        for own in set(replaced.values()).difference(self._created_ms):
+            self._created_ms[own] = self._read_created_ms(own)
         self._updated_s = now_s
         if replaced == self.replaced:
             return
@@ -73,19 +81,28 @@ class StandInTracker:
         view = self._topology.compare(now_s)
         return view.stand_ins if view.topology else get_stand_ins(self._engine)
 
+    def _read_created_ms(self, group: str) -> int:
+        shard = shard_of_channel(BROADCAST, self._engine.shards)
+        key = bus_keys.group_counters(keys.root(self._engine.namespace, shard), group)
+        return count_or_zero(self._engine.execute(shard, "HGET", key, "complete_since"))
+
     def own_group(self, group: str) -> str:
         """Returns the stand-in's mailbox for an absent agent's, and else `group` itself."""
         return self.ever_replaced.get(group, group)
 
-    def drop_reason(self, group: str, message: Message) -> str:
+    def drop_reason(self, received: ReceivedEntry, message: Message) -> str:
         """Returns why a stand-in needs no broadcast from an absent agent's mailbox, or ""."""
-        own = self.own_group(group)
-        if own == group or message.channel != BROADCAST:
+        own = self.own_group(received.group)
+        if own == received.group or message.channel != BROADCAST:
             return ""
         if message.sender == own[1:]:
-            return f"the agent is away, and its stand-in {own} has sent the broadcast"
+            return SENT_BY_STAND_IN
+        published_ms, _, _ = received.entry_id.partition("-")
+        is_requeued = received.place[1] == CHANNEL.ONE_GROUP
+        if is_requeued or int(published_ms) < self._created_ms[own]:
+            return ""  # the stand-in's own mailbox has not got it
         if message.is_for(own[1:]) and not self.return_reason(own, message):
-            return f"the agent is away, and its stand-in {own} gets the broadcast itself"
+            return LEFT_TO_STAND_IN + own
         return ""
 
     def return_reason(self, group: str, message: Message) -> str:

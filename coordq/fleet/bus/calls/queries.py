@@ -24,6 +24,9 @@ _COUNT_FIELDS = (
 FIGURES = ("taken", "again", "handled", "nacked", "dead", "dropped")
 NAMED_MAX: Final = 10
 """How many groups an error message lists at most."""
+SENT_BY_STAND_IN: Final = "the agent is away, and its stand-in has sent the broadcast"
+LEFT_TO_STAND_IN: Final = "the agent is away, and the broadcast also went to its stand-in "
+"""Reasons for dropping a broadcast. The stand-in's group follows the second."""
 ENTRIES_MAX: Final = 100_000_000
 BYTES_MAX: Final = 2**40
 
@@ -117,6 +120,13 @@ def describe_lags(lags: Mapping[str, int]) -> str:
     if others:
         text += f", followed by {join_names([f'{name!r} ({lag:,})' for name, lag in others], 3)}"
     return text
+
+
+def deletion_hint(lags: Mapping[str, int]) -> str:
+    """Returns a sentence about the slowest group, whose agent may be down or gone; "" for none."""
+    for slowest in lags:
+        return f" If that group's agent is gone for good, run `coordq bus delete-group {slowest}`."
+    return ""
 
 
 def list_channels(
@@ -248,7 +258,7 @@ class GroupDelivery(JSONFields):
     deliveries: int | None = None
     """If waiting or held: how often it was delivered so far."""
     reason: str = ""
-    """If dead or dropped: why, in up to 200 bytes."""
+    """If dead or dropped: why, in up to 200 bytes. Else empty, unless a stand-in acts for it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -310,6 +320,21 @@ def get_open_deliveries(
         ]
 
     return Call("bus/get_open_deliveries", shard, (place, entry_id, *groups), read)
+
+
+def credit_stand_in(delivery: GroupDelivery, states: Mapping[str, GroupDelivery]) -> GroupDelivery:
+    """Gives an absent agent the state of the stand-in that handles a broadcast for both."""
+    acting = delivery
+    for _ in states:  # the stand-in may have been replaced too
+        if acting.state != "dropped":
+            break
+        if acting.reason == SENT_BY_STAND_IN:
+            return replace(delivery, state="acknowledged")
+        stand_in = acting.reason.removeprefix(LEFT_TO_STAND_IN)
+        if stand_in not in states:
+            break
+        acting = states[stand_in]
+    return replace(acting, group=delivery.group, reason=acting.reason or delivery.reason)
 
 
 def check_delivered(report: DeliveryReport) -> None:

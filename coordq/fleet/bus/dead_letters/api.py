@@ -15,7 +15,10 @@ from coordq.fleet.bus.dead_letters.calls import DeadMessage
 
 
 class AsyncBusDeadLettersAPI(AsyncAPIBase):
-    """The messages that were given up, by group. The last 10,000 are kept."""
+    """The messages that were given up, by group.
+
+    A shard keeps 10,000. Beyond that, the group that has the most loses its oldest.
+    """
 
     async def list(
         self, *, group: str = "", channel: str = "", limit: int = 100

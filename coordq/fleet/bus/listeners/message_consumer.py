@@ -42,6 +42,7 @@ from coordq.fleet.bus.calls.receive import (
     ReceivedEntry,
 )
 from coordq.fleet.bus.listeners.dispatcher import MessageDispatcher
+from coordq.fleet.bus.listeners.event_tenant import read_event_tenant
 from coordq.fleet.bus.listeners.listener_groups import GAP_TOPIC, ListenerGroups
 from coordq.fleet.bus.listeners.message_claim import MessageClaim, ReceivedEntryState, message_claim
 from coordq.fleet.bus.listeners.nonce_expiry import NonceExpiry
@@ -60,6 +61,7 @@ from coordq.work.worker.shared_claim_table import CounterField, SharedClaimTable
 REASON_MAX: Final = 200
 DEFERRED_MS: Final = 10_000
 """After so long a deferred message goes to any consumer, in case its listener has gone."""
+TASK_EVENTS: Final = f"{EVENTS}task."
 RETRY_MS: Final = 1000
 
 _log = logging.getLogger("coordq.worker")
@@ -281,9 +283,7 @@ class MessageConsumer:
         received = entry.received
         group = self._stand_ins.own_group(received.group)
         listener = self.groups.own_listener(group, message.channel, message.kind)
-        if group != received.group and (
-            reason := self._stand_ins.drop_reason(received.group, message)
-        ):
+        if group != received.group and (reason := self._stand_ins.drop_reason(received, message)):
             self._end_message(consumer, entry, SETTLEMENT.DROP, reason=reason)
             return
         # Only a message with a sender or a suspicion can be refused.
@@ -434,6 +434,10 @@ class MessageConsumer:
     async def _run(self, consumer: ShardConsumer, claim: MessageClaim) -> bool:
         """Runs a listener for a message, and settles it. Returns True if it succeeded."""
         try:
+            is_task_event = claim.entry.received.place.startswith(TASK_EVENTS)
+            if is_task_event and not await self._add_tenant(claim):
+                self._end_message(consumer, claim.entry, SETTLEMENT.RETURN, delay_ms=RETRY_MS)
+                return False
             run = self._run_with_deadline if claim.listener.timeout_ms else self._executor.run
             running = run(claim)
             if metrics.records_runs:
@@ -455,6 +459,15 @@ class MessageConsumer:
             _log.exception("message %s (%s) could not be handled", claim.id, claim.name)
             self._retry(consumer, claim.entry, f"internal: {error}")
             return False
+
+    async def _add_tenant(self, claim: MessageClaim) -> bool:
+        """Gives an event the tenant of its task. Returns whether its listener can run now."""
+        try:
+            tenant = await read_event_tenant(self._engine, claim.shard, claim.message.body["id"])
+        except RedisUnreachable:
+            return False
+        claim.message = claim.message._replace(tenant=tenant)
+        return self._open
 
     def _retry(self, consumer: ShardConsumer, entry: ReceivedEntryState, reason: str) -> None:
         """Has a message delivered again, after a failure that its listener has not decided on."""

@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import builtins
+import logging
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
 from random import randrange
@@ -19,6 +20,7 @@ from coordq.base.names import check_choice, check_name
 from coordq.base.number_validation import whole
 from coordq.engine import keys
 from coordq.engine.api_base import AsyncAPIBase
+from coordq.engine.async_concurrency import sleep
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import BLOCK_S, Call
 from coordq.engine.codes import CHANNEL, LANE, PARTICIPANT
@@ -26,6 +28,7 @@ from coordq.errors import (
     AskFailed,
     Conflict,
     InvalidOption,
+    RedisUnreachable,
     Refused,
     WaitTimeout,
     invalid_message,
@@ -48,6 +51,7 @@ from coordq.fleet.bus.sessions.arguments import (
 from coordq.fleet.bus.sessions.calls import SentTurn
 from coordq.fleet.bus.sessions.model import SessionView, Turn
 from coordq.work.handlers.hop_limit import next_hop
+from coordq.work.process.redis_outages import OUTAGE_PAUSE_S, OutageLog
 from coordq.work.tasks.calls.question_cycle import turn_resource
 from coordq.work.tasks.option_values import to_seconds
 from coordq.work.tasks.results.cycle_detector import CycleDetector
@@ -57,6 +61,8 @@ OFFERS: Final = ("offer", "counter")
 NEGOTIATION: Final = (*OFFERS, "accept", "decline")
 T = TypeVar("T")
 CLEANUP_PAGE: Final = 25
+
+_log = logging.getLogger("coordq")
 
 
 class AsyncSession(AsyncAPIBase):
@@ -386,7 +392,10 @@ class AsyncSession(AsyncAPIBase):
     def follow(self, *, after: int = 0) -> AsyncIterator[Turn]:
         """Yields the turns after number `after`, and waits for new ones until it is closed.
 
+        It also waits through an outage of Redis, and logs one warning about it.
+
         Raises:
+            RedisUnreachable: Redis does not answer the first read.
             NotFound: The session does not exist (`session-not-found`).
         """
         whole("after", after)
@@ -395,22 +404,31 @@ class AsyncSession(AsyncAPIBase):
     async def _follow(self, after: int) -> AsyncIterator[Turn]:
         # A failover can lose turns, and their numbers are then used again.
         yielded: list[tuple[int, str]] = []  # the number and the message id of each turn
+        outage = OutageLog(_log, meanwhile=f"a follower of session {self.id} waits")
+        view = None
         while True:
-            position = yielded[-1][0] if yielded else after
-            view, turns = await self._engine.run(
-                calls.get_session(self.id, after=position, limit=calls.PAGE)
-            )
-            if yielded and not await self._has_turn(*yielded[-1]):
-                yielded.pop()
-                continue
-            for turn in turns:
-                yielded.append((turn.number, turn.message.id))
-                yield turn
-            if turns and turns[-1].number < view.last_turn:
-                continue
-            if view.state != "open":
-                return
-            await self._wait_for_turn(view.last_turn)
+            try:
+                position = yielded[-1][0] if yielded else after
+                view, turns = await self._engine.run(
+                    calls.get_session(self.id, after=position, limit=calls.PAGE)
+                )
+                outage.answered()
+                if yielded and not await self._has_turn(*yielded[-1]):
+                    yielded.pop()
+                    continue
+                for turn in turns:
+                    yielded.append((turn.number, turn.message.id))
+                    yield turn
+                if turns and turns[-1].number < view.last_turn:
+                    continue
+                if view.state != "open":
+                    return
+                await self._wait_for_turn(view.last_turn)
+            except RedisUnreachable as error:
+                if view is None:  # the address may be wrong
+                    raise
+                outage.failed(error)
+                await sleep(OUTAGE_PAUSE_S)
 
     async def _has_turn(self, number: int, message_id: str) -> bool:
         _, turns = await self._engine.run(calls.get_session(self.id, after=number - 1, limit=1))

@@ -49,7 +49,7 @@ from coordq.fleet.bus.subscriptions.received_messages import (
     read_messages,
     settlements,
 )
-from coordq.work.process.redis_outages import OutageLog
+from coordq.work.process.redis_outages import OUTAGE_PAUSE_S, OutageLog
 
 PREFETCH: Final = 16
 PREFETCH_MAX: Final = 500
@@ -61,7 +61,6 @@ GAP: Final = f"{EVENTS}bus.gap"
 EVENTS_EVERY_S: Final = 0.25
 """How often to fetch events and the mail of absent agents, for which nothing wakes a consumer."""
 UNREADABLE: Final = "coordq did not write it"
-OUTAGE_PAUSE_S: Final = 0.25
 T = TypeVar("T")
 
 _log = logging.getLogger("coordq")
@@ -331,7 +330,7 @@ class PrefetchBuffer:
     def _withhold(self, received: ReceivedEntry, message: Message) -> list[Settlement]:
         """Returns how to settle mail that must not be delivered; nothing for other mail."""
         stand_ins = self.member.stand_ins
-        if reason := stand_ins.drop_reason(received.group, message):
+        if reason := stand_ins.drop_reason(received, message):
             return settle_all(SETTLEMENT.DROP, [received], reason=reason)
         if reason := stand_ins.return_reason(received.group, message):
             if message.reply_to:

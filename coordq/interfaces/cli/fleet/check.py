@@ -14,6 +14,7 @@ from coordq.base.durations import format_duration
 from coordq.base.untrusted_data import has_shape
 from coordq.base.wording import join_names, pluralize
 from coordq.errors import CoordqError, RedisUnreachable
+from coordq.fleet.bus.calls.queries import deletion_hint, describe_lags
 from coordq.fleet.supervisor.spawner_registry import list_spawners
 from coordq.fleet.topology.validate import find_problems
 from coordq.interfaces.cli.click_base import CLICommand, option
@@ -30,6 +31,8 @@ TOPIC: Final = "coordq-check"
 """Always the same, since each topic is a channel and a label of metrics."""
 MESSAGES: Final = 5
 FLOWS_MAX: Final = 10_000
+CONSUMER_SILENT_MS: Final = 60_000
+"""After this long without a call a consumer counts as dead, as in lua/bus/cleanup.lua."""
 
 CheckResult = tuple[bool, str]
 """Whether a check has passed, and what it found."""
@@ -155,9 +158,20 @@ def _check_latency(client: Client, limit_s: float, timeout_s: float) -> CheckRes
 
 
 def _check_topics(client: Client) -> CheckResult:
+    """Fails on a full topic, and names the groups that will fill theirs since nobody reads them."""
+    silent_ms = clock.redis_now_ms() - CONSUMER_SILENT_MS
+    unread = {
+        view.name: view.lag
+        for view in sorted(client.bus.groups(), key=lambda view: -view.lag)
+        if view.lag and max(view.consumers.values(), default=0) < silent_ms
+    }
+    # It is no failure, because their agents may be down or scaled to zero.
+    note = ""
+    if unread:
+        note = f". Without a consumer, {describe_lags(unread)}.{deletion_hint(unread)}"
     for full in check_full_channels(client):
-        return False, full.message
-    return True, "no topic or mailbox is full"
+        return False, full.message + note
+    return True, "no topic or mailbox is full" + note
 
 
 def _check_deadlocks(client: Client) -> CheckResult:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
 
 from coordq.base.json_fields import parse_object
 from coordq.base.untrusted_data import READ_ERRORS, log_unreadable
@@ -88,11 +88,14 @@ EVENTS = {
     "group-scaled": "The size of a group of workers changed.",
     "restart-limit-reached": "The workers of a group exited too often to be restarted.",
     "bus-group-dropped": "An unused consumer group was removed.",
+    "bus-dead-letters-dropped": "A group lost its oldest dead letters. The detail says how many.",
     "bus-order-gap": "A message was delivered without one that came causally before it.",
     "plan-diverged": "A replica of a shared plan differs from the others.",
     "plan-conflicts-frequent": "The edits of a shared plan conflict unusually often.",
 }
 """All kinds of events, with their meanings."""
+UNKNOWN_TENANT: Final = "_unknown"
+"""The tenant of a task whose record was gone when its event was read, if the fleet has tenants."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,13 +8,14 @@ from typing import Any
 
 import pytest
 
-from coordq import Agent, Client, Context
+from coordq import Agent, Client, Context, Reject
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
 from coordq.fleet.bus.calls.publish import reply_address
 from coordq.testing import InProcessWorker
 from tests.fleet.bus.bus_shard import BusShard
 from tests.fleet.bus.listeners.message_agents import replies
 from tests.raising import raises_code
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 NAMES = ("chief", "manager", "deputy", "coder")
@@ -122,3 +123,49 @@ def test_a_subscription_returns_messages_like_a_worker(client: Client) -> None:
     assert read(client, "chief") == []
     assert client.bus.dead_letters.list()[0].reason.startswith("topology-denied")
     assert replies(client, "me")[0][0] == "error"
+
+
+@pytest.mark.parametrize("sender", ["chief", "deputy"])
+def test_a_stand_in_acknowledges_a_broadcast_for_both(client: Client, sender: str) -> None:
+    """Its sender would otherwise miss an agent that cannot answer."""
+    for name in ("@chief", "@coder"):
+        client.bus.delete_group(name)
+    client.agents.set_stand_in("manager", "deputy")
+    deputy = Agent("deputy")
+
+    @deputy.on()
+    def hear(body: str) -> None:
+        if body == "bad":
+            raise Reject("no")
+
+    with InProcessWorker(client, deputy):
+        client.bus.broadcast("good", sender=sender, wait=60)
+        with raises_code("delivery-incomplete", match=r"@manager \(dead\)"):
+            client.bus.broadcast("bad", wait=60)
+
+
+def test_a_new_agent_that_stands_in_gets_earlier_broadcasts(client: Client) -> None:
+    """Its own mailbox did not exist when they were sent."""
+    shard = BusShard(client.engine)
+    client.bus.broadcast("early")
+    sent_ms = shard.now_ms()
+    wait_until(lambda: shard.now_ms() > sent_ms)
+    client.bus.add_group(ConsumerGroup("@temp"))
+    client.agents.register("temp")
+    client.agents.set_stand_in("manager", "temp")
+    client.bus.broadcast("late")
+
+    assert sorted(read(client, "temp")) == ["early", "late"]
+
+
+def test_a_stand_in_gets_a_requeued_broadcast(client: Client) -> None:
+    """That goes only to the absent agent's mailbox."""
+    client.bus.broadcast("again")
+    assert read(client, "deputy") == ["again"]
+    with client.bus.subscribe("@manager") as mailbox:
+        next(iter(mailbox)).reject("a bug")
+    client.agents.set_stand_in("manager", "deputy")
+
+    client.bus.dead_letters.requeue(client.bus.dead_letters.list()[0].id)
+
+    assert read(client, "deputy") == ["again"]

@@ -106,3 +106,23 @@ def test_closing_ends_the_wait(server: Server, caplog: pytest.LogCaptureFixture)
 
         assert receiving.result(60) is None
         assert isinstance(acking.exception(60), RedisUnreachable)
+
+
+def test_the_follower_of_a_session_goes_on(
+    server: Server, caplog: pytest.LogCaptureFixture
+) -> None:
+    """It gets each turn once. One that has never reached Redis does not wait."""
+    with ThreadPoolExecutor() as threads, connect(server.url, redis_timeout=0.1) as client:
+        session = client.sessions.open(agent="ada", max_turns=2)
+        session.say("before")
+        turns = session.follow()
+        assert next(turns).body == "before"
+        server.stop()
+        rest = threads.submit(lambda: [turn.number for turn in turns])
+        wait_until(lambda: "a follower of session" in caplog.text, what="the warning")
+        with pytest.raises(RedisUnreachable):
+            next(session.follow())
+        server.restart()
+        session.say("after")
+
+        assert rest.result(60) == [2, 3]

@@ -158,3 +158,17 @@ def test_concurrent_workers_hand_each_message_over_once(client: Client) -> None:
     assert client.bus.dead_letters.requeue(client.bus.dead_letters.list()[0].id) == 1
     assert lags(client) == {"new": 300}
     shard.audit()
+
+
+def test_the_group_of_a_removed_agent_is_named(client: Client, shell: Shell) -> None:
+    """It may be merely down, so an operator decides, and hears of it before the topic is full."""
+    advice = "coordq bus delete-group shop.old"
+    client.bus.set_channel_capacity(TOPIC, max_entries=5)
+    with release(client, [], "old"):
+        pass
+    publish(client, 0, 1)
+    BusShard(client.engine).pass_time(120_000)
+
+    assert advice in shell("fleet", "check").stdout
+    with pytest.raises(ChannelFull, match=advice):
+        publish(client, 1, 6)

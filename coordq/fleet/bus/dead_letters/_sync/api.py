@@ -14,7 +14,10 @@ from coordq.fleet.bus.dead_letters.calls import DeadMessage
 
 
 class BusDeadLettersAPI(APIBase):
-    """The messages that were given up, by group. The last 10,000 are kept."""
+    """The messages that were given up, by group.
+
+    A shard keeps 10,000. Beyond that, the group that has the most loses its oldest.
+    """
 
     def list(
         self, *, group: str = "", channel: str = "", limit: int = 100

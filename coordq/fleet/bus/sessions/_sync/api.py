@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import builtins
+import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from random import randrange
@@ -20,11 +21,13 @@ from coordq.engine import keys
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.call import BLOCK_S, Call
 from coordq.engine.codes import CHANNEL, LANE, PARTICIPANT
+from coordq.engine.sync_concurrency import sleep
 from coordq.engine.sync_engine import Engine
 from coordq.errors import (
     AskFailed,
     Conflict,
     InvalidOption,
+    RedisUnreachable,
     Refused,
     WaitTimeout,
     invalid_message,
@@ -47,6 +50,7 @@ from coordq.fleet.bus.sessions.arguments import (
 from coordq.fleet.bus.sessions.calls import SentTurn
 from coordq.fleet.bus.sessions.model import SessionView, Turn
 from coordq.work.handlers.hop_limit import next_hop
+from coordq.work.process.redis_outages import OUTAGE_PAUSE_S, OutageLog
 from coordq.work.tasks.calls.question_cycle import turn_resource
 from coordq.work.tasks.option_values import to_seconds
 from coordq.work.tasks.results._sync.cycle_detector import CycleDetector
@@ -56,6 +60,8 @@ OFFERS: Final = ("offer", "counter")
 NEGOTIATION: Final = (*OFFERS, "accept", "decline")
 T = TypeVar("T")
 CLEANUP_PAGE: Final = 25
+
+_log = logging.getLogger("coordq")
 
 
 class Session(APIBase):
@@ -385,7 +391,10 @@ class Session(APIBase):
     def follow(self, *, after: int = 0) -> Iterator[Turn]:
         """Yields the turns after number `after`, and waits for new ones until it is closed.
 
+        It also waits through an outage of Redis, and logs one warning about it.
+
         Raises:
+            RedisUnreachable: Redis does not answer the first read.
             NotFound: The session does not exist (`session-not-found`).
         """
         whole("after", after)
@@ -394,22 +403,31 @@ class Session(APIBase):
     def _follow(self, after: int) -> Iterator[Turn]:
         # A failover can lose turns, and their numbers are then used again.
         yielded: list[tuple[int, str]] = []  # the number and the message id of each turn
+        outage = OutageLog(_log, meanwhile=f"a follower of session {self.id} waits")
+        view = None
         while True:
-            position = yielded[-1][0] if yielded else after
-            view, turns = self._engine.run(
-                calls.get_session(self.id, after=position, limit=calls.PAGE)
-            )
-            if yielded and not self._has_turn(*yielded[-1]):
-                yielded.pop()
-                continue
-            for turn in turns:
-                yielded.append((turn.number, turn.message.id))
-                yield turn
-            if turns and turns[-1].number < view.last_turn:
-                continue
-            if view.state != "open":
-                return
-            self._wait_for_turn(view.last_turn)
+            try:
+                position = yielded[-1][0] if yielded else after
+                view, turns = self._engine.run(
+                    calls.get_session(self.id, after=position, limit=calls.PAGE)
+                )
+                outage.answered()
+                if yielded and not self._has_turn(*yielded[-1]):
+                    yielded.pop()
+                    continue
+                for turn in turns:
+                    yielded.append((turn.number, turn.message.id))
+                    yield turn
+                if turns and turns[-1].number < view.last_turn:
+                    continue
+                if view.state != "open":
+                    return
+                self._wait_for_turn(view.last_turn)
+            except RedisUnreachable as error:
+                if view is None:  # the address may be wrong
+                    raise
+                outage.failed(error)
+                sleep(OUTAGE_PAUSE_S)
 
     def _has_turn(self, number: int, message_id: str) -> bool:
         _, turns = self._engine.run(calls.get_session(self.id, after=number - 1, limit=1))
