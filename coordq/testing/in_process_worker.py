@@ -156,12 +156,13 @@ class _WorkerThread(Worker):
         super().__init__(settings, name=name, spawn=partial(ChildThread.start, agents))
         self._thread: threading.Thread
         self._serving: Future[asyncio.AbstractEventLoop] = Future()
+        self._registered: Future[None] = Future()
         self.ended: Future[int] = Future()
 
     def start(self) -> None:
-        """Starts the thread, and waits until the child serves."""
+        """Starts the thread, and waits until the child serves and its agents can be found."""
         self._thread = BackgroundTasks.start_thread(self._main, name=f"coordq:{self._name}")
-        either: list[Future[Any]] = [self._serving, self.ended]
+        either: list[Future[Any]] = [self._registered, self.ended]
         wait(either, return_when=FIRST_COMPLETED)
         if not self._serving.done():
             self.ended.result()  # raises the error of the thread, if it had one
@@ -189,6 +190,11 @@ class _WorkerThread(Worker):
             async_cache.clear_caches()
             sync_cache.clear_caches()
             self._serving.set_result(asyncio.get_running_loop())
+            self._loops.start(self._report_registration())
+
+    async def _report_registration(self) -> None:
+        await self._registrar.has_tried.wait()
+        self._registered.set_result(None)
 
     def _watch_signals(self) -> None:
         """Does nothing: signals belong to the test."""

@@ -229,3 +229,18 @@ def test_a_single_queue_may_be_given_as_text(client: Client) -> None:
     run_burst(client, agent, queues="sums")
 
     assert handle.get().state == "succeeded"
+
+
+@pytest.mark.integration
+def test_its_agents_can_be_found_as_soon_as_the_block_begins(
+    redis_url: str, namespace: str
+) -> None:
+    def count() -> int:
+        return 1
+
+    with coordq.connect(redis_url, namespace=namespace) as client:
+        for number in range(10):
+            new = Agent(f"shop-{number}")
+            new.task(count)
+            with InProcessWorker(client, new):
+                assert client.agents.get(new.name).name == new.name

@@ -36,6 +36,8 @@ class AgentRegistrar:
         self._registered: tuple[int, dict[str, AgentProfile]] = (0, {})
         """The incarnation (how often the worker has joined) and the agents that Redis has."""
         self._changed = asyncio.Event()
+        self.has_tried = asyncio.Event()
+        """Set when Redis has first stored or refused the agents."""
 
     def update(self, profiles: Iterable[Mapping[str, Any]]) -> None:
         """Takes over the agents of a child that has loaded them: their profiles as JSON."""
@@ -61,7 +63,10 @@ class AgentRegistrar:
         """Stores the agents. A full registry is logged, and not tried again."""
         if not agents:
             return
-        changed = await self._engine.run(set_hosted_agents(self._worker, agents))
+        try:
+            changed = await self._engine.run(set_hosted_agents(self._worker, agents))
+        finally:
+            self.has_tried.set()
         if changed < 0:
             _log.error("the registry of agents is full: coordq agent unregister NAME --forget")
 
