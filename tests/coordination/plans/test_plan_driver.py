@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from typing import Any
 
@@ -397,3 +398,27 @@ def test_a_plan_runs_in_a_test_without_a_worker() -> None:
     with InlineRunner(agent) as runner:
         edit(runner.client, a=item("a"), b=item("b", "a"))
         assert set(runner.client.tasks.run("lead")) == {"a", "b"}
+
+
+def test_an_item_cannot_name_another_tenant(client: Client) -> None:
+    """Any agent may edit the plan."""
+    rival = {"options": {"tenant": "rival"}}
+    edit(client, task=item("task", **rival), flow=flow_item("flow") | rival, own=flow_item("own"))
+
+    with pytest.raises(TaskFailed, match="cannot have the tenant 'rival'"):
+        client.plans.run("release", tenant="acme").result(WITHOUT_POLLING_S)
+
+    assert worked == ["own"]
+
+
+def test_a_worker_without_loro_leaves_the_plan_to_others(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`why` says what to install."""
+    edit(client, a=item("a"))
+    with monkeypatch.context() as patch:
+        patch.setitem(sys.modules, "loro", None)
+        handle = client.tasks.enqueue("lead")
+        wait_until(lambda: "coordq[plans]" in client.tasks.why(handle.id))
+
+    assert handle.result(WITHOUT_POLLING_S)

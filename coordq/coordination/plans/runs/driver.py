@@ -10,6 +10,7 @@ tasks. Otherwise it snoozes until the next change, see lua/plan_runs/lib/plan_ch
 from __future__ import annotations
 
 import asyncio
+import logging
 from contextlib import suppress
 from itertools import islice
 from textwrap import shorten
@@ -22,6 +23,7 @@ from coordq.coordination.plans.runs.outlook import PlanOutlook, classify_items
 from coordq.errors import (
     Conflict,
     InvalidInput,
+    MissingExtra,
     NotFound,
     QueueFull,
     ReadOnly,
@@ -51,6 +53,8 @@ STARTS_PER_ROUND: Final = 100
 NAMES_MAX: Final = 10
 """How many failed items, and how many that can never start, its error names."""
 
+_log: Final = logging.getLogger("coordq.worker")
+
 
 async def drive_plan(ctx: Context, name: str, *, again: bool) -> dict[str, str]:
     """Returns the runs of all items when the plan is done. Raises Snooze until it has ended."""
@@ -60,6 +64,11 @@ async def drive_plan(ctx: Context, name: str, *, again: bool) -> dict[str, str]:
                 return await _PlanDriver(ctx, plan, again=again).run()
     except (ReadOnly, RedisFull, RedisUnreachable) as error:
         raise Snooze(TRY_AGAIN_S) from error  # a plan may take weeks, and must not use up attempts
+    except MissingExtra as error:
+        problem = f"waits for a worker that can run it. {error.message}"
+        _log.error("plan %s %s", name, problem)
+        ctx.progress(0, message=problem)
+        raise Snooze(TRY_AGAIN_S) from error
 
 
 def _on_full_option(item: dict[str, Any]) -> dict[str, Any]:

@@ -16,6 +16,7 @@ from coordq.base.ids import child_id, new_id, shard_of
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call
+from coordq.errors import InvalidOption
 from coordq.work.handlers.context_protocols import SpawnRequest
 from coordq.work.handlers.spawn import announce_spawn, as_spawn
 from coordq.work.tasks.calls.budgets import check_budget, update_budget
@@ -52,7 +53,15 @@ class ItemParent:
                 check_budget(budget, f"Item {item!r}")
 
     def for_child(self, template: TaskTemplate) -> TaskTemplate:
-        """Returns a template that names this parent and its budgets."""
+        """Returns a template that names this parent and its budgets. Raises InvalidOption."""
+        tenant = self._claim.spec.tenant
+        # Items are data that any agent may edit, so they must not reach another tenant's memory.
+        if tenant and template.spec.tenant != tenant:
+            raise InvalidOption(
+                f"The plan runs for the tenant {tenant!r}, so its task {template.spec.name!r} "
+                f"cannot have the tenant {template.spec.tenant!r}: leave out that option.",
+                option="tenant",
+            )
         return template.for_child_of(self._claim.id, self._claim.spec)
 
     async def new_child_id(self, start: str) -> str:

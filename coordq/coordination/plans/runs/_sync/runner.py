@@ -108,9 +108,10 @@ class ItemRuns:
         parent = None if is_claim else ItemParent.find(self._engine, self.shard)
         if parent is not None:
             parent.check_budgets(start.item)
+            template = parent.for_child(request.template)
             task_id = parent.new_child_id(f"{self.plan} {start}")
             parent.announce(start.item, task_id)
-            request = request._replace(id=task_id, template=parent.for_child(request.template))
+            request = request._replace(id=task_id, template=template)
         make_call = partial(self.start_task_call, start, parent=parent)
         result = operations.enqueue(self._engine, request, make_call)
         if parent is not None:
