@@ -221,7 +221,7 @@ def results(
             agent = message.channel[1:]
             raise AgentNotFound(
                 f"There is no agent {agent!r} that messages could be sent to: check the name, "
-                "and wait until its first worker has started. Without a worker, register it or "
+                "and wait until its first worker has started. Without a worker, "
                 "subscribe to its mailbox.",
                 agent=agent,
                 ids=[other.id for other in replies if other.unknown],

@@ -72,7 +72,8 @@ class GroupMember:
             name = self.group.name
             if not self._owns_group:
                 raise NotFound(
-                    f"Group {name!r} was deleted, or was idle for too long: subscribe again.",
+                    f"Group {name!r} was deleted, was idle for too long, or Redis has lost its "
+                    "data. Its messages are gone. Subscribe again for new ones.",
                     code="group-not-found",
                     group=name,
                 )

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
 
-from coordq import connect, connect_async
+from coordq import Client, connect, connect_async
+from coordq.engine.deadline import limit_calls
 from coordq.errors import RedisUnreachable
+from tests.raising import raises_code
 from tests.servers import Server
 from tests.waiting import wait_until
 
@@ -30,6 +32,20 @@ def server(new_server: Callable[..., Server]) -> Server:
     return new_server(appendonly="yes")
 
 
+@pytest.fixture(autouse=True)
+def _slow_answers_are_no_outage() -> Iterator[None]:
+    """The short `redis_timeout` of these tests then limits only the attempts to connect."""
+    with limit_calls(60):
+        yield
+
+
+@pytest.fixture
+def other(server: Server) -> Iterator[Client]:
+    """A client that has time to connect again after a restart."""
+    with connect(server.url, redis_timeout=60) as client:
+        yield client
+
+
 def wait_for_warning(caplog: pytest.LogCaptureFixture) -> None:
     wait_until(lambda: "subscription g waits" in caplog.text, what="the warning")
     caplog.clear()
@@ -37,7 +53,7 @@ def wait_for_warning(caplog: pytest.LogCaptureFixture) -> None:
 
 @pytest.mark.parametrize("how", SETTLE)
 def test_a_sync_consumer_goes_on(
-    server: Server, caplog: pytest.LogCaptureFixture, how: str
+    server: Server, other: Client, caplog: pytest.LogCaptureFixture, how: str
 ) -> None:
     """Redis stops while it waits for a message, and again before it has settled that."""
     with (
@@ -49,7 +65,7 @@ def test_a_sync_consumer_goes_on(
         receiving = threads.submit(lambda: next(iter(messages)))
         wait_for_warning(caplog)
         server.restart()
-        client.bus.publish("t.x", 1)
+        other.bus.publish("t.x", 1)
         delivery = receiving.result(60)
 
         server.stop()
@@ -58,10 +74,12 @@ def test_a_sync_consumer_goes_on(
         server.restart()
         settling.result(60)
 
-        assert client.bus.channel("t.x").entries == 0
+        assert other.bus.channel("t.x").entries == 0
 
 
-def test_an_async_consumer_goes_on(server: Server, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_async_consumer_goes_on(
+    server: Server, other: Client, caplog: pytest.LogCaptureFixture
+) -> None:
     """An acknowledgement that was cancelled during the outage can be repeated."""
 
     async def main() -> None:
@@ -73,7 +91,7 @@ def test_an_async_consumer_goes_on(server: Server, caplog: pytest.LogCaptureFixt
             receiving = asyncio.create_task(messages.receive())
             await asyncio.to_thread(wait_for_warning, caplog)
             server.restart()
-            await client.bus.publish("t.x", 1)
+            other.bus.publish("t.x", 1)
             delivery = await receiving
             assert delivery is not None
 
@@ -85,7 +103,7 @@ def test_an_async_consumer_goes_on(server: Server, caplog: pytest.LogCaptureFixt
             server.restart()
             await delivery.ack()
 
-            assert (await client.bus.channel("t.x")).entries == 0
+            assert other.bus.channel("t.x").entries == 0
 
     asyncio.run(main())
 
@@ -109,7 +127,7 @@ def test_closing_ends_the_wait(server: Server, caplog: pytest.LogCaptureFixture)
 
 
 def test_the_follower_of_a_session_goes_on(
-    server: Server, caplog: pytest.LogCaptureFixture
+    server: Server, other: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     """It gets each turn once. One that has never reached Redis does not wait."""
     with ThreadPoolExecutor() as threads, connect(server.url, redis_timeout=0.1) as client:
@@ -123,6 +141,15 @@ def test_the_follower_of_a_session_goes_on(
         with pytest.raises(RedisUnreachable):
             next(session.follow())
         server.restart()
-        session.say("after")
+        other.sessions.get(session.id, agent="ada").say("after")
 
         assert rest.result(60) == [2, 3]
+
+
+def test_a_consumer_hears_that_redis_has_lost_its_group(server: Server, other: Client) -> None:
+    """It neither waits for ever, nor goes on as if no message were missing."""
+    with other.bus.subscribe("@ada") as mailbox:
+        server.ask("FLUSHALL")
+
+        with raises_code("group-not-found", match="lost its data"):
+            mailbox.receive(60)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
 from coordq import Agent, Client, Context
@@ -23,7 +25,7 @@ def test_what_a_listener_enqueues_has_the_tenant_of_the_event(client: Client) ->
     watcher = Agent("watcher")
 
     @watcher.on("task.failed")
-    def follow_up(ctx: Context, body: dict[str, str]) -> None:
+    def follow_up(ctx: Context, body: dict[str, Any]) -> None:
         followers[body["id"]] = ctx.client.tasks.enqueue("work", delay="1h").id
 
     with InProcessWorker(client, watcher):
