@@ -133,7 +133,7 @@ def test_stand_in_reads_a_broadcast_once(
     wait_until(lambda: "bob tea" in read(tmp_path), what="bob for himself")
     wait_until(lambda: is_empty(client, "@ann", "@bob"), what="empty mailboxes")
     assert sorted(read(tmp_path)) == ["bob lunch", "bob mail", "bob tea"]
-    assert client.bus.delivery(tea.id).acknowledged == ("@bob",)
+    assert client.bus.delivery(tea.id).acknowledged == ("@ann", "@bob")
 
 
 def test_stand_in_reads_a_broadcast_that_only_the_other_agent_may_receive(
