@@ -405,7 +405,7 @@ class AsyncSession(AsyncAPIBase):
         # A failover can lose turns, and their numbers are then used again.
         yielded: list[tuple[int, str]] = []  # the number and the message id of each turn
         outage = OutageLog(_log, meanwhile=f"a follower of session {self.id} waits")
-        view = None
+        view: SessionView | None = None
         while True:
             try:
                 position = yielded[-1][0] if yielded else after
