@@ -12,6 +12,7 @@ from coordq.errors import Conflict, InvalidInput, InvalidOption
 from coordq.testing import InlineRunner, InProcessWorker
 from coordq.work.worker.executor.loader import load
 from tests.waiting import wait_until
+from tests.work.worker.caching_worker import caching_worker
 
 pytestmark = pytest.mark.integration
 
@@ -164,3 +165,9 @@ def test_unrelated_functions_cannot_share_a_name(client: Client) -> None:
 
     with pytest.raises(InvalidInput, match="already defined"):
         InProcessWorker(client, reviewer("rita"), shop)
+
+
+def test_a_task_with_a_shared_name_can_wait_in_memory(client: Client) -> None:
+    """Real workers cache waiting runs, which an InProcessWorker does not."""
+    with caching_worker(client, *map(reviewer, NAMES)):
+        assert client.tasks.enqueue("ask", max_attempts=1).result(timeout=60) == NAMES

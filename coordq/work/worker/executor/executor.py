@@ -587,7 +587,7 @@ class Executor:
             return False
         if self.threads.calls.get(claim.key) or claim.key in working_directory.changed_by:
             return False
-        return self._modes[claim.handler_name].may_be_cached
+        return self._modes[self.handlers.key_of(claim)].may_be_cached
 
     async def wait_in_cache(self, claim: Claim) -> bool:
         """Reports the wait or retry of a run, and returns whether it has got the next claim."""
