@@ -235,6 +235,8 @@ def test_a_single_queue_may_be_given_as_text(client: Client) -> None:
 def test_its_agents_can_be_found_as_soon_as_the_block_begins(
     redis_url: str, namespace: str
 ) -> None:
+    """A test must not have to wait for the registry."""
+
     def count() -> int:
         return 1
 
