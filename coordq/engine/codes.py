@@ -227,6 +227,8 @@ class OPTION:
     """The digest of its name and arguments, if the caller has chosen its id."""
     PLAN: Final = "P"
     """The plan that has started it."""
+    PLAN_RUNS: Final = "J"
+    """The runs of plan items for which it spends, one in each plan: `<plan>@<run>,...`."""
     MAPPED_ROUTE: Final = "R"
     """For a map over a result: the route of the undeclared task whose queue it will follow."""
     UNDECLARED: Final = "G"

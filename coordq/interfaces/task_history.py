@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from coordq.errors import TaskNotFound
+from coordq.errors import TaskNotFound, UnrecognizedData
+from coordq.work.tasks.builtin_names import PLAN, run_suffix
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
@@ -32,6 +35,25 @@ def read_summary_and_errors(
     if summary is None:
         return None, masked
     return replace(summary, errors=tuple(masked)), masked
+
+
+def with_plan_items(client: Client, children: Mapping[str, str]) -> dict[str, str]:
+    """Returns the ids of a task's children by key, and after each `ctx.run_plan` its items."""
+    found = {}
+    for key, child_id in children.items():
+        found[key] = child_id
+        with suppress(TaskNotFound, UnrecognizedData):
+            if (
+                key.startswith("plan.")
+                and client.tasks.get(child_id, load_blobs=False).name == PLAN
+            ):
+                found |= client.tasks.children(child_id)
+    return found
+
+
+def child_label(key: str, task_id: str) -> str:
+    """Returns the key of a child, without the suffix that tells the runs of a plan's item apart."""
+    return key.removesuffix(run_suffix(task_id))
 
 
 def history_start_ms(client: Client, state: str | None) -> int | None:

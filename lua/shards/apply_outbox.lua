@@ -157,6 +157,11 @@ handlers['wake-driver'] = function(driver_id)
   wake_driver(driver_id)
 end
 
+handlers['run-cost'] = function(plan, run_id, units)
+  --- @include plan_runs/lib/run_cost
+  add_run_cost(plan, run_id, units)
+end
+
 -- Limits: the others are in limits/lib/shared_limits and limits/lib/step_limits
 
 handlers['give-way'] = function(id, slot)

@@ -14,6 +14,7 @@ Returns  {"ok", id, record}
          {"limited", slot}  that limit does not let it start now, or shard 0 decides on it; nothing
                             was changed
          {"begun"}  a worker has had it, and the claimant is none; nothing was changed
+         {"assigned", agent}  only that agent may have it; nothing was changed
          {"missing"}
          {"foreign"}  its record was not written by coordq
          an error STOPPED <who and why>: the fleet is read-only, nothing was changed
@@ -36,6 +37,8 @@ end
 if has_flag(task, FLAG.BEGUN_BY_WORKER) and not is_worker_child(ARG.claimant) then
   return { 'begun' }
 end
+local assignee = string.match(option(task, OPTION.REQUIREMENT) or '', '%+only%-for:(.+)$')
+if assignee and assignee ~= ARG.claimant then return { 'assigned', assignee } end
 redis.call('ZCARD', KEYS[1] .. 'lease') -- a key of another type fails here, before any write
 -- This must work on a full Redis, which allows this first write and then all later ones.
 redis.call('PERSIST', KEYS[1] .. 'lease')

@@ -14,7 +14,9 @@ from coordq.interfaces.dashboard.page import Context
 from coordq.work.flows.render.graph import Graph, RenderEdge, RenderNode
 from coordq.work.flows.render.layout import (
     CHARACTER,
+    GAP_DOWN,
     MARGIN,
+    Points,
     Position,
     curve,
     lay_out,
@@ -33,6 +35,10 @@ TITLE_MAX: Final = 32
 WIDTH_MIN: Final = 128
 AROUND_TEXT: Final = 48
 """The width of a box's icon and padding, in pixels."""
+CARD_WIDTH: Final = 640
+"""What a laptop shows of a plan's picture without scrolling, in pixels."""
+ROW_HEIGHT: Final = 36
+"""With the gap that the layout adds, this is the room for a box in a column."""
 
 
 def draw_flow(graph: Graph) -> Context | None:
@@ -54,7 +60,44 @@ def draw_plan(graph: Graph, notes: Mapping[str, str]) -> Context:
         replace(node, state=min(node.states, key=_PLAN_STATES.index, default=node.state))
         for node in shown.nodes
     )
-    return _layers(replace(shown, nodes=nodes), notes)
+    shown = replace(shown, nodes=nodes)
+    picture = _layers(shown, notes)
+    if picture["width"] <= CARD_WIDTH:
+        return picture
+    sideways = picture | _columns(shown, picture["notes"])
+    return sideways if sideways["width"] < picture["width"] else picture
+
+
+def _columns(graph: Graph, notes: Mapping[str, str]) -> Context:
+    """Places the layers from left to right, which suits many items that run side by side."""
+    layout = lay_out(graph, {node.id: ROW_HEIGHT for node in graph.nodes})
+    depths = graph.depths()
+    width = max(_width(node, notes.get(node.id, "")) for node in graph.nodes)
+    step = width + GAP_DOWN
+    places = {
+        node_id: Position(MARGIN + width / 2 + depths[node_id] * step, place.x, width)
+        for node_id, place in layout.positions.items()
+    }
+    return {
+        "width": 2 * MARGIN + width + max(depths.values()) * step,
+        "height": layout.width,
+        "boxes": [(node, _short(node.key), places[node.id]) for node in graph.nodes],
+        "lines": [
+            ("", _across(places[edge.parent], points, places[edge.child]))
+            for edge, points in layout.routes
+        ],
+    }
+
+
+def _across(start: Position, points: Points, end: Position) -> str:
+    """A line that bends only between columns. The x of each point of the layout is a height."""
+    x = start.x + start.width / 2
+    path = f"M{x:g} {start.y:g}"
+    for (y, _), (next_y, _) in pairwise(points):
+        half = x + GAP_DOWN / 2
+        path += f"H{x:g}C{half:g} {y:g} {half:g} {next_y:g} {x + GAP_DOWN:g} {next_y:g}"
+        x += GAP_DOWN + start.width
+    return f"{path}H{end.x - end.width / 2:g}"
 
 
 def _stages(graph: Graph) -> Graph:

@@ -6,15 +6,18 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import replace
+from typing import Final
 
 from coordq.base import clock
 from coordq.base.ids import shard_of
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.codes import STATE
 from coordq.errors import FlowNotFound, TaskNotFound, UnrecognizedData
 from coordq.work.claims.claim_next import active_claimants, is_left_to_workers
 from coordq.work.explain.sentences import (
     SHOWN_MAX,
+    can_claim,
     explain_awaited_held_task,
     explain_expired,
     explain_handed_over,
@@ -42,7 +45,11 @@ from coordq.work.tasks.history.api import find_summary
 from coordq.work.tasks.journal.api import get_children, get_steps
 from coordq.work.tasks.model import Task, TaskState, read_task
 from coordq.work.tasks.queues.stats import read_workers
+from coordq.work.tasks.record import state_letter
 from coordq.work.tasks.rewind.api import read_advice
+
+CHILDREN_MAX: Final = 200
+"""How many children of a task an explanation reads."""
 
 
 async def explain_task(engine: AsyncEngine, task_id: str) -> str:
@@ -60,7 +67,43 @@ async def explain_task(engine: AsyncEngine, task_id: str) -> str:
         return deadlock
     sentence = await _explain_state_and_place(engine, details)
     sentence += explain_unread_signals(details.task)
+    sentence += await _explain_absent_assignees(engine, details.task)
     return sentence + await _explain_awaited_held_tasks(engine, details.task)
+
+
+async def _explain_absent_assignees(engine: AsyncEngine, task: Task) -> str:
+    """Returns a further sentence if a child or item waits for an agent that no worker has."""
+    runs_plan = task.name == PLAN and not task.state.ended
+    if task.state is not TaskState.SUSPENDED and not runs_plan:
+        return ""
+    children = await _read_queued_children(engine, task.id)
+    for driver in [child for child in children if child.name == PLAN]:
+        children += await _read_queued_children(engine, driver.id)
+    assigned = [one for one in children if one.spec.assignee and one.state is TaskState.READY]
+    workers = await read_workers(engine) if assigned else []
+    for child in assigned:
+        if not any(can_claim(worker, child) for worker in workers):
+            return (
+                f" Task {child.id} waits for its assignee {child.spec.assignee!r}, and no live "
+                f"worker can run it: see `coordq why {child.id}`."
+            )
+    return ""
+
+
+async def _read_queued_children(engine: AsyncEngine, task_id: str) -> list[Task]:
+    """Reads those of a task's latest children that are ready or scheduled."""
+    children = []
+    with suppress(TaskNotFound, UnrecognizedData):
+        latest = sorted((await get_children(engine, task_id)).values())[-CHILDREN_MAX:]
+        for ids in queries.by_shard(latest):
+            shard = shard_of(ids[0])
+            root = keys.root(engine.namespace, shard)
+            # not `read_records`, which would also fetch the large results of those that have ended
+            records = await engine.execute(shard, "MGET", *(keys.task(root, one) for one in ids))
+            for child_id, record in zip(ids, records, strict=True):
+                if record and state_letter(record) in {STATE.READY, STATE.SCHEDULED}:
+                    children.append(read_task(child_id, record))
+    return children
 
 
 async def _explain_awaited_held_tasks(engine: AsyncEngine, task: Task) -> str:

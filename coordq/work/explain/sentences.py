@@ -383,7 +383,8 @@ def explain_unserved(queue: str, route: str, workers: Sequence[WorkerView]) -> s
     if assignee and assignee not in hosted:
         return (
             f"It is assigned to the agent {assignee!r}, which no live worker has: they have "
-            f"{_list_some(sorted(hosted))}. Start its worker, or let it claim the task."
+            f"{_list_some(sorted(hosted))}. Start its worker, or let it claim the task. No other "
+            "agent takes it, not even a stand-in: to hand it over, cancel it and assign it anew."
         )
     serving = [worker for worker in workers if queue in _queues_of(worker)]
     if not serving:

@@ -702,7 +702,7 @@ class Context(Generic[ClientT]):
             name: The plan.
             again: Also starts, once more, the items whose runs have failed or were cancelled.
             **options: As in `spawn`, such as a `budget` for this plan alone. The `queue` defaults
-                to that of this task.
+                to that of this task, and the `result_ttl` to a day.
 
         Returns:
             By item, the id of its task or flow. Items that were done without one are left out.
@@ -714,6 +714,7 @@ class Context(Generic[ClientT]):
         self._refuse_inside_step("run_plan")
         arguments = {"plan": check_name("plan", name), "again": bool(again)}
         options.setdefault("queue", self._claim.queue)
+        options.setdefault("result_ttl", "1d")  # our timeline finds the items through its record
         driver = self.spawn(PLAN, arguments, key=f"plan.{name}", **options)
         if not self._is_awaited():
             return self.wait_for(driver)

@@ -38,3 +38,8 @@ def check_not_reserved(name: str) -> None:
     """Raises InvalidInput (invalid-name) for a name that only coordq's own tasks may have."""
     if name.startswith(RESERVED):
         raise invalid_name("task", name, f"names that begin with {RESERVED!r} are coordq's own")
+
+
+def run_suffix(task_id: str) -> str:
+    """Returns what follows the id of a plan's item in the key that its run has as a child."""
+    return f".{task_id[-6:]}"

@@ -235,7 +235,21 @@ class TaskTemplate:
         spec = replace(self.spec, parent=parent, inherited_budgets=owners)
         line = self.spec_line
         line += f" {OPTION.INHERITED_BUDGETS}={','.join(owners)}" if owners else ""
-        return replace(self, spec=spec, spec_line=f"{line} S={parent}")
+        child = replace(self, spec=spec, spec_line=f"{line} S={parent}")
+        return child.with_plan_runs(inherits.plan_runs) if inherits.plan_runs else child
+
+    def for_plan_run(self, plan: str, run_id: str) -> TaskTemplate:
+        """Returns a copy for a task whose spending counts for this run of a plan's item."""
+        # An item may start another one of its plan, which must not count for both.
+        outer = [run for run in self.spec.plan_runs if not run.startswith(f"{plan}@")]
+        return self.with_plan_runs((*outer, f"{plan}@{run_id}"))
+
+    def with_plan_runs(self, runs: tuple[str, ...]) -> TaskTemplate:
+        """Returns a copy with other `plan_runs`. It keeps the words that only the line has."""
+        prefix = f" {OPTION.PLAN_RUNS}="
+        line = self.spec_line.replace(prefix + ",".join(self.spec.plan_runs), "")
+        spec = replace(self.spec, plan_runs=runs)
+        return replace(self, spec=spec, spec_line=line + prefix + ",".join(runs))
 
     def line_with_trace(self) -> str:
         """`spec_line` with the current trace context, unless its headers have one."""

@@ -105,6 +105,8 @@ class TaskSpec:
     """For a map over a result: the route of the undeclared task whose queue it will follow."""
     assignee: str = ""
     """The only agent that may run it; "": any that fits."""
+    plan_runs: tuple[str, ...] = ()
+    """`<plan>@<run>` for each item of a plan that it is a part of, the outermost first."""
 
     def budget_owners(self, task_id: str) -> tuple[str, ...]:
         """Returns ids of all tasks whose budgets the task with this spec counts against."""
@@ -173,6 +175,7 @@ def write_spec(spec: TaskSpec) -> str:
         OPTION.WAITS_FOR: quote(spec.waits_for, safe=":"),
         OPTION.DEPENDS_ON: ",".join(spec.depends_on),
         OPTION.SPAWNED_BY: spec.parent,
+        OPTION.PLAN_RUNS: ",".join(spec.plan_runs),
         OPTION.MAPPED_ROUTE: spec.mapped_route,
         OPTION.UNDECLARED: "" if given is None else ",".join(given) or "-",
     }
@@ -237,6 +240,7 @@ def _parse(line: bytes) -> TaskSpec:
         waits_for=unquote(options.get(OPTION.WAITS_FOR, "")),
         depends_on=tuple(filter(None, options.get(OPTION.DEPENDS_ON, "").split(","))),
         parent=options.get(OPTION.SPAWNED_BY, ""),
+        plan_runs=tuple(filter(None, options.get(OPTION.PLAN_RUNS, "").split(","))),
         mapped_route=options.get(OPTION.MAPPED_ROUTE, ""),
         given_options=None if given is None else tuple(filter(None, given.strip("-").split(","))),
         **durations_ms,

@@ -82,16 +82,14 @@ local function add_error(runs, run, stored_error)
   )
 end
 
--- Adds a cost to the plan that has started the task or its flow, see plan_runs/lib/plan_runs.
+-- Adds a cost to the items of plans that the task is a part of.
 local function count_plan_cost(task, units)
-  local flow = option(task, OPTION.FLOW)
-  local plan = option(task, OPTION.PLAN)
-    or flow and redis.pcall('HGET', KEYS[1] .. 'flow:' .. flow, 'plan')
-  if type(plan) ~= 'string' then return end
-  local key = KEYS[1] .. 'plan-runs:' .. plan
-  local id = flow or task.id
-  if redis.pcall('HEXISTS', key, id) ~= 1 then return end
-  redis.pcall('HINCRBYFLOAT', key, 'cost:' .. id, units)
+  local plan_runs = option(task, OPTION.PLAN_RUNS)
+  if not plan_runs then return end
+  --- @include plan_runs/lib/run_cost
+  for plan, run_id in string.gmatch(plan_runs, '([^,@]+)@(%w+)') do
+    add_run_cost(plan, run_id, string.format('%.15g', units))
+  end
 end
 
 -- Returns the earlier runs of a task together with `run`, which may be nil.

@@ -4,7 +4,7 @@ plan_runs/lib/plan_runs: which task or flow, its run, was started for an item of
   HASH plan-runs:<plan>    item:<item> -> "<id> <task or flow> <name> <estimate_ms> <incarnation>"
                            <id>        -> "" until it has ended, see store_plan_outcome of
                                        tasks/lib/finalize_task
-                           cost:<id>   -> the units that it has reported, see history/lib/runs
+                           cost:<id>   -> the units that it has spent, see plan_runs/lib/run_cost
   ZSET plan-starts:<plan>  items, by a number that grows with each start
   STRING plan-item-removed:<incarnation>:<item>   refuses a start that was under way while its item
     was removed; expires

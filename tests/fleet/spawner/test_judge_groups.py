@@ -54,6 +54,31 @@ def test_judges_without_workers_are_in_the_registry(
     assert not client.agents.recommend("review")
 
 
+@pytest.mark.integration
+def test_a_judge_with_its_own_key_signs_beside_the_others(
+    new_spawner: NewSpawner, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The fourth judge is absent, so the verdict needs each of the three groups."""
+    pytest.importorskip("nacl")
+    from coordq.coordination.verdicts.judges.judge import set_up_dev_judges
+
+    names = ["ravi", "rita", "rosa"]
+    monkeypatch.setenv("COORDQ_JUDGES_FILE", str(tmp_path / "judges.json"))
+    set_up_dev_judges(tmp_path / "judges.json", client.namespace, [*names, "rex"])
+    shutil.copy(EXAMPLES / "reviewers.py", tmp_path)
+    text = (EXAMPLES / "reviewers.toml").read_text().partition("[groups.judges]")[0]
+    for name in names:
+        text += f'[groups.{name}]\ntargets = ["reviewers.py"]\n'
+        text += f'judge_key = "judges.json.keys/{name}.key"\n'
+    spawner = new_spawner(text)
+    wait_until(lambda: all(spawner.group(name)["state"] == "running" for name in names))
+
+    verdict = client.verdicts.enqueue("review", {"patch": "7"}).result(timeout=90)
+
+    assert (verdict.value, sorted(verdict.signers)) == ("ship 7", names)
+    assert spawner.stop() == 0
+
+
 @pytest.mark.parametrize(
     ("lines", "problem"),
     [

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
+
 import pytest
 
-from coordq import Agent, Client, Context, Quorum
+from coordq import Agent, Client, Context, Quorum, connect, new_id
 from coordq.engine import keys
-from coordq.testing import run_burst
+from coordq.testing import InProcessWorker, run_burst
 from dashboard import sample
 from tests.coordination.verdicts.running_judges import new_group
 from tests.interfaces.dashboard.browsing import NewTab, Tab, expect
 from tests.interfaces.dashboard.conftest import NewDashboard
 from tests.interfaces.dashboard.dashboard_process import DashboardProcess
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -79,6 +83,94 @@ def test_spending_counts_tasks_and_flows(client: Client, dashboard: DashboardPro
     assert "<dd>900 units" in content
     assert "300 of 1,000 units" in content
     assert "/flows/show?id=" in content
+
+
+@pytest.mark.parametrize("shards", [1, 4])
+def test_spending_counts_each_descendant_once(redis_url: str, shards: int) -> None:
+    """Children may be on other shards, be added to a flow, or be items themselves."""
+    agent = Agent("writer")
+
+    @agent.task
+    async def pay(ctx: Context, units: int = 1) -> None:
+        await ctx.step("pay", ctx.spend, units)
+
+    @agent.task
+    async def delegate(ctx: Context) -> None:
+        await ctx.step("pay", ctx.spend, 10)
+        await ctx.wait_for([await ctx.spawn(pay, unique=f"{ctx.task_id}-{n}") for n in range(3)])
+
+    @agent.task
+    async def split() -> list[int]:
+        return [100, 200]
+
+    @agent.task
+    async def lead(ctx: Context) -> None:
+        await ctx.run_plan("chapter")
+        async with await ctx.client.plans.open("book", me="lead") as own:
+            await own.start("sibling")
+
+    nodes = {"split": {}, "pay": {"map": {"over": "split", "into": "units"}}}
+    with connect(f"{redis_url}?shards={shards}", namespace=new_id()) as client:
+        with client.plans.open("chapter", me="ada") as plan:
+            plan.add("inner", task="delegate")
+        with client.plans.open("book", me="ada") as plan:
+            plan.add("sibling", task="pay")
+            plan.start(plan.add("nested", task="lead"))
+            plan.start(plan.add("flow", flow={"name": "parts", "tasks": nodes}))
+
+        def costs(name: str) -> dict[str, float]:
+            return {item: run.cost for item, run in client.plans.get(name)._runs.items()}
+
+        with InProcessWorker(client, agent):
+            wait_until(lambda: costs("book") == {"sibling": 1, "nested": 13, "flow": 300})
+            wait_until(lambda: costs("chapter") == {"inner": 13})
+
+
+def test_the_items_of_a_plan_are_in_the_timeline_of_its_orchestrator(
+    client: Client, url: str, tab: Tab
+) -> None:
+    """From there a link leads to the plan, whose picture has room for items side by side."""
+    agent = Agent("lead")
+
+    @agent.task
+    async def read() -> None: ...
+
+    @agent.task
+    async def report(ctx: Context) -> None:
+        await ctx.run_plan("survey")
+
+    with client.plans.open("survey", me="ada") as plan:
+        plan.update({f"paper-{number}": {"task": "read"} for number in range(6)})
+        plan.add("summary", task="read", after=plan.ids())
+    with InProcessWorker(client, agent):
+        task = client.tasks.enqueue("report")
+        task.result(timeout=60)
+
+    shown = subprocess.check_output([sys.executable, "-m", "coordq", "--url", url, "show", task.id])
+    assert f"{client.plans.get('survey')['summary'].run}  summary\n" in shown.decode()
+    tab.open(f"/tasks/show?id={task.id}")
+    rows = ["coordq.plan runs survey", *["read paper-"] * 6, "read summary"]
+    expect(tab.rows("Steps and spawned tasks")).to_contain_text(rows)
+    tab.check_accessibility()
+    tab.follow(tab.link("survey"))
+    expect(tab.content.locator(".box")).to_have_count(7)
+    assert tab.page.locator("#picture").evaluate("box => box.scrollWidth <= box.clientWidth")
+    tab.follow(tab.content.locator(".box").first)
+    expect(tab.link("survey")).to_be_visible()
+
+
+def test_a_plan_names_the_absent_agents_that_it_waits_for(
+    client: Client, dashboard: DashboardProcess
+) -> None:
+    """Nobody else takes their items."""
+    client.agents.register("here", ttl=3600)
+    with client.plans.open("book", me="ada") as plan:
+        for name in ("gone", "here"):
+            plan.start(plan.add(name, task="write", assignee=name))
+
+    content = dashboard.content("/plans/show?name=book", dashboard.cookie())
+
+    assert "not online: gone." in content
 
 
 def test_a_verdict_shows_who_signed_and_who_dissented(

@@ -158,3 +158,16 @@ async def test_a_client_gets_the_mail_of_whom_it_replaces_but_not_its_own_broadc
 
     assert [message["body"] for message in answer["messages"]] == ["unread"]
     assert "unread_messages" not in answer
+
+
+@pytest.mark.integration
+async def test_only_its_assignee_can_claim_a_task(url: str, client: Client) -> None:
+    """The other agent fits as well, and asks first."""
+    async with tools(url, "ada") as ada, tools(url, "bob") as bob:
+        await ada("agent_register")
+        await bob("agent_register")
+        task = await ada("task_enqueue", name="review", assignee="bob")
+
+        assert "token" not in await ada("task_claim")
+        assert "token" in await bob("task_claim")
+    assert client.tasks.get(task["id"]).spec.assignee == "bob"

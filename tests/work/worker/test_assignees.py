@@ -93,6 +93,31 @@ def test_a_task_waits_for_its_absent_assignee(client: Client) -> None:
         client.tasks.enqueue("review", capabilities=["only-for:bo"])
 
 
+def test_a_claim_by_id_respects_the_assignee(client: Client) -> None:
+    """It does not go through the routes."""
+    task = client.tasks.enqueue("review", role="reviewer", assignee="bo")
+
+    with pytest.raises(Conflict, match="assigned to bo"):
+        client.tasks.claim(task.id, me="bob")
+    assert client.tasks.claim(task.id, me="bo").id == task.id
+
+
+def test_an_orchestrator_names_the_absent_assignee_that_it_waits_for(client: Client) -> None:
+    """Its id is the only one that its caller has."""
+    lead = Agent("lead")
+
+    @lead.task
+    async def release(ctx: Context) -> None:
+        await ctx.run_plan("p")
+
+    with client.plans.open("p", me="lead") as plan:
+        plan.add("a", task="review", assignee="rosa")
+    with InProcessWorker(client, lead, reviewer("rita"), reviewer("ravi")):
+        ids = [client.tasks.enqueue(name).id for name in ("ask", "release")]
+
+        wait_until(lambda: all("its assignee 'rosa'" in client.tasks.why(one) for one in ids))
+
+
 def test_records_name_the_agent_that_ran_a_task(client: Client) -> None:
     """The name of the worker does not tell which of its agents it was."""
     with InProcessWorker(client, *map(reviewer, NAMES)), client.plans.open("p", me="lead") as plan:

@@ -19,6 +19,7 @@ from coordq.engine.call import Call
 from coordq.errors import InvalidOption
 from coordq.work.handlers.context_protocols import SpawnRequest
 from coordq.work.handlers.spawn import announce_spawn, as_spawn
+from coordq.work.tasks.builtin_names import run_suffix
 from coordq.work.tasks.calls.budgets import check_budget, update_budget
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.shards.api import flush_outbox
@@ -108,5 +109,5 @@ class ItemParent:
 
 def _child(name: str, task_id: str) -> SpawnRequest:
     # An item may run again, and several plans may have one with this id.
-    key = f"{name}.{task_id[-6:]}"
+    key = name + run_suffix(task_id)
     return SpawnRequest(name, None, key, has_key=True, after=(), options={})

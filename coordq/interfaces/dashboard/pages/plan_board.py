@@ -81,6 +81,7 @@ def _read_plan(client: Client, name: str) -> Context:
         "picture": _draw(name, cards),
         "progress": plan.progress(),
         "agents": _work_by_agent(cards),
+        "absent": _find_absent_assignees(client, cards),
         "cost": sum(card.cost for card in cards),
         "budgets": _read_budgets(client, runs.values()),
         "conflicts": mask_edits(plan.conflicts())[::-1],
@@ -119,6 +120,16 @@ def _work_by_agent(cards: Sequence[_ItemCard]) -> list[_AgentWork]:
         elif status not in ENDED_STATUSES:
             work.now.append(card)
     return [agents[name] for name in sorted(agents) if name]
+
+
+def _find_absent_assignees(client: Client, cards: Sequence[_ItemCard]) -> list[str]:
+    """Returns the agents that are not online, although queued items wait for them."""
+    queued = (card.item for card in cards if card.item.status == "queued")
+    awaited = {str(item.assignee) for item in queued if item.is_assigned}
+    if not awaited:
+        return []
+    online = {agent.name for agent in client.agents.list() if agent.state != "offline"}
+    return sorted(awaited - online)
 
 
 def _read_budgets(client: Client, runs: Collection[ItemRun]) -> list[Budget]:

@@ -21,9 +21,15 @@ from coordq.interfaces.dashboard.pages.filters import (
     until_now,
 )
 from coordq.interfaces.masking import TaskMask
-from coordq.interfaces.task_history import find_summary, history_start_ms, read_summary_and_errors
+from coordq.interfaces.task_history import (
+    child_label,
+    find_summary,
+    history_start_ms,
+    read_summary_and_errors,
+    with_plan_items,
+)
 from coordq.interfaces.text_format import json_text
-from coordq.work.tasks.builtin_names import VERDICT
+from coordq.work.tasks.builtin_names import PLAN, VERDICT
 from coordq.work.tasks.model import HELD, TaskState
 
 if TYPE_CHECKING:
@@ -45,6 +51,10 @@ class _Span:
     cost: float = 0
     step: StepRecord | None = None
     task: Task | None = None
+    task_id: str = ""
+    """Of a spawned task, even if that has expired."""
+    plan: str = ""
+    """The plan that the spawned task runs."""
 
 
 def _tasks(visit: Visit) -> Context:
@@ -99,6 +109,7 @@ def _task(visit: Visit) -> Context:
     return {
         "task": mask.task(),
         "verdict": visit.attempt(_verdict, visit, task, mask),
+        "plan": _plan_of(task),
         "summary": summary,
         "errors": [error for error in errors if not error.step],  # the timeline has the others
         "why": client.tasks.why(task.id) if needs_reason else "",
@@ -107,6 +118,13 @@ def _task(visit: Visit) -> Context:
         "budgets": client.tasks.budgets(task.id),
         "log": mask.value(client.tasks.logs(task.id)),
     } | timeline
+
+
+def _plan_of(task: Task) -> str:
+    """Returns the name of the plan that a task runs or works for, or ""."""
+    if task.name == PLAN and isinstance(task.args, dict):
+        return str(task.args.get("plan", ""))
+    return task.spec.plan_runs[-1].partition("@")[0] if task.spec.plan_runs else ""
 
 
 def _verdict(visit: Visit, task: Task, mask: TaskMask) -> Verdict | None:
@@ -131,8 +149,10 @@ def _timeline(visit: Visit, task: Task, mask: TaskMask) -> Context:
         )
         for step in mask.steps(tasks.steps(task.id, load_blobs=False))
     ]
-    children = visit.slice(list(tasks.children(task.id).items()), "children")
-    rows += [_child(visit, key, child_id) for key, child_id in children.rows]
+    child_ids = with_plan_items(visit.client, tasks.children(task.id))
+    children = visit.slice(list(child_ids.items()), "children")
+    spawned = [_child(visit, key, child_id) for key, child_id in children.rows]
+    rows += [_cover_items(row, spawned) for row in spawned]
     rows.sort(key=lambda row: row.start_ms or inf)
     first_ms = rows[0].start_ms if rows else 0
     return {
@@ -146,18 +166,32 @@ def _timeline(visit: Visit, task: Task, mask: TaskMask) -> Context:
 
 def _child(visit: Visit, key: str, task_id: str) -> _Span:
     """Reads a spawned task, which may have expired. Its cost is that of its own steps."""
+    key = child_label(key, task_id)
     try:
         child = visit.client.tasks.get(task_id, load_blobs=False)
         steps = visit.client.tasks.steps(task_id, load_blobs=False)
     except TaskNotFound:
-        return _Span(key)
+        return _Span(key, task_id=task_id)
     starts = [step.ended_ms - step.duration_ms for step in steps if step.ended_ms]
     if child.fence:
         starts.append(child.fence / 1000)  # a fence is the time of a claim, in microseconds
     start_ms = min(starts, default=0)
     end_ms = child.since_ms if child.state.ended else redis_now_ms()
     took_ms = max(0, end_ms - start_ms) if starts else 0
-    return _Span(key, start_ms, took_ms, sum(step.cost for step in steps), task=child)
+    return _Span(
+        key, start_ms, took_ms, sum(step.cost for step in steps), task=child, task_id=task_id
+    )
+
+
+def _cover_items(row: _Span, rows: list[_Span]) -> _Span:
+    """Lets a plan's task begin with its first item, since it has no steps that tell its start."""
+    if not row.task or row.task.name != PLAN:
+        return row
+    items = [item for item in rows if item.task and item.task.spec.parent == row.task_id]
+    start_ms = min((span.start_ms for span in (row, *items) if span.start_ms), default=0)
+    end_ms = row.task.since_ms if row.task.state.ended else redis_now_ms()
+    took_ms = max(0, end_ms - start_ms) if start_ms else 0
+    return replace(row, start_ms=start_ms, duration_ms=took_ms, plan=_plan_of(row.task))
 
 
 def _task_as_json(visit: Visit) -> Context:

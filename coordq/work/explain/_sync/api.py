@@ -5,16 +5,19 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import replace
+from typing import Final
 
 from coordq.base import clock
 from coordq.base.ids import shard_of
 from coordq.engine import keys
+from coordq.engine.codes import STATE
 from coordq.engine.sync_engine import Engine
 from coordq.errors import FlowNotFound, TaskNotFound, UnrecognizedData
 from coordq.work.claims._sync.claim_next import active_claimants, is_left_to_workers
 from coordq.work.explain._sync.wait_graph import explain_deadlock, find_awaited_held_tasks
 from coordq.work.explain.sentences import (
     SHOWN_MAX,
+    can_claim,
     explain_awaited_held_task,
     explain_expired,
     explain_handed_over,
@@ -41,7 +44,11 @@ from coordq.work.tasks.history._sync.api import find_summary
 from coordq.work.tasks.journal._sync.api import get_children, get_steps
 from coordq.work.tasks.model import Task, TaskState, read_task
 from coordq.work.tasks.queues._sync.stats import read_workers
+from coordq.work.tasks.record import state_letter
 from coordq.work.tasks.rewind._sync.api import read_advice
+
+CHILDREN_MAX: Final = 200
+"""How many children of a task an explanation reads."""
 
 
 def explain_task(engine: Engine, task_id: str) -> str:
@@ -59,7 +66,43 @@ def explain_task(engine: Engine, task_id: str) -> str:
         return deadlock
     sentence = _explain_state_and_place(engine, details)
     sentence += explain_unread_signals(details.task)
+    sentence += _explain_absent_assignees(engine, details.task)
     return sentence + _explain_awaited_held_tasks(engine, details.task)
+
+
+def _explain_absent_assignees(engine: Engine, task: Task) -> str:
+    """Returns a further sentence if a child or item waits for an agent that no worker has."""
+    runs_plan = task.name == PLAN and not task.state.ended
+    if task.state is not TaskState.SUSPENDED and not runs_plan:
+        return ""
+    children = _read_queued_children(engine, task.id)
+    for driver in [child for child in children if child.name == PLAN]:
+        children += _read_queued_children(engine, driver.id)
+    assigned = [one for one in children if one.spec.assignee and one.state is TaskState.READY]
+    workers = read_workers(engine) if assigned else []
+    for child in assigned:
+        if not any(can_claim(worker, child) for worker in workers):
+            return (
+                f" Task {child.id} waits for its assignee {child.spec.assignee!r}, and no live "
+                f"worker can run it: see `coordq why {child.id}`."
+            )
+    return ""
+
+
+def _read_queued_children(engine: Engine, task_id: str) -> list[Task]:
+    """Reads those of a task's latest children that are ready or scheduled."""
+    children = []
+    with suppress(TaskNotFound, UnrecognizedData):
+        latest = sorted((get_children(engine, task_id)).values())[-CHILDREN_MAX:]
+        for ids in queries.by_shard(latest):
+            shard = shard_of(ids[0])
+            root = keys.root(engine.namespace, shard)
+            # not `read_records`, which would also fetch the large results of those that have ended
+            records = engine.execute(shard, "MGET", *(keys.task(root, one) for one in ids))
+            for child_id, record in zip(ids, records, strict=True):
+                if record and state_letter(record) in {STATE.READY, STATE.SCHEDULED}:
+                    children.append(read_task(child_id, record))
+    return children
 
 
 def _explain_awaited_held_tasks(engine: Engine, task: Task) -> str:

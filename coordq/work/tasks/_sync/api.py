@@ -902,8 +902,8 @@ class TasksAPI(APIBase):
 
         Raises:
             InvalidInput: A name, an option or a time is not valid, or `names` or `queues` is empty.
-            Conflict: The task with `task_id` is not free, has another version, or was begun by a
-                worker.
+            Conflict: The task with `task_id` is not free, has another version or assignee, or was
+                begun by a worker.
             TaskNotFound: There is no such task, or it has expired.
         """
         if isinstance(task_id, EllipsisType):

@@ -314,6 +314,15 @@ def claim_one(
                     state="ready",
                     version=version,
                 )
+            case b"assigned":
+                assignee = reply[1].decode(errors="replace")
+                raise Conflict(
+                    f"Task {task_id} is assigned to {assignee}: leave it to that agent.",
+                    id=task_id,
+                    assignee=assignee,
+                    state="ready",
+                    version=version,
+                )
             case b"foreign":
                 raise unrecognized_record(task_id)
             case _:

@@ -112,6 +112,7 @@ class ItemRuns:
             task_id = parent.new_child_id(f"{self.plan} {start}")
             parent.announce(start.item, task_id)
             request = request._replace(id=task_id, template=template)
+        request = request._replace(template=request.template.for_plan_run(self.plan, request.id))
         make_call = partial(self.start_task_call, start, parent=parent)
         result = operations.enqueue(self._engine, request, make_call)
         if parent is not None:
@@ -146,6 +147,11 @@ class ItemRuns:
             nodes = [replace(one, template=parent.for_child(one.template)) for one in flow.nodes]
             flow = replace(flow, nodes=tuple(nodes))
             adopt_nodes = partial(parent.adopt_nodes, start.item, flow)
+        nodes = [
+            replace(node, template=node.template.for_plan_run(self.plan, flow.id))
+            for node in flow.nodes
+        ]
+        flow = replace(flow, nodes=tuple(nodes))
         timeout_s = to_seconds("on_full_timeout", options.on_full_timeout)
         start_call = partial(self.start_flow_call, start, flow, options)
         result = submit_flow(

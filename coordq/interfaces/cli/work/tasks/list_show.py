@@ -35,7 +35,13 @@ from coordq.interfaces.cli.views.tasks import (
     task_fields,
 )
 from coordq.interfaces.cli.views.verdict import result_lines
-from coordq.interfaces.task_history import find_summary, history_start_ms, read_summary_and_errors
+from coordq.interfaces.task_history import (
+    child_label,
+    find_summary,
+    history_start_ms,
+    read_summary_and_errors,
+    with_plan_items,
+)
 from coordq.interfaces.text_format import format_time, one_line, value_text
 
 if TYPE_CHECKING:
@@ -158,7 +164,7 @@ def _print_task(cli: GlobalOptions, task: Task) -> None:
     mask = TaskMask(cli.client, task)
     task = mask.task()
     steps = mask.steps(cli.client.tasks.steps(task_id, load_blobs=False))
-    children = cli.client.tasks.children(task_id)
+    children = with_plan_items(cli.client, cli.client.tasks.children(task_id))
     budgets = cli.client.tasks.budgets(task_id)
     resumes = cli.client.tasks.resumes(task_id)
     asked = cli.client.tasks.approvals(task_id) if task.state == "suspended" or task.held else []
@@ -181,7 +187,9 @@ def _print_task(cli: GlobalOptions, task: Task) -> None:
         title = f"resumed by {printable(resume.by)} at {format_time(resume.at_ms)}"
         print_block(title, resume.summary)
     if children:
-        lines = [f"{child}  {printable(key)}" for key, child in children.items()]
+        lines = [
+            f"{child}  {printable(child_label(key, child))}" for key, child in children.items()
+        ]
         print_block("children", "\n".join(lines))
     if asked and asked[0].proposal is not None:
         print_block("proposal", value_text(asked[0].proposal))
