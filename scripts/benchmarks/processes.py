@@ -6,7 +6,6 @@ On Linux the kernel kills it when this program dies.
 
 from __future__ import annotations
 
-import os
 import shutil
 import signal
 import subprocess
@@ -20,6 +19,7 @@ from typing import NoReturn, Self, TypeVar
 
 from chaos.system import process_tree
 from coordq.base import clock
+from coordq.base.process_table import signal_session
 
 T = TypeVar("T")
 POLL_S = 0.01
@@ -56,8 +56,7 @@ class BenchmarkProcess:
 
     def kill(self) -> None:
         """Kills the whole tree at once, as a power cut does."""
-        with suppress(ProcessLookupError):
-            os.killpg(self.pid, signal.SIGKILL)
+        signal_session(self.pid, signal.SIGKILL)
         self._popen.wait(END_S)
 
     def terminate(self) -> None:
@@ -67,8 +66,7 @@ class BenchmarkProcess:
     def end(self) -> None:
         """Ends it with SIGTERM, and kills it if that takes too long."""
         if self.alive:
-            with suppress(ProcessLookupError):
-                os.killpg(self.pid, signal.SIGCONT)
+            signal_session(self.pid, signal.SIGCONT)
             self.terminate()
             with suppress(subprocess.TimeoutExpired):
                 self._popen.wait(END_S)

@@ -20,6 +20,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple, Self
 
+from coordq.base.process_table import signal_session
 from tests.waiting import wait_until
 
 PATIENCE_S: Final = 120
@@ -88,7 +89,7 @@ class Shell:
             self.run("kill $(jobs -p) 2>/dev/null; wait")
         finally:
             with self._bash, suppress(ProcessLookupError):
-                os.killpg(self._bash.pid, signal.SIGKILL)
+                signal_session(self._bash.pid, signal.SIGKILL)
             os.close(self._terminal)
 
     def run(self, line: str) -> str:

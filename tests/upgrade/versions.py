@@ -10,10 +10,10 @@ import signal
 import subprocess
 import sys
 import tarfile
-from contextlib import suppress
 from pathlib import Path
 from typing import Final, Self
 
+from coordq.base.process_table import signal_session
 from tests.servers import Server, dying_with_parent
 
 PRESENT: Final = Path(__file__).parents[2]
@@ -101,8 +101,7 @@ class Deployment:
     def kill_fleet(self) -> None:
         while self._processes:
             process = self._processes.pop()
-            with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
+            signal_session(process.pid, signal.SIGKILL)
             process.wait()
 
     def __enter__(self) -> Self:

@@ -18,12 +18,12 @@ from typing import Any, Final
 
 from coordq.base import clock
 from coordq.base.json_fields import read_json
+from coordq.base.process_table import in_session, signal_session
 from coordq.base.terminal import printable_json, write_lines
 from coordq.base.untrusted_data import count_or_zero
 from coordq.fleet.spawner.launch_spec import LaunchSpec
 from coordq.fleet.spawner.release_links import current_python
 from coordq.work.process.logs import Format
-from coordq.work.process.main_process import kill_group
 from coordq.work.process.shutdown import STOP_S
 from coordq.work.process.spawner_link import NEEDED, READY, SURPLUS
 from coordq.work.tasks.queues.calls import WorkerView
@@ -192,7 +192,7 @@ class ManagedProcess:
     def kill(self) -> None:
         """Kills all of its processes."""
         self.killed = True
-        kill_group(self.pid)
+        signal_session(self.pid, signal.SIGKILL)
 
     def _signal(self, number: int) -> None:
         with suppress(ProcessLookupError):
@@ -213,10 +213,10 @@ class ManagedProcess:
         for wait_s in (ORPHANS_S, KILLED_S):
             deadline = clock.monotonic() + wait_s
             while clock.monotonic() < deadline:
-                if not _group_exists(self.pid):
+                if not in_session(self.pid):
                     return
                 await asyncio.sleep(POLL_S)
-            kill_group(self.pid)
+            signal_session(self.pid, signal.SIGKILL)
 
     def status(self) -> dict[str, Any]:
         """Returns its part of the fleet's status."""
@@ -233,23 +233,6 @@ def _two_way_pipe() -> tuple[int, int]:
     theirs, ours = (end.detach() for end in socket.socketpair())
     os.set_blocking(ours, False)
     return theirs, ours
-
-
-def _group_exists(group: int) -> bool:
-    """Returns whether a process group has members. Collects those that are dead and our children.
-
-    In a container whose first process we are, orphans become our children.
-    """
-    with suppress(ChildProcessError):
-        while os.waitpid(-group, os.WNOHANG)[0]:
-            pass
-    try:
-        os.killpg(group, 0)
-    except ProcessLookupError:
-        return False
-    except PermissionError:
-        return True
-    return True
 
 
 class LogRelay:

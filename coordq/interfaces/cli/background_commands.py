@@ -5,7 +5,6 @@ They run in sessions of their own, so that Ctrl-C only reaches this process, whi
 
 from __future__ import annotations
 
-import os
 import signal
 import subprocess
 import sys
@@ -14,6 +13,7 @@ from contextlib import contextmanager, suppress
 from typing import Final
 
 from coordq.base.json_fields import parse_object
+from coordq.base.process_table import signal_session
 from coordq.base.terminal import printable
 
 Process = subprocess.Popen[str]
@@ -78,6 +78,5 @@ def _end(process: Process) -> None:
         with suppress(subprocess.TimeoutExpired):
             process.wait(timeout_s)
             return
-    with suppress(ProcessLookupError):
-        os.killpg(process.pid, signal.SIGKILL)
+    signal_session(process.pid, signal.SIGKILL)
     process.wait()

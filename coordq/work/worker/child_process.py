@@ -182,6 +182,7 @@ class ChildProcess:
     def close(self) -> None:
         """Frees the process group, socket and claim table of a child that has exited."""
         self.phase = ChildPhase.EXITED
+        kill_group(self.pid)
         if group := self.claim_table.get(CounterField.PROCESS_GROUP):
             kill_group(group)
         if self._ipc is not None:
@@ -216,7 +217,7 @@ def _start(
     command: list[str], inherited: tuple[int, ...], environment: dict[str, str]
 ) -> subprocess.Popen[bytes]:
     """Starts a process without asyncio, whose child watchers differ by version and loop."""
-    return subprocess.Popen(command, pass_fds=inherited, env=environment)
+    return subprocess.Popen(command, pass_fds=inherited, env=environment, process_group=0)
 
 
 async def wait_for_exit(process: subprocess.Popen[bytes]) -> int:

@@ -8,7 +8,7 @@ import socket
 from dataclasses import dataclass
 from typing import Final
 
-from coordq.work.process import exit_deadline, logs
+from coordq.work.process import exit_deadline, logs, process_group
 from coordq.work.worker import ipc
 from coordq.work.worker.settings import WorkerSettings
 from coordq.work.worker.shared_claim_table import SharedClaimTable
@@ -37,6 +37,7 @@ def start_child(argv: list[str]) -> ChildStart | None:
     socket_fd = int(argv[2])
     table_fd = int(argv[3])
     signal.signal(signal.SIGINT, lambda *_: None)  # the parent decides what Ctrl-C means
+    process_group.lead_own_group()
     faulthandler.register(signal.SIGUSR1, all_threads=True)
     sock = socket.socket(fileno=socket_fd)
     sock.set_inheritable(False)

@@ -30,6 +30,7 @@ from coordq.work.process import data_loss_monitor, logs
 from coordq.work.process.gossip import GossipStatus, process_gossip
 from coordq.work.process.main_process import run_main
 from coordq.work.process.outbox_relay import OutboxRelay, flush_outboxes
+from coordq.work.process.process_group import suspend_together
 from coordq.work.process.redis_outages import last_call
 from coordq.work.process.shutdown import Shutdown, ShutdownStage
 from coordq.work.process.spawner_link import SpawnerLink
@@ -179,6 +180,7 @@ class Worker:
 
     def _watch_signals(self) -> None:
         self._shutdown.watch_signals()
+        suspend_together(lambda: [child.pid for child in self._child_pool.children])
         SpawnerLink(
             self._settings.spawner_fds, on_exit=self._on_spawner_exit, on_surplus=self._set_surplus
         ).watch()

@@ -28,6 +28,7 @@ from benchmarks import report
 from benchmarks.processes import BenchmarkProcess, ProcessGroup, end_on_signals, wait_until
 from benchmarks.redis_server import BenchmarkServer
 from coordq.base import clock
+from coordq.base.process_table import signal_session
 
 RQ, POOL, COORDQ = KINDS = ("rq worker", "rq worker-pool", "coordq rq worker")
 TURN_JOBS = 25
@@ -72,7 +73,7 @@ class RQFleet:
     def kill_and_restart(self) -> None:
         """Kills all processes, the work horses too, as the loss of a machine does."""
         for tree in self._trees:
-            os.killpg(tree.pid, signal.SIGSTOP)
+            signal_session(tree.pid, signal.SIGSTOP)
             for pid in descendants(tree.pid):
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)

@@ -22,6 +22,7 @@ from pathlib import Path
 
 import coordq
 from coordq.base import settings
+from coordq.base.process_table import signal_session
 from coordq.work.tasks.events.model import Event
 
 TASKS = 5_000
@@ -78,7 +79,7 @@ def worker(
         try:
             process.wait(15)
         except subprocess.TimeoutExpired:
-            os.killpg(process.pid, signal.SIGKILL)
+            signal_session(process.pid, signal.SIGKILL)
             process.wait()
 
 
@@ -131,7 +132,7 @@ def kill_worker(client: coordq.Client, folder: Path, lease_s: float) -> tuple[st
             slow = [client.tasks.enqueue("long", {"seconds": lease_s}) for _ in range(16)]
             wait_until(lambda: client.queues.get("default").running >= len(slow), "both are busy")
             killed_ms = now_ms()
-            os.killpg(victim.pid, signal.SIGKILL)
+            signal_session(victim.pid, signal.SIGKILL)
             for pid in children_of(client, "drill-dies"):
                 os.kill(pid, signal.SIGKILL)
             for handle in [*handles, *slow]:

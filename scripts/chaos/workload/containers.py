@@ -10,6 +10,7 @@ from typing import Final
 
 from chaos.workload.handlers import Recorder
 from coordq import Agent
+from coordq.base.process_table import in_session, signal_each
 from coordq.work.handlers.context import Context
 
 HOG: Final = "hog"
@@ -30,12 +31,14 @@ def add_container_tasks(agent: Agent, recorder: Recorder, folder: Path) -> None:
 
     @agent.task(name=HOG)
     async def hog(ctx: Context) -> None:
-        """Kills the parent and all children at once: they are one process group."""
+        """Kills the parent and all children at once: they are one session."""
         recorder.run_began(ctx)
         await asyncio.sleep(HOG_S)
-        kill_note(folder, os.getpgrp()).touch()
+        kill_note(folder, os.getsid(0)).touch()
         recorder.run_ended(ctx, KILLED)
-        os.killpg(os.getpgrp(), signal.SIGKILL)
+        others = [one.pid for one in in_session(os.getsid(0)) if one.pid != os.getpid()]
+        signal_each(others, signal.SIGSTOP)
+        signal_each([*reversed(others), os.getpid()], signal.SIGKILL)
 
     @agent.task(name=NEIGHBOUR)
     async def neighbour(ctx: Context) -> None:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
 import re
 import signal
 import sys
@@ -12,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from coordq import Client, connect
+from coordq.base.process_table import signal_session
 from coordq.fleet.supervisor.spawner_registry import list_spawners
 from coordq.interfaces.cli.fleet.spawner_requests import send_fleet_command
 from tests.waiting import wait_until
@@ -122,8 +121,7 @@ class SpawnerProcess(ProcessTree):
     def __exit__(self, *raised: object) -> None:
         super().__exit__(*raised)
         for pid in self.workers():
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(pid, signal.SIGKILL)
+            signal_session(pid, signal.SIGKILL)
 
 
 def events(client: Client, *kinds: str) -> list[tuple[str, str, str]]:

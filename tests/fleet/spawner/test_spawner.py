@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from coordq import Agent, Backoff, Client, Context
+from coordq.base.process_table import signal_session
 from coordq.testing import run_burst
 from tests.fixtures.processes import NewSpawner
 from tests.fleet.spawner.spawner_process import GROUP, SpawnerProcess, events
@@ -75,7 +76,7 @@ def test_killed_worker_is_replaced_and_its_tasks_run_again(
     wait_until(lambda: started(gate), what="the start")
 
     (pid,) = spawner.workers()
-    (os.killpg if killed == "tree" else os.kill)(pid, signal.SIGKILL)
+    (signal_session if killed == "tree" else os.kill)(pid, signal.SIGKILL)
     wait_until(lambda: len(started(gate)) == 2, what="the second start")
     gate.touch()
 
@@ -173,7 +174,7 @@ def test_worker_that_does_not_end_is_killed(
     spawner.wait_until_serving()
     handle = client.tasks.enqueue("gated", {"path": str(gate)})
     wait_until(lambda: started(gate), what="the start")
-    os.killpg(spawner.workers()[0], signal.SIGSTOP)
+    signal_session(spawner.workers()[0], signal.SIGSTOP)
 
     assert spawner.order(do="drain", group="web")[0] == "drained: web"
     assert not alive(spawner.workers()[0])

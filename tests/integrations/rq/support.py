@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import signal
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -11,6 +12,7 @@ from pathlib import Path
 from rq.job import Job
 from rq.utils import as_text
 
+from coordq.base.process_table import in_session, signal_each
 from tests.waiting import wait_until
 from tests.work.worker.process_tree import ProcessTree
 
@@ -34,6 +36,14 @@ class RQWorkerProcess(ProcessTree):
         program = [sys.executable, "-m", "coordq", "rq", "worker"]
         return in_application(*program, *self._arguments)
 
+    def signal_all(self, number: int) -> None:
+        """Signal the parent and its children, but not their horses."""
+        children = [one.pid for one in in_session(self.pid) if one.parent == self.pid]
+        if number == signal.SIGKILL:
+            self.signal_all(signal.SIGSTOP)
+        is_stop = number == signal.SIGSTOP
+        signal_each([self.pid, *children] if is_stop else [*children, self.pid], number)
+
     def children(self) -> list[int]:
         """The process ids of all children that ever served, in order."""
         return [int(pid) for pid in re.findall(r"child \d+ \(pid (\d+)\) serves", self.log())]
@@ -51,6 +61,10 @@ class PlainRQProcess(ProcessTree):
     def command(self) -> list[str]:
         program = [sys.executable, "-u", "-m", "rq.cli", "worker"]
         return in_application(*program, *self._arguments)
+
+    def signal_all(self, number: int) -> None:
+        """Signal the worker's group, which its horse has left."""
+        os.killpg(self.pid, number)
 
 
 NewWorker = Callable[..., RQWorkerProcess]

@@ -5,7 +5,6 @@ A tree that does not get ready is ended as well, and none outlives the run (on L
 
 from __future__ import annotations
 
-import contextlib
 import os
 import signal
 import subprocess
@@ -14,6 +13,7 @@ from itertools import count
 from pathlib import Path
 from typing import Self
 
+from coordq.base.process_table import signal_session
 from tests.servers import dying_with_parent
 from tests.waiting import wait_until
 
@@ -79,7 +79,7 @@ class ProcessTree:
 
     def signal_all(self, number: int) -> None:
         """Send a signal to the whole tree."""
-        os.killpg(self.pid, number)
+        signal_session(self.pid, number)
 
     def wait(self, timeout: float = 60) -> int:
         """Wait until the parent ends, and return its exit code."""
@@ -102,7 +102,6 @@ class ProcessTree:
             raise
 
     def __exit__(self, *_: object) -> None:
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(self.pid, signal.SIGKILL)
+        signal_session(self.pid, signal.SIGKILL)
         self._process.wait()
         sys.stdout.write(self.log())  # pytest shows it when the test fails

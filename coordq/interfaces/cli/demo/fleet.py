@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import subprocess
 import sys
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from coordq.base import settings
+from coordq.base.process_table import signal_session
 from coordq.errors import CoordqError
 from coordq.work.worker.executor.loader import builtin_workers
 
@@ -66,8 +65,7 @@ class DemoFleet:
 
     def send(self, name: str, number: signal.Signals) -> None:
         """Sends a signal to a process and its children."""
-        with suppress(ProcessLookupError, PermissionError):  # macOS denies it if all have exited
-            os.killpg(self._processes[name].pid, number)
+        signal_session(self._processes[name].pid, number)
 
     def kill(self, name: str) -> None:
         """Ends a process and its children without warning, as a loss of power would."""

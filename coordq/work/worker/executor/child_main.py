@@ -375,7 +375,7 @@ class ChildMain:
 
     def _watch_signals(self) -> None:
         loop = asyncio.get_running_loop()
-        # A terminal sends INT to the whole process group; the parent decides what follows.
+        # A service manager may send INT to every process; the parent decides what follows.
         loop.add_signal_handler(signal.SIGINT, lambda: None)
         loop.add_signal_handler(signal.SIGTERM, self._on_term)
         exit_deadline.set_on_signal(signal.SIGTERM, self._settings.drain_timeout_s + TERM_EXIT_S)

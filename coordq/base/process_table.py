@@ -1,0 +1,95 @@
+"""Lists and signals the processes of a session.
+
+A worker, its children and their subprocesses are several process groups in one session. A process
+that has left the session, as with `start_new_session=True`, has asked to be left alone.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+
+@dataclass(frozen=True, slots=True)
+class ProcessEntry:
+    """A process that has not exited."""
+
+    pid: int
+    parent: int
+    group: int
+
+    def variable(self, name: str) -> str:
+        """Returns an environment variable with which it was started; empty if that is unknown."""
+        try:
+            variables = b"\0" + Path(f"/proc/{self.pid}/environ").read_bytes()
+        except OSError:
+            return ""
+        from_value = variables.partition(f"\0{name}=".encode())[2]
+        return from_value.partition(b"\0")[0].decode(errors="replace")
+
+
+def in_session(session: int) -> list[ProcessEntry]:
+    """Returns the processes of a session, without zombies."""
+    read = _read_proc if sys.platform == "linux" else _read_ps
+    return list(read(session))
+
+
+def with_descendants(session: int, matches: Callable[[ProcessEntry], bool]) -> list[int]:
+    """Returns the pids of the matching processes of a session, and of all below them."""
+    processes = in_session(session)
+    pids = [process.pid for process in processes if matches(process)]
+    for ancestor in pids:  # the loop also visits what it appends
+        pids += [one.pid for one in processes if one.parent == ancestor and one.pid not in pids]
+    return pids
+
+
+def signal_each(pids: Iterable[int], number: int) -> None:
+    """Signals those of the processes that still exist. A negative number is a process group."""
+    for pid in pids:
+        with suppress(ProcessLookupError, PermissionError):
+            os.kill(pid, number)
+
+
+def signal_session(leader: int, number: int) -> None:
+    """Signals all process groups in the session of `leader`."""
+    if number == signal.SIGKILL:
+        signal_session(leader, signal.SIGSTOP)  # so that none reacts to the death of another
+    others = {process.group for process in in_session(leader)} - {leader}
+    # A leader that runs while the others are stopped would take them for hung.
+    groups = [leader, *others] if number == signal.SIGSTOP else [*others, leader]
+    signal_each((-group for group in groups), number)
+
+
+def _read_proc(session: int) -> Iterator[ProcessEntry]:
+    for name in os.listdir("/proc"):  # noqa: PTH208 - paths would take five times as long
+        if not name.isdigit() or not _is_in_session(int(name), session):
+            continue
+        try:
+            after_name = Path(f"/proc/{name}/stat").read_bytes().rpartition(b")")[2]
+        except (FileNotFoundError, ProcessLookupError, PermissionError):
+            continue
+        state, parent, group = after_name.split()[:3]
+        if state not in {b"Z", b"X"}:
+            yield ProcessEntry(int(name), int(parent), int(group))
+
+
+def _read_ps(session: int) -> Iterator[ProcessEntry]:
+    command = ["/bin/ps", "-A", "-o", "pid=,ppid=,pgid=,stat="]
+    listing = subprocess.run(command, capture_output=True, check=False, start_new_session=True)
+    for line in listing.stdout.splitlines():
+        pid, parent, group, state = line.split()
+        if not state.startswith(b"Z") and _is_in_session(int(pid), session):
+            yield ProcessEntry(int(pid), int(parent), int(group))
+
+
+def _is_in_session(pid: int, session: int) -> bool:
+    try:
+        return pid > 0 and os.getsid(pid) == session
+    except OSError:
+        return False
