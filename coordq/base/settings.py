@@ -180,6 +180,11 @@ def _read_text(path: Path) -> str:
     return os.fsdecode(path.read_bytes()).strip()
 
 
+def variables() -> dict[str, str]:
+    """Returns a copy of our environment."""
+    return dict(os.environ)
+
+
 def environment(**changes: str) -> dict[str, str]:
     """Returns our environment for a child process, with `changes` and the location of coordq.
 

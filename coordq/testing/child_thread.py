@@ -89,5 +89,8 @@ class _ThreadMain(ChildMain):
         """Leaves handlers running, since interrupting them could leave the test's locks held."""
         self._executor.threads.stop_waiting()
 
+    async def _kill_subprocesses(self) -> None:
+        """Does nothing, since they may be those of the test."""
+
     def _exit_process(self) -> None:
         pass

@@ -31,6 +31,7 @@ from typing import Annotated, Any, Final, Literal, NamedTuple
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.blocking_waits import current_claims
 from coordq.base.signatures import read_signature
+from coordq.base.subprocesses import current_owner
 from coordq.errors import invalid_agent
 from coordq.work.handlers.context import Context
 
@@ -447,6 +448,7 @@ class _WorkerScopedValue:
 
     async def _hold_open(self) -> None:
         current_claims.set(())  # or the run that needed it first would wait for its thread
+        current_owner.set(None)  # and end its subprocesses
         try:
             async with contextlib.AsyncExitStack() as stack:
                 try:

@@ -26,6 +26,7 @@ from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.durations import format_duration
 from coordq.base.ids import shard_of
+from coordq.base.subprocesses import kill_left_by
 from coordq.base.wording import pluralize
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import SMALL_PAGE, Call, chunks
@@ -186,6 +187,7 @@ class ChildPool:
     async def _watch(self, child: ChildProcess) -> None:
         listening = self._background.start(self._listen(child))
         code = await child.wait()
+        await kill_left_by(child.pid)  # before its tasks can run again
         # The listener is never cancelled, since it may be starting the child's replacement.
         child.end_messages()
         await asyncio.wait({listening})

@@ -182,7 +182,6 @@ class ChildProcess:
     def close(self) -> None:
         """Frees the process group, socket and claim table of a child that has exited."""
         self.phase = ChildPhase.EXITED
-        kill_group(self.pid)
         if group := self.claim_table.get(CounterField.PROCESS_GROUP):
             kill_group(group)
         if self._ipc is not None:

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 from coordq.base import clock, tracing
 from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
 from coordq.base.signatures import read_signature
+from coordq.base.subprocesses import SubprocessOwner, current_owner, owner_of_caller
 from coordq.errors import BudgetExceeded, CoordqError, InvalidInput
 from coordq.work.handlers.replay import activity
 from coordq.work.handlers.replay.final_errors import is_final, mark_final
@@ -391,6 +392,19 @@ class Steps:
             del self.timeouts[step]
 
     async def _call(self, step: StepCall, on_start: Callable[[], object]) -> Any:
+        """Calls the function, and ends its subprocesses after a timeout or a stop of the run."""
+        subprocesses = SubprocessOwner.inside_current()
+        try:
+            with set_temporarily(current_owner, subprocesses):
+                return await self._call_function(step, on_start)
+        except (asyncio.CancelledError, Exception):
+            has_timed_out = step in self.timeouts and self.timeouts[step].expired()
+            if has_timed_out or (self._run.is_stopped and self._run.ended_by is None):
+                subprocesses.is_abandoned = True
+                await subprocesses.end()
+            raise
+
+    async def _call_function(self, step: StepCall, on_start: Callable[[], object]) -> Any:
         if inspect.iscoroutinefunction(step.function):
             on_start()
             return await step.function()
@@ -456,9 +470,11 @@ class Steps:
                 return inner.ended_by  # whatever the function has made of that exception
         if step.mistake is not None and isinstance(result, bytes | Exception):
             return step.mistake
-        if isinstance(result, bytes):
-            return await self._succeed(step, result)
         run = self._run
+        if isinstance(result, bytes):
+            if run.is_stopped and not step.is_after_stop and _has_lost_subprocesses():
+                return asyncio.CancelledError()  # its work may be half done
+            return await self._succeed(step, result)
         may_go_on = run.cancellation.is_open if step.is_after_stop else not run.is_stopped
         if isinstance(result, Exception) and may_go_on:
             return await self._fail(step, result)
@@ -529,6 +545,11 @@ class Steps:
         if not isinstance(outcome, Entry) or outcome.status != SUCCEEDED:
             step.is_abandoned = True
             self._last_failed[step.scope, step.key] = step, _arguments_digest(step)
+
+
+def _has_lost_subprocesses() -> bool:
+    owner = owner_of_caller()
+    return owner is not None and owner.has_ended_any
 
 
 def _replay(step: StepCall, outcome: Entry) -> Any:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from coordq.base import tracing
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.blocking_waits import current_claims
+from coordq.base.subprocesses import current_owner
 from coordq.work.handlers import run_control
 from coordq.work.handlers.batch import Batch, collect_arguments
 from coordq.work.handlers.context import Context, ReporterProtocol
@@ -172,10 +173,13 @@ class TaskBatcher:
         if tracing.tracer is not None and len(items) > 1:
             tracing.tracer.clear_baggage()  # it is that of one task, and may name its user
         run = pending.run = Execution(items[0].run.claim, handler, grace_s=self._grace_s)
+        current_owner.set(run.subprocesses)
         try:
             results = await self._results(run, items)
             run.stop_remaining_threads()
             await self._threads.wait(run)
+            if run.must_end_subprocesses:
+                await run.subprocesses.end()
         except (asyncio.CancelledError, GeneratorExit, RuntimeError) as error:
             if not run.is_current:
                 raise

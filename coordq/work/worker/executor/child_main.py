@@ -19,6 +19,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import os
 import random
 import signal
 import socket
@@ -33,6 +34,7 @@ from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.durations import format_duration
 from coordq.base.ids import shard_of
 from coordq.base.settings import get as get_setting
+from coordq.base.subprocesses import kill_left_by
 from coordq.engine.async_engine import AsyncEngine, open_async_engine
 from coordq.engine.call import SMALL_PAGE, chunks
 from coordq.engine.redis_url import parse
@@ -59,11 +61,7 @@ from coordq.work.worker.executor.catalog_publisher import CatalogPublisher
 from coordq.work.worker.executor.claim_filter import AgentCapabilities, ClaimFilter, served_queues
 from coordq.work.worker.executor.containment import forks
 from coordq.work.worker.executor.containment.event_loop import run_until_done
-from coordq.work.worker.executor.containment.process_exit import (
-    exit_now,
-    force_exit_later,
-    kill_subprocesses,
-)
+from coordq.work.worker.executor.containment.process_exit import exit_now, force_exit_later
 from coordq.work.worker.executor.containment.working_directory import working_directory
 from coordq.work.worker.executor.context_clients import ContextClients
 from coordq.work.worker.executor.declaration_checks import warn_of_ineffective_declarations
@@ -592,7 +590,7 @@ class ChildMain:
         if not threads.interrupt():
             return
         exit_deadline.set_after(INTERRUPTED_EXIT_S)
-        kill_subprocesses()  # they would outlive the claim, and a thread may be waiting for one
+        await self._kill_subprocesses()  # a thread may be waiting for a subprocess
         if await _wait_until(lambda: not self._running_keys(), FINALLY_S):
             return
         if self._is_orphan:
@@ -617,6 +615,8 @@ class ChildMain:
                 calls.append(finish(shard_of(active.claim.id), [outcome], release=self._release))
         for call in calls:
             self._parent.send({"event": "call-after-exit", "call": ipc.dump_call(call)})
+        if self._is_orphan:
+            await self._kill_subprocesses()
         # The parent releases nothing after a child that has ended in good order without claims.
         if self._is_orphan or not self._slots.active:
             await self._release_rest()
@@ -677,11 +677,16 @@ class ChildMain:
         await self._executor.close()
         await self._clients.close()
         await self._engine.close()
+        if self._is_orphan:
+            await self._kill_subprocesses()
         return self._exit_code
 
     @property
     def _exit_code(self) -> int:
         return 1 if self._failed else 0
+
+    async def _kill_subprocesses(self) -> None:
+        await kill_left_by(os.getpid())
 
     def _exit_process(self) -> None:
         """Exits at once: handlers that did not stop would keep the process alive."""

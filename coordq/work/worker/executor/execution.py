@@ -23,6 +23,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import clock
+from coordq.base.subprocesses import SubprocessOwner
 from coordq.base.terminal import printable
 from coordq.work.handlers import run_control
 from coordq.work.handlers.replay.identity import running_task
@@ -64,6 +65,7 @@ class Execution:
         "late_watch",
         "phase",
         "reason",
+        "subprocesses",
         "task",
     )
 
@@ -86,6 +88,7 @@ class Execution:
         self.ended = False
         """The handler has ended: it cannot be stopped any more."""
         self.task: asyncio.Task[Any] = task
+        self.subprocesses = SubprocessOwner()
         self._timer: asyncio.TimerHandle | None = None
         self._cancellations = 0
         self._grace_s = grace_s
@@ -290,6 +293,11 @@ class Execution:
     def must_stop(self) -> bool:
         """Whether a stop decides the outcome: one of this run, or one that it cleans up after."""
         return self.reason is not None or bool(self.earlier_reason)
+
+    @property
+    def must_end_subprocesses(self) -> bool:
+        """Whether it has started any, and was interrupted by something other than a wait."""
+        return self.subprocesses.has_started_any and self.reason not in {None, SUSPENDED}
 
     @property
     def has_outrun_stop(self) -> bool:

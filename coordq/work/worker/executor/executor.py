@@ -22,7 +22,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from coordq.base import features, tracing
+from coordq.base import features, subprocesses, tracing
 from coordq.base.blocking_waits import current_claims
 from coordq.base.durations import format_duration
 from coordq.base.terminal import printable
@@ -252,6 +252,7 @@ class Executor:
             InvalidInput: With the code invalid-agent, for type hints that cannot be used.
             Exception: Whatever a `before_worker_boot` hook raises.
         """
+        subprocesses.track()
         for handler in self.handlers.values():
             handler.prepare()
         for hooks in self._all_hooks():
@@ -320,6 +321,7 @@ class Executor:
             return await self._fill_limits(claim)
         run = self._running[claim.key] = Execution(claim, mode.handler, grace_s=self.grace_s)
         token = current_claims.set(run.claims)
+        owner_token = subprocesses.current_owner.set(run.subprocesses)
         try:
             try:
                 outcome = await self._outcome(run, mode)
@@ -332,6 +334,8 @@ class Executor:
             if self.threads.calls.get(run.claim.key):
                 run.stop_remaining_threads()
                 await self.threads.wait(run)
+            if run.reason is not None and run.must_end_subprocesses:
+                await run.subprocesses.end()
         finally:
             claim = run.claim  # a run that has waited in memory has a later one
             del self._running[claim.key]
@@ -339,8 +343,9 @@ class Executor:
             run.close()
             if working_directory.changed_by:
                 working_directory.release(claim.key)
-            try:  # noqa: SIM105 - suppress() would cost time in every run
+            try:
                 current_claims.reset(token)
+                subprocesses.current_owner.reset(owner_token)
             except ValueError:  # the garbage collector closes an abandoned run in another context
                 pass
         if run.ctx is not None:

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import blocking_waits, clock, metrics, tracing
 from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.process_table import in_session, signal_each
 from coordq.base.terminal import traceback_lines, write_lines
 from coordq.engine.redis_url import parse
 from coordq.errors import CoordqError, InvalidInput
@@ -98,7 +99,11 @@ def _die_with_worker(sock: socket.socket, pipe: _ParentPipe) -> None:
     with contextlib.suppress(OSError, ValueError, RuntimeError):
         while (reason := _read_message(sock)) is not None and pipe.on_stop is not None:
             pipe.on_stop(reason)
-    os.killpg(0, signal.SIGKILL)
+    try:
+        others = {process.group for process in in_session(os.getpid())} - {os.getpid()}
+        signal_each((-group for group in others), signal.SIGKILL)
+    finally:
+        os.killpg(0, signal.SIGKILL)
 
 
 async def _stop(executor: Executor, claim: Claim, pipe: _ParentPipe, reason: str) -> None:

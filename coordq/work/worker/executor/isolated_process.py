@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING, Any, Final
 from coordq.base import metrics, tracing
 from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
 from coordq.base.blocking_waits import report_wait
+from coordq.base.subprocesses import kill_left_by
 from coordq.errors import InvalidInput
 from coordq.work.process import logs
 from coordq.work.process.main_process import kill_group
@@ -132,6 +133,7 @@ async def run_isolated(
             writer.close()
         kill_group(process.pid)
         await process.wait()
+        await kill_left_by(process.pid, session=process.pid)
 
 
 async def _await_outcome(

@@ -25,6 +25,8 @@ from coordq.work.worker.executor.thread_pool import PoolJob, ThreadPool
 
 STUCK_AFTER_S: Final = 3.0
 """How long a thread may go on after its run should have ended."""
+NOTICE_S: Final = 1.0
+"""How long a thread has to notice a stop, before the subprocesses that may block it are ended."""
 POLL_S: Final = 0.01
 
 _log: Final = logging.getLogger("coordq.worker")
@@ -169,11 +171,12 @@ class RunThreads:
 
     # -- waiting for them ----------------------------------------------------------------------
 
-    async def wait(self, run: Execution) -> None:
+    async def wait(self, run: Execution) -> None:  # noqa: C901 - one case for each stage
         """Waits until the calls of a run have returned, or until `stop_waiting`."""
         if not self._calls_holding_up(run):
             return
         stuck_at = clock.monotonic() + STUCK_AFTER_S
+        unblock_at = clock.monotonic() + NOTICE_S
         try:
             with run.no_repeated_cancellation():
                 while self._waits_for_threads and self._calls_holding_up(run):
@@ -183,6 +186,12 @@ class RunThreads:
                     elif run.clean_up_left_s():
                         stuck_at = clock.monotonic() + STUCK_AFTER_S
                         self._stuck.pop(run, None)
+                    elif run.must_end_subprocesses and clock.monotonic() >= unblock_at:
+                        is_first = not run.subprocesses.has_ended_any
+                        await run.subprocesses.end()
+                        unblock_at = clock.monotonic() + NOTICE_S
+                        if is_first and run.subprocesses.has_ended_any:  # only now can it stop
+                            stuck_at = clock.monotonic() + STUCK_AFTER_S
                     elif run not in self._stuck and clock.monotonic() >= stuck_at:
                         self._mark_stuck(run)
                     await asyncio.sleep(POLL_S)

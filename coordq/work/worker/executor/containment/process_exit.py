@@ -6,11 +6,8 @@ import atexit
 import contextlib
 import logging
 import os
-import signal
 import sys
 import threading
-from collections import defaultdict
-from pathlib import Path
 from typing import Final, NoReturn
 
 from coordq.base.background_tasks import BackgroundTasks
@@ -57,24 +54,6 @@ def exit_now(code: int) -> NoReturn:
                 process.kill()
     finally:
         os._exit(code)
-
-
-def kill_subprocesses() -> None:
-    """Kills the descendants of this process on Linux, except daemons in their own sessions."""
-    own_session = os.getsid(0)
-    children: defaultdict[int, list[int]] = defaultdict(list)
-    for folder in Path("/proc").glob("[0-9]*"):
-        with contextlib.suppress(OSError):  # it has just ended
-            after_name = (folder / "stat").read_bytes().rpartition(b")")[2]
-            _state, parent, _group, session = after_name.split()[:4]
-            if int(session) == own_session:
-                children[int(parent)].append(int(folder.name))
-    remaining = children[os.getpid()]
-    while remaining:
-        pid = remaining.pop()
-        remaining += children[pid]
-        with contextlib.suppress(OSError):
-            os.kill(pid, signal.SIGKILL)
 
 
 def force_exit_later(code: int) -> None:

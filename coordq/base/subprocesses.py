@@ -1,0 +1,272 @@
+"""Knows which attempt has started which subprocess, so that an interrupted one can end its own.
+
+Python keeps no such record, so `track` wraps the calls that start processes and threads. A process
+belongs to an attempt if that has started it or one of its ancestors. When a shell exits before its
+commands, this chain breaks. Linux then still shows the environment variable that they inherited.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+import os
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from contextvars import ContextVar
+from functools import cache, cached_property, wraps
+from typing import Any, Final
+from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
+
+from coordq.base import clock, settings
+from coordq.base.process_table import ProcessEntry, signal_each, with_descendants
+
+VARIABLE: Final = "_COORDQ_OWNER"
+TERM_S: Final = 1.0
+"""How long a process may take to exit after SIGTERM."""
+KILL_S: Final = 5.0
+"""How long it is waited for after SIGKILL. It may be another user's, or hang in the kernel."""
+POLL_S: Final = 0.02
+_BEFORE_ENV: Final = 10
+"""How many parameters `Popen` has before `env`."""
+
+current_owner: Final[ContextVar[SubprocessOwner | None]] = ContextVar("coordq_subprocess_owner")
+_thread_owners: Final[WeakKeyDictionary[threading.Thread, SubprocessOwner]] = WeakKeyDictionary()
+"""For threads that do not inherit context variables."""
+_loops: Final[WeakKeyDictionary[Any, asyncio.AbstractEventLoop]] = WeakKeyDictionary()
+"""The event loop of each transport."""
+_ended: Final[WeakSet[Any]] = WeakSet()
+"""The handles of the processes that their owner has ended."""
+_numbers: Final = itertools.count(1)
+_log: Final = logging.getLogger("coordq.worker")
+
+
+class SubprocessOwner:
+    """The subprocesses of one attempt of a task or a step. Its methods cost nothing without any."""
+
+    outer: SubprocessOwner | None = None
+    """The attempt around a step, which also owns the step's processes."""
+    has_started_any = False
+    has_ended_any = False
+    is_abandoned = False
+    """Whether nobody waits for its threads, which then may start processes only to clean up."""
+
+    def __init__(self) -> None:
+        self._number = next(_numbers)
+
+    @classmethod
+    def inside_current(cls) -> SubprocessOwner:
+        """Returns an owner for a step of the caller's attempt."""
+        owner = cls()
+        owner.outer = owner_of_caller()
+        return owner
+
+    @cached_property
+    def label(self) -> str:
+        """The value of `VARIABLE`. It begins with the labels of the owners around it."""
+        prefix = self.outer.label if self.outer else f"{os.getpid()}/"
+        return f"{prefix}{self._number}/"
+
+    @property
+    def _handles(self) -> WeakValueDictionary[int, Any]:
+        """`Popen` objects and asyncio's transports by pid. Python keeps them while they run."""
+        # `setdefault` is atomic, and several threads may start their first process at once.
+        return vars(self).setdefault("handles", WeakValueDictionary())  # type: ignore[no-any-return]
+
+    def _with_outer(self) -> Iterator[SubprocessOwner]:
+        yield self
+        if self.outer is not None:
+            yield from self.outer._with_outer()  # noqa: SLF001 - the same class
+
+    def before_start(self, environment: Any) -> dict[Any, Any]:
+        """Returns the environment for a new process. Raises CancelledError if none may start."""
+        for owner in self._with_outer():
+            owner.has_started_any = True
+            if owner.is_abandoned and sys.exception() is None:
+                raise asyncio.CancelledError
+        inherited = settings.variables() if environment is None else environment
+        return {**inherited, VARIABLE: self.label}
+
+    def add(self, pid: int, handle: object) -> None:
+        """Notes a process that has started."""
+        for owner in self._with_outer():
+            owner._handles[pid] = handle  # noqa: SLF001 - the same class
+
+    async def end(self) -> None:
+        """Ends its processes and all below them, and returns when they have exited."""
+        if not self.has_started_any:
+            return
+        handles = [handle for ref in self._handles.valuerefs() if (handle := ref()) is not None]
+        # The pid of a process that was waited for may be another one's by now.
+        pids = {_unreaped_pid(handle) for handle in handles}
+
+        def matches(process: ProcessEntry) -> bool:
+            is_direct = process.pid in pids and process.parent == os.getpid()
+            return is_direct or process.variable(VARIABLE).startswith(self.label)
+
+        try:
+            if running := with_descendants(os.getsid(0), matches):
+                self._note_end(handles)
+                await _end_processes(os.getsid(0), running, matches, grace_s=TERM_S)
+        except OSError as error:  # as when no file descriptor is left
+            _log.error("only the direct subprocesses of a task can be ended: %s", error)
+            self._note_end(handles)
+            signal_each(filter(None, map(_unreaped_pid, handles)), signal.SIGKILL)
+        for handle in handles:
+            _release(handle)
+
+    def _note_end(self, handles: list[Any]) -> None:
+        self.has_ended_any = True
+        _ended.update(handles)
+
+
+def owner_of_caller() -> SubprocessOwner | None:
+    """Returns the attempt in which the caller runs; None outside of tasks."""
+    try:
+        return current_owner.get()
+    except LookupError:
+        return _thread_owners.get(threading.current_thread())
+
+
+async def kill_left_by(pid: int, *, session: int | None = None) -> None:
+    """Kills all that a process has started, and returns when that has exited.
+
+    Args:
+        session: That of the process. Defaults to ours.
+    """
+    session = session or os.getsid(0)
+
+    def matches(process: ProcessEntry) -> bool:
+        is_related = pid in {process.group, process.parent} and process.pid != pid
+        # Some programs, such as `timeout`, make a process group of their own.
+        return is_related or process.variable(VARIABLE).startswith(f"{pid}/")
+
+    await _end_processes(session, with_descendants(session, matches), matches, grace_s=0)
+
+
+async def _end_processes(
+    session: int, pids: list[int], matches: Callable[[ProcessEntry], bool], *, grace_s: float
+) -> None:
+    def remains(process: ProcessEntry) -> bool:
+        return process.pid in pids or matches(process)  # it may have lost its parent meanwhile
+
+    async def wait(seconds: float, number: int) -> None:
+        deadline = clock.monotonic() + seconds
+        while pids and clock.monotonic() < deadline:
+            signal_each(pids, number)
+            await asyncio.sleep(POLL_S)
+            pids[:] = with_descendants(session, remains)
+
+    try:
+        if grace_s:
+            signal_each(pids, signal.SIGTERM)
+            await wait(grace_s, 0)  # only once: to many programs a second signal means to abort
+        await wait(KILL_S, signal.SIGKILL)
+    except asyncio.CancelledError:
+        signal_each(pids, signal.SIGKILL)
+        raise
+    if pids:
+        _log.error("subprocesses of a task go on after SIGKILL: end the pids %s by hand", pids)
+
+
+def _unreaped_pid(handle: Any) -> int:
+    """Returns the pid of a process, or 0 once its exit code was read."""
+    if isinstance(handle, subprocess.Popen):
+        return handle.pid if handle.returncode is None else 0
+    return handle.get_pid() if handle.get_returncode() is None else 0
+
+
+def _release(handle: Any) -> None:
+    """Frees the zombie and the pipes of a process for which nobody may wait any more."""
+    if isinstance(handle, subprocess.Popen):
+        handle.poll()
+        # Python keeps a forgotten `Popen` here, with its pipes, until the next process starts.
+        with suppress(ValueError):
+            getattr(subprocess, "_active", []).remove(handle)
+    elif loop := _loops.get(handle):
+        with suppress(RuntimeError):  # a sync handler's own loop may be closed
+            loop.call_soon_threadsafe(handle.close)
+
+
+# -- the wrappers ----------------------------------------------------------------------------------
+
+
+def track() -> None:
+    """Attributes the subprocesses that start from now on. Outside of tasks nothing changes."""
+    _wrap(subprocess.Popen, "__init__", _start_process)
+    _wrap(subprocess.Popen, "wait", _wait_for_process)
+    _wrap(subprocess.Popen, "communicate", _wait_for_process)
+    _wrap(threading.Thread, "start", _start_thread)
+    _wrap(ThreadPoolExecutor, "submit", _submit)
+    loops = [asyncio.BaseEventLoop]
+    if uvloop := sys.modules.get("uvloop"):
+        loops.append(uvloop.Loop)
+    for loop in loops:
+        _wrap(loop, "subprocess_exec", _start_transport)
+        _wrap(loop, "subprocess_shell", _start_transport)
+
+
+@cache
+def _wrap(cls: type, name: str, wrapper: Callable[..., Any]) -> None:
+    original = getattr(cls, name)
+
+    @wraps(original)
+    def method(*args: Any, **kwargs: Any) -> Any:
+        return wrapper(original, *args, **kwargs)
+
+    setattr(cls, name, method)
+
+
+def _start_process(start: Callable[..., None], process: Any, /, *args: Any, **kwargs: Any) -> None:
+    owner = owner_of_caller()
+    if owner is None or kwargs.get("start_new_session"):
+        start(process, *args, **kwargs)
+        return
+    environment = owner.before_start(kwargs.get("env"))
+    if len(args) <= _BEFORE_ENV:
+        kwargs["env"] = environment
+    start(process, *args, **kwargs)
+    owner.add(process.pid, process)
+
+
+async def _start_transport(start: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    owner = owner_of_caller()
+    if owner is None or kwargs.get("start_new_session"):
+        return await start(*args, **kwargs)
+    kwargs["env"] = owner.before_start(kwargs.get("env"))
+    transport, protocol = await start(*args, **kwargs)
+    _loops[transport] = asyncio.get_running_loop()
+    owner.add(transport.get_pid(), transport)
+    return transport, protocol
+
+
+def _wait_for_process(wait: Callable[..., Any], process: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Interrupts a thread whose process is ended, or it would go on with half of the output."""
+    had_ended = process in _ended
+    result = wait(process, *args, **kwargs)
+    if process in _ended and not had_ended and owner_of_caller() and sys.exception() is None:
+        raise asyncio.CancelledError
+    return result
+
+
+def _start_thread(start: Callable[..., None], thread: threading.Thread, /) -> None:
+    if owner := owner_of_caller():
+        _thread_owners[thread] = owner
+    start(thread)
+
+
+def _submit(submit: Callable[..., Any], pool: Any, fn: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Passes the owner on with each call, since tasks may share the threads of a pool."""
+    if type(pool).__name__ == "InterpreterPoolExecutor":  # it pickles its calls
+        return submit(pool, fn, *args, **kwargs)
+    return submit(pool, _call_as, owner_of_caller(), fn, *args, **kwargs)
+
+
+def _call_as(owner: SubprocessOwner | None, fn: Any, /, *args: Any, **kwargs: Any) -> Any:
+    current_owner.set(owner)
+    return fn(*args, **kwargs)
