@@ -77,6 +77,7 @@ nav:
           - guides/progress.md
           - guides/shared-resources.md
           - guides/middleware.md
+          - guides/status-table.md
           - guides/checkpoints.md
           - guides/batches.md
           - guides/large-values.md

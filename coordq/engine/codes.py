@@ -360,8 +360,19 @@ class NEEDED_AS:
     """The member has spawned it."""
     OTHER: Final = 1
     """The member has waited for it, or was given it in place of a child."""
-    BUDGET_OWNER: Final = 2
-    """The member only spends its budget."""
+    RECORD_ONLY: Final = 2
+    """The member does not depend on its outcome: it spends its budget, or reports its end."""
+
+
+class END_NOTICE:
+    """The built-in task that calls `on_end` hooks. See `tasks/lib/end_notice`."""
+
+    NAME: Final = "coordq.on_end"
+    """Its name."""
+    QUEUE: Final = "coordq.hooks"
+    """Its queue, which every worker with such hooks serves."""
+    HEADER: Final = "%22coordq-on-end%22%3A%22"
+    """The start of the header with which a task asks for it, as a spec line has it."""
 
 
 class DUE:

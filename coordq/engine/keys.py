@@ -103,6 +103,11 @@ def cancels(root: str) -> str:
     return f"{root}cancels"
 
 
+def script_log(root: str) -> str:
+    """What scripts have left for the log of a worker or supervisor: LIST of JSON, capped."""
+    return f"{root}script-log"
+
+
 def dead(root: str) -> str:
     """Dead letters: ZSET, score = when, in milliseconds."""
     return f"{root}dead"

@@ -72,13 +72,10 @@ class SentryMiddleware(Middleware):
                 _failed_run.set((ctx, scope))
                 raise
 
-    def on_retry(self, ctx: Context, *, error: AttemptError, delay: float) -> None:
+    def on_error(self, ctx: Context, *, error: AttemptError, will_retry: bool) -> None:
         _, exception, _ = error.exc_info
-        if self._report_retries and not isinstance(exception, Retry):
-            _capture(ctx, error, final=False)
-
-    def on_dead_letter(self, ctx: Context, *, error: AttemptError) -> None:
-        _capture(ctx, error, final=True)
+        if not will_retry or (self._report_retries and not isinstance(exception, Retry)):
+            _capture(ctx, error, final=not will_retry)
 
     async def before_worker_shutdown(self) -> None:
         """Sends the queued events, for at most Sentry's `shutdown_timeout`."""

@@ -17,6 +17,7 @@ from coordq.base.clock import monotonic
 from coordq.base.json_fields import read_json
 from coordq.client import AsyncClient
 from coordq.engine import keys
+from coordq.engine.codes import END_NOTICE
 from coordq.errors import Refused, TaskNotFound, WaitTimeout
 from coordq.testing.inline_threads import InlinePool
 from coordq.testing.inline_timers import Timers
@@ -34,6 +35,7 @@ from coordq.work.tasks.control_exceptions import Retry
 from coordq.work.tasks.model import TaskState
 from coordq.work.tasks.results.completion import CompletionKind
 from coordq.work.worker.executor.builtin_tasks import builtin
+from coordq.work.worker.executor.end_hooks import notice_agents
 from coordq.work.worker.executor.executor import Executor
 from coordq.work.worker.executor.input_loader import InputLoader, needs_inputs
 from coordq.work.worker.executor.late_options import LateOptions
@@ -64,11 +66,21 @@ class KnownAgents:
         """Adds an agent, unless it is known."""
         self._agents[agent] = None
 
+    @property
+    def have_end_hooks(self) -> bool:
+        """Whether one of them has an `on_end` hook."""
+        return any(agent.hooks.has_end_hooks for agent in tuple(self._agents))
+
     def find(self, route: str) -> Agent | None:
         """Returns the agent for a route. An imported one counts only if no other has its task."""
         for agent in (*self._agents, _builtin_agent()):
             if _serves(agent, route):
                 return agent
+        if route.startswith(END_NOTICE.NAME):
+            for agent in notice_agents((*self._agents, *imported_agents())):
+                if _serves(agent, route):
+                    self.add(agent)
+                    return agent
         match [agent for agent in imported_agents() if _serves(agent, route)]:
             case [agent]:
                 self.add(agent)
@@ -172,6 +184,8 @@ class InlineWorker:
                 raise WaitTimeout(await self._explain_endless_wait(kind, subject), id=subject)
             if not await self._wait_for_others(last_run, deadline):
                 raise kind.too_late(subject, timeout or 0)
+        while self._agents.have_end_hooks and await self._run_next(END_NOTICE.QUEUE):
+            pass  # a test expects their effects as soon as it has the result
 
     async def _is_running(self, subject: str) -> bool:
         with suppress(TaskNotFound):  # it is a flow
@@ -221,9 +235,9 @@ class InlineWorker:
         self._skips += has_skipped
         return has_skipped
 
-    async def _run_next(self) -> bool:
+    async def _run_next(self, only_queue: str = "") -> bool:
         """Runs the most urgent ready task. Returns False if there is none."""
-        claimed = await self._claim()
+        claimed = await self._claim(only_queue)
         if claimed is None:
             return False
         self._runs += 1
@@ -248,7 +262,7 @@ class InlineWorker:
             raise error
         return True
 
-    async def _claim(self) -> Claim | None:
+    async def _claim(self, only_queue: str) -> Claim | None:
         while True:
             promoted = await self._engine.run(promote_due(0))
             queues, routes = await self._read_ready()
@@ -256,7 +270,12 @@ class InlineWorker:
             if routes:
                 nonce = secrets.token_hex(8)
                 request = ClaimRequest(
-                    CLAIMANT, nonce, 1, " ".join(queues), join_routes(routes), LEASE_MS
+                    CLAIMANT,
+                    nonce,
+                    1,
+                    only_queue or " ".join(queues),
+                    join_routes(routes),
+                    LEASE_MS,
                 )
                 result = await self._engine.run(claim(0, request))
                 if result.claims:

@@ -33,6 +33,7 @@ local reason = state ~= STATE.SUCCEEDED and string.match(body, '"reason":"([^"]*
 get_task_runs().note_run(task, ARG.release, nil, ARG.name)
 -- Each of RQ's retries is a task of its own, so the one before it ends as cancelled.
 if reason == 'rq-retried' then task.run.outcome = 'retried' end
+task.is_logged = true -- by RQ
 end_task(task, state, body, reason)
 flush_changes()
 return state

@@ -227,6 +227,7 @@ local function finish()
     if kind == OUTCOME.SUCCEEDED then
       end_task(task, STATE.SUCCEEDED, body, '')
     elseif kind == OUTCOME.FAILED then
+      task.is_logged = is_worker_child(task.worker)
       end_task(task, STATE.FAILED, body, string.match(body, '"reason":"([^"]*)"'))
     elseif kind == OUTCOME.CANCELLED and has_flag(task, FLAG.TOTAL_TIMEOUT_PASSED) then
       end_task(task, STATE.FAILED, reason_json('deadline', 'its total timeout passed'), 'deadline')

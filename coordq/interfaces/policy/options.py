@@ -8,6 +8,7 @@ from typing import Any, Final
 from coordq.base.durations import as_seconds
 from coordq.base.json_fields import plain
 from coordq.base.number_validation import is_number
+from coordq.engine.codes import END_NOTICE
 from coordq.interfaces.policy.routing import SPENDING_OPTIONS
 from coordq.interfaces.policy.tokens import Caller, permission_denied
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
@@ -18,6 +19,7 @@ from coordq.work.tasks.spec import MAX_ATTEMPTS
 
 RESULT_TTL_S: Final = 86_400
 """A caller may ask for a result much later than a program beside the queue would."""
+_RESERVED_QUEUES: Final = {PLAN_ITEMS_QUEUE: "the items of plans", END_NOTICE.QUEUE: "hooks"}
 RESERVED_HEADERS: Final = ("a2a-", "coordq-")
 """Handlers and workers trust the headers that begin like this."""
 
@@ -41,8 +43,8 @@ def check_options(
             DEFAULTS.merge(**{option: value})  # raises the error that suggests another name
         if option == "tenant":
             problem = "" if value == caller.tenant else "the token decides the tenant"
-        elif (option, value) == ("queue", PLAN_ITEMS_QUEUE):
-            problem = "that queue is only for the items of plans"
+        elif option == "queue" and str(value) in _RESERVED_QUEUES:
+            problem = f"that queue is only for {_RESERVED_QUEUES[value]}"
         elif option == "queue" and not may_choose_queue:
             is_own = value == (declared or {}).get(option, DEFAULTS.queue)
             problem = "" if is_own else "another queue would have other limits"

@@ -22,7 +22,6 @@ from coordq.work.tasks.catalog.calls import CatalogEntry
 from coordq.work.tasks.catalog.validation import portable_schema
 from coordq.work.tasks.key_templates import fields_of, templates_in
 from coordq.work.tasks.options import options_to_json
-from coordq.work.tasks.secret_arguments import with_header
 from coordq.work.tasks.type_adapter import make_adapter
 from coordq.work.tasks.type_codec import first_line, simple_schema
 
@@ -77,8 +76,8 @@ def describe_handler(handler: Handler) -> CatalogEntry:
 
 
 def published_options(handler: Handler) -> dict[str, Any]:
-    """Returns the options in a task's decorator, and the header that names its secrets."""
-    return with_header(handler.declared_options, handler.signature.secret_names)
+    """Returns the options in a task's decorator, and coordq's own headers."""
+    return handler.with_own_headers(handler.declared_options)
 
 
 def module_of(handler: Handler) -> str:

@@ -23,6 +23,7 @@ from coordq.work.handlers.decorated import original_of
 from coordq.work.handlers.key_fields import with_key_templates
 from coordq.work.handlers.signature import Signature, make_caller
 from coordq.work.handlers.task_function import TaskFunction
+from coordq.work.tasks import end_notices, secret_arguments
 from coordq.work.tasks.backoff import Backoff
 from coordq.work.tasks.calls.claim import Claim, choose_agent
 from coordq.work.tasks.option_table import TaskOptions
@@ -171,6 +172,12 @@ class Handler:
     def backoff(self) -> Backoff:
         """The delay before the next attempt, unless the task has its own."""
         return self.options.backoff or _DEFAULT_BACKOFF
+
+    def with_own_headers(self, options: Mapping[str, Any]) -> dict[str, Any]:
+        """Returns a task's options with the headers that name its secrets and ask for `on_end`."""
+        if self.hooks.has_end_hooks:
+            options = end_notices.with_header(options, self.agent.name)
+        return secret_arguments.with_header(options, self.signature.secret_names)
 
     def may_retry(self, error: BaseException) -> bool:
         """Returns whether a task may be tried again after this exception."""

@@ -21,6 +21,7 @@ What exceptions and changes in a hook do:
     before_run          may raise a control exception, such as Snooze; any other one fails the run
     wrap_run            is part of the run: its return value is the result, its exceptions count
     before_worker_boot  an exception keeps the process from starting
+    on_end              after an exception it is called again later; a `def` may block
     all others          an exception is logged and changes nothing
 """
 
@@ -32,13 +33,16 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from types import TracebackType
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base.wording import closest
 from coordq.errors import invalid_agent
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.injection import function_name
 from coordq.work.tasks.control_exceptions import ControlException, Suspended
+
+if TYPE_CHECKING:
+    from coordq.work.tasks.model import Task
 
 CallNext = Callable[[], Awaitable[Any]]
 Hook = Callable[..., Any]
@@ -47,6 +51,7 @@ ExcInfo = tuple[type[BaseException], BaseException, TracebackType | None]
 _log: Final = logging.getLogger("coordq.middleware")
 
 _ENQUEUE_HOOKS: Final = ("before_enqueue", "after_enqueue")
+_REPLACED_BY_ON_END: Final = {"on_dead_letter": "failed", "on_cancel": "cancelled"}
 _HOOKS_OF_EACH_RUN: Final = ("before_run", "wrap_run", "after_run", "on_suspend")
 
 
@@ -124,11 +129,22 @@ class Middleware:
     def on_suspend(self, ctx: Context, *, wait: Suspended) -> Any:
         """Runs when a wait has ended the run; its handler will run again from its start."""
 
-    def on_dead_letter(self, ctx: Context, *, error: AttemptError) -> Any:
-        """Runs when the task becomes a dead letter."""
+    def on_error(self, ctx: Context, *, error: AttemptError, will_retry: bool) -> Any:
+        """Runs when an attempt has raised or timed out, for reporting its exception.
 
-    def on_cancel(self, ctx: Context) -> Any:
-        """Runs when the task was cancelled while it ran."""
+        A task can also fail without one. Use `on_end` to learn of every failure.
+        """
+
+    def on_end(self, task: Task) -> Any:
+        """Runs at least once after a task has succeeded, failed or been cancelled, for any reason.
+
+        Any worker of the agent may call it, and a `def` runs in a thread. If it raises or takes
+        more than five minutes, it is called again, for about three days.
+
+        Args:
+            task: Has the `state`, `args`, and `result` or `error`. A task that is retried by hand
+                ends again with a higher `version`, and the two calls may come in any order.
+        """
 
 
 HOOKS: Final = tuple(name for name, value in vars(Middleware).items() if inspect.isfunction(value))
@@ -137,14 +153,15 @@ HOOKS: Final = tuple(name for name, value in vars(Middleware).items() if inspect
 class Hooks:
     """The hooks that the middleware of an agent overrides, by name, outermost first."""
 
-    __slots__ = ("_by_name", "has_run_hooks", "may_span_waits")
+    __slots__ = ("_by_name", "has_end_hooks", "has_run_hooks", "may_span_waits")
 
     def __init__(self, middleware: Iterable[object] = ()) -> None:
         listed = list(middleware)
         for instance in listed:
             _check_middleware(instance)
         self._by_name = {name: hooks for name in HOOKS if (hooks := _overrides(listed, name))}
-        self.has_run_hooks = any(name not in _ENQUEUE_HOOKS for name in self._by_name)
+        self.has_end_hooks = "on_end" in self._by_name
+        self.has_run_hooks = bool(self._by_name.keys() - {*_ENQUEUE_HOOKS, "on_end"})
         """Whether there is any hook around runs."""
         per_run = [one for one in listed if not getattr(one, "may_span_waits", False)]
         self.may_span_waits = not any(_overrides(per_run, name) for name in _HOOKS_OF_EACH_RUN)
@@ -222,6 +239,7 @@ def _check_middleware(middleware: object) -> None:
                 f"{type(middleware).__name__}.{name} is async, but sync producers "
                 f"call it too: use def."
             )
+    _check_end_hook(middleware)
     own_names = set(dir(type(middleware))) - set(dir(Middleware))
     for name in sorted(own_names):
         meant = closest(name, HOOKS, cutoff=0.85)
@@ -229,3 +247,17 @@ def _check_middleware(middleware: object) -> None:
             raise invalid_agent(
                 f"{type(middleware).__name__}.{name} is not a hook: did you mean {meant}?"
             )
+
+
+def _check_end_hook(middleware: Middleware) -> None:
+    for name, state in _REPLACED_BY_ON_END.items():
+        if hasattr(middleware, name):
+            raise invalid_agent(
+                f"{type(middleware).__name__}.{name} is no longer a hook. Write `def on_end(self, "
+                f'task)`, and check that `task.state == "{state}"`.'
+            )
+    try:
+        inspect.signature(middleware.on_end).bind(None)
+    except TypeError:
+        message = f"{type(middleware).__name__}.on_end must take one argument, the task."
+        raise invalid_agent(message) from None

@@ -38,6 +38,12 @@ def call_sync(ctx: Context, handler: Callable[[], Any]) -> Any:
     return handler()
 
 
+async def run_in_thread(ctx: Context, fn: Callable[..., Any], *args: Any) -> Any:
+    """Calls a function in the worker's pool of threads, as a part of the run."""
+    assert ctx._backend is not None
+    return await ctx._backend.run_in_thread(fn, *args)
+
+
 def set_main_thread(ctx: Context, thread: threading.Thread | None) -> None:
     """Notes the thread of a sync handler, to tell it from the threads that the handler starts."""
     ctx._main_thread = thread

@@ -40,7 +40,6 @@ from coordq.work.tasks.options import (
     merge_options,
     warn_of_dropped_limits,
 )
-from coordq.work.tasks.secret_arguments import with_header
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
@@ -247,7 +246,7 @@ class TaskFunction(Generic[P, R]):
         if not isinstance(arguments, Mapping):
             raise InvalidArguments(f"task {self.name!r}: args={arguments!r:.80} is not a mapping.")
         signature = self.handler.signature
-        options = with_header(self._options, signature.secret_names)
+        options = self.handler.with_own_headers(self._options)
         bound = signature.bind((), arguments, by_name=True)
         if inline.runner is not None:
             inline.runner.note_agent(self.handler.agent)
@@ -361,8 +360,8 @@ class TaskFunction(Generic[P, R]):
         task = OutgoingTask(FunctionName(self.name), arguments, dict(options))
         self.handler.hooks.before_enqueue(task)
         # This comes after the hooks, which may have replaced the headers.
-        if signature.secret_names:
-            task.options.update(with_header(task.options, signature.secret_names))
+        if signature.secret_names or self.handler.hooks.has_end_hooks:
+            task.options.update(self.handler.with_own_headers(task.options))
         if inline.runner is not None:
             inline.runner.note_call(self.handler, task)
         return task

@@ -15,6 +15,7 @@ from coordq.base.blocking_waits import current_claims
 from coordq.base.json_fields import parse_object, read_json
 from coordq.base.masking import ALL_NAMES, MASK, find_secrets, may_have_secrets, secret_texts
 from coordq.errors import InvalidArguments
+from coordq.work.tasks import end_notices
 from coordq.work.tasks.round_trip import is_secret
 
 if TYPE_CHECKING:
@@ -35,8 +36,9 @@ def names_in_headers(headers: Mapping[str, str] | None) -> frozenset[str]:
 
 
 def own_headers(headers: Mapping[str, str] | None) -> dict[str, str]:
-    """Returns the headers of a task without the one that names its secret fields."""
-    return {name: text for name, text in (headers or {}).items() if name != HEADER}
+    """Returns the headers of a task without those that its handler has added."""
+    added = (HEADER, end_notices.HEADER)
+    return {name: text for name, text in (headers or {}).items() if name not in added}
 
 
 def with_header(options: Mapping[str, Any], secret_names: Collection[str]) -> dict[str, Any]:

@@ -26,7 +26,7 @@ from coordq.engine.call import Call
 from coordq.engine.durability import skip_replica_wait
 from coordq.engine.tick import open_tick_engine
 from coordq.errors import BlobStoreUnavailable, CoordqError, SchemaMismatch
-from coordq.work.process import data_loss_monitor, logs
+from coordq.work.process import data_loss_monitor, logs, script_log
 from coordq.work.process.gossip import GossipStatus, process_gossip
 from coordq.work.process.main_process import run_main
 from coordq.work.process.outbox_relay import OutboxRelay, flush_outboxes
@@ -35,6 +35,7 @@ from coordq.work.process.shutdown import Shutdown, ShutdownStage
 from coordq.work.process.spawner_link import SpawnerLink
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.blobs.stores import has_store, open_store
+from coordq.work.tasks.builtin_names import RESERVED
 from coordq.work.tasks.calls.code_versions import add_deploy
 from coordq.work.tasks.events.model import add_event
 from coordq.work.worker import agent_counters, flow_cleanup, reload, remote_commands
@@ -195,6 +196,7 @@ class Worker:
                 remote_commands.listen(self._engine, shard, worker=self._name, handle=self._handle)
             )
         data_loss_monitor.start(self._engine, self._loops, name=self._name)
+        self._loops.keep_running(partial(script_log.run, self._engine))
         store_url = settings.consensus or get_setting("CONSENSUS")
         if store_url:
             with features.loading:
@@ -255,6 +257,7 @@ class Worker:
         if not is_cut_off:
             with skip_replica_wait():  # statistics are acknowledged to nobody
                 await last_call(self._totals.flush(), "the last runs are not counted", log=_log)
+                await last_call(script_log.flush(self._engine), "errors are not logged", log=_log)
         if self._health is not None:
             await self._health.close()
         await self._schedules.flush()
@@ -426,6 +429,7 @@ class Worker:
 
     def _log_agents(self, child: ChildProcess) -> None:
         tasks = [task for agent in child.agents for task in agent["tasks"]]
+        tasks = [task for task in tasks if not task.startswith(RESERVED)]
         names = ", ".join(agent["name"] for agent in child.agents)
         _log.info(
             "child %d (pid %d) serves: %s (%s) from %s",

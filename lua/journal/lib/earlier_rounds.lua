@@ -14,7 +14,7 @@ Two fields of spawned:<id> say what is left to do:
 -- Returns whether a task that an earlier round has needed must be kept for the next one.
 local function is_still_needed(holder, id, needed_as, args)
   if not needed_as then return false end -- its shard has answered with `released`
-  if needed_as == NEEDED_AS.BUDGET_OWNER or string.find(args, id, 1, true) then return true end
+  if needed_as == NEEDED_AS.RECORD_ONLY or string.find(args, id, 1, true) then return true end
   if is_on_other_shard(id) then
     send_to_shard(id, 'release-if-ended', id, holder.id)
     return true
@@ -32,7 +32,7 @@ local function release_ended_tasks(records, holder, left)
   local size = math.min(left, math.max(1, math.floor(work_left / work_of_each / 2)))
   for _, id in ipairs(redis.pcall('LPOP', needs, size) or {}) do
     local needed_as = tonumber(redis.pcall('ZSCORE', KEYS[1] .. 'needed-by:' .. id, holder.id))
-    if needed_as and needed_as ~= NEEDED_AS.BUDGET_OWNER then records.note_use(id) end
+    if needed_as and needed_as ~= NEEDED_AS.RECORD_ONLY then records.note_use(id) end
     if is_still_needed(holder, id, needed_as, args) then
       redis.call('RPUSH', needs, id)
     else

@@ -129,6 +129,22 @@ local function clean_up_options(task)
   end
 end
 
+-- For a task whose failure no worker has seen, such as one that has expired.
+local function log_dead_letter(task, error_json)
+  --- @include lib/script_log
+  local is_json, failure = pcall(cjson.decode, error_json or '')
+  if not is_json or type(failure) ~= 'table' then failure = {} end
+  local reason = string.sub(tostring(failure.reason), 1, 100)
+  local message = string.sub(tostring(failure.message), 1, 300)
+  log_error({
+    message = string.format('task %s (%s) failed, no retry: %s', task.id, task.name, message),
+    task_id = task.id,
+    task_name = task.name,
+    queue = task.queue,
+    reason = reason,
+  })
+end
+
 local function add_dead_letter(task, text)
   local DEAD_MAX = 10000
   redis.call('SET', KEYS[1] .. 't:' .. task.id, text)
@@ -146,6 +162,10 @@ end
 local function add_unreadable_dead_letter(id, queue, name)
   if redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 0 then return end
   if redis.call('ZADD', KEYS[1] .. 'dead', 'NX', now, id) == 0 then return end
+  log_dead_letter(
+    { id = id, name = name or '?', queue = queue },
+    '{"reason":"unrecognized-data","message":"its record cannot be read"}'
+  )
   if queue then
     change_counter(queue, 'ready', -1)
     change_counter(queue, 'failed', 1)
@@ -227,6 +247,12 @@ local function stop_waiting(task)
   if redis.pcall('HEXISTS', key, 'wait') == 1 then get_waits().withdraw_at_end(task) end
 end
 
+-- Keeps a notice of a task's end, which it has asked for.
+local function notify_agent(ended, last_line)
+  --- @include tasks/lib/end_notice
+  add_end_notice(ended, last_line)
+end
+
 -- Ends a task as succeeded, failed or cancelled. `outcome` is the result or error as JSON, and
 -- `detail` goes into the event. The caller has removed the task from where it was (its lease, its
 -- ready list or ZSET due), and has changed nothing else.
@@ -248,15 +274,22 @@ local function end_task(task, state, outcome, detail)
   local counter = 'succeeded'
   if state == STATE.FAILED then counter = 'failed' end
   if state == STATE.CANCELLED then counter = 'cancelled' end
-  get_task_runs().summarize(task, state, counter, outcome)
+  -- Delivered notices would take half of the history from the application's tasks.
+  local is_routine = task.name == END_NOTICE.NAME and state == STATE.SUCCEEDED and task.version == 2
+  if not is_routine then get_task_runs().summarize(task, state, counter, outcome) end
 
   task.state = state
   task.version = task.version + 1
   task.since = now
   if state == STATE.SUCCEEDED and has_checkpoint(task) then delete_checkpoint(task) end
   if not is_plain then clean_up_options(task) end
-  local text = format_record(task, store_outcome(task, outcome))
+  local last_line = store_outcome(task, outcome)
+  if not is_plain and string.find(task.options, END_NOTICE.HEADER, 1, true) then
+    notify_agent(task, last_line)
+  end
+  local text = format_record(task, last_line)
   write_ended_record(task, text)
+  if state == STATE.FAILED and not task.is_logged then log_dead_letter(task, outcome) end
   notify_clients(task, text, outcome)
 
   change_counter(task.queue, counter, 1)

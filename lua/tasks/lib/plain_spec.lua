@@ -19,7 +19,8 @@ local function read_plain_spec(spec)
     .. OPTION.RUN_TIMEOUT
     .. OPTION.UNDECLARED
     .. ']'
-  if queue and (options == '' or not string.find(options, OTHER_OPTION)) then
-    return queue, name, options
-  end
+  if options == '' then return queue, name, options end
+  if not queue or string.find(options, OTHER_OPTION) then return nil end
+  if string.find(options, END_NOTICE.HEADER, 1, true) then return nil end
+  return queue, name, options
 end

@@ -108,9 +108,9 @@ local function get_retention()
   local function find_needing_task(id)
     local holders = redis.pcall('ZRANGE', key('needed-by:', id), 0, 4, 'WITHSCORES')
     for at = 1, #holders, 2 do
-      -- Those that only spend its budget never count as unfinished. Otherwise a task and its
+      -- Those that only need its record never count as unfinished. Otherwise a task and its
       -- descendant on another shard would keep each other from being purged.
-      if tonumber(holders[at + 1]) == NEEDED_AS.BUDGET_OWNER then break end
+      if tonumber(holders[at + 1]) == NEEDED_AS.RECORD_ONLY then break end
       local holder_id = holders[at]
       local holder = load_record(holder_id)
       if holder and not has_ended(holder) then return holder_id, true end

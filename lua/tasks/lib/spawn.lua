@@ -123,7 +123,7 @@ end
 -- Keeps the tasks whose budgets a child spends. A holder that the spawn has replaced has them too.
 local function keep_budget_owners(child)
   for owner in string.gmatch(option(child, OPTION.INHERITED_BUDGETS) or '', '[^,]+') do
-    add_need(child, owner, NEEDED_AS.BUDGET_OWNER)
+    add_need(child, owner, NEEDED_AS.RECORD_ONLY)
   end
 end
 

@@ -34,9 +34,10 @@ class Alerts(Middleware):
         with open(__file__ + ".enqueued", "a") as file:
             print(handle.id, file=file)
 
-    def on_dead_letter(self, ctx, *, error):
+    def on_end(self, task):
         with open(__file__ + ".dead", "a") as file:
-            print(ctx.task_id, file=file)
+            if task.state == "failed":
+                print(task.id, file=file)
 
 @task
 def echo(*args, **kwargs):
@@ -115,7 +116,7 @@ with transaction.atomic():
     assert statuses(committed) == []
 assert (statuses(committed), statuses(rolled_back)) == (["READY"], [])
 stored = client.tasks.get(committed.id)
-assert (stored.name, stored.spec.headers) == ("shop.jobs.echo", {"request": "r-17"})
+assert (stored.name, stored.spec.headers["request"]) == ("shop.jobs.echo", "r-17")
 assert committed.id in pathlib.Path(jobs.__file__ + ".enqueued").read_text()
 with raises(TypeError):
     jobs.echo.enqueue(object())

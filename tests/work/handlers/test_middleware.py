@@ -63,11 +63,8 @@ class Recorder(Middleware):
     def on_retry(self, ctx: Context, *, error: Mapping[str, str], delay: float) -> None:
         self.note(f"on_retry {error['type']} {delay:g}")
 
-    async def on_dead_letter(self, ctx: Context, *, error: Mapping[str, str]) -> None:
-        self.note(f"on_dead_letter {error['reason']}")
-
-    def on_cancel(self, ctx: Context) -> None:
-        self.note("on_cancel")
+    async def on_error(self, ctx: Context, *, error: Mapping[str, str], will_retry: bool) -> None:
+        self.note(f"on_error {error['reason']}{', will retry' * will_retry}")
 
 
 def test_the_first_middleware_is_the_outermost() -> None:
@@ -154,14 +151,15 @@ def test_retries_and_dead_letters_call_hooks() -> None:
 
     told = [line for line in log if "on_" in line]
     assert told == [
+        "m on_error exception, will retry",
         "m on_retry ValueError 0.75",
-        "m on_dead_letter exception",
-        "m on_dead_letter invalid-arguments",
+        "m on_error exception",
+        "m on_error invalid-arguments",
     ]
 
 
-def test_a_cancel_calls_its_hook() -> None:
-    """And after_run gets the CancelledError."""
+def test_a_cancel_is_no_error() -> None:
+    """Only after_run gets the CancelledError."""
     log: list[str] = []
     agent = Agent("a", middleware=[Recorder("m", log)])
     started = asyncio.Event()
@@ -179,14 +177,14 @@ def test_a_cancel_calls_its_hook() -> None:
         return await running
 
     assert executed(agent, steps).kind == "cancelled"
-    assert log[-3:-1] == ["m after_run None CancelledError()", "m on_cancel"]
+    assert log[-2] == "m after_run None CancelledError()"
 
 
 @pytest.mark.parametrize(
     ("signal", "kind", "last_hook"),
     [
         (Snooze(3), "snooze", "after_skip"),
-        (Reject("no"), "failed", "on_dead_letter"),
+        (Reject("no"), "failed", "on_error"),
         (Retry(1), "retry", "on_retry"),
     ],
 )
@@ -210,7 +208,7 @@ def test_before_run_may_prevent_the_run(
     assert "run" not in log
     assert f"m after_skip {signal!r}" in log
     assert [line.split()[1] for line in log[-2:]] == [last_hook, "before_worker_shutdown"]
-    assert "on_dead_letter" not in caplog.text  # as it would be if it got no error
+    assert "on_error" not in caplog.text  # as it would be if it got no error
 
 
 def test_a_failing_before_run_fails_the_run() -> None:

@@ -53,7 +53,7 @@ async def _interested_tasks(engine: AsyncEngine, task: Task) -> list[Task]:
     shard = shard_of(task.id)
     key = keys.needed_by(keys.root(engine.namespace, shard), task.id)
     holders = await scan_pairs(engine, shard, "ZSCAN", key)
-    ids = {holder for holder, score in holders.items() if float(score) != NEEDED_AS.BUDGET_OWNER}
+    ids = {holder for holder, score in holders.items() if float(score) != NEEDED_AS.RECORD_ONLY}
     if task.spec.parent:
         ids.add(task.spec.parent)
     tasks = []

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from coordq.engine.codes import END_NOTICE
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.catalog_entry import module_of
 
@@ -16,7 +17,7 @@ def describe_agents(agents: Sequence[Agent]) -> list[dict[str, Any]]:
             "name": agent.name,
             "role": agent.role or "",
             "capabilities": sorted(agent.capabilities),
-            "tasks": sorted(agent.handlers),
+            "tasks": sorted(agent.handlers) + [END_NOTICE.NAME] * agent.hooks.has_end_hooks,
         }
         for agent in agents
     ]

@@ -35,6 +35,7 @@ from coordq.base.ids import shard_of
 from coordq.base.settings import get as get_setting
 from coordq.engine.async_engine import AsyncEngine, open_async_engine
 from coordq.engine.call import SMALL_PAGE, chunks
+from coordq.engine.codes import END_NOTICE
 from coordq.engine.redis_url import parse
 from coordq.errors import CoordqError
 from coordq.work.handlers import default_client
@@ -67,6 +68,7 @@ from coordq.work.worker.executor.containment.process_exit import (
 from coordq.work.worker.executor.containment.working_directory import working_directory
 from coordq.work.worker.executor.context_clients import ContextClients
 from coordq.work.worker.executor.declaration_checks import warn_of_ineffective_declarations
+from coordq.work.worker.executor.end_hooks import notice_agents
 from coordq.work.worker.executor.executor import Executor
 from coordq.work.worker.executor.isolated_process import Isolation
 from coordq.work.worker.executor.late_options import LateOptions
@@ -132,6 +134,9 @@ class ChildMain:
         self._agents = agents
         self._release = settings.release or hash_of_code(agents)
         self._queues = served_queues(settings.queues, task_queues(agents))
+        self._notice_agents = notice_agents(agents)
+        if self._notice_agents and END_NOTICE.QUEUE not in dict(self._queues):
+            self._queues += ((END_NOTICE.QUEUE, None),)
         self._queue_names = [name for name, _ in self._queues]
         self._recycling = RecyclingLimits(settings.max_tasks, settings.max_rss_mb)
         self._closing = asyncio.Event()
@@ -228,7 +233,7 @@ class ChildMain:
             engine.address, engine.shards, settings.consensus, fallback=engine
         )
         default_client.worker_clients.set(self._clients.get)
-        agents = [*self._agents, builtin()]
+        agents = [*self._agents, *self._notice_agents, builtin()]
         self._executor = Executor(
             agents,
             reporter=self._reporter,
@@ -456,8 +461,8 @@ class ChildMain:
 
     def _on_start(self) -> None:
         self._runner.write_counters()
-        if self._recycling.reached(self._runner.started):
-            self._recycle(f"it has started {self._runner.started} tasks")
+        if self._recycling.reached(self._runner.tasks_started):
+            self._recycle(f"it has started {self._runner.tasks_started} tasks")
 
     def _recycle(self, reason: str) -> None:
         """Retires the child because it has reached `max_tasks` or `max_rss_mb`."""

@@ -16,6 +16,7 @@ from typing import Final
 
 from coordq.base.content_hash import digest
 from coordq.engine import keys
+from coordq.engine.codes import END_NOTICE
 from coordq.work.tasks.calls.claim import Claim, can_serve, join_routes
 from coordq.work.worker.settings import WeightedQueues
 
@@ -26,6 +27,8 @@ ANY_ROUTE: Final = "*"
 QUEUES_MAX: Final = 100
 ROUTES_MAX: Final = 250
 PAIRS_MAX: Final = 2000
+NOTICE_TURNS_MAX: Final = 3
+"""Calls of `on_end` go before tasks for so many claims. So they catch up, but starve no queue."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,8 +61,12 @@ class ClaimFilter:
     ) -> None:
         self._agents = tuple(agents)
         self.weights = {name: weight or 1 for name, weight in queues}
-        is_strict = len(queues) == 1 or all(weight is None for _, weight in queues)
-        self._draws_order = len(set(self.weights.values())) > 1
+        self._has_notices = END_NOTICE.QUEUE in self.weights
+        self._notice_turns = 0
+        """How many claims in a row have got nothing but calls of `on_end`."""
+        weights = [weight for name, weight in queues if name != END_NOTICE.QUEUE]
+        is_strict = len(weights) == 1 or all(weight is None for weight in weights)
+        self._draws_order = len({weight or 1 for weight in weights}) > 1
         self._takes_turns = not is_strict and not self._draws_order
         names = list(self.weights)
         if self._takes_turns:
@@ -76,17 +83,28 @@ class ClaimFilter:
     @property
     def queue_order(self) -> str:
         """The queues in order of preference, for one claim."""
-        return " ".join(self.order(self.weights) if self._draws_order else self._places)
+        is_as_placed = not (self._draws_order or self._has_notices)
+        return " ".join(self._places if is_as_placed else self.order(self.weights))
 
     def order(self, queues: Iterable[str]) -> list[str]:
         """Returns some of the queues, in order of preference."""
+        ordered = self._by_turn_or_weight(queues)
+        if self._has_notices:
+            notices_go_first = self._notice_turns < NOTICE_TURNS_MAX
+            ordered.sort(key=lambda name: name == END_NOTICE.QUEUE, reverse=notices_go_first)
+        return ordered
+
+    def _by_turn_or_weight(self, queues: Iterable[str]) -> list[str]:
         if not self._draws_order:
             return sorted(queues, key=self._places.__getitem__)
         # Sorting by random^(1/weight), largest first, is a weighted draw without replacement.
         return sorted(queues, key=lambda name: -(self._rng.random() ** (1 / self.weights[name])))
 
-    def end_turn(self, claims: Iterable[Claim]) -> None:
+    def end_turn(self, claims: Collection[Claim]) -> None:
         """Moves the queues that have just been served behind the others, if queues take turns."""
+        if self._has_notices:
+            are_all_notices = {claim.queue for claim in claims} == {END_NOTICE.QUEUE}
+            self._notice_turns = self._notice_turns + 1 if are_all_notices else 0
         if not self._takes_turns:
             return
         for queue in dict.fromkeys(claim.queue for claim in claims):

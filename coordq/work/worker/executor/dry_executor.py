@@ -34,7 +34,7 @@ class DryExecutor(Executor):
     """Runs claims that have a `dry_replay`.
 
     Dependencies are opened, and the hooks of the worker and around the handler are called. Those
-    about an outcome are not, such as `on_suspend` and `on_dead_letter`, since there is none.
+    about an outcome are not, such as `on_suspend` and `on_error`, since there is none.
     """
 
     _is_traced = False

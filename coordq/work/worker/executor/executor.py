@@ -795,18 +795,15 @@ class Executor:
             if self.on_failure is not None:
                 self.on_failure(run.claim, outcome, cause)
         hooks = run.handler.hooks
-        if not hooks.has_run_hooks or outcome.kind not in ("cancelled", "retry", "failed"):
+        if not hooks.has_run_hooks or error is None:
             return outcome
         run.make_final()
         ctx = run.ctx or self._context(run)
-        if outcome.kind == "cancelled":
-            await self._middleware.notify(hooks, "on_cancel", ctx)
-            return outcome
-        if outcome.kind == "retry":
+        will_retry = outcome.kind == "retry"
+        await self._middleware.notify(hooks, "on_error", ctx, error=error, will_retry=will_retry)
+        if will_retry:
             delay = outcome.delay_ms / 1000
             await self._middleware.notify(hooks, "on_retry", ctx, error=error, delay=delay)
-        else:
-            await self._middleware.notify(hooks, "on_dead_letter", ctx, error=error)
         return outcome
 
 

@@ -236,7 +236,7 @@ class TaskConsumer:
                 await self._slots.wait_for_room()
             self._context.waiting_shards.discard(self.shard)
             wanted = self._context.limits.remaining(
-                self._context.chunk, started=self._context.runner.started
+                self._context.chunk, started=self._context.runner.tasks_started
             )
             if wanted <= 0 or not self._may_claim():
                 await self._pass_on_wakeup(connection)
@@ -509,7 +509,7 @@ class TaskConsumer:
         )
         if not amount or not self._may_claim():
             return 0
-        return self._context.limits.remaining(amount, started=self._context.runner.started)
+        return self._context.limits.remaining(amount, started=self._context.runner.tasks_started)
 
     async def _commit(
         self,
@@ -577,7 +577,7 @@ class TaskConsumer:
         """Start the claimed tasks; returns how many there are."""
         runner = self._context.runner
         # Claims that were sent at the same time can together exceed `max_tasks`.
-        allowed = self._context.limits.remaining(len(claimed.claims), started=runner.started)
+        allowed = self._context.limits.remaining(len(claimed.claims), started=runner.tasks_started)
         if not self._open:
             allowed = 0
         for granted in claimed.claims[:allowed]:

@@ -10,6 +10,7 @@ from typing import Any, Final
 from coordq.base import tracing
 from coordq.base.durations import format_duration
 from coordq.base.wording import format_decimal
+from coordq.engine.codes import END_NOTICE
 from coordq.work.process.logs import TASK_LOGGER, claim_fields, log_together
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.worker.executor.consumer_rules import EndedRun
@@ -34,6 +35,7 @@ class TaskLog:
             self._record(active, outcome)
             for (active, outcome), status in zip(batch, statuses, strict=True)
             if outcome.kind in _VERBS and status != "stale"
+            if active.claim.spec.name != END_NOTICE.NAME
         ]
         log_together(self._logger, records)
 

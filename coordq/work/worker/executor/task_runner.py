@@ -25,6 +25,7 @@ from coordq.base import clock, features, metrics
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.ids import shard_of
 from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.codes import END_NOTICE
 from coordq.errors import CoordqError, InvalidInput, UnrecognizedData, is_error
 from coordq.work.handlers.replay.identity import running_task
 from coordq.work.tasks.calls.claim import Claim, ClaimResult
@@ -117,6 +118,8 @@ class TaskRunner:
         """The latest claim of each run that has resumed, by its asyncio task."""
         self._pacer = StartPacer()
         self.started = 0
+        self.tasks_started = 0
+        """Without the calls of `on_end`, which would double the processes that are recycled."""
         self.withholds_outcomes = False
         """Outcomes stay in their slots, for the parent to commit after this process has ended."""
         self._succeeded = 0
@@ -125,6 +128,7 @@ class TaskRunner:
     def start(self, claim: Claim, commit: Commit) -> None:
         """Puts a claim into a slot and runs its handler; `commit` is called with the outcome."""
         self.started += 1
+        self.tasks_started += claim.spec.name != END_NOTICE.NAME
         if claim.spec.limits:
             self._unset_limits.check(claim.spec)
         active = self._slots.add(claim, phase=ClaimPhase.WAITING)

@@ -25,7 +25,7 @@ def test_what_a_listener_enqueues_has_the_tenant_of_the_event(client: Client) ->
     watcher = Agent("watcher")
 
     @watcher.on("task.failed")
-    def follow_up(ctx: Context, body: dict[str, Any]) -> None:
+    def follow_up(ctx: Context[Client], body: dict[str, Any]) -> None:
         followers[body["id"]] = ctx.client.tasks.enqueue("work", delay="1h").id
 
     with InProcessWorker(client, watcher):

@@ -270,8 +270,8 @@ def test_only_the_hooks_around_the_handler_are_called(client: Client) -> None:
         def on_suspend(self, ctx: Context, *, wait: Any) -> None:
             called.append("on_suspend")
 
-        def on_dead_letter(self, ctx: Context, *, error: Any) -> None:
-            called.append("on_dead_letter")
+        def on_error(self, ctx: Context, *, error: Any, will_retry: bool) -> None:
+            called.append("on_error")
 
     async def raises() -> None:
         raise KeyError

@@ -39,8 +39,8 @@ class CancelCounter(coordq.Middleware):
     def before_run(self, ctx: Context, args: Any) -> None:
         self.runs += 1
 
-    def on_cancel(self, ctx: Context) -> None:
-        self.cancels += 1
+    def on_end(self, task: Any) -> None:
+        self.cancels += task.state == "cancelled"
 
 
 def keys_of_steps(client: Client, task_id: str) -> list[str]:
@@ -266,6 +266,7 @@ def test_a_declared_clean_up_outlasts_a_cancel(client: Client, kind: str) -> Non
         wait_until(has_begun.is_set)
         handle.cancel("not needed")
         assert reach(handle, "cancelled").error["message"] == "not needed"
+        wait_until(lambda: counter.cancels)
 
     assert (keys_of_steps(client, handle.id), seen) == (["delete"] * 2, [False] * 2)
     assert (counter.runs, counter.cancels) == (1, 1)
@@ -295,6 +296,7 @@ def test_a_compensation_that_a_cancel_interrupts_runs_again(client: Client) -> N
         wait_until(lambda: attempts)
         handle.cancel()
         reach(handle, "cancelled")
+        wait_until(lambda: counter.cancels)
     assert (keys_of_steps(client, handle.id), counter.cancels) == (["release"], 1)
 
 

@@ -305,7 +305,7 @@ def test_middleware_runs_once_for_the_call_and_once_for_each_dead_letter() -> No
         def before_run(self, ctx: Context, args: Any) -> None:
             said.append(args)
 
-        def on_dead_letter(self, ctx: Context, *, error: Any) -> None:
+        def on_error(self, ctx: Context, *, error: Any, will_retry: bool) -> None:
             said.append(ctx.task_id)
 
     async def fail(n: list[int]) -> None:

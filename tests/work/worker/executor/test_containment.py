@@ -24,7 +24,7 @@ from typing import Any
 from coordq import Agent, Batch, Context, Middleware
 
 class Exiting(Middleware):
-    def on_dead_letter(self, ctx, *, error):
+    def on_error(self, ctx, *, error, will_retry):
         sys.exit(1)
 
 agent = Agent("tester")

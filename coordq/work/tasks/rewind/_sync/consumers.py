@@ -52,7 +52,7 @@ def _interested_tasks(engine: Engine, task: Task) -> list[Task]:
     shard = shard_of(task.id)
     key = keys.needed_by(keys.root(engine.namespace, shard), task.id)
     holders = scan_pairs(engine, shard, "ZSCAN", key)
-    ids = {holder for holder, score in holders.items() if float(score) != NEEDED_AS.BUDGET_OWNER}
+    ids = {holder for holder, score in holders.items() if float(score) != NEEDED_AS.RECORD_ONLY}
     if task.spec.parent:
         ids.add(task.spec.parent)
     tasks = []

@@ -1,0 +1,48 @@
+"""Logs what Lua scripts have to report, such as tasks that have failed outside of any worker.
+
+Each message is logged by the one worker or supervisor that takes it. See lua/lib/script_log.lua.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import Final
+
+from coordq.base.json_fields import parse_object
+from coordq.base.terminal import printable
+from coordq.engine import keys
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.tick import until_tick
+from coordq.errors import CoordqError
+from coordq.work.process.logs import TASK_LOGGER
+
+EVERY_S: Final = 4.0
+PAGE: Final = 200
+_FIELDS: Final = ("task_id", "task_name", "queue", "reason")
+
+
+async def run(engine: AsyncEngine) -> None:
+    """Logs new messages until it is cancelled."""
+    while True:
+        await asyncio.sleep(until_tick(EVERY_S))
+        await flush(engine)
+
+
+async def flush(engine: AsyncEngine) -> None:
+    """Logs the messages of all shards."""
+    logger = logging.getLogger(TASK_LOGGER)
+    for shard in range(engine.shards):
+        key = keys.script_log(keys.root(engine.namespace, shard))
+        try:
+            while page := await engine.execute(shard, "LPOP", key, PAGE):
+                for text in page:
+                    _write(logger, text)
+        except CoordqError as error:  # the heartbeat reports an outage of Redis
+            logger.debug("the messages of shard %d are logged later: %s", shard, error)
+
+
+def _write(logger: logging.Logger, text: bytes) -> None:
+    entry = parse_object(text.decode(errors="replace"))  # Lua may have cut a character
+    fields = {name: entry[name] for name in _FIELDS if name in entry}
+    logger.error("%s", printable(str(entry.get("message", text))), extra=fields)

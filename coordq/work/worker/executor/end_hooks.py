@@ -1,0 +1,97 @@
+"""The handler of `coordq.on_end`, which calls the `on_end` hooks. See `tasks/end_notices.py`."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from typing import Any, Final
+
+from coordq.engine.codes import END_NOTICE
+from coordq.errors import TaskNotFound, UnrecognizedData, suppress_errors
+from coordq.work.handlers import run_control
+from coordq.work.handlers.agent import Agent
+from coordq.work.handlers.context import Context
+from coordq.work.handlers.injection import function_name
+from coordq.work.handlers.middleware import Hook
+from coordq.work.tasks.backoff import Backoff
+from coordq.work.tasks.blobs.model import inline_part, read_value
+from coordq.work.tasks.control_exceptions import Reject
+from coordq.work.tasks.model import BY_LETTER, Task, TaskState
+
+TIMEOUT_S: Final = 300
+ATTEMPTS_MAX: Final = 1200
+"""With `BACKOFF`, a hook may fail for about three days before its notice is a dead letter."""
+BACKOFF: Final = Backoff(max=300)
+
+
+def notice_agents(agents: Iterable[Agent]) -> list[Agent]:
+    """Returns an agent that handles notices for each one that has `on_end` hooks.
+
+    It has the same name, but no middleware or dependencies, which are meant for the user's tasks.
+    """
+    return [_notice_agent(agent) for agent in agents if agent.hooks.has_end_hooks]
+
+
+def _notice_agent(owner: Agent) -> Agent:
+    agent = Agent(owner.name)
+    hooks = owner.hooks.overrides("on_end")
+
+    @agent.task(
+        name=END_NOTICE.NAME,
+        queue=END_NOTICE.QUEUE,
+        timeout=TIMEOUT_S,
+        max_attempts=ATTEMPTS_MAX,
+        backoff=BACKOFF,
+    )
+    async def on_end(ctx: Context, **notice: Any) -> None:
+        """Tells the agent's middleware how a task has ended."""
+        task = _as_it_ended(await _read_task(ctx, notice["task"]), notice)
+        await _call_all(ctx, hooks, task)
+
+    return agent
+
+
+async def _read_task(ctx: Context, task_id: str) -> Task:
+    try:
+        with suppress_errors("blob-lost", "no-blob-store"):  # that may be why it has failed
+            return await ctx.client.tasks.get(task_id)
+        return await ctx.client.tasks.get(task_id, load_blobs=False)
+    except (TaskNotFound, UnrecognizedData) as error:
+        raise Reject(error.message) from None
+
+
+async def _call_all(ctx: Context, hooks: Sequence[Hook], task: Task) -> None:
+    """Calls each hook, also after an earlier one has raised."""
+    if not hooks:
+        return
+    hook, *others = hooks
+    try:
+        if inspect.iscoroutinefunction(hook):
+            await hook(task)
+        elif inspect.isawaitable(result := await run_control.run_in_thread(ctx, hook, task)):
+            await result
+    except Exception as error:
+        error.add_note(f"Raised by {function_name(hook)} for task {task.id} ({task.name}).")
+        await _call_all(ctx, others, task)
+        raise
+    await _call_all(ctx, others, task)
+
+
+def _as_it_ended(task: Task, notice: dict[str, Any]) -> Task:
+    """Returns a task as it was at the end that a notice reports, though it was retried since."""
+    if task.version == notice["version"]:
+        return task
+    state = BY_LETTER[notice["state"]]
+    text = inline_part(notice["outcome"].encode())
+    outcome = read_value(text) if text else None
+    has_succeeded = state is TaskState.SUCCEEDED
+    return replace(
+        task,
+        state=state,
+        version=notice["version"],
+        attempt=notice["attempt"],
+        since_ms=notice["ended_ms"],
+        result=outcome if has_succeeded else None,
+        error=None if has_succeeded else outcome,
+    )

@@ -1,0 +1,61 @@
+--[[
+tasks/lib/end_notice: creates the task that calls an agent's on_end hooks for a task that has ended.
+
+A task asks for this with a header that names its agent, see coordq/work/tasks/end_notices.py. The
+notice is an ordinary task, so it has a lease and retries. It is in a queue of its own, where no
+pause, purge or bound of the application's queues applies, and it is never refused.
+
+It keeps the record of the ended task until it has succeeded. That task may be retried meanwhile, so
+the notice's arguments also say how it had ended.
+]]
+--- @include lib/clock
+--- @include lib/event
+--- @include lib/work
+--- @include tasks/lib/make_ready
+--- @include tasks/lib/needs
+--- @include tasks/lib/queue
+--- @include tasks/lib/record
+--- @include tasks/lib/routes
+-- Returns an unused id with the present time, and with the shard and the random part of `id`.
+local function new_notice_id(id)
+  local AFTER_TIME = 10
+  local ms = now - 1
+  local notice_id
+  repeat
+    ms = ms + 1
+    notice_id = encode_ms(ms) .. string.sub(id, AFTER_TIME)
+  until notice_id ~= id and redis.call('EXISTS', KEYS[1] .. 't:' .. notice_id) == 0
+  return notice_id
+end
+
+-- `task` is in its final state, but not stored yet. `outcome` is the last line of its record.
+local function add_end_notice(task, outcome)
+  local _, name_end = string.find(task.options, END_NOTICE.HEADER, 1, true)
+  local quoted_agent = string.match(task.options, '^([%w_.%%-]-)%%22', name_end + 1)
+  if not quoted_agent then return end
+  local requirement = '+only-for:' .. string.gsub(quoted_agent, '%%3A', ':')
+  local spec = table.concat({
+    END_NOTICE.QUEUE,
+    END_NOTICE.NAME,
+    OPTION.REQUIREMENT .. '=' .. requirement,
+    OPTION.RESULT_TTL .. '=5',
+  }, ' ')
+  local args = string.format(
+    '{"task":"%s","state":"%s","version":%d,"attempt":%d,"ended_ms":%s,"outcome":%s}',
+    task.id,
+    task.state,
+    task.version,
+    task.attempt,
+    now_text,
+    cjson.encode(outcome or '')
+  )
+  local notice = parse_record(STATE.READY .. '1\n' .. spec .. '\n' .. args)
+  notice.id = new_notice_id(task.id)
+
+  add_need(notice, task.id, NEEDED_AS.RECORD_ONLY, task) -- this stores the notice
+  register_route(notice.queue, notice.name .. '@' .. requirement)
+  make_ready(notice)
+  change_counter(notice.queue, 'enqueued', 1)
+  add_event(notice.id, 'ready', notice)
+  spend_work(WORK.PER_TRANSITION)
+end
