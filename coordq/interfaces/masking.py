@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from coordq.base.masking import MASK, mask_fields, mask_keywords, mask_texts, secret_texts
 from coordq.base.names import NAME
 from coordq.base.untrusted_data import READ_ERRORS
+from coordq.engine.codes import END_NOTICE
 from coordq.errors import InvalidInput
 from coordq.integrations.rq.model import job_id_of
 from coordq.work.tasks.builtin_names import EXPAND
@@ -53,6 +54,8 @@ class TaskMask:
         if task.args:  # it may have been enqueued before a worker declared its secrets
             self._names |= _names_in_catalog(client, spec.name)
         self._secrets = secret_texts(task.args, self._names)
+        if task.name == END_NOTICE.NAME:  # a result may repeat the secrets of its own task
+            self._names |= {"outcome"}
 
     def task(self) -> Task:
         """Returns the masked task."""

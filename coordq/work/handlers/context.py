@@ -66,6 +66,7 @@ from coordq.work.handlers.replay.step_caller import StepCaller
 from coordq.work.handlers.replay.step_options import StepOptions
 from coordq.work.handlers.sending import is_in_transaction
 from coordq.work.handlers.spawn import value_digest
+from coordq.work.tasks import end_notices
 from coordq.work.tasks.backoff import Backoff
 from coordq.work.tasks.builtin_names import PLAN
 from coordq.work.tasks.control_exceptions import ContinuedAsNew, Suspended
@@ -299,7 +300,11 @@ class Context(Generic[ClientT]):
     @property
     def headers(self) -> Mapping[str, str]:
         """What the producer sent besides the arguments, such as a trace context."""
-        return getattr(self._claim.spec, "headers", None) or _NO_HEADERS
+        headers: Mapping[str, str] = getattr(self._claim.spec, "headers", None) or _NO_HEADERS
+        if end_notices.HEADER not in headers:
+            return headers
+        # A handler may pass these on to the task of another agent, which has other hooks.
+        return {name: text for name, text in headers.items() if name != end_notices.HEADER}
 
     @property
     def scheduled_time(self) -> datetime | None:

@@ -23,6 +23,7 @@ from coordq.engine import dry_run, keys
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_batcher import AsyncBatcher
 from coordq.engine.async_concurrency import per_loop
+from coordq.engine.codes import END_NOTICE
 from coordq.engine.deadline import Deadline
 from coordq.engine.durability import with_ids
 from coordq.errors import (
@@ -662,7 +663,8 @@ class AsyncTasksAPI(AsyncAPIBase):
         """Cancels all unfinished tasks that match the filters of `list`, as `cancel` does.
 
         Returns their number, including running tasks whose workers were asked to stop them. Tasks
-        that are enqueued during the call may be left. Raises InvalidOption without any filter.
+        that are enqueued during the call may be left, and so are the calls of `on_end` unless you
+        name their queue. Raises InvalidOption without any filter.
         """
         wanted = select(state, **filters)
         reason = check_is_text("reason", reason)
@@ -673,8 +675,9 @@ class AsyncTasksAPI(AsyncAPIBase):
             search = self._search(wanted, ended=False)
             before = len(done)
             for row in await search.rows():
+                is_spared = row.name == END_NOTICE.NAME and wanted.queue != END_NOTICE.QUEUE
                 with suppress(TaskNotFound, UnrecognizedData):
-                    if row.id not in done:
+                    if row.id not in done and not is_spared:
                         result = await self._cancel(row.id, reason, wanted.state, force=force)
                         if result.requested or result.state is TaskState.CANCELLED:
                             done.add(row.id)

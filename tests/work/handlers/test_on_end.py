@@ -223,3 +223,27 @@ def test_the_hooks_of_earlier_releases_are_refused(name: str) -> None:
     hook: Callable[..., None] = lambda _self, _ctx, *, error: None  # noqa: E731, ARG005
     with pytest.raises(InvalidInput, match="on_end"):
         Agent("old", middleware=[type("Old", (Middleware,), {name: hook})()])
+
+
+@pytest.mark.integration
+def test_a_cancel_by_filter_spares_the_calls_of_the_hook(client: Client) -> None:
+    """Its second pass finds those that its first one has caused."""
+    client.tasks.enqueue_many([job.item()] * 3)
+
+    assert client.tasks.cancel_many(state="ready") == 3
+    run_burst(client, agent)
+
+    assert [task.state for task in ends] == ["cancelled"] * 3
+
+
+@pytest.mark.integration
+def test_the_error_of_a_hook_masks_the_secrets_of_its_task(client: Client) -> None:
+    """The error of a database may quote the whole row."""
+    outages.extend(ValueError("cannot store hunter2-secret") for _ in range(100))
+    job.enqueue(client, {"password": "hunter2-secret"}).cancel()
+    (notice,) = client.tasks.list(queue="coordq.hooks")
+    run_burst(client, agent)
+
+    error = str(client.tasks.get(notice.id).error)
+    assert "cannot store" in error
+    assert "store hunter2" not in error

@@ -20,6 +20,7 @@ from coordq.base.names import check_is_text
 from coordq.base.number_validation import whole
 from coordq.engine import dry_run, keys
 from coordq.engine._sync.api_base import APIBase
+from coordq.engine.codes import END_NOTICE
 from coordq.engine.deadline import Deadline
 from coordq.engine.durability import with_ids
 from coordq.engine.sync_batcher import Batcher
@@ -660,7 +661,8 @@ class TasksAPI(APIBase):
         """Cancels all unfinished tasks that match the filters of `list`, as `cancel` does.
 
         Returns their number, including running tasks whose workers were asked to stop them. Tasks
-        that are enqueued during the call may be left. Raises InvalidOption without any filter.
+        that are enqueued during the call may be left, and so are the calls of `on_end` unless you
+        name their queue. Raises InvalidOption without any filter.
         """
         wanted = select(state, **filters)
         reason = check_is_text("reason", reason)
@@ -671,8 +673,9 @@ class TasksAPI(APIBase):
             search = self._search(wanted, ended=False)
             before = len(done)
             for row in search.rows():
+                is_spared = row.name == END_NOTICE.NAME and wanted.queue != END_NOTICE.QUEUE
                 with suppress(TaskNotFound, UnrecognizedData):
-                    if row.id not in done:
+                    if row.id not in done and not is_spared:
                         result = self._cancel(row.id, reason, wanted.state, force=force)
                         if result.requested or result.state is TaskState.CANCELLED:
                             done.add(row.id)

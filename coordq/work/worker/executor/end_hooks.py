@@ -7,6 +7,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
+from coordq.base.blocking_waits import current_claims
+from coordq.base.masking import secret_texts
 from coordq.engine.codes import END_NOTICE
 from coordq.errors import TaskNotFound, UnrecognizedData, suppress_errors
 from coordq.work.handlers import run_control
@@ -18,6 +20,7 @@ from coordq.work.tasks.backoff import Backoff
 from coordq.work.tasks.blobs.model import inline_part, read_value
 from coordq.work.tasks.control_exceptions import Reject
 from coordq.work.tasks.model import BY_LETTER, Task, TaskState
+from coordq.work.tasks.secret_arguments import names_in_headers
 
 TIMEOUT_S: Final = 300
 ATTEMPTS_MAX: Final = 1200
@@ -47,6 +50,8 @@ def _notice_agent(owner: Agent) -> Agent:
     async def on_end(ctx: Context, **notice: Any) -> None:
         """Tells the agent's middleware how a task has ended."""
         task = _as_it_ended(await _read_task(ctx, notice["task"]), notice)
+        (claim,) = current_claims.get()  # the hooks' logs and errors may quote the task's arguments
+        claim.secrets = secret_texts(task.args, names_in_headers(task.spec.headers))
         await _call_all(ctx, hooks, task)
 
     return agent
