@@ -15,13 +15,14 @@ import signal
 import subprocess
 import sys
 import threading
+import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import cache, cached_property, wraps
 from typing import Any, Final
-from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from coordq.base import clock, settings
 from coordq.base.process_table import ProcessEntry, signal_each, with_descendants
@@ -38,12 +39,52 @@ _BEFORE_ENV: Final = 10
 current_owner: Final[ContextVar[SubprocessOwner | None]] = ContextVar("coordq_subprocess_owner")
 _thread_owners: Final[WeakKeyDictionary[threading.Thread, SubprocessOwner]] = WeakKeyDictionary()
 """For threads that do not inherit context variables."""
-_loops: Final[WeakKeyDictionary[Any, asyncio.AbstractEventLoop]] = WeakKeyDictionary()
-"""The event loop of each transport."""
-_ended: Final[WeakSet[Any]] = WeakSet()
-"""The handles of the processes that their owner has ended."""
+_ended: Final[WeakSet[subprocess.Popen[Any]]] = WeakSet()
+"""The processes that their owner has ended."""
 _numbers: Final = itertools.count(1)
 _log: Final = logging.getLogger("coordq.worker")
+
+
+class _PopenHandle:
+    """A process of `subprocess`. Python keeps its `Popen` while it runs, and we keep no output."""
+
+    def __init__(self, process: subprocess.Popen[Any]) -> None:
+        self._process = weakref.ref(process)
+
+    def was_reaped(self) -> bool:
+        process = self._process()
+        return process is None or process.returncode is not None
+
+    def interrupt_waits(self) -> None:
+        if process := self._process():
+            _ended.add(process)
+
+    def release(self) -> None:
+        """Frees its zombie and its pipes, since nobody may wait for it any more."""
+        process = self._process()
+        if process is not None and process.poll() is not None:
+            # Python keeps a forgotten `Popen` in this list until the next process starts.
+            with suppress(ValueError):
+                getattr(subprocess, "_active", []).remove(process)
+
+
+class _TransportHandle:
+    """A process of asyncio or uvloop."""
+
+    def __init__(self, transport: asyncio.SubprocessTransport) -> None:
+        self._transport = transport
+        self._loop = asyncio.get_running_loop()
+
+    def was_reaped(self) -> bool:
+        return self._transport.get_returncode() is not None
+
+    def interrupt_waits(self) -> None:
+        """Does nothing, since a coroutine is cancelled instead."""
+
+    def release(self) -> None:
+        """Closes its pipes, which stay open while they have unread output."""
+        with suppress(RuntimeError):  # a sync handler's own loop may be closed
+            self._loop.call_soon_threadsafe(self._transport.close)
 
 
 class SubprocessOwner:
@@ -58,6 +99,8 @@ class SubprocessOwner:
 
     def __init__(self) -> None:
         self._number = next(_numbers)
+        self._handles: dict[int, _PopenHandle | _TransportHandle] = {}
+        """By pid. Any thread may change it."""
 
     @classmethod
     def inside_current(cls) -> SubprocessOwner:
@@ -71,12 +114,6 @@ class SubprocessOwner:
         """The value of `VARIABLE`. It begins with the labels of the owners around it."""
         prefix = self.outer.label if self.outer else f"{os.getpid()}/"
         return f"{prefix}{self._number}/"
-
-    @property
-    def _handles(self) -> WeakValueDictionary[int, Any]:
-        """`Popen` objects and asyncio's transports by pid. Python keeps them while they run."""
-        # `setdefault` is atomic, and several threads may start their first process at once.
-        return vars(self).setdefault("handles", WeakValueDictionary())  # type: ignore[no-any-return]
 
     def _with_outer(self) -> Iterator[SubprocessOwner]:
         yield self
@@ -92,18 +129,22 @@ class SubprocessOwner:
         inherited = settings.variables() if environment is None else environment
         return {**inherited, VARIABLE: self.label}
 
-    def add(self, pid: int, handle: object) -> None:
-        """Notes a process that has started."""
-        for owner in self._with_outer():
-            owner._handles[pid] = handle  # noqa: SLF001 - the same class
+    def add(self, pid: int, handle: _PopenHandle | _TransportHandle) -> None:
+        """Notes a process that has started, and forgets those that have ended."""
+        for old_pid, old in self._handles.copy().items():
+            if old.was_reaped():
+                self._handles.pop(old_pid, None)
+        self._handles[pid] = handle
+        if self.outer is not None:
+            self.outer.add(pid, handle)
 
     async def end(self) -> None:
         """Ends its processes and all below them, and returns when they have exited."""
         if not self.has_started_any:
             return
-        handles = [handle for ref in self._handles.valuerefs() if (handle := ref()) is not None]
-        # The pid of a process that was waited for may be another one's by now.
-        pids = {_unreaped_pid(handle) for handle in handles}
+        handles = self._handles.copy()
+        # The pid of a process that was reaped may be another one's by now.
+        pids = {pid for pid, handle in handles.items() if not handle.was_reaped()}
 
         def matches(process: ProcessEntry) -> bool:
             is_direct = process.pid in pids and process.parent == os.getpid()
@@ -111,18 +152,19 @@ class SubprocessOwner:
 
         try:
             if running := with_descendants(os.getsid(0), matches):
-                self._note_end(handles)
+                self._note_end()
                 await _end_processes(os.getsid(0), running, matches, grace_s=TERM_S)
         except OSError as error:  # as when no file descriptor is left
             _log.error("only the direct subprocesses of a task can be ended: %s", error)
-            self._note_end(handles)
-            signal_each(filter(None, map(_unreaped_pid, handles)), signal.SIGKILL)
-        for handle in handles:
-            _release(handle)
+            self._note_end()
+            signal_each(pids, signal.SIGKILL)
+        for handle in handles.values():
+            handle.release()
 
-    def _note_end(self, handles: list[Any]) -> None:
+    def _note_end(self) -> None:
         self.has_ended_any = True
-        _ended.update(handles)
+        for handle in self._handles.copy().values():
+            handle.interrupt_waits()
 
 
 def owner_of_caller() -> SubprocessOwner | None:
@@ -174,25 +216,6 @@ async def _end_processes(
         _log.error("subprocesses of a task go on after SIGKILL: end the pids %s by hand", pids)
 
 
-def _unreaped_pid(handle: Any) -> int:
-    """Returns the pid of a process, or 0 once its exit code was read."""
-    if isinstance(handle, subprocess.Popen):
-        return handle.pid if handle.returncode is None else 0
-    return handle.get_pid() if handle.get_returncode() is None else 0
-
-
-def _release(handle: Any) -> None:
-    """Frees the zombie and the pipes of a process for which nobody may wait any more."""
-    if isinstance(handle, subprocess.Popen):
-        handle.poll()
-        # Python keeps a forgotten `Popen` here, with its pipes, until the next process starts.
-        with suppress(ValueError):
-            getattr(subprocess, "_active", []).remove(handle)
-    elif loop := _loops.get(handle):
-        with suppress(RuntimeError):  # a sync handler's own loop may be closed
-            loop.call_soon_threadsafe(handle.close)
-
-
 # -- the wrappers ----------------------------------------------------------------------------------
 
 
@@ -231,7 +254,7 @@ def _start_process(start: Callable[..., None], process: Any, /, *args: Any, **kw
     if len(args) <= _BEFORE_ENV:
         kwargs["env"] = environment
     start(process, *args, **kwargs)
-    owner.add(process.pid, process)
+    owner.add(process.pid, _PopenHandle(process))
 
 
 async def _start_transport(start: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -240,8 +263,7 @@ async def _start_transport(start: Callable[..., Any], /, *args: Any, **kwargs: A
         return await start(*args, **kwargs)
     kwargs["env"] = owner.before_start(kwargs.get("env"))
     transport, protocol = await start(*args, **kwargs)
-    _loops[transport] = asyncio.get_running_loop()
-    owner.add(transport.get_pid(), transport)
+    owner.add(transport.get_pid(), _TransportHandle(transport))
     return transport, protocol
 
 

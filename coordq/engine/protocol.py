@@ -375,6 +375,7 @@ class AsyncShardConnection(ABC, Generic[E, C]):
             await self._keep(connection)
             raise
         except self._request_errors() as error:
+            reply = None  # it may be this error, whose traceback would keep the request in a cycle
             raise await self._after_error(error, connection, operation) from error
         except BaseException as error:
             await self._discard(connection, error)
@@ -408,7 +409,10 @@ class AsyncShardConnection(ABC, Generic[E, C]):
         reply, *replies = await self._exchange(connection, requests, wait_s, block_s)
         if isinstance(reply, Exception):
             engine.durability.require_replica_check(self.shard)
-            raise reply
+            try:
+                raise reply
+            finally:
+                del reply  # as in `_round_trip`
         shows_nothing = block_s > 0 and reply is None
         if not confirmation.is_complete(replies) and not shows_nothing:
             await self._wait_for_replicas(confirmation, connection)

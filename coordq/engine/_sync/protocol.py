@@ -370,6 +370,7 @@ class ShardConnection(ABC, Generic[E, C]):
             self._keep(connection)
             raise
         except self._request_errors() as error:
+            reply = None  # it may be this error, whose traceback would keep the request in a cycle
             raise self._after_error(error, connection, operation) from error
         except BaseException as error:
             self._discard(connection, error)
@@ -403,7 +404,10 @@ class ShardConnection(ABC, Generic[E, C]):
         reply, *replies = self._exchange(connection, requests, wait_s, block_s)
         if isinstance(reply, Exception):
             engine.durability.require_replica_check(self.shard)
-            raise reply
+            try:
+                raise reply
+            finally:
+                del reply  # as in `_round_trip`
         shows_nothing = block_s > 0 and reply is None
         if not confirmation.is_complete(replies) and not shows_nothing:
             self._wait_for_replicas(confirmation, connection)

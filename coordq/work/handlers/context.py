@@ -168,6 +168,7 @@ class Context(Generic[ClientT]):
     """
 
     __slots__ = (
+        "__weakref__",
         "_asynchronous",
         "_await_check",
         "_backend",

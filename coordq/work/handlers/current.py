@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, Protocol
-from weakref import WeakSet
+from weakref import WeakSet, ref
 
 from coordq.base.blocking_waits import current_claims
 from coordq.errors import Refused
@@ -29,10 +29,11 @@ class ContextSource(Protocol):
 
 
 sources: Final[WeakSet[ContextSource]] = WeakSet()
-_given: Final[ContextVar[tuple[Context[Any] | None, object]]] = ContextVar(
+_given: Final[ContextVar[tuple[ref[Context[Any]] | None, object]]] = ContextVar(
     "coordq_context", default=(None, None)
 )
-"""A context that no source knows, and the value of `current_claims` for which it holds."""
+"""A context that no source knows, and the value of `current_claims` for which it holds.
+The reference is weak, since a connection that a batch opens keeps its context variables."""
 
 
 def current_context() -> Context[Any]:
@@ -61,8 +62,8 @@ def find_context() -> Context[Any] | None:
     """Returns the context of the running task, batch or listener, or None."""
     claims = current_claims.get()
     given, claims_of_given = _given.get()
-    if claims_of_given is claims:  # otherwise its handler has run another task inline
-        return given
+    if given and claims_of_given is claims:  # otherwise its handler has run another task inline
+        return given()
     for claim in claims:
         for source in tuple(sources):
             if ctx := source.context_of(claim):
@@ -114,7 +115,7 @@ def _can_be_awaited(ctx: Context[Any]) -> bool:
 @contextmanager
 def as_current(ctx: Context[Any]) -> Iterator[None]:
     """Makes the context of a batch or of a test the current one, until the end of the block."""
-    token = _given.set((ctx, current_claims.get()))
+    token = _given.set((ref(ctx), current_claims.get()))
     try:
         yield
     finally:

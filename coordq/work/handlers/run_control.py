@@ -98,6 +98,12 @@ def close(ctx: Context) -> None:
         ctx._run.cancellation.forbid()
 
 
+def release_data(ctx: Context) -> None:
+    """Frees what the steps and waits of a run hold, once its outcome is complete."""
+    if ctx._run is not None:
+        ctx._run.release_data()
+
+
 def resume(ctx: Context, claim: Any, answer: WaitAnswer) -> bool:
     """Lets a cached run go on with a new claim. Returns False if it cannot."""
     if ctx._run is None or not ctx._run.in_memory.resume(claim, answer):

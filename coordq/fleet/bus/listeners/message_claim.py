@@ -110,6 +110,12 @@ class MessageClaim:
             )
         return self._speaker
 
+    def without_data(self) -> MessageClaim:
+        """Returns a copy without the body, for after its run."""
+        message = self.message._replace(body=None)
+        entry = replace(self.entry, received=self.entry.received._replace(body=b"null"))
+        return replace(self, message=message, entry=entry, args=b"null", _speaker=None)
+
     def reply(self, body: Any, kind: str) -> Call[Any]:
         """Makes a reply.
 

@@ -98,6 +98,13 @@ class RunCancellation:
         """Refuses further clean-up steps, and tells the running ones to stop."""
         self._is_allowed = False
 
+    def release_data(self) -> None:
+        """See `DurableRun.release_data`."""
+        self._spared_steps.clear()
+        self._unfinished_steps.clear()
+        self._earlier_branches.clear()
+        self._cleaning_branches.clear()
+
     def start_clock(self) -> None:
         """Notes that the clean-up begins."""
         self.deadline = clock.monotonic() + CLEAN_UP_S

@@ -14,8 +14,10 @@ from pydantic_core import to_json
 
 from coordq.base import clock
 from coordq.base.json_fields import read_json
+from coordq.base.tracebacks import drop_tracebacks
 from coordq.errors import PayloadTooLarge
 from coordq.work.handlers.replay.cancellation import RunCancellation
+from coordq.work.handlers.replay.checkpoints import Checkpoints
 from coordq.work.handlers.replay.clean_up import CleanUp, InnerCleanUps
 from coordq.work.handlers.replay.handler_order import HandlerOrder
 from coordq.work.handlers.replay.identity import running_task
@@ -33,7 +35,6 @@ from coordq.work.tasks.journal.model import ENTRIES_MAX, PATCH, STEP, Entry
 
 if TYPE_CHECKING:
     from coordq.work.handlers.context_protocols import ContextBackendProtocol
-    from coordq.work.handlers.replay.checkpoints import Checkpoints
     from coordq.work.handlers.replay.dry_replay import DryReplay
 
 IGNORED_ENDS_MAX: Final = 2
@@ -264,6 +265,26 @@ class DurableRun:
         )
         if running_task() is not None:
             asyncio.get_running_loop().call_soon(self.cancel_branches)
+
+    def release_data(self) -> None:
+        """Drops the arguments, results and errors of a run that is over.
+
+        Its parts refer to each other, so only the garbage collector frees them. They stay intact
+        to refuse the calls of threads and asyncio tasks that the handler has left behind.
+        """
+        drop_tracebacks(self._fatal_error, self._mistake)
+        self.claim = self.claim.without_data()
+        self.history.outcomes.clear()
+        self.checkpoints = Checkpoints(None)
+        self.next_arguments = None
+        self.requested_arguments = None
+        self._replayed_checkpoint = None
+        self._parallel_outcomes.clear()
+        self.writer.release_data(self.claim)
+        self.scope.release_data()
+        self.steps.release_data()
+        self.cancellation.release_data()
+        self.spawns.remote.clear()
 
     def cancel_branches(self) -> None:
         """Cancels what a suspended async handler still awaits beside the caller."""

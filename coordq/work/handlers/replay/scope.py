@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 from pydantic_core import to_json
 
 from coordq.base import clock
+from coordq.base.tracebacks import drop_tracebacks
 from coordq.work.handlers.replay import outer_errors
 from coordq.work.handlers.replay.final_errors import is_replayed, mark_replayed
 from coordq.work.handlers.replay.identity import ambiguous_key, running_task
@@ -358,6 +359,11 @@ class Scope:
         if not self.is_closed:
             self.ended_by = reason
             self.is_closed = True
+
+    def release_data(self) -> None:
+        """See `DurableRun.release_data`."""
+        drop_tracebacks(self.ended_by)
+        self._branches.clear()
 
     def reopen(self) -> None:
         """Takes `close_for` back, since the run has waited in memory."""

@@ -16,11 +16,13 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
+from weakref import WeakSet
 
 from coordq.base import clock, tracing
 from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
 from coordq.base.signatures import read_signature
 from coordq.base.subprocesses import SubprocessOwner, current_owner, owner_of_caller
+from coordq.base.tracebacks import drop_tracebacks
 from coordq.errors import BudgetExceeded, CoordqError, InvalidInput
 from coordq.work.handlers.replay import activity
 from coordq.work.handlers.replay.final_errors import is_final, mark_final
@@ -55,6 +57,8 @@ class StepCall(DurableCall):
 
     limited: LimitedAttempt | None = None
     """What it holds in its limits, or waits for."""
+    error: BaseException | None = None
+    """What its function has raised."""
     mistake: Exception | None = None
     """See `DurableRun.note_mistake`."""
 
@@ -102,10 +106,21 @@ class StepCall(DurableCall):
             vars(step).pop(made_on_first_use, None)
         step.attempt = 0
         step.limited = None
+        step.error = None
         step.cost = 0.0
         step.is_over_budget = False
         step.is_abandoned = False
         return step
+
+    def release_data(self) -> None:
+        """Drops its arguments, and what leads to its result and to the handler's variables."""
+        drop_tracebacks(self.error, self.handling, *self.outer.errors)
+        if self.has_inner_calls:
+            self.inner_scope.release_data()
+        self.function = partial(_has_ended)
+        self.error = None
+        self.task = None
+        self.caller = None
 
     def cleans_up(self) -> bool:
         """Returns whether it, or a step around it, says so or is called while handling an error."""
@@ -169,6 +184,8 @@ class Steps:
         self._run = run
         self._last_failed: dict[tuple[Scope, str], tuple[StepCall, str]] = {}
         """By key: the last call, if it has failed, and a digest of its arguments at that time."""
+        self._started: WeakSet[StepCall] = WeakSet()
+        """A connection that was opened in a step keeps it, as one of its context variables."""
         self.latest_retry: StepRetry | None = None
         """Of the steps that need another attempt, the one with the longest delay."""
         self.in_threads: set[StepCall] = set()
@@ -186,6 +203,15 @@ class Steps:
         self.spent += units
         if self.limits is not None:
             self.limits.note_spending(step, units)
+
+    def release_data(self) -> None:
+        """See `DurableRun.release_data`."""
+        self._last_failed.clear()
+        if self.latest_retry is not None:
+            drop_tracebacks(self.latest_retry, self.latest_retry.error)
+        for step in list(self._started):
+            if step not in step.scope.open_calls:
+                step.release_data()
 
     def _step_limits(self) -> StepLimits:
         if self.limits is None:
@@ -329,6 +355,7 @@ class Steps:
         if step.scope.is_closed:
             raise await step.scope.unwind()
         step.scope.running.add(step)
+        self._started.add(step)
         step.attempt = max([step.last_failed_attempt, *run.history.retries.get(step.name, ())]) + 1
         step.began_at = clock.monotonic()
 
@@ -377,8 +404,8 @@ class Steps:
         timeout = asyncio.timeout(None)  # the wait for a free thread does not count
 
         def start_timeout() -> None:
-            with suppress(RuntimeError):  # the step has ended meanwhile
-                timeout.reschedule(loop.time() + timeout_s)
+            with suppress(KeyError, RuntimeError):  # the step has ended meanwhile
+                self.timeouts[step].reschedule(loop.time() + timeout_s)
 
         try:
             async with timeout:
@@ -390,6 +417,7 @@ class Steps:
             raise
         finally:
             del self.timeouts[step]
+            del timeout  # it leads to the asyncio task, and so to an error that holds this frame
 
     async def _call(self, step: StepCall, on_start: Callable[[], object]) -> Any:
         """Calls the function, and ends its subprocesses after a timeout or a stop of the run."""
@@ -423,6 +451,8 @@ class Steps:
 
     async def _end(self, step: StepCall, result: bytes | BaseException) -> Ending | None:
         """Ends an attempt. Returns None if the next one is due in this run."""
+        if isinstance(result, BaseException):
+            step.error = result
         if step.limited is not None:
             request = None if isinstance(result, bytes) else _control_exception_in(result)
             self._step_limits().release(step, request)
@@ -545,6 +575,10 @@ class Steps:
         if not isinstance(outcome, Entry) or outcome.status != SUCCEEDED:
             step.is_abandoned = True
             self._last_failed[step.scope, step.key] = step, _arguments_digest(step)
+
+
+def _has_ended() -> None:
+    raise asyncio.CancelledError
 
 
 def _has_lost_subprocesses() -> bool:

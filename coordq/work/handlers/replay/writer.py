@@ -64,6 +64,10 @@ class RunWriter:
         self.last_number = journal_length
         """Grows with each new entry. The numbers have the journal's order, but may have gaps."""
 
+    def release_data(self, claim: Any) -> None:
+        """Takes the same claim without its data. See `DurableRun.release_data`."""
+        self._claim = claim
+
     def continue_after(self, serial: int) -> None:
         """Goes on after the writes that another process has made for this run."""
         self.confirmed = max(self.confirmed, serial)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from urllib.parse import unquote
 
@@ -91,6 +91,10 @@ class Claim:
     def queue(self) -> str:
         """The queue that it came from."""
         return self.spec.queue
+
+    def without_data(self) -> Claim:
+        """Returns a copy without its arguments, checkpoint and journal, for after its run."""
+        return replace(self, args=b"{}", stored_args=b"", saved_state=None, history=None)
 
 
 @dataclass(frozen=True, slots=True)

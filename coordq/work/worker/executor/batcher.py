@@ -24,6 +24,7 @@ from coordq.work.tasks.progress import Progress
 from coordq.work.worker.executor.execution import Execution
 from coordq.work.worker.executor.middleware_chain import MiddlewareChain
 from coordq.work.worker.executor.outcomes import BatchResultCountMismatch
+from coordq.work.worker.executor.run_memory import RunClaims
 from coordq.work.worker.executor.run_threads import RunThreads
 
 if TYPE_CHECKING:
@@ -169,7 +170,8 @@ class TaskBatcher:
         pending.items = items
         if not items:
             return
-        current_claims.set([item.run.claim for item in items])
+        claims = RunClaims(item.run.claim for item in items)
+        current_claims.set(claims)
         if tracing.tracer is not None and len(items) > 1:
             tracing.tracer.clear_baggage()  # it is that of one task, and may name its user
         run = pending.run = Execution(items[0].run.claim, handler, grace_s=self._grace_s)
@@ -191,6 +193,7 @@ class TaskBatcher:
         for item, result in zip(items, results, strict=True):
             if not item.result.done():
                 item.result.set_result(result)
+        claims.release()
 
     async def _results(self, run: Execution, items: Sequence[_BatchItem]) -> list[BatchItemResult]:
         """Calls the handler, and returns a result for each item. An exception counts for all."""

@@ -30,6 +30,7 @@ from coordq.work.handlers.replay.identity import running_task
 from coordq.work.tasks.control_exceptions import JournalMismatch
 from coordq.work.tasks.stored_error import TimedOut, is_own_frame
 from coordq.work.worker.executor.outcomes import attempts_of
+from coordq.work.worker.executor.run_memory import RunClaims
 from coordq.work.worker.executor.stop_reasons import GIVEN_BACK, LOST, SUSPENDED, TIMEOUT
 
 if TYPE_CHECKING:
@@ -73,7 +74,7 @@ class Execution:
         task = asyncio.current_task()
         assert task is not None
         self.claim = claim
-        self.claims = [claim]
+        self.claims = RunClaims((claim,))
         """The value of `current_claims`. It is a list, so that all branches see a new claim."""
         self.is_paused = False
         """Whether it has set out to wait in memory, and has not resumed."""

@@ -26,6 +26,7 @@ from coordq.base import features, subprocesses, tracing
 from coordq.base.blocking_waits import current_claims
 from coordq.base.durations import format_duration
 from coordq.base.terminal import printable
+from coordq.base.tracebacks import drop_tracebacks
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import CoordqError, InvalidArguments, InvalidInput, UnrecognizedData
@@ -310,7 +311,7 @@ class Executor:
             return run(claim)
         return tracing.tracer.process(claim, mode.handler.agent.name, run)
 
-    async def _run(self, claim: Claim) -> TaskOutcome | None:  # noqa: C901 - calls would cost time
+    async def _run(self, claim: Claim) -> TaskOutcome | None:  # noqa: C901, PLR0912 - calls would cost time
         """Registers the run, and keeps it open until its handler and its threads have ended."""
         mode = self._mode_of(claim)
         if mode is None:
@@ -329,6 +330,8 @@ class Executor:
                 if isinstance(error, GeneratorExit) and not run.is_current:
                     raise  # nobody awaits this run any more
                 outcome = await self._raised_or_cancelled(run, error)
+                if self.on_failure is None:  # a test raises it again
+                    drop_tracebacks(error)
             # A thread cannot be interrupted. The claim is held until it returns, or the next
             # attempt could run beside it.
             if self.threads.calls.get(run.claim.key):
@@ -350,6 +353,9 @@ class Executor:
                 pass
         if run.ctx is not None:
             await self._add_writes_and_spending(run, run.ctx, outcome)
+            if self.on_failure is None:
+                run_control.release_data(run.ctx)
+        run.claims.release()
         return outcome
 
     async def _fill_limits(self, claim: Claim) -> TaskOutcome:
@@ -495,9 +501,13 @@ class Executor:
         """Runs a task whose handler is called for many tasks at once."""
         result = await self._batcher.join(run, arguments)
         run.phase = result.phase
-        if result.error is not None:
-            return await self._raised(run, result.error)
-        return await self._returned(run, result.value)
+        if result.error is None:
+            return await self._returned(run, result.value)
+        outcome = await self._raised(run, result.error)
+        if self.on_failure is None:
+            # Not at once: the other tasks of the batch are about to store the same traceback.
+            asyncio.get_running_loop().call_soon(drop_tracebacks, result.error)
+        return outcome
 
     async def _returned(self, run: Execution, value: Any) -> TaskOutcome | None:
         """Returns the outcome of a handler that has returned."""

@@ -306,6 +306,7 @@ class TaskRunner:
         claim = active.claim
         if failure is not None:
             outcome = _outcome_of_failure(active, failure)
+            del failure  # its traceback holds this frame
         if active.is_cached:  # it was evicted, and its claim has ended before
             has_clean_up = outcome is None or bool(outcome.has_clean_up)
             await self.cache.remove(claim, has_clean_up=has_clean_up)

@@ -41,11 +41,12 @@ class PoolJob:
         self.abandoned = False
 
     def result(self) -> Any:
-        """Returns the result of the call, or raises its error. Await `future` first."""
-        result, error = self.future.result()
-        if error is not None:
-            raise error  # not by the future: a GeneratorExit would close the awaiting coroutines
-        return result
+        """Returns the result of the call, or raises its error, once. Await `future` first."""
+        result, errors = self.future.result()
+        if not errors:
+            return result
+        # Not by the future: a GeneratorExit would close the awaiting coroutines.
+        raise errors.pop()
 
 
 class ThreadPool:
@@ -136,6 +137,7 @@ class ThreadPool:
         """Runs jobs in a thread, until the pool is closed or has a thread too many."""
         while (job := self._next()) is not None:
             self._start_job(job)
+            del job  # or an idle thread would keep its last result
             if self._leave_if_spare():
                 break
         else:
@@ -173,7 +175,8 @@ class ThreadPool:
 
     def _run_job(self, job: PoolJob) -> None:
         result: Any = None
-        error: BaseException | None = None
+        # A traceback holds this frame and the job. They lose the error when it leaves the list.
+        errors: list[BaseException] = []
         thread = threading.get_ident()
         working_directory.pool_threads.add(thread)
         try:
@@ -184,9 +187,9 @@ class ThreadPool:
             else:
                 result = job.call()
         except StopIteration as stop:  # a coroutine cannot raise it
-            error = RuntimeError(repr(stop))
+            errors.append(RuntimeError(repr(stop)))
         except BaseException as raised:  # noqa: BLE001 - it is raised where the call is awaited
-            error = raised
+            errors.append(raised)
         working_directory.pool_threads.discard(thread)
         if working_directory.changed_by:
             working_directory.release(thread)
@@ -195,7 +198,7 @@ class ThreadPool:
             if job.abandoned:
                 self._abandoned -= 1
             is_first = job.loop not in self._results
-            self._results.setdefault(job.loop, []).append((job, result, error))
+            self._results.setdefault(job.loop, []).append((job, result, errors))
         if is_first:  # waking the event loop is slow, so later results go with this one
             with suppress(RuntimeError):  # the thread has outlived the event loop
                 job.loop.call_soon_threadsafe(self._deliver_results, job.loop)
@@ -203,9 +206,11 @@ class ThreadPool:
     def _deliver_results(self, loop: asyncio.AbstractEventLoop) -> None:
         with self._lock:
             results = self._results.pop(loop)
-        for job, result, error in results:
-            if not job.future.done():
-                job.future.set_result((result, error))
+        for job, result, errors in results:
+            if job.future.done():
+                errors.clear()
+            else:
+                job.future.set_result((result, errors))
 
     def close(self) -> None:
         """Lets idle threads end. Those that are stuck end with the process."""
