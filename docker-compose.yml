@@ -67,6 +67,7 @@ services:
       COORDQ_CONSENSUS:
       COORDQ_WORKER_PROCESSES: "2"
       COORDQ_WORKER_DRAIN_TIMEOUT: "45"
+      COORDQ_WORKER_STALL_POLICY: kill # Compose does not restart an unhealthy container
       COORDQ_WORKER_HEALTH_PORT: "8070"
       COORDQ_WORKER_HEALTH_HOST: 0.0.0.0 # for Prometheus; the port is not published
     volumes:

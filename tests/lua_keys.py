@@ -259,7 +259,6 @@ LUA_KEYS = {
     "spent:<slot>": "Units that are missing from a quota: STRING, expires; see limits/lib/quota.",
     "step-invitations:<process>": "Steps that should ask again: SET, expires; shard 0 only.",
     "step-queue:<slot>": "The steps that wait for a limit: ZSET, best first; shard 0 only.",
-    "step-slots:<slot>": "The permits of steps that hold a slot of a limit: SET; shard 0 only.",
     "step-turn:<id>": "Whether a task is parked for a step, or invited: STRING, expires.",
     "step:<name>": "A limited step that waits or runs: STRING, JSON; see limits/lib/step_limits.",
     "waiting-steps:<id>": "The steps of a task that wait for a limit: HASH; shard 0 only.",

@@ -264,6 +264,8 @@ class OUTCOME:
     """It runs again after a delay, without using an attempt."""
     RELEASE: Final = "l"
     """It goes back to the head of its ready list, without using an attempt."""
+    INTERRUPTED: Final = "i"
+    """A release after its handler had begun, which the history shows as a restart."""
     CANCELLED: Final = "c"
     """The worker has stopped it."""
     SUSPEND: Final = "p"

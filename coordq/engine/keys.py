@@ -333,6 +333,11 @@ def read_only(root: str) -> str:
     return f"{root}read-only"
 
 
+def step_slots(root: str, slot: str) -> str:
+    """The permits of steps that hold a slot of a limit: SET; shard 0 only."""
+    return f"{root}step-slots:{slot}"
+
+
 def limit_slots(root: str, slot: str) -> str:
     """The tasks that hold a slot of a limit: ZSET of ids, by when they were created."""
     return f"{root}slots:{slot}"

@@ -70,6 +70,8 @@ class ChildThread(ChildProcess):
 class _ThreadMain(ChildMain):
     """A child that leaves the signals and the end of its process to the test."""
 
+    _ends_for_stuck_runs = False  # they keep their slots, as this process cannot be replaced
+
     async def run(self, sock: socket.socket) -> int:
         try:
             return await super().run(sock)
@@ -80,10 +82,6 @@ class _ThreadMain(ChildMain):
 
     def _watch_signals(self) -> None:
         pass
-
-    def _check_stuck_runs(self) -> None:
-        """Reports stuck runs. They keep their slots, as this process cannot be replaced."""
-        self._report_slots(self._executor.threads.stuck_keys())
 
     async def _end_threads(self) -> None:
         """Leaves handlers running, since interrupting them could leave the test's locks held."""

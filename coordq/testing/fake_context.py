@@ -56,6 +56,7 @@ class FakeContext(Context[Any]):
         attempt: What the handler reads as `ctx.attempt`. Defaults to 1.
         headers: What it reads as `ctx.headers`.
         tenant: What it reads as `ctx.tenant`.
+        draining: What it reads as `ctx.draining`. A test may also assign to that later.
         state: The checkpoint of an earlier run.
         approval: What `wait_approval` returns: a coordq.Approval, or its value. An exception is
             raised.
@@ -72,6 +73,7 @@ class FakeContext(Context[Any]):
         attempt: int = 1,
         headers: Mapping[str, str] | None = None,
         tenant: str | None = None,
+        draining: bool = False,
         state: Any = None,
         approval: Any = NOT_GIVEN,
         signals: Mapping[str, Any] | None = None,
@@ -96,6 +98,7 @@ class FakeContext(Context[Any]):
         )
         self._client = client
         self._approval = approval
+        self._is_draining = draining
         self._signals = signals or {}
         self._signal_count = 0
         self._has_ended = False
@@ -216,6 +219,15 @@ class FakeContext(Context[Any]):
         self._signal_count = 0
         self._await_check = None
         self._over = False
+
+    @property
+    def draining(self) -> bool:
+        """What the test has passed or assigned."""
+        return self._is_draining
+
+    @draining.setter
+    def draining(self, value: bool) -> None:
+        self._is_draining = value
 
     @property
     def cancelled(self) -> bool:

@@ -26,7 +26,7 @@ ARGV[8...] outcomes  of about 256 KiB with their records, each:
                    CONTINUE: the new arguments
                    RATE_LIMITED: the slot to pause, see limits/lib/limit_state
                    SET_LIMITS: the value for OPTION.LIMITS
-                   SNOOZE, PARK, RELEASE: the reason as text, see tasks/lib/put_backs
+                   SNOOZE, PARK, RELEASE, INTERRUPTED: the reason as text, see tasks/lib/put_backs
 
 Returns  {{status, ...}, {id, record, ...}, next_due_ms, more, routes, waited_ms[, {request, ...}]}
          status    "ok" stored | "duplicate" stored before by this claim |
@@ -144,6 +144,7 @@ local function finish()
       put_back(task, STATE.SCHEDULED, delay_ms, body, 'rerouted')
       get_reroute().offer(task, delay_ms, body)
     else
+      if task.is_interrupted then get_task_runs().add_interrupted(task, body) end
       put_back(task, STATE.READY, 0, nil, 'released')
     end
   end
@@ -184,7 +185,7 @@ local function finish()
     -- After a failover the journal may lack steps that the outcome relies on, so the task runs
     -- again.
     if serial ~= '0' and last_write_of(task.id .. '|' .. task.fence) < tonumber(serial) then
-      return OUTCOME.RELEASE, tonumber(units), 'Redis had lost writes of its run'
+      return OUTCOME.INTERRUPTED, tonumber(units), 'Redis had lost writes of its run'
     end
     if remark == 'c' then
       get_reroute().reserve(task)
@@ -201,6 +202,10 @@ local function finish()
     local units
     if #kind > 1 then
       kind, units, body = read_long_kind(task, kind, body)
+    end
+    if kind == OUTCOME.INTERRUPTED then
+      task.is_interrupted = true
+      kind = OUTCOME.RELEASE
     end
     if kind == OUTCOME.SUCCEEDED and has_flag(task, FLAG.GOT_OWN_SIGNALS) then
       kind, body = get_waits().unread_signals().after_return(task, body)

@@ -43,6 +43,8 @@ spec:
             - { name: COORDQ_WORKER_PROCESSES, value: "2" }
             # longer than your longest task, because KEDA may remove a pod that is busy
             - { name: COORDQ_WORKER_DRAIN_TIMEOUT, value: "3600" }
+            # replaces a child whose event loop is blocked, before the probe restarts the whole pod
+            - { name: COORDQ_WORKER_STALL_POLICY, value: "kill" }
             - { name: COORDQ_WORKER_HEALTH_PORT, value: "8070" }
             - { name: COORDQ_WORKER_HEALTH_HOST, value: "0.0.0.0" }
           ports:

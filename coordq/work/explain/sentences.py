@@ -200,16 +200,24 @@ def _explain_state(
         worker_name, _, _child = str(task.worker).rpartition("/")
         if worker_name in stalled:
             sentence += f" Its worker is stalled{_ADVICE['stalled']}."
-        if any(task.id in _stuck_tasks(worker) for worker in workers):
-            sentence += (
-                " It should have ended, but its handler is stuck in a thread or ignores its"
-                " cancellation. It keeps its slot and limits until it or its process has ended."
-            )
+        if (neighbours := neighbours_of_stuck_tasks(workers).get(task.id)) is not None:
+            sentence += _explain_stuck(neighbours)
     if (advice or task.state is TaskState.FAILED) and not details.retention.outcome_only:
         sentence += f" {advice}" if advice else _how_to_retry(task)
     if task.state.ended:
         sentence += _explain_retention(task, details.retention)
     return sentence
+
+
+def _explain_stuck(neighbours: Mapping[str, str]) -> str:
+    sentence = (
+        " It should have ended, but its handler is stuck in a thread or ignores its"
+        " cancellation. It keeps its slot and limits until it or its process has ended."
+    )
+    if not neighbours:
+        return sentence
+    names = ", ".join(f"{one} ({name})" for one, name in neighbours.items())
+    return f"{sentence} Its process ends when the other work in it has finished: {names}."
 
 
 def _explain_retention(task: Task, status: RetentionStatus) -> str:
@@ -520,9 +528,15 @@ def _agents_of(worker: WorkerView) -> list[dict[str, object]]:
     return [agent for agent in _list_field(worker.info, "agents") if isinstance(agent, dict)]
 
 
-def _stuck_tasks(worker: WorkerView) -> list[object]:
-    children = worker.info.get("children", ())
-    return [task_id for child in children for task_id in _list_field(child, "stuck")]
+def neighbours_of_stuck_tasks(workers: Sequence[WorkerView]) -> dict[str, dict[str, str]]:
+    """Returns for each stuck task the names of the tasks and listeners beside it, by id."""
+    found = {}
+    for worker in workers:
+        for child in worker.info.get("children", ()):
+            neighbours = child.get("neighbours")
+            for task_id in _list_field(child, "stuck"):
+                found[str(task_id)] = neighbours if isinstance(neighbours, dict) else {}
+    return found
 
 
 def _queues_of(worker: WorkerView) -> list[str]:

@@ -8,9 +8,9 @@ when a task finds all slots of a limit taken, or one that leads through a handle
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 from coordq.base.blocking_waits import FOLLOWING
 from coordq.base.clock import monotonic
@@ -70,7 +70,7 @@ async def find_awaited_held_tasks(engine: AsyncEngine, subject: str) -> list[str
     if not any(sizes):
         return []
     now_ms = read_time(await engine.execute(0, "TIME"))
-    graph = await _GraphReader(engine, now_ms - FRESH_MS).read([subject])
+    graph = await WaitGraphReader(engine, now_ms - FRESH_MS).read([subject])
     awaited = [one for one in graph.awaited_ids() if is_id(one) and shard_of(one) < engine.shards]
     held: list[str] = []
     for ids in by_shard(awaited):
@@ -87,20 +87,20 @@ async def _search(engine: AsyncEngine, ids: Sequence[str]) -> DeadlockFinder:
     only counts if it is found again, with waits that their handlers have confirmed since.
     """
     began_ms = read_time(await engine.execute(0, "TIME"))
-    suspected = await _GraphReader(engine, began_ms - FRESH_MS).read(ids)
+    suspected = await WaitGraphReader(engine, began_ms - FRESH_MS).read(ids)
     if not suspected.stuck:
         return suspected
     since_ms = read_time(await engine.execute(0, "TIME"))
     deadline = monotonic() + FRESH_MS / 1000
     while True:
         is_last_try = monotonic() >= deadline
-        confirmed = await _GraphReader(engine, since_ms).read(ids)
+        confirmed = await WaitGraphReader(engine, since_ms).read(ids)
         if confirmed.stuck >= suspected.stuck or is_last_try:
             return confirmed
         await sleep(CONFIRM_EVERY_S)
 
 
-class _GraphReader:
+class WaitGraphReader:
     """Reads the graph once.
 
     Args:
@@ -141,8 +141,7 @@ class _GraphReader:
         execute = self._engine.execute
         shard = shard_of(ids[0])
         records = await execute(shard, "MGET", *(keys.task(self._root(shard), one) for one in ids))
-        wait_keys = [keys.question_waits(self._root(0), one) for one in ids]
-        does_any_block = await execute(0, "EXISTS", *wait_keys)
+        does_any_block = await self._may_any_block(ids)
         waiters = {}
         for one, record in zip(ids, records, strict=True):
             with suppress(UnrecognizedData):  # one bad record must not hide the others
@@ -154,6 +153,10 @@ class _GraphReader:
                     needs = tuple(await self._task_needs(task))
                     waiters[one] = Waiter(f"task {one} ({task.name})", needs)
         return {one: waiter for one, waiter in waiters.items() if waiter.needs}
+
+    async def _may_any_block(self, ids: Sequence[str], /) -> bool:
+        wait_keys = [keys.question_waits(self._root(0), one) for one in ids]
+        return bool(await self._engine.execute(0, "EXISTS", *wait_keys))
 
     async def _flow_or_question(self, subject: str) -> Waiter:
         flow = await self._flow(subject)
@@ -239,12 +242,17 @@ class _GraphReader:
         awaited: set[str] = set()
         for wait in map(parse_object, texts):
             needed = wait.get("needs")
-            ids = filter(self._is_known_id, map(str, needed if isinstance(needed, list) else ()))
-            for other in ids:
-                # A follower may be content with what a task has reported so far.
-                if wait.get("kind") != FOLLOWING or await self._has_not_started(other):
-                    awaited.add(other)
+            if isinstance(needed, list):
+                awaited.update(await self._awaited_by(wait, [str(name) for name in needed]))
         return [Need(tuple(sorted(awaited)))] if awaited else []
+
+    async def _awaited_by(self, wait: Mapping[str, Any], needed: Sequence[str]) -> list[str]:
+        """Returns the tasks, flows and questions that have to end before a recorded wait can."""
+        ids = list(filter(self._is_known_id, needed))
+        if wait.get("kind") != FOLLOWING:
+            return ids
+        # A follower may be content with what a task has reported so far.
+        return [other for other in ids if await self._has_not_started(other)]
 
     async def _has_not_started(self, subject: str) -> bool:
         shard = shard_of(subject)

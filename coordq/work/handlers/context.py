@@ -174,6 +174,7 @@ class Context(Generic[ClientT]):
         "_cancelled",
         "_claim",
         "_client",
+        "_draining",
         "_handler",
         "_main_task",
         "_main_thread",
@@ -209,6 +210,7 @@ class Context(Generic[ClientT]):
         handler: Handler | None = None,
         main_task: object = None,
         on_spend: Callable[[Any, float], None] | None = None,
+        draining: asyncio.Event | None = None,
     ) -> None:
         self.agent = agent
         self.persona = persona
@@ -219,6 +221,7 @@ class Context(Generic[ClientT]):
         self._claim = claim
         self._reporter = reporter
         self._on_spend = on_spend
+        self._draining = draining
         self._provider = client_provider
         self._asynchronous = asynchronous
         self._backend = backend
@@ -360,6 +363,17 @@ class Context(Generic[ClientT]):
         if step is not None and step.is_after_stop:
             return step.is_abandoned or not step.scope.run.cancellation.is_open
         return self._cancelled or (step is not None and step.is_abandoned)
+
+    @property
+    def draining(self) -> bool:
+        """Whether the worker takes no more work and is going to exit, as in a deploy.
+
+        The handler may go on until the drain timeout. One that needs longer can save a checkpoint
+        and raise `Snooze(0)`, to continue on another worker. It stays false when the worker only
+        replaces a child process. A replay may see another value, so it must not decide which steps
+        are called.
+        """
+        return self._draining is not None and self._draining.is_set()
 
     def raise_if_cancelled(self) -> None:
         """Raises asyncio.CancelledError if this run has to stop."""

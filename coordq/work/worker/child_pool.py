@@ -30,14 +30,18 @@ from coordq.base.wording import pluralize
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import SMALL_PAGE, Call, chunks
 from coordq.work.process.redis_outages import call_until_answered
+from coordq.work.tasks.calls.finish import finish
 from coordq.work.tasks.calls.heartbeat import release
+from coordq.work.tasks.calls.queries import get_task
 from coordq.work.worker import agent_counters
+from coordq.work.worker.blocked_timeouts import timeout_outcome
 from coordq.work.worker.child_process import ChildPhase, ChildProcess, describe_exit
 from coordq.work.worker.ipc import Message, load_call
 from coordq.work.worker.settings import WorkerSettings, claimant_names
 from coordq.work.worker.shared_claim_table import (
     BUCKETS,
     SPARE_ROWS,
+    ClaimPhase,
     ClaimRecord,
     CounterField,
     Histogram,
@@ -54,6 +58,8 @@ DUMP_TURN_S: Final = 0.25
 """The time that each child gets to write its stacks."""
 EARLY_DEATHS_MAX: Final = 4
 """A worker that has never served gives up after so many early deaths in a row."""
+STUCK_CHILDREN_MAX: Final = 4
+"""How many children with a stuck run may let their other runs finish, or `processes` if more."""
 
 _log = logging.getLogger("coordq.worker")
 
@@ -146,6 +152,11 @@ class ChildPool:
         """Whether children that exit are not replaced any more."""
         return self._end is not None
 
+    @property
+    def is_shutting_down(self) -> bool:
+        """Whether it is closing for good, so that its children have a deadline."""
+        return self._end in (_drain, _stop, _kill)
+
     async def _spawn(self, index: int) -> None:
         if self.closing:
             return
@@ -199,6 +210,7 @@ class ChildPool:
                     child.queues = message["queues"]
                     child.code_version = message.get("code_version", "")
                     child.release = message.get("release", "")
+                    child.retry_rules = message.get("retry_rules", {})
                     if child.phase is ChildPhase.STARTING:
                         child.phase = ChildPhase.SERVING
                     self.ever_served = True
@@ -212,6 +224,7 @@ class ChildPool:
                 case "slots":
                     child.slots_report = message
                     self._reserve_slots(child.index)
+                    self._limit_stuck_children()
                 case "call-after-exit":
                     child.calls_after_exit.append(load_call(message["call"]))
             self._on_message(child, message)
@@ -228,6 +241,27 @@ class ChildPool:
             if not child.slots_report:
                 child.send({"do": "reserve", "tasks": tasks, "listeners": listeners})
 
+    def _limit_stuck_children(self) -> None:
+        """Ends children that wait for the neighbours of a stuck run, if that costs too much."""
+        reports = {child: child.slots_report or {} for child in self.children}
+        lingering = [child for child, report in reports.items() if report.get("neighbours")]
+        for child in lingering:
+            child.stuck_since = child.stuck_since or clock.monotonic()
+        # The latest go, or frequent hangs could keep every long task from finishing.
+        lingering.sort(key=lambda child: child.stuck_since)
+        most = max(STUCK_CHILDREN_MAX, self._settings.processes)
+        for child in lingering[most:]:
+            child.send(
+                {"do": "end-stuck", "reason": f"the worker had {most} such processes already"}
+            )
+        tasks = sum(len(report.get("stuck", ())) for report in reports.values())
+        messages = sum(report.get("stuck_messages", 0) for report in reports.values())
+        if max(tasks, messages) >= self._settings.concurrency * self._settings.processes:
+            reason = "no slot was left for the work that another handler waited for"
+            for child in lingering:
+                if reports[child]["has_waits"]:
+                    child.send({"do": "end-stuck", "reason": reason})
+
     # -- ending --------------------------------------------------------------------------------
 
     async def _on_child_exit(self, child: ChildProcess, code: int) -> None:
@@ -235,6 +269,8 @@ class ChildPool:
         claims = child.claim_table.claims()
         suspects = child.crash_suspects(claims, code)
         is_clean_exit = code == 0 and child.exit_announced and not claims
+        runs = sum(claim.phase is not ClaimPhase.WAITING for claim in claims)
+        runs += child.claim_table.get(CounterField.MESSAGES_RUNNING)
         self._exited.add(child, exited=True)
         child.close()
         self.children.remove(child)
@@ -242,6 +278,7 @@ class ChildPool:
             self._on_change()  # before the release, which waits for Redis without a limit
         for call in child.calls_after_exit:
             await self.call_until_answered(call)
+        suspects -= await self._end_timed_out(child, ran_alone=runs == 1)
         if not is_clean_exit and not child.load_error:
             how = describe_exit(code)
             tasks = pluralize(len(claims), "task")
@@ -259,6 +296,24 @@ class ChildPool:
         never_loaded = child.load_error and not self.ever_served
         if not child.replaced and not self.closing and not never_loaded:
             self._restarts.start(self._restart(child))
+
+    async def _end_timed_out(self, child: ChildProcess, *, ran_alone: bool) -> set[str]:
+        """Stores the timeouts for which a child was killed. Returns the claims that have ended."""
+        ended = set()
+        for member in child.timed_out:
+            task_id, _, fence = member.partition("|")
+            details = await call_until_answered(self._engine, get_task(task_id), log=_log)
+            if details is None or details.task.fence != int(fence):
+                continue
+            if outcome := timeout_outcome(details.task, child.retry_rules, ran_alone=ran_alone):
+                consequence = "it is retried" if outcome.kind == "retry" else "no retry"
+                _log.error(
+                    "task %s (%s) has timed out, %s", task_id, details.task.name, consequence
+                )
+                call = finish(shard_of(task_id), [outcome], release=child.release)
+                await self.call_until_answered(call)
+                ended.add(member)
+        return ended
 
     async def _release(
         self, child: ChildProcess, claims: list[ClaimRecord], suspects: set[str]
@@ -392,7 +447,7 @@ class ChildPool:
 def _drain(child: ChildProcess) -> None:
     if child.alive:
         child.phase = ChildPhase.DRAINING
-    child.send({"do": "drain"})
+    child.send({"do": "drain", "whole_worker": True})
 
 
 def _finish(child: ChildProcess) -> None:

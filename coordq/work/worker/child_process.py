@@ -65,6 +65,12 @@ class ChildProcess:
         """Why it could not load its targets."""
         self.blamed: frozenset[str] | None = None
         """If the parent killed it: the claims that caused that."""
+        self.timed_out: frozenset[str] = frozenset()
+        """If the parent killed it: the claims that were past their timeout."""
+        self.retry_rules: dict[str, str] = {}
+        """How its tasks are retried after a timeout; see `blocked_timeouts.py`."""
+        self.stuck_since = 0.0
+        """When it first reported a stuck run beside healthy ones, in monotonic seconds."""
         self.exit_announced = False
         """It has sent "bye": an exit code of 0 is intended."""
         self.cancels_sent: set[tuple[str, str]] = set()
@@ -201,6 +207,8 @@ class ChildProcess:
         }
         if self.slots_report:
             status["stuck"] = self.slots_report["stuck"]
+            if neighbours := self.slots_report.get("neighbours"):
+                status["neighbours"] = neighbours
         return status
 
 

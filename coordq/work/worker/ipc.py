@@ -9,7 +9,9 @@ end has lost its parent: it gives its claims back and exits.
 | `{"do": "cancel", "member": ..., "reason": ...}` | stop this handler; "lost": not our claim now |
 | `{"do": "drain"}` | claim nothing more, finish what runs, exit |
 | `{"do": "drain", "share_slots": true}` | the same, and report your slots for a successor |
+| `{"do": "drain", "whole_worker": true}` | the same, and let handlers see `ctx.draining` |
 | `{"do": "stop"}` | cancel what runs, give it back, exit |
+| `{"do": "end-stuck", "reason": ...}` | the same, if you still have a stuck run |
 | `{"do": "ping", "id": ...}` | answer, to show that your event loop runs |
 | `{"do": "dump"}` | log where the async handlers wait |
 | `{"do": "reserve", "tasks": n, "listeners": {...}}` | its predecessors use these slots |
@@ -24,6 +26,7 @@ end has lost its parent: it gives its claims back and exits.
 | `{"event": "metrics", "changes": [...], ...}` | what it has recorded, for the health port |
 | `{"event": "retiring", "reason": ...}` | it drains and exits; start another |
 | `{"event": "slots", "tasks": n, "listeners": {...}, "stuck": [...]}` | slots in use, stuck ids |
+| the same with `"neighbours": {...}`, and more | the runs that a stuck one waits for |
 | `{"event": "call-after-exit", "call": {...}}` | an outcome to store once its threads are gone |
 | `{"event": "idle", "round": n, "started": m}` | burst: it holds nothing, and claims find nothing |
 | `{"event": "shutdown"}` | RQ's command: drain the whole worker |

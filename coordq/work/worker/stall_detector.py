@@ -3,6 +3,7 @@
 The parent's heartbeat keeps the leases of such a child, so that its tasks are not started twice.
 A child's loop regularly writes the time, its *tick*, into the claim table. An old tick marks the
 child as `stalled`. This is reported, and with `stall_policy="kill"` the child is killed.
+During a shutdown it is killed at once, since it could not even read the order to drain.
 A handler with a timeout that blocks the loop for longer gets its child killed in any case, because
 nothing else can stop it.
 """
@@ -65,11 +66,17 @@ class StallDetector:
         elif not child.stalled and age_s > limit_s:
             child.stalled = True
             self._report(child, age_s)
-        if age_s > limit_s * 2 and self._settings.stall_policy == "kill":
+        is_killed_by_policy = age_s > limit_s * 2 and self._settings.stall_policy == "kill"
+        if is_killed_by_policy or self._holds_up_shutdown(child):
             _log.error("child %d (pid %d) is killed: its loop is blocked", child.index, child.pid)
             child.kill()
         elif age_s > BLOCKED_S:
             self._kill_if_overdue(child)
+
+    def _holds_up_shutdown(self, child: ChildProcess) -> bool:
+        # An RQ worker has no event loop, and a shutdown hook may block one that has no more tasks.
+        needs_loop = self._settings.rq is None and not child.exit_announced
+        return child.stalled and needs_loop and self._child_pool.is_shutting_down
 
     def _report(self, child: ChildProcess, age_s: float) -> None:
         tasks = [claim.task_id for claim in child.claims()]
@@ -96,7 +103,8 @@ class StallDetector:
                 child.pid,
                 overdue[0].task_id,
             )
-            child.kill(blamed=frozenset(claim.member for claim in overdue))
+            child.timed_out = frozenset(claim.member for claim in overdue)
+            child.kill(blamed=child.timed_out)
         elif since_ns < child.claim_table.get(CounterField.LISTENER_DEADLINE) < now_ns:
             _log.error(
                 "child %d (pid %d) is killed: a listener is past its timeout, the loop is blocked",

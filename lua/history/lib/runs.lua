@@ -150,6 +150,19 @@ function task_runs.add(task, stored_error)
   write_earlier_runs(task, runs)
 end
 
+-- Stores a run that was interrupted through no fault of its own. Its attempt goes on in the next
+-- run, so the statistics do not count it, and a deploy does not look like a rise in errors.
+function task_runs.add_interrupted(task, why)
+  local run = take_run(task)
+  local runs = all_runs(task, run)
+  add_error(
+    runs,
+    run,
+    cjson.encode({ type = 'interrupted', message = why, reason = 'interrupted' })
+  )
+  write_earlier_runs(task, runs)
+end
+
 -- Takes back the end of a task that runs again, so that no list shows it once the record is gone.
 -- Dead letters are not listed from the history.
 function task_runs.revoke_end(task)

@@ -55,6 +55,8 @@ local function release_claim(task, what, crashed)
   else
     if counts_as_crash then
       get_task_runs().add(task, reason_json('crashed', REASON_BY_EVENT[what]))
+    elseif not was_waiting then
+      get_task_runs().add_interrupted(task, REASON_BY_EVENT[what])
     end
     count_put_back(task, REASON_BY_EVENT[what])
     task.state = STATE.READY

@@ -252,7 +252,7 @@ def test_stalled_child_is_killed_with_stall_policy_kill(
 
 
 @pytest.mark.long
-def test_handler_that_blocks_past_its_timeout_crashes_alone(
+def test_handler_that_blocks_past_its_timeout_is_blamed_alone(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:
     """Only the parent can enforce the timeout of a handler that never awaits."""
@@ -269,7 +269,8 @@ def test_handler_that_blocks_past_its_timeout_crashes_alone(
 
     assert beside.result(timeout=60) == 1
     assert beside.get().crashes == 0
-    assert handle.get().crashes >= 1
+    assert client.history.errors(handle.id)[0].reason == "timeout"
+    assert client.history.errors(beside.id)[0].reason == "interrupted"
     client.tasks.cancel(handle.id)
 
 

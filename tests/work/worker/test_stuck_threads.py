@@ -175,10 +175,12 @@ def test_other_tasks_finish_before_a_stuck_thread_is_interrupted(
     new_worker: NewWorker, client: Client, path: Path, tmp_path: Path
 ) -> None:
     """The exception may leave locks held, so it comes last, and the process ends afterwards."""
-    worker = new_worker(targets=TARGETS, drain_timeout_s=600)
+    worker = new_worker(targets=TARGETS, drain_timeout_s=0)
     gate = tmp_path / "gate"
     neighbour = client.tasks.enqueue("neighbour", {"path": str(gate)})
+    wait_until(lambda: started(gate), what="the neighbour's start")
     task_id, pid = cancel_when_started(client, "spin", path, unique="report")
+    wait_until(lambda: f"{neighbour.id} (neighbour)" in client.tasks.why(task_id))
     worker.wait_for("serves:", times=2)
 
     assert client.tasks.run("is_alive", {"pid": pid}, timeout=60)
@@ -193,22 +195,6 @@ def test_other_tasks_finish_before_a_stuck_thread_is_interrupted(
     assert started(gate) == [[pid, 1]]
     assert path.with_suffix(".finally").exists()
     assert client.tasks.get(task_id).state == "cancelled"
-
-
-def test_other_tasks_move_after_the_drain_timeout_and_keep_their_attempt(
-    new_worker: NewWorker, client: Client, path: Path, tmp_path: Path
-) -> None:
-    """A long task beside it must not keep a cancelled one running for hours."""
-    new_worker(targets=TARGETS, drain_timeout_s=0)
-    gate = tmp_path / "gate"
-    neighbour = client.tasks.enqueue("neighbour", {"path": str(gate)})
-    cancel_when_started(client, "spin", path)
-
-    wait_until(lambda: len(started(gate)) == 2, what="the second start")
-    gate.touch()
-    neighbour.result(60)
-
-    assert (neighbour.get().attempt, neighbour.get().crashes) == (1, 0)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="subprocesses are found in /proc")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base.durations import format_duration
@@ -148,6 +148,12 @@ def run_fields(summary: TaskSummary) -> Fields:
     return [(name, text) for name, text in fields.items() if text]
 
 
+def restart_fields(errors: Iterable[AttemptFailure]) -> Fields:
+    """How often a task has started again without using an attempt, if at all."""
+    restarts = sum(error.is_restart for error in errors)
+    return [("restarts", str(restarts))] if restarts else []
+
+
 def _cost(summary: TaskSummary) -> str:
     has_crashed = any(error.reason == "crashed" for error in summary.errors)
     remark = ", without the runs that crashed" if has_crashed else ""
@@ -168,6 +174,7 @@ def expired_task_fields(summary: TaskSummary) -> Fields:
         "worker": summary.worker,
     }
     known: Fields = [(name, text) for name, text in fields.items() if text]
+    known += restart_fields(summary.errors)
     return [*known, *run_fields(summary), ("note", "its arguments and its result are gone")]
 
 

@@ -74,6 +74,8 @@ class TaskOutcome:
     """Whether the handler has clean-up steps left; None: it may, if it has stored steps."""
     is_cached: bool = False
     """Whether the run stays in the worker's memory, and would like to get the next claim."""
+    is_interrupted: bool = False
+    """For release: whether the handler had begun, so that the history shows a restart."""
 
 
 def with_filled_limits(claim: Claim) -> TaskOutcome:
@@ -112,6 +114,8 @@ def finish(
     args: list[Argument] = [*(request or NO_CLAIM).args, release or "-"]
     for outcome in outcomes:
         kind = OUTCOME.RETRY_STEP if outcome.is_of_step else LETTERS[outcome.kind]
+        if outcome.is_interrupted:
+            kind = OUTCOME.INTERRUPTED
         # Most outcomes have none of these, and stay one letter, which the short path requires.
         has_remark = outcome.has_clean_up is not None or outcome.is_cached
         if outcome.units is not None or outcome.last_write or has_remark:

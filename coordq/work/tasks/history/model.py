@@ -27,9 +27,18 @@ class AttemptFailure(JSONFields):
     message: str
     """Its first 300 bytes, followed by "..." if it was longer."""
     reason: str
-    """A word for programs, such as `exception`, `timeout`, `crashed` or `cancelled`."""
+    """A word for programs, such as `exception`, `timeout`, `crashed` or `cancelled`.
+
+    With `interrupted`, the task was not at fault, as in a deploy. It started again in the same
+    attempt, as it does after `crashed`.
+    """
     step: str
     """The step that has failed, if any."""
+
+    @property
+    def is_restart(self) -> bool:
+        """Whether the task was put back to start again, without using an attempt."""
+        return self.reason in {"interrupted", "crashed"}
 
     def as_error(self) -> dict[str, Any]:
         """Returns it in the form of `Task.error`."""

@@ -72,7 +72,8 @@ class CycleDetector:
         if hasattr(claim, "message"):  # a listener's MessageClaim, and not a task's Claim
             agent = claim.listener.agent.name
             run = claim.key
-            holds = claim.holds()
+            # Nobody needs its key, but `explain/stuck_waits.py` finds its waits by that.
+            holds = [*claim.holds(), HeldResource(claim.key)]
         else:
             agent = f"task {claim.spec.name}"
             run = claim.id
@@ -80,8 +81,6 @@ class CycleDetector:
             holds = [HeldResource(name) for name in names if name]
         if self._kind == FOLLOWING:
             holds = [hold._replace(only_kind=FOLLOWING) for hold in holds]
-        if not holds:
-            return
         wait = QuestionWait(self._id, agent, run, self._kind, needs)
         try:
             self._since_ms, cycle = await self._engine.run(

@@ -9,7 +9,8 @@ before a lease can expire. A child that *retires* drains, and the parent starts 
 A thread that does not stop when its run is cancelled (`run_threads.py`) ends with the process:
 
 1. The child claims nothing more and asks for a successor, which gets the slots that are not in use.
-2. The other handlers may finish within the drain timeout. Then they are cancelled and given back.
+2. The other handlers, its *neighbours*, finish. They are cancelled and given back only if one of
+   them waits for a stuck run, or if the parent has too many such children (`child_pool.py`).
 3. CancelledError is raised in the remaining threads, so that their `finally` blocks run.
 4. The parent stores the outcomes of those that still run, once the process has ended.
 """
@@ -36,6 +37,7 @@ from coordq.base.settings import get as get_setting
 from coordq.engine.async_engine import AsyncEngine, open_async_engine
 from coordq.engine.call import SMALL_PAGE, chunks
 from coordq.engine.redis_url import parse
+from coordq.engine.schema import read_time
 from coordq.errors import CoordqError
 from coordq.work.handlers import default_client
 from coordq.work.handlers.agent import Agent
@@ -50,6 +52,7 @@ from coordq.work.tasks.calls.heartbeat import release
 from coordq.work.tasks.payload import PAYLOAD_MAX
 from coordq.work.worker import ipc
 from coordq.work.worker.agent_counters import AgentCounterTable
+from coordq.work.worker.blocked_timeouts import retry_rules
 from coordq.work.worker.child_metrics import ChildMetrics
 from coordq.work.worker.child_start import start_child
 from coordq.work.worker.example_command import example_command
@@ -74,7 +77,7 @@ from coordq.work.worker.executor.loader import load
 from coordq.work.worker.executor.progress_reporter import ProgressReporter
 from coordq.work.worker.executor.release_hash import hash_of_code
 from coordq.work.worker.executor.rerouter import Rerouter, code_version
-from coordq.work.worker.executor.slots import Slots
+from coordq.work.worker.executor.slots import ActiveClaim, Slots
 from coordq.work.worker.executor.stop_reasons import LOST, SHUTDOWN
 from coordq.work.worker.executor.task_consumer import (
     COULD_NOT_CLAIM,
@@ -109,6 +112,8 @@ END_HOOKS_S: Final = 15.0
 INTERRUPTED_EXIT_S: Final = 30.0
 """How long a child may live after interrupting threads, which can leave it in a deadlock."""
 POLL_S: Final = 0.05
+WAITS_CHECK_S: Final = 1.5
+"""How often a child with a stuck run reads its neighbours' waits, which they renew every second."""
 MEMORY_CHECK_TICKS: Final = 4
 """Ticks between two checks of the memory."""
 
@@ -117,6 +122,8 @@ _log = logging.getLogger("coordq.worker")
 
 class ChildMain:
     """One child process, from its loaded agents to its exit code."""
+
+    _ends_for_stuck_runs = True
 
     def __init__(
         self,
@@ -140,9 +147,9 @@ class ChildMain:
         """Set when the child should cancel its handlers."""
         self._is_orphan = False
         self._shares_slots = False
-        """It drains because of `max_tasks` or `max_rss_mb`, or because its worker is surplus."""
-        self._stuck_since: float | None = None
-        """Since when runs have been stuck, in monotonic seconds; None while none is."""
+        """It drains because of `max_tasks`, `max_rss_mb` or a stuck run, or as it is surplus."""
+        self._neighbour_watch: asyncio.Task[None] | None = None
+        """It runs from when a run is first stuck."""
         self._slots_report: Message | None = None
         """What it has last told its parent about the slots that it uses."""
         self._reservation: Message | None = None
@@ -365,6 +372,7 @@ class ChildMain:
             "code_version": self._code_version,
             "release": self._release,
             "schedules": self._schedules,
+            "retry_rules": retry_rules(self._agents),
             "modules": task_modules(self._agents),
             "groups": groups.versions if groups else [],
             "visibilities_s": [group.visibility_s for group in groups.settings] if groups else [],
@@ -381,8 +389,13 @@ class ChildMain:
         exit_deadline.set_on_signal(signal.SIGTERM, self._settings.drain_timeout_s + TERM_EXIT_S)
 
     def _on_term(self) -> None:
+        self._announce_drain()
         self._retire("it was asked to end")
         asyncio.get_running_loop().call_later(self._settings.drain_timeout_s, self._stopping.set)
+
+    def _announce_drain(self) -> None:
+        if self._is_serving:  # otherwise it will never run a handler
+            self._executor.draining.set()
 
     async def _listen(self) -> None:
         """Handles the parent's messages, and stops the child when the parent is gone."""
@@ -401,12 +414,16 @@ class ChildMain:
                 if active is not None:
                     self._runner.cancel(active, str(message.get("reason", "cancelled")))
             case "drain":
+                if message.get("whole_worker"):
+                    self._announce_drain()
                 if message.get("share_slots"):
                     self._share_slots()
                 self._closing.set()
             case "stop":
                 self._stopping.set()
                 self._closing.set()
+            case "end-stuck":
+                self._stop_for_stuck_run(message["reason"])
             case "ping":
                 self._parent.send({"event": "pong", "id": message["id"]})
             case "dump":
@@ -460,7 +477,7 @@ class ChildMain:
             self._recycle(f"it has started {self._runner.started} tasks")
 
     def _recycle(self, reason: str) -> None:
-        """Retires the child because it has reached `max_tasks` or `max_rss_mb`."""
+        """Retires the child without a deadline, and shares its slots with its successor."""
         self._share_slots()
         self._retire(reason)
 
@@ -501,30 +518,84 @@ class ChildMain:
             self._check_stuck_runs()
 
     def _check_stuck_runs(self) -> None:
-        """Retires if a run is stuck, and stops after the other runs or the drain timeout."""
+        """Retires if a run is stuck, and stops when its neighbours have ended."""
         stuck = self._executor.threads.stuck_keys()
         self._report_slots(stuck)
-        if not stuck:
-            self._stuck_since = None
+        if not stuck or not self._ends_for_stuck_runs or self._stopping.is_set():
             return
-        self._retire("a handler is stuck")
-        if self._stuck_since is None:
-            self._stuck_since = clock.monotonic()
-        is_overdue = clock.monotonic() - self._stuck_since >= self._settings.drain_timeout_s
-        all_are_blocked = self._running_keys() <= self._executor.threads.blocked_keys()
-        if is_overdue or all_are_blocked:
+        self._recycle("a handler is stuck")
+        if self._neighbour_watch is None:
+            self._neighbour_watch = self._background.keep_running(self._watch_neighbours)
+        blocked = self._executor.threads.blocked_keys()
+
+        def is_held_up(active: ActiveClaim) -> bool:
+            has_not_begun = active.waiting and not active.took_s  # it may need the suspect lock
+            return has_not_begun or active.claim.key in blocked - stuck
+
+        self._runner.cancel_all(SHUTDOWN, where=is_held_up)  # the successor has threads for them
+        if self._running_keys() <= blocked:
+            self._stopping.set()
+
+    def _stuck_and_neighbours(self) -> tuple[list[Any], list[Any]]:
+        """Returns the claims of the stuck runs, and those of the other tasks and messages."""
+        stuck = self._executor.threads.stuck_keys()
+        others = self._running_keys() - stuck
+        claims = self._executor.claims()
+        return (
+            [claim for claim in claims if claim.key in stuck],
+            [claim for claim in claims if claim.key in others],
+        )
+
+    async def _watch_neighbours(self) -> None:
+        """Stops the child if a neighbour waits for a stuck run, since neither could ever end."""
+        was_blocked = False
+        while not self._stopping.is_set():
+            since_ms = read_time(await self._engine.execute(0, "TIME"))
+            await asyncio.sleep(WAITS_CHECK_S)
+            is_blocked = await self._is_neighbour_blocked(since_ms)
+            if is_blocked and was_blocked:  # twice, since what was read is no snapshot
+                self._stop_for_stuck_run("another handler of the process waited for it")
+            was_blocked = is_blocked
+
+    async def _is_neighbour_blocked(self, since_ms: int) -> bool:
+        from coordq.work.explain.stuck_waits import StuckWaitReader
+
+        stuck, neighbours = self._stuck_and_neighbours()
+        if not stuck:
+            return False
+        # A full queue may never get room while a stuck task holds the limit of its tasks.
+        limited = {claim.queue for claim in stuck if getattr(claim, "holds_slots", False)}
+        if any(limited.intersection(self._slots.waits_of(claim.key)) for claim in neighbours):
+            return True
+        return await StuckWaitReader(self._engine, since_ms, stuck).is_any_blocked(neighbours)
+
+    def _stop_for_stuck_run(self, why: str) -> None:
+        """Interrupts the neighbours of a stuck run, and notes the reason in their history."""
+        stuck, _ = self._stuck_and_neighbours()
+        if stuck and not self._stopping.is_set():
+            cause = f"{stuck[0].id} ({stuck[0].name}) was stuck in the same process, and {why}"
+            _log.warning("the other handlers are interrupted: %s", cause)
+            self._executor.shutdown_cause = cause
             self._stopping.set()
 
     def _report_slots(self, stuck: set[str]) -> None:
         """Tells the parent which tasks are stuck, and which slots a successor cannot use yet."""
         if not stuck and not self._shares_slots and self._slots_report is None:
             return
-        report = {
+        report: Message = {
             "event": "slots",
             "stuck": [held.claim.id for key, held in self._slots.active.items() if key in stuck],
             "tasks": self._slots.in_use,
             "listeners": self._messages.slots_in_use() if self._messages else {},
         }
+        if stuck and self._ends_for_stuck_runs:
+            _, neighbours = self._stuck_and_neighbours()
+            report["neighbours"] = {claim.id: claim.name for claim in neighbours}
+            report["stuck_messages"] = len(stuck) - len(report["stuck"])
+            report["has_waits"] = any(
+                self._slots.waits_of(claim.key) or getattr(claim, "waits", 0)
+                for claim in neighbours
+            )
         if report != self._slots_report:
             self._slots_report = report
             self._parent.send(report)

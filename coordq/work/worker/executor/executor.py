@@ -171,6 +171,10 @@ class Executor:
         """Gets the exception of each failed attempt, for tests."""
         self.on_extended_timeout: Callable[[float], None] | None = None
         """Gets the seconds, in an isolated process, whose worker also watches the timeout."""
+        self.draining = asyncio.Event()
+        """Set when the worker has begun to shut down; see `Context.draining`."""
+        self.shutdown_cause = outcomes.SHUTTING_DOWN
+        """What the history says of the runs that are stopped with the reason "shutdown"."""
         self._provider = provider
         self._isolation = isolation or Isolation()
         self._result_max = result_max
@@ -226,6 +230,10 @@ class Executor:
         """Logs where each async handler waits."""
         for run in self._running.values():
             run.log_stack()
+
+    def claims(self) -> list[Any]:
+        """Returns the claims of the tasks and messages that run here, or wait in memory."""
+        return [run.claim for run in self._running.values()]
 
     def is_running(self, member: str) -> bool:
         """Returns whether the claim with this key runs here."""
@@ -545,6 +553,7 @@ class Executor:
             asynchronous=handler.is_async,
             handler=handler,
             main_task=run.task,
+            draining=self.draining,
             max_attempts=outcomes.attempts_of(claim, handler),
         )
         return ctx
@@ -568,6 +577,7 @@ class Executor:
             reporter=self.reporter,
             remaining_s=ctx.remaining(),
             result_max=self._result_max,
+            draining=self.draining,
         )
         if run.reason is not None:  # its process has dealt with the stop
             run.undo_cancellation(None)
@@ -696,9 +706,9 @@ class Executor:
                 return None
             # The task is not at fault in these two cases, so they use up no attempt.
             case stop_reasons.SHUTDOWN:
-                return outcomes.released(run.claim)
+                return outcomes.interrupted(run.claim, because=self.shutdown_cause)
             case stop_reasons.WRITES_LOST:
-                return outcomes.released(run.claim, because="Redis had lost writes of its run")
+                return outcomes.interrupted(run.claim, because="Redis had lost writes of its run")
             case None | stop_reasons.SUSPENDED if run.suspension is not None:
                 return await self._suspended(run, error or run.suspension)
             case None:

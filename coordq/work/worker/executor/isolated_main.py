@@ -58,6 +58,8 @@ class _ParentPipe:
         self._pid = os.getpid()
         self.on_stop: Callable[[str], object] | None = None
         """Gets the reason when the worker stops the run. It is set when the run begins."""
+        self.draining = asyncio.Event()
+        """Nobody awaits it in this process, so any thread may set it."""
 
     def send(self, *message: Any) -> None:
         if os.getpid() != self._pid:
@@ -73,10 +75,9 @@ class _ParentPipe:
 
 
 def _read_message(sock: socket.socket) -> Any:
-    """Returns the content of the worker's next message. Raises OSError if the socket is closed."""
+    """Returns kind and content of the worker's next message. Raises OSError after the last."""
     (size,) = LENGTH.unpack(_read_exactly(sock, LENGTH.size))
-    _kind, content = json.loads(_read_exactly(sock, size))
-    return content
+    return json.loads(_read_exactly(sock, size))
 
 
 def _read_exactly(sock: socket.socket, size: int) -> bytearray:
@@ -96,8 +97,14 @@ def _die_with_worker(sock: socket.socket, pipe: _ParentPipe) -> None:
     Until then it passes on the worker's stop. Before the run has begun, that kills it too.
     """
     with contextlib.suppress(OSError, ValueError, RuntimeError):
-        while (reason := _read_message(sock)) is not None and pipe.on_stop is not None:
-            pipe.on_stop(reason)
+        while True:
+            kind, reason = _read_message(sock)
+            if kind == "drain":
+                pipe.draining.set()
+            elif reason is None or pipe.on_stop is None:
+                break
+            else:
+                pipe.on_stop(reason)
     os.killpg(0, signal.SIGKILL)
 
 
@@ -140,6 +147,7 @@ async def _run(
         result_max=job["result_max"],
         engine=lambda: clients.get(True).engine,
     )
+    executor.draining = pipe.draining
     executor.threads.waits_only_for_clean_up = True
     executor.on_extended_timeout = lambda seconds: pipe.send("extends-timeout", seconds)
     if job["has_journal"]:
@@ -226,7 +234,7 @@ def main() -> None:
     forks.close_in_forks(sock)
     forks.install()
     exit_deadline.set_alarm_on_parent_exit()
-    job = _read_message(sock)
+    _kind, job = _read_message(sock)
     if job["logs"]:
         logs.configure(**job["logs"], everything=True)
     pipe = _ParentPipe(sock)

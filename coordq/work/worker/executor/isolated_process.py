@@ -91,6 +91,7 @@ async def run_isolated(
     reporter: ReporterProtocol,
     remaining_s: float | None,
     result_max: int,
+    draining: asyncio.Event,
 ) -> TaskOutcome | None:
     """Runs a claim's task in a new process. Returns its outcome, or None for a lost claim.
 
@@ -120,6 +121,8 @@ async def run_isolated(
         reader, writer = await asyncio.open_connection(sock=ours)
         writer.write(frame(["job", _job(run, isolation, remaining_s, result_max)]))
         listening = BackgroundTasks.start_awaited(_listen(reader, run, reporter, process))
+        announcing = BackgroundTasks.start_awaited(_announce_drain(draining, writer))
+        listening.add_done_callback(lambda _: announcing.cancel())
         outcome = await _await_outcome(run, listening, writer)
         if outcome is not None:
             run.make_final()  # the wait for its exit is no part of the run
@@ -132,6 +135,12 @@ async def run_isolated(
             writer.close()
         kill_group(process.pid)
         await process.wait()
+
+
+async def _announce_drain(draining: asyncio.Event, writer: asyncio.StreamWriter) -> None:
+    await draining.wait()
+    if not writer.is_closing():
+        writer.write(frame(["drain", None]))
 
 
 async def _await_outcome(

@@ -64,6 +64,7 @@ if TYPE_CHECKING:
 Chance = Callable[[], float]
 """Returns a random number from 0 to 1, for the jitter of a backoff."""
 REASON_MAX: Final = 500
+SHUTTING_DOWN: Final = "its worker process was shutting down"
 HELD_RETRY_MS: Final = 1000
 """When a task that an error outside its steps has held is first tried again. Redis doubles it."""
 
@@ -136,9 +137,14 @@ def of_wait(claim: Claim, wait: Suspended) -> TaskOutcome:
     return of_step_retry(claim, wait) if isinstance(wait, StepRetry) else suspended(claim, wait)
 
 
-def released(claim: Claim, *, because: str = "its worker process was shutting down") -> TaskOutcome:
+def released(claim: Claim, *, because: str = SHUTTING_DOWN) -> TaskOutcome:
     """Returns an outcome that puts the task first in its queue, and refunds its attempt."""
     return TaskOutcome("release", claim.id, claim.fence, because.encode())
+
+
+def interrupted(claim: Claim, *, because: str = SHUTTING_DOWN) -> TaskOutcome:
+    """Like `released`, for a task whose handler has begun. The history shows the restart."""
+    return TaskOutcome("release", claim.id, claim.fence, because.encode(), is_interrupted=True)
 
 
 def cancelled(claim: Claim, why: str) -> TaskOutcome:

@@ -10,8 +10,10 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import os
 import sys
 import threading
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
@@ -33,12 +35,14 @@ _log: Final = logging.getLogger("coordq.worker")
 class _ThreadCall:
     """One call that a run has handed to a thread. It is in `unfinished` until it has returned."""
 
-    __slots__ = ("_unfinished", "future", "in_other_process", "job", "thread_id")
+    __slots__ = ("_unfinished", "executor", "future", "in_other_process", "job", "thread_id")
 
     def __init__(self, unfinished: set[_ThreadCall]) -> None:
         self._unfinished = unfinished
         self.future: asyncio.Future[Any] | None = None
         """What the handler awaits."""
+        self.executor: object = None
+        """The pool that it was given to; None for the default one of the event loop."""
         self.job: PoolJob | None = None
         """None if the handler has used `run_in_executor`, and not the worker's pool."""
         self.thread_id: int | None = None
@@ -135,7 +139,7 @@ class RunThreads:
             # With fewer threads than slots, a task could use up its attempts without starting.
             run.pause_timeout()
             fn = partial(_call_with_timeout_resumed, run, fn)
-        call = self._new_call(run)
+        call = self._new_call(run, self._pool)
         job = call.job = self._pool.submit(call.run, fn)
         call.future = job.future
         return job
@@ -149,10 +153,10 @@ class RunThreads:
             run = self._current_run()
             if run is not None and _is_process_pool(executor):
                 submitted = executor.submit(func, *args)
-                return self._new_call(run).follow(submitted)
+                return self._new_call(run, executor).follow(submitted)
             if run is None or not isinstance(executor, ThreadPoolExecutor | None):
                 return original(executor, func, *args)
-            call = self._new_call(run)
+            call = self._new_call(run, executor)
             call.future = original(executor, call.run, func, *args)
             return call.future
 
@@ -164,8 +168,10 @@ class RunThreads:
             return None
         return self._runs.get(claims[0].key)
 
-    def _new_call(self, run: Execution) -> _ThreadCall:
-        return _ThreadCall(self.calls.setdefault(run.claim.key, set()))
+    def _new_call(self, run: Execution, executor: object) -> _ThreadCall:
+        call = _ThreadCall(self.calls.setdefault(run.claim.key, set()))
+        call.executor = executor
+        return call
 
     # -- waiting for them ----------------------------------------------------------------------
 
@@ -214,11 +220,14 @@ class RunThreads:
 
     def blocked_keys(self) -> set[str]:
         """Returns `stuck_keys`, and the keys of runs that need a thread while all are stuck."""
-        stuck_jobs = [call.job for run in self._stuck for call in self._calls_holding_up(run)]
-        counted_jobs = [job for job in stuck_jobs if job is not None and not job.abandoned]
+        stuck_calls = [call for run in self._stuck for call in self._calls_holding_up(run)]
+        taken = Counter(one.executor for one in stuck_calls if not (one.job and one.job.abandoned))
+        full = [executor for executor, amount in taken.items() if amount >= _size_of(executor)]
         blocked = self.stuck_keys()
-        if len(counted_jobs) >= self._pool.limit:
-            blocked.update(key for key, calls in self.calls.items() if calls)
+        for key in self.calls:
+            queued = (call for call in self._unfinished_calls(key) if call.thread_id is None)
+            if any(call.executor in full and not call.is_cancelled for call in queued):
+                blocked.add(key)
         return blocked
 
     # -- before the process ends ---------------------------------------------------------------
@@ -242,6 +251,15 @@ class RunThreads:
             for call in self._unfinished_calls(key):
                 if call.job is not None:
                     self._pool.abandon(call.job)  # closing a dependency may need a thread
+
+
+def _size_of(executor: object) -> int:
+    """Returns how many calls a pool runs at a time."""
+    if isinstance(executor, ThreadPool):
+        return executor.limit
+    cpus = getattr(os, "process_cpu_count", os.cpu_count)() or 1
+    default_size = min(32, cpus + 4)  # as documented for ThreadPoolExecutor
+    return getattr(executor, "_max_workers", default_size)
 
 
 def _is_process_pool(executor: object) -> bool:

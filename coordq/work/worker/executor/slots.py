@@ -110,6 +110,10 @@ class Slots:
             del self._waits[claim.key]
         self.update_waiters()
 
+    def waits_of(self, key: str) -> Collection[str]:
+        """Returns for each wait of a handler the queue in which it needs room, or ""."""
+        return self._waits.get(key, ())
+
     def saturated_names(self) -> Collection[str]:
         """Returns the task names not to claim now: each has as many waiting handlers as slots.
 

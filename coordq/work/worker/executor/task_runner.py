@@ -34,7 +34,13 @@ from coordq.work.tasks.calls.task_data import start_suspect
 from coordq.work.tasks.payload import PAYLOAD_MAX
 from coordq.work.worker.agent_counters import AgentCounterTable
 from coordq.work.worker.executor.input_loader import InputLoader, needs_inputs
-from coordq.work.worker.executor.outcomes import failed, released, snoozed
+from coordq.work.worker.executor.outcomes import (
+    SHUTTING_DOWN,
+    failed,
+    interrupted,
+    released,
+    snoozed,
+)
 from coordq.work.worker.executor.progress_reporter import ProgressReporter
 from coordq.work.worker.executor.run_cache import RunCache
 from coordq.work.worker.executor.slots import ActiveClaim, Slots
@@ -370,9 +376,9 @@ class TaskRunner:
         # Redis still accepts a success if nobody has taken the claim back. Any other outcome may be
         # a result of the stop, and must not use up an attempt.
         if active.reason == LOST and (outcome is None or outcome.kind != "succeeded"):
-            outcome = released(active.claim, because="its worker could not renew its lease")
+            outcome = _given_back(active, because="its worker could not renew its lease")
         elif outcome is None:
-            outcome = released(active.claim)
+            outcome = _given_back(active, because=SHUTTING_DOWN)
         if outcome.kind == "succeeded":
             self._succeeded += 1
             counters = self._agent_counters[self._handler_key(active.claim)]
@@ -400,6 +406,12 @@ class TaskRunner:
             return 0
         late_s = self._delays_s.get(self._handler_key(claim), 0.0) + KILL_GRACE_S
         return int((clock.monotonic() + timeout_ms / 1000 + late_s) * 1e9)
+
+
+def _given_back(active: ActiveClaim, *, because: str) -> TaskOutcome:
+    if active.took_s:
+        return interrupted(active.claim, because=because)
+    return released(active.claim, because=because)
 
 
 def _outcome_of_failure(active: ActiveClaim, error: BaseException) -> TaskOutcome | None:

@@ -30,6 +30,7 @@ from coordq.interfaces.cli.views.tasks import (
     budget_line,
     error_line,
     expired_task_fields,
+    restart_fields,
     run_fields,
     step_lines,
     task_fields,
@@ -176,6 +177,8 @@ def _print_task(cli: GlobalOptions, task: Task) -> None:
         print_json(task.to_json() | known | {name: value for name, value in more.items() if value})
         return
     fields = task_fields(task) + (run_fields(summary) if summary else [])
+    restarts = restart_fields(errors)
+    fields += restarts
     fields += [("budget", budget_line(budget, task_id)) for budget in budgets]
     if reason:
         fields.append(("why", printable(reason)))
@@ -195,7 +198,7 @@ def _print_task(cli: GlobalOptions, task: Task) -> None:
         print_block("proposal", value_text(asked[0].proposal))
     # A single error is shown below in full, and those of steps are shown with their steps.
     own_errors = [error for error in errors if not error.step]
-    if len(own_errors) > (1 if task.error else 0):
+    if restarts or len(own_errors) > (1 if task.error else 0):
         print_block("attempts", "\n".join(map(attempt_line, own_errors)))
     _print_outcome(task, steps)
 

@@ -1,0 +1,123 @@
+"""Finds out whether a handler waits for a stuck run of its own process, directly or not.
+
+A stuck run ends only with its process, which first lets the other handlers finish. For the graph of
+`wait_graph.py` that is one more kind of wait, so such a handler is part of a deadlock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
+
+from coordq.base.blocking_waits import FOLLOWING
+from coordq.base.ids import new_id
+from coordq.engine import keys
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.codes import LENGTH
+from coordq.work.explain.deadlock import Need, Waiter
+from coordq.work.explain.sentences import neighbours_of_stuck_tasks
+from coordq.work.explain.wait_graph import TASKS_MAX, WaitGraphReader
+from coordq.work.limits.calls import get_limits
+from coordq.work.limits.model import LIMITS_SHARD, encode_limit_name
+from coordq.work.limits.step_calls import get_waiting_steps
+from coordq.work.tasks.calls.question_cycle import HeldResource
+from coordq.work.tasks.model import Task, TaskState
+from coordq.work.tasks.queues.stats import read_workers
+
+
+class StuckWaitReader(WaitGraphReader):
+    """Reads the graph once, for one process.
+
+    Args:
+        since_ms: The wait of a running handler counts if it was confirmed since then.
+        stuck: The claims of the stuck tasks and messages of the process.
+    """
+
+    def __init__(self, engine: AsyncEngine, since_ms: int, stuck: Sequence[Any]) -> None:
+        super().__init__(engine, since_ms)
+        self._stuck: dict[str, tuple[str, ...]] = {}
+        """What each stuck run waits for. Ours wait for themselves, so that they never end."""
+        self._holders: dict[HeldResource, list[str]] = {}
+        """The stuck messages that hold each resource of a listener."""
+        for claim in stuck:
+            node = new_id(0) if _is_message(claim) else claim.id  # a message's id may be any text
+            self._stuck[node] = (node,)
+            for resource in claim.holds() if _is_message(claim) else ():
+                self._holders.setdefault(resource, []).append(node)
+
+    async def is_any_blocked(self, claims: Collection[Any]) -> bool:
+        """Returns whether one of these tasks and messages cannot end before a stuck run has."""
+        awaited: set[str] = set()
+        for claim in claims:
+            if _is_message(claim):
+                needs = await self._handler_needs(claim.key)
+                awaited.update(other for need in needs for other in need.ids)
+            elif await self._handler_needs(claim.id) or await self._step_needs(claim.id):
+                awaited.add(claim.id)
+        if not awaited:
+            return False
+        # Two processes may each have a task that waits for the stuck task of the other.
+        elsewhere = neighbours_of_stuck_tasks(await read_workers(self._engine))
+        for task_id, neighbours in elsewhere.items():
+            self._stuck.setdefault(task_id, tuple(neighbours))
+        graph = await self.read(sorted(awaited))
+        return not graph.stuck.isdisjoint(awaited)
+
+    async def _read_waiters(self, ids: Sequence[str]) -> dict[str, Waiter]:
+        waiters = await super()._read_waiters(ids)
+        for one in self._stuck.keys() & ids:
+            waiters[one] = Waiter(one, (Need(self._stuck[one]),))
+        return waiters
+
+    async def _may_any_block(self, _ids: Sequence[str], /) -> bool:
+        return True  # the wait of a step is not recorded with the others
+
+    async def _task_needs(self, task: Task) -> list[Need]:
+        needs = await super()._task_needs(task)
+        if task.state in {TaskState.RUNNING, TaskState.SCHEDULED}:
+            needs += await self._step_needs(task.id)
+        return needs
+
+    async def _step_needs(self, task_id: str) -> list[Need]:
+        """Returns the holders of the limits that the steps of a task wait for."""
+        waits = await self._engine.run(get_waiting_steps(task_id))
+        slots = {encode_limit_name(wait.view.slot) for wait in waits.values()}
+        needs = [await self._all_holders(slot) for slot in slots]
+        # A task that has a slot itself can pass it from step to step.
+        return [need for need in needs if need is not None and task_id not in need.ids]
+
+    async def _slot_need(self, shard: int, slot: str) -> Need | None:
+        need = await super()._slot_need(shard, slot)
+        has_all_holders = need is not None and len(need.ids) >= need.blocked_by
+        return need if has_all_holders or shard != LIMITS_SHARD else await self._all_holders(slot)
+
+    async def _all_holders(self, slot: str) -> Need | None:
+        """Returns the tasks that take all slots of a limit, by themselves or by their steps."""
+        views = await self._engine.run(get_limits(LIMITS_SHARD, slot))
+        if not views or (limit := views[0].limit) is None or not limit.concurrency:
+            return None
+        root = self._root(LIMITS_SHARD)
+        tasks = await self._members(LIMITS_SHARD, keys.limit_slots(root, slot), TASKS_MAX)
+        permits = await self._engine.execute(
+            LIMITS_SHARD, "SRANDMEMBER", keys.step_slots(root, slot), TASKS_MAX
+        )
+        if len(tasks) + len(permits) < limit.concurrency:
+            return None
+        holders = {*tasks, *(permit[-LENGTH.ID :].decode(errors="replace") for permit in permits)}
+        return Need(tuple(sorted(holders)), len(holders))
+
+    async def _awaited_by(self, wait: Mapping[str, Any], needed: Sequence[str]) -> list[str]:
+        awaited = await super()._awaited_by(wait, needed)
+        kind = wait.get("kind")
+        if kind == FOLLOWING:  # a stuck task reports nothing more
+            return awaited + [one for one in needed if one in self._stuck]
+        for resource, holders in self._holders.items():
+            only_kind = resource.only_kind
+            is_of_kind = kind == only_kind if only_kind else kind not in resource.other_kinds
+            if resource.name in needed and is_of_kind and len(holders) >= resource.limit:
+                awaited += holders
+        return awaited
+
+
+def _is_message(claim: Any) -> bool:
+    return hasattr(claim, "message")

@@ -1,0 +1,51 @@
+"""Ends the attempts that have timed out while their child's event loop was blocked.
+
+The child could not do that, so the parent has killed it. The parent loads no handlers, and decides
+about a retry from what the child has told it at its start.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING
+
+from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.tasks.spec import MAX_ATTEMPTS, TaskSpec, read_spec, write_spec
+from coordq.work.tasks.stored_error import TimedOut, error_body
+
+if TYPE_CHECKING:
+    from coordq.work.handlers.agent import Agent
+    from coordq.work.tasks.model import Task
+
+
+def retry_rules(agents: Iterable[Agent]) -> dict[str, str]:
+    """Returns the attempts and backoff of each task name as a spec; "" if a timeout is final."""
+    rules = {}
+    for agent in agents:
+        for name, handler in agent.handlers.items():
+            attempts = handler.options.max_attempts or MAX_ATTEMPTS
+            spec = TaskSpec("-", "-", max_attempts=attempts, backoff=handler.backoff)
+            rules[name] = write_spec(spec) if handler.may_retry(TimedOut()) else ""
+    return rules
+
+
+def timeout_outcome(task: Task, rules: Mapping[str, str], *, ran_alone: bool) -> TaskOutcome | None:
+    """Returns the retry or failure of a running task, or None if it counts a crash instead."""
+    rule = rules.get(task.name)
+    if rule is None or task.held or task.cancel_requested:
+        return None
+    error = TimedOut(
+        "it ran longer than its timeout while the event loop was blocked, so its process was "
+        'killed. Use `def` for blocking calls, and isolation="process" for code that holds the GIL'
+    )
+    body = error_body(error, "timeout")
+    if rule:
+        declared = read_spec(rule.encode())
+        backoff = task.spec.backoff or declared.backoff
+        if task.attempt < (task.spec.max_attempts or declared.max_attempts):
+            delay_s = backoff.delay(task.attempt, random.random) if backoff else 0
+            return TaskOutcome("retry", task.id, task.fence, body, round(delay_s * 1000))
+    # Another handler may have blocked the loop, so a single such run makes no dead letter.
+    is_repeated = task.crashes > 0 or task.reason == "timeout"
+    return TaskOutcome("failed", task.id, task.fence, body) if ran_alone or is_repeated else None
