@@ -44,7 +44,7 @@ async def hang_in_step(ctx: Context, path: str) -> None:
     await ctx.step.options(limits=["account"])("spin", spin, path)
 
 
-@agent.on("scans", timeout=3, max_deliveries=1)
+@agent.on_message(timeout=3, max_deliveries=1)
 def hang_in_listener(path: str) -> None:
     spin(path)
 
@@ -84,7 +84,7 @@ async def waiter(ctx: Context, path: str, how: str, other: str) -> None:
             case "pool":
                 await asyncio.get_running_loop().run_in_executor(one_thread, os.getpid)
             case "ask" if len(Path(f"{path}.started").read_text().split()) == 1:  # noqa: ASYNC240
-                await ctx.client.bus.ask("scans", {"path": other}, timeout=600)
+                await ctx.client.bus.ask("hanging", {"path": other}, timeout=600)
 
 
 @agent.on("waits")

@@ -217,6 +217,6 @@ def test_every_restart_is_in_the_history(
 
     errors = client.history.get(handle.id).errors
     assert [(error.attempt, error.reason) for error in errors] == [(1, "interrupted")] * 2
-    shown = shell("show", handle.id).out
+    shown = shell("show", handle.id).stdout
     assert re.search(r"restarts\W+2", shown)
     assert "its worker process was shutting down" in shown

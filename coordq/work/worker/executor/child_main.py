@@ -407,7 +407,7 @@ class ChildMain:
         self._stopping.set()
         self._closing.set()
 
-    def _handle(self, message: Message) -> None:  # noqa: C901 - one case for each command
+    def _handle(self, message: Message) -> None:  # noqa: C901, PLR0912 - one case for each command
         match message.get("do"):
             case "cancel":
                 active = self._slots.active.get(str(message.get("member")))
