@@ -44,7 +44,7 @@ async def hang_in_step(ctx: Context, path: str) -> None:
     await ctx.step.options(limits=["account"])("spin", spin, path)
 
 
-@agent.on_message(timeout=3, max_deliveries=1)
+@agent.on(timeout=3, max_deliveries=1)
 def hang_in_listener(path: str) -> None:
     spin(path)
 
