@@ -95,7 +95,8 @@ class SubprocessOwner:
     has_started_any = False
     has_ended_any = False
     is_abandoned = False
-    """Whether nobody waits for its threads, which then may start processes only to clean up."""
+    """Whether its step was interrupted. `thread` then may start processes only to clean up."""
+    thread: threading.Thread | None = None
 
     def __init__(self) -> None:
         self._number = next(_numbers)
@@ -111,7 +112,7 @@ class SubprocessOwner:
 
     @cached_property
     def label(self) -> str:
-        """The value of `VARIABLE`. It begins with the labels of the owners around it."""
+        """A path below that of the outer owner. `VARIABLE` adds a number for each start."""
         prefix = self.outer.label if self.outer else f"{os.getpid()}/"
         return f"{prefix}{self._number}/"
 
@@ -120,14 +121,19 @@ class SubprocessOwner:
         if self.outer is not None:
             yield from self.outer._with_outer()  # noqa: SLF001 - the same class
 
+    def refuses_caller(self) -> bool:
+        """Returns whether the caller goes on with the work of a step that was interrupted."""
+        is_step = self.thread is threading.current_thread()
+        return self.is_abandoned and is_step and sys.exception() is None
+
     def before_start(self, environment: Any) -> dict[Any, Any]:
         """Returns the environment for a new process. Raises CancelledError if none may start."""
         for owner in self._with_outer():
             owner.has_started_any = True
-            if owner.is_abandoned and sys.exception() is None:
-                raise asyncio.CancelledError
+        if self.refuses_caller():
+            raise asyncio.CancelledError
         inherited = settings.variables() if environment is None else environment
-        return {**inherited, VARIABLE: self.label}
+        return {**inherited, VARIABLE: f"{self.label}{next(_numbers)}"}
 
     def add(self, pid: int, handle: _PopenHandle | _TransportHandle) -> None:
         """Notes a process that has started, and forgets those that have ended."""
@@ -145,10 +151,14 @@ class SubprocessOwner:
         handles = self._handles.copy()
         # The pid of a process that was reaped may be another one's by now.
         pids = {pid for pid, handle in handles.items() if not handle.was_reaped()}
+        first_spared = next(_numbers)  # what starts from now on is the handler's clean-up
 
         def matches(process: ProcessEntry) -> bool:
-            is_direct = process.pid in pids and process.parent == os.getpid()
-            return is_direct or process.variable(VARIABLE).startswith(self.label)
+            if process.pid in pids and process.parent == os.getpid():
+                return True
+            path = process.variable(VARIABLE)
+            number = path.rpartition("/")[2]
+            return path.startswith(self.label) and number.isdecimal() and int(number) < first_spared
 
         try:
             if running := with_descendants(os.getsid(0), matches):
@@ -221,9 +231,10 @@ async def _end_processes(
 
 def track() -> None:
     """Attributes the subprocesses that start from now on. Outside of tasks nothing changes."""
-    _wrap(subprocess.Popen, "__init__", _start_process)
-    _wrap(subprocess.Popen, "wait", _wait_for_process)
-    _wrap(subprocess.Popen, "communicate", _wait_for_process)
+    if getattr(subprocess.Popen, "__module__", "") == "subprocess":  # a test may have mocked it
+        _wrap(subprocess.Popen, "__init__", _start_process)
+        _wrap(subprocess.Popen, "wait", _wait_for_process)
+        _wrap(subprocess.Popen, "communicate", _wait_for_process)
     _wrap(threading.Thread, "start", _start_thread)
     _wrap(ThreadPoolExecutor, "submit", _submit)
     loops = [asyncio.BaseEventLoop]
@@ -255,6 +266,10 @@ def _start_process(start: Callable[..., None], process: Any, /, *args: Any, **kw
         kwargs["env"] = environment
     start(process, *args, **kwargs)
     owner.add(process.pid, _PopenHandle(process))
+    if owner.refuses_caller():  # it was interrupted just now, and may have missed this process
+        with process:
+            process.kill()
+        raise asyncio.CancelledError
 
 
 async def _start_transport(start: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

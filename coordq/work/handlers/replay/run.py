@@ -88,6 +88,8 @@ class DurableRun:
         self.requested_arguments: bytes | None = None
         """Set by that call itself, whose exception may get lost in a branch."""
         self._ignored_ends = 0
+        self._closed_calls: WeakSet[DurableCall] = WeakSet()
+        self._has_released_data = False
         self._is_held: bool = getattr(claim, "is_held", False)
         self._patches = {name: read_json(one.body) for name, one in self.history.patches.items()}
         self._unconfirmed_patches = self.history.patches_without_calls()
@@ -285,6 +287,15 @@ class DurableRun:
         self.steps.release_data()
         self.cancellation.release_data()
         self.spawns.remote.clear()
+        self._has_released_data = True
+        for call in list(self._closed_calls):
+            call.release_data()
+
+    def note_closed(self, call: DurableCall) -> None:
+        """Notes a call for `release_data`. A cancelled branch may close it only after that."""
+        self._closed_calls.add(call)
+        if self._has_released_data and call.raised is not None:
+            asyncio.get_running_loop().call_soon(call.release_data)
 
     def cancel_branches(self) -> None:
         """Cancels what a suspended async handler still awaits beside the caller."""

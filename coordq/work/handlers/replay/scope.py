@@ -61,6 +61,14 @@ class DurableCall:
         self.turn: OutcomeTurn | None = None
         self.stored: Entry | None = None
         """Its outcome from an earlier run."""
+        self.raised: BaseException | None = None
+        """What has ended it without an outcome."""
+
+    def release_data(self) -> None:
+        """Drops what leads to its outcome and to the handler's variables, after the run."""
+        drop_tracebacks(self.raised, self.handling, *self.outer.errors)
+        self.caller = None
+        self.stored = None
 
     def _find_outer_errors(self) -> outer_errors.OuterErrors:
         run = self.scope.run
@@ -255,6 +263,8 @@ class Scope:
         self.open_calls.discard(call)
         self.stop_running(call)
         self.release_turn(call)
+        call.raised = error
+        self.run.note_closed(call)
 
     # -- parts of that way -----------------------------------------------------------------------
 

@@ -16,7 +16,6 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
-from weakref import WeakSet
 
 from coordq.base import clock, tracing
 from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
@@ -113,14 +112,14 @@ class StepCall(DurableCall):
         return step
 
     def release_data(self) -> None:
-        """Drops its arguments, and what leads to its result and to the handler's variables."""
-        drop_tracebacks(self.error, self.handling, *self.outer.errors)
+        """Also drops its arguments, since a connection that it has opened keeps `current_step`."""
+        super().release_data()
+        drop_tracebacks(self.error)
         if self.has_inner_calls:
             self.inner_scope.release_data()
         self.function = partial(_has_ended)
         self.error = None
         self.task = None
-        self.caller = None
 
     def cleans_up(self) -> bool:
         """Returns whether it, or a step around it, says so or is called while handling an error."""
@@ -184,8 +183,6 @@ class Steps:
         self._run = run
         self._last_failed: dict[tuple[Scope, str], tuple[StepCall, str]] = {}
         """By key: the last call, if it has failed, and a digest of its arguments at that time."""
-        self._started: WeakSet[StepCall] = WeakSet()
-        """A connection that was opened in a step keeps it, as one of its context variables."""
         self.latest_retry: StepRetry | None = None
         """Of the steps that need another attempt, the one with the longest delay."""
         self.in_threads: set[StepCall] = set()
@@ -209,9 +206,6 @@ class Steps:
         self._last_failed.clear()
         if self.latest_retry is not None:
             drop_tracebacks(self.latest_retry, self.latest_retry.error)
-        for step in list(self._started):
-            if step not in step.scope.open_calls:
-                step.release_data()
 
     def _step_limits(self) -> StepLimits:
         if self.limits is None:
@@ -355,7 +349,6 @@ class Steps:
         if step.scope.is_closed:
             raise await step.scope.unwind()
         step.scope.running.add(step)
-        self._started.add(step)
         step.attempt = max([step.last_failed_attempt, *run.history.retries.get(step.name, ())]) + 1
         step.began_at = clock.monotonic()
 
@@ -440,6 +433,8 @@ class Steps:
         return await value if inspect.isawaitable(value) else value
 
     def _call_in_thread(self, step: StepCall, on_start: Callable[[], object]) -> Any:
+        if subprocesses := owner_of_caller():
+            subprocesses.thread = threading.current_thread()
         on_start()
         self.in_threads.add(step)
         try:

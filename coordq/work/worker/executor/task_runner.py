@@ -155,6 +155,7 @@ class TaskRunner:
         def release(task: asyncio.Task[Any]) -> None:
             if task.cancelled() and not active.ended:
                 self._finish(active, None, commit)
+                active.task = None  # as for the watcher in `_finish`
 
         assert active.task is not None
         active.task.add_done_callback(release)
@@ -400,6 +401,7 @@ class TaskRunner:
             metrics.TASK_SPENT.add(outcome.units, active.claim.spec.name)
         if active.watcher is not None:
             active.watcher.cancel()
+            active.watcher = None  # it keeps its CancelledError, whose traceback holds the claim
         active.outcome = outcome
         if not self.withholds_outcomes:
             commit(active, outcome)

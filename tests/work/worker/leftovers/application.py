@@ -179,6 +179,18 @@ async def cached(ctx: Context, job: str) -> str:
 
 
 @agent.task
+async def echo(text: str) -> str:
+    return text
+
+
+@agent.task
+async def parent(ctx: Context, job: str) -> str:
+    child = await ctx.spawn("echo", {"text": job})
+    await asyncio.gather(ctx.wait_for(child), ctx.sleep(0.05))
+    return await work_async(job)
+
+
+@agent.task
 def replayed(ctx: SyncContext, job: str) -> str:
     ctx.step("copy", job.lower)
     ctx.checkpoint(job)

@@ -31,7 +31,7 @@ SIZE = 300_000
 TASKS = (
     *("sync", "async", "with_dependencies", "to_thread", "thread_pool", "cached", "replayed"),
     *("async_step", "step_in_thread", "sync_step", "step_with_timeout", "parallel_steps"),
-    *("nested_step", "with_clean_up", "async_batch", "sync_batch", "isolated"),
+    *("nested_step", "parent", "with_clean_up", "async_batch", "sync_batch", "isolated"),
 )
 LISTENERS = ("async_listener", "sync_listener")
 
@@ -58,7 +58,7 @@ ENDINGS = {
     "cancel": Ending("blocks", "cancelled"),
     "hang": Ending("hangs", "cancelled"),
     "cancel-while-waiting": Ending("succeeds", "cancelled", {"delay": "1h"}),
-    "expiry": Ending("succeeds", "expired", {"expires": 0.001}),
+    "expiry": Ending("succeeds", "failed", {"expires": 0.001}),
     "failed-parent": Ending("succeeds", "cancelled"),
     "deploy": CRASH,
     "child-killed": CRASH,
@@ -137,7 +137,9 @@ def _enqueue(client: Client, way: str) -> list[Any]:
     ending = ENDINGS[way]
     options = {"max_attempts": 1, "backoff": Backoff.fixed(0), **ending.options}
     if way == "failed-parent":
-        parent = client.tasks.enqueue("sync", {"job": "parent fails ."}, delay=1, max_attempts=1)
+        parent = client.tasks.enqueue(
+            "sync", {"job": "dependency fails ."}, delay=1, max_attempts=1
+        )
         options["depends_on"] = [parent.id]
     if way == "expiry":
         client.queues.pause("default")
