@@ -96,6 +96,8 @@ def _headers_problem(headers: Any, declared: Mapping[str, str]) -> str:
     if declared and headers is None:
         return "the task declares headers"
     for header, text in (headers or {}).items():
+        if '"' in header:  # scripts find a header in the JSON text, by the quotes around its name
+            return f"the name of the header {header!r:.60} has a quotation mark"
         if header.lower().startswith(RESERVED_HEADERS) or declared.get(header, text) != text:
             return f"the header {header!r:.60} is set by the server or by the task"
     return ""

@@ -48,6 +48,7 @@ PER_USER = KeyTemplate.of("user:{id}", {"id": KeyField("str", None)})
         (ADMIN, {}, "on_duplicate", ["replace"], []),
         (ADMIN, {"unique": "key"}, "on_duplicate", [], ["replace"]),
         (ADMIN, {}, "headers", [None, {"trace": "1"}], [{"A2A-Caller": "x"}, {"coordq-x": "x"}]),
+        (ADMIN, {}, "headers", [], [{'x"coordq-on-end': "other"}]),
         (ADMIN, {"headers": {"a": "1"}}, "headers", [{"a": "1", "b": "2"}], [None, {"a": "2"}]),
     ],
 )
