@@ -328,7 +328,7 @@ async def test_lists_are_filtered_sorted_and_paged(fleet: str, me: Caller) -> No
         own = at(client, "office", me)
         requests = [sending({"a": 1}, skill="add"), sending(contextId="c"), sending(contextId="c")]
         done, *waiting = [(await own.send(request))["id"] for request in requests]
-        claim = await client.tasks.claim(done, me="hand")
+        claim = await client.tasks.claim(done, me="office")
         await client.engine.run(finish(0, [TaskOutcome("succeeded", done, claim.fence, b"2")]))
         since = {one: (await client.tasks.get(one)).since_ms for one in (done, *waiting)}
         order = sorted(since, key=lambda one: (since[one], one), reverse=True)
