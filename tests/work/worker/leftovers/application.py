@@ -62,7 +62,9 @@ def begin(job: str) -> str:
         return ENDLESS.format(name)
     if behaviour == "fails" or (behaviour == "fails-once" and is_first):
         return "false"
-    return behaviour if behaviour == "hangs" else "true"
+    if behaviour == "hangs":
+        return behaviour if is_first else "false"  # a replay looks for clean-up steps
+    return "true"
 
 
 def work(job: str) -> str:
