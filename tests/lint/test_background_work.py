@@ -36,6 +36,7 @@ def test_no_connection_or_id_relies_on_a_fork_hook() -> None:
         "integrations/rq/worker/child_main.py",
         "testing/inline_hooks.py",
         "work/handlers/sending.py",
+        "work/process/process_group.py",
         "work/worker/executor/containment/forks.py",
     }
 

@@ -24,6 +24,7 @@ ALLOWED = {
         "sys.stdout",
         "sys.stderr",
     },  # only flushed
+    "work/process/process_group.py": {"open"},  # only to give the terminal up
     "work/process/logs.py": {"sys.stderr"},  # kept for write_lines
     "engine/embedded/watchdog.py": {"sys.stderr"},  # its stderr is the server's log file
 }

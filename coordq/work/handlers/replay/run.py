@@ -29,6 +29,7 @@ from coordq.work.handlers.replay.spawns import Spawns
 from coordq.work.handlers.replay.steps import StepCall, Steps
 from coordq.work.handlers.replay.waits import Waits
 from coordq.work.handlers.replay.writer import RunWriter
+from coordq.work.tasks.calls.claim import without_data
 from coordq.work.tasks.control_exceptions import StepRetry, Suspended
 from coordq.work.tasks.journal.history import JournalHistory
 from coordq.work.tasks.journal.model import ENTRIES_MAX, PATCH, STEP, Entry
@@ -275,7 +276,7 @@ class DurableRun:
         to refuse the calls of threads and asyncio tasks that the handler has left behind.
         """
         drop_tracebacks(self._fatal_error, self._mistake)
-        self.claim = self.claim.without_data()
+        self.claim = without_data(self.claim)
         self.history.outcomes.clear()
         self.checkpoints = Checkpoints(None)
         self.next_arguments = None

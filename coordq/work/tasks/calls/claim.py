@@ -92,9 +92,10 @@ class Claim:
         """The queue that it came from."""
         return self.spec.queue
 
-    def without_data(self) -> Claim:
-        """Returns a copy without its arguments, checkpoint and journal, for after its run."""
-        return replace(self, args=b"{}", stored_args=b"", saved_state=None, history=None)
+
+def without_data(claim: Claim) -> Claim:
+    """Returns a copy without the arguments, checkpoint and journal, for after its run."""
+    return replace(claim, args=b"{}", stored_args=b"", saved_state=None, history=None)
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ import weakref
 from contextvars import Context
 from typing import Any, Final
 
-from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.calls.claim import Claim, without_data
 from coordq.work.tasks.secret_arguments import secrets_of
 
 SMALL_BYTES: Final = 16 * 1024
@@ -44,4 +44,6 @@ def _drop_data(reference: weakref.ref[RunClaims]) -> None:
     for index, claim in enumerate(claims):
         if isinstance(claim, Claim):
             secrets_of(claim)  # the claim keeps them
-        claims[index] = claim.without_data()
+            claims[index] = without_data(claim)
+        else:  # that of a message
+            claims[index] = claim.without_data()

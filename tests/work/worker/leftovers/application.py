@@ -9,6 +9,7 @@ import contextvars
 import gc
 import json
 import os
+import socket
 import subprocess
 import sys
 import threading
@@ -262,15 +263,11 @@ def _descriptors() -> int:
 
 def _is_local(link: Path) -> bool:
     """Connections to Redis do not count, since they are opened on demand and kept."""
-    kind, _, inode = str(link.readlink()).partition(":")
-    return kind != "socket" or f" {inode.strip('[]')} " not in Path("/proc/net/tcp").read_text()
+    if not link.is_socket():
+        return link.is_symlink()
+    with socket.socket(fileno=os.dup(int(link.name))) as copy:
+        return copy.family == socket.AF_UNIX
 
 
 def _works(frame: Any) -> bool:
     return frame is not None and (frame.f_code is work.__code__ or _works(frame.f_back))
-
-
-@agent.task  # DBG
-async def dbg():  # DBG
-    tracemalloc.stop()  # DBG
-    return run_path("/tmp/w/leak_dbg.py")["run"]()  # DBG

@@ -86,7 +86,7 @@ def test_a_task_leaves_nothing_behind_however_it_ends(  # noqa: C901 - one story
     lease_s = 10 if way == "both-killed" else 60
     settings = {"targets": (str(target),), "concurrency": 64, "beat_s": 0.3, "lease_s": lease_s}
     worker = new_worker(**settings, drain_timeout_s=0.1 if way == "deploy" else 60)
-    before = _census(client)
+    descriptors = _census(client)["descriptors"]
     neighbour = client.tasks.enqueue("neighbour")
     wait_until((tmp_path / "neighbour.starts").exists)
 
@@ -125,12 +125,9 @@ def test_a_task_leaves_nothing_behind_however_it_ends(  # noqa: C901 - one story
         rows = {(handle.id, ending.state) for handle in handles}
         wait_until(lambda: rows <= _status_rows(tmp_path), what="the status table")
     with suppress(AssertionError):  # the next line shows the difference
-        wait_until(lambda: _census(client) == before, within=2)
+        wait_until(lambda: not _leftovers(client, descriptors), what="all to be freed")
         return
-    pytest.fail(
-        f"{before} {str(_census(client))[-300:]}\n" + client.tasks.enqueue("dbg").result(30)
-    )  # DBG
-    assert _census(client) == before
+    assert _leftovers(client, descriptors) == []
 
 
 def _enqueue(client: Client, way: str) -> list[Any]:
@@ -168,6 +165,12 @@ def _end_process(worker: WorkerProcess, way: str) -> None:
 
 def _census(client: Client) -> Any:
     return client.tasks.enqueue("census").result(timeout=60)
+
+
+def _leftovers(client: Client, descriptors_before: int) -> list[str]:
+    census = _census(client)
+    descriptors = ["a descriptor"] * (census["descriptors"] - descriptors_before)
+    return [*census["memory"], *census["threads"], *descriptors]
 
 
 def _settled_messages(client: Client) -> int:
