@@ -157,9 +157,9 @@ handlers['wake-driver'] = function(driver_id)
   wake_driver(driver_id)
 end
 
-handlers['run-cost'] = function(plan, run_id, units)
+handlers['run-cost'] = function(...)
   --- @include plan_runs/lib/run_cost
-  add_run_cost(plan, run_id, units)
+  add_run_cost(...)
 end
 
 -- Limits: the others are in limits/lib/shared_limits and limits/lib/step_limits

@@ -22,6 +22,19 @@ Returns  {"ok", id, record}
 --- @include tasks/lib/finalize_task
 --- @include tasks/lib/grant_claims
 --- @include lib/read_only
+-- Returns the reply if the claimant may not have this task, or nil.
+local function find_refusal(task)
+  local version = tonumber(ARG.version)
+  if task.state ~= STATE.READY or version >= 0 and version ~= task.version then
+    return { 'conflict', task.state, task.version, task.worker }
+  end
+  if has_flag(task, FLAG.BEGUN_BY_WORKER) and not is_worker_child(ARG.claimant) then
+    return { 'begun' }
+  end
+  local assignee = string.match(option(task, OPTION.REQUIREMENT) or '', '%+only%-for:(.+)$')
+  if assignee and assignee ~= ARG.claimant then return { 'assigned', assignee } end
+end
+
 local previous = find_previous_grant(ARG.claimant, ARG.nonce)
 if previous and previous[1] then return { 'ok', previous[1], previous[2] } end
 local blocked = read_only_error()
@@ -30,15 +43,8 @@ local task = load_record(ARG.id)
 if not task then
   return { redis.call('EXISTS', KEYS[1] .. 't:' .. ARG.id) == 1 and 'foreign' or 'missing' }
 end
-local version = tonumber(ARG.version)
-if task.state ~= STATE.READY or version >= 0 and version ~= task.version then
-  return { 'conflict', task.state, task.version, task.worker }
-end
-if has_flag(task, FLAG.BEGUN_BY_WORKER) and not is_worker_child(ARG.claimant) then
-  return { 'begun' }
-end
-local assignee = string.match(option(task, OPTION.REQUIREMENT) or '', '%+only%-for:(.+)$')
-if assignee and assignee ~= ARG.claimant then return { 'assigned', assignee } end
+local refusal = find_refusal(task)
+if refusal then return refusal end
 redis.call('ZCARD', KEYS[1] .. 'lease') -- a key of another type fails here, before any write
 -- This must work on a full Redis, which allows this first write and then all later ones.
 redis.call('PERSIST', KEYS[1] .. 'lease')

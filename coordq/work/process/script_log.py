@@ -44,5 +44,5 @@ async def flush(engine: AsyncEngine) -> None:
 
 def _write(logger: logging.Logger, text: bytes) -> None:
     entry = parse_object(text.decode(errors="replace"))  # Lua may have cut a character
-    fields = {name: entry[name] for name in _FIELDS if name in entry}
+    fields: dict[str, object] = {name: entry[name] for name in _FIELDS if name in entry}
     logger.error("%s", printable(str(entry.get("message", text))), extra=fields)

@@ -82,13 +82,18 @@ local function add_error(runs, run, stored_error)
   )
 end
 
+-- Successful calls of on_end would take half of the history from the application's tasks.
+local function is_worth_keeping(task_name, runs)
+  return task_name ~= END_NOTICE.NAME or #runs.errors > 0
+end
+
 -- Adds a cost to the items of plans that the task is a part of.
-local function count_plan_cost(task, units)
+local function count_plan_cost(task, cost)
   local plan_runs = option(task, OPTION.PLAN_RUNS)
   if not plan_runs then return end
   --- @include plan_runs/lib/run_cost
   for plan, run_id in string.gmatch(plan_runs, '([^,@]+)@(%w+)') do
-    add_run_cost(plan, run_id, string.format('%.15g', units))
+    add_run_cost(plan, run_id, string.format('%.15g', cost))
   end
 end
 
@@ -206,7 +211,7 @@ function task_runs.summarize(task, state, outcome, body)
     short_spec(task, name),
     table.concat(runs.errors, ',')
   )
-  add_to_history(summary, task.id)
+  if is_worth_keeping(name, runs) then add_to_history(summary, task.id) end
   if state == STATE.FAILED then
     runs.duration_ms = 0
     write_earlier_runs(task, runs)

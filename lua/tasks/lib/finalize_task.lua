@@ -206,11 +206,12 @@ local function mark_if_unstarted(task)
 end
 
 -- Writes the record of an ended task, and decides how long it lives.
-local function write_ended_record(task, text)
+local function write_ended_record(task, text, outcome)
   local is_in_flow = has_flag(task, FLAG.END_PROPAGATED) and option(task, OPTION.FLOW)
   local needs_review = has_any_flag(task, FLAG.NEEDS_OTHERS .. FLAG.PURGED)
   if task.state == STATE.FAILED then
     add_dead_letter(task, text)
+    if not task.is_logged then log_dead_letter(task, outcome) end
   elseif is_in_flow or needs_review or has_flag(task, FLAG.NEEDED_BY_OTHERS) then
     -- It must not expire yet. tasks/lib/retention decides when it goes.
     redis.call('SET', KEYS[1] .. 't:' .. task.id, text)
@@ -247,8 +248,9 @@ local function stop_waiting(task)
   if redis.pcall('HEXISTS', key, 'wait') == 1 then get_waits().withdraw_at_end(task) end
 end
 
--- Keeps a notice of a task's end, which it has asked for.
+-- Keeps a notice of a task's end, if it has asked for one.
 local function notify_agent(ended, last_line)
+  if not string.find(ended.options, END_NOTICE.HEADER, 1, true) then return end
   --- @include tasks/lib/end_notice
   add_end_notice(ended, last_line)
 end
@@ -274,9 +276,7 @@ local function end_task(task, state, outcome, detail)
   local counter = 'succeeded'
   if state == STATE.FAILED then counter = 'failed' end
   if state == STATE.CANCELLED then counter = 'cancelled' end
-  -- Delivered notices would take half of the history from the application's tasks.
-  local is_routine = task.name == END_NOTICE.NAME and state == STATE.SUCCEEDED and task.version == 2
-  if not is_routine then get_task_runs().summarize(task, state, counter, outcome) end
+  get_task_runs().summarize(task, state, counter, outcome)
 
   task.state = state
   task.version = task.version + 1
@@ -284,12 +284,9 @@ local function end_task(task, state, outcome, detail)
   if state == STATE.SUCCEEDED and has_checkpoint(task) then delete_checkpoint(task) end
   if not is_plain then clean_up_options(task) end
   local last_line = store_outcome(task, outcome)
-  if not is_plain and string.find(task.options, END_NOTICE.HEADER, 1, true) then
-    notify_agent(task, last_line)
-  end
+  if not is_plain then notify_agent(task, last_line) end
   local text = format_record(task, last_line)
-  write_ended_record(task, text)
-  if state == STATE.FAILED and not task.is_logged then log_dead_letter(task, outcome) end
+  write_ended_record(task, text, outcome)
   notify_clients(task, text, outcome)
 
   change_counter(task.queue, counter, 1)
