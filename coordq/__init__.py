@@ -108,7 +108,6 @@ if TYPE_CHECKING:
     from coordq.work.handlers.injection import Depends as Depends
     from coordq.work.handlers.middleware import AttemptError as AttemptError
     from coordq.work.handlers.middleware import Middleware as Middleware
-    from coordq.work.handlers.middleware import OutgoingTask as OutgoingTask
     from coordq.work.handlers.replay.step_caller import StepCaller as StepCaller
     from coordq.work.handlers.replay.waits import Approval as Approval
     from coordq.work.handlers.replay.waits import Winner as Winner
@@ -127,6 +126,7 @@ if TYPE_CHECKING:
     from coordq.work.tasks.control_exceptions import Retry as Retry
     from coordq.work.tasks.control_exceptions import Snooze as Snooze
     from coordq.work.tasks.control_exceptions import Suspended as Suspended
+    from coordq.work.tasks.enqueue_hooks import OutgoingTask as OutgoingTask
     from coordq.work.tasks.journal.model import StepRecord as StepRecord
     from coordq.work.tasks.model import Task as Task
     from coordq.work.tasks.model import TaskState as TaskState
@@ -197,7 +197,7 @@ _MODULE_OF = {
     "MetricsCollector": "coordq.interfaces.metrics.collector",
     "Middleware": "coordq.work.handlers.middleware",
     "Node": "coordq.work.flows.node",
-    "OutgoingTask": "coordq.work.handlers.middleware",
+    "OutgoingTask": "coordq.work.tasks.enqueue_hooks",
     "OutputItem": "coordq.work.tasks.output.model",
     "Plan": "coordq.coordination.plans._sync.plan",
     "PlanChange": "coordq.coordination.plans.model",

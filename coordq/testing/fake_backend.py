@@ -185,6 +185,9 @@ class FakeBackend:
         await self.append(claim, label, [replace(entry, body=body)])
         return task_id
 
+    async def after_spawn(self, claim: Any, child: SpawnRequest, task_id: str, /) -> None:
+        """Does nothing, since no task was stored."""
+
     async def prepare_spawn(self, claim: Any, child: SpawnRequest, /) -> SpawnRequest:
         return child
 

@@ -27,7 +27,7 @@ from coordq.testing.inline_timers import Timers
 from coordq.testing.inline_worker import InlineWorker, KnownAgents, WorkerActivity
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.handler import Handler
-from coordq.work.handlers.middleware import OutgoingTask
+from coordq.work.tasks.enqueue_hooks import OutgoingTask
 from coordq.work.tasks.results.completion import CompletionKind
 from coordq.work.worker.executor.catalog_publisher import CatalogPublisher
 

@@ -62,6 +62,7 @@ from coordq.fleet.agents.selection import update_directory
 from coordq.work.claims.api import AsyncClaimedTask
 from coordq.work.claims.calls import Claimant
 from coordq.work.claims.model import PLAN_ITEM_KEPT_S, make_claimant
+from coordq.work.flows import node_hooks
 from coordq.work.flows.api import AsyncFlowHandle
 from coordq.work.tasks import arguments
 from coordq.work.tasks.api import CLAIM_LEASE_S, AsyncTaskHandle
@@ -430,9 +431,11 @@ class AsyncPlan(PlanView, AsyncAPIBase):
             check_not_reserved(item["task"])
             return await self._runs.start_task(start, request)
         checked = DEFAULTS.merge(**given)
-        return await self._runs.start_flow(
-            start, flow_of(item, flow, overrides).compile(self._runs.shard), checked
-        )
+        compiled = flow_of(item, flow, overrides).compile(self._runs.shard)
+        result = await self._runs.start_flow(start, compiled, checked)
+        if result.created:
+            node_hooks.after_enqueue(self._client, compiled.nodes)
+        return result
 
     def _check_ready(self, name: str, me: Claimant | None, *, again: bool) -> None:
         """Raises unless `me` may claim an item, or, without `me`, unless it may be started."""

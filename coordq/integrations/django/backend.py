@@ -30,9 +30,9 @@ from coordq.work.handlers import run_control, sending
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.default_client import get_client
-from coordq.work.handlers.middleware import OutgoingTask
 from coordq.work.tasks import model
 from coordq.work.tasks.builtin_names import DJANGO_TASK
+from coordq.work.tasks.enqueue_hooks import OutgoingTask
 from coordq.work.tasks.journal.model import StepRecord
 from coordq.work.tasks.options import DEFAULTS, FunctionName
 from coordq.work.tasks.stored_error import TRACEBACK_MAX

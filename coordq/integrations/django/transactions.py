@@ -25,8 +25,8 @@ from coordq.work.handlers.sending import inherited_transaction_marker
 from coordq.work.tasks.calls.enqueue import EnqueueResult
 
 if TYPE_CHECKING:
-    from coordq.work.handlers.middleware import OutgoingTask
     from coordq.work.handlers.sending import AfterEnqueue
+    from coordq.work.tasks.enqueue_hooks import OutgoingTask
 
 # This module splits `client.tasks.enqueue` into its parts, and asks Django what it has no API for.
 # ruff: noqa: SLF001

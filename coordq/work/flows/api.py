@@ -8,7 +8,7 @@ import builtins
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal, Self
 from uuid import UUID
 
 from coordq.base import inline, tracing
@@ -19,7 +19,6 @@ from coordq.base.names import check_choice, check_is_text
 from coordq.base.number_validation import whole
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_concurrency import per_loop
-from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.durability import with_ids
 from coordq.errors import (
     CoordqError,
@@ -29,7 +28,7 @@ from coordq.errors import (
     RedisUnreachable,
     WaitTimeout,
 )
-from coordq.work.flows import calls
+from coordq.work.flows import calls, node_hooks
 from coordq.work.flows.declared_options import prepare_nodes
 from coordq.work.flows.lookup import delete_flow, get_flow_view, read_flow_progress
 from coordq.work.flows.model import AFTER_MAX, CALLBACKS_MAX, CompiledFlow, Edge
@@ -50,6 +49,7 @@ from coordq.work.tasks.results.progress_poller import AsyncProgressPoller
 from coordq.work.tasks.shards.placement import shard_of_flow
 
 if TYPE_CHECKING:
+    from coordq.client import AsyncClient
     from coordq.work.flows.flow import Flow
     from coordq.work.flows.render.graph import Graph
 
@@ -123,10 +123,17 @@ class AsyncFlowHandle:
 class AsyncFlowsAPI(AsyncAPIBase):
     """The flows of a namespace."""
 
-    def __init__(self, engine: AsyncEngine) -> None:
+    def __init__(self, client: AsyncClient) -> None:
+        engine = client.engine
         super().__init__(engine)
+        self._client = client
         self._completions = per_loop(lambda: AsyncCompletionWaiter(engine, FLOWS))
         self._poller = AsyncFlowPoller(engine, FLOWS)
+
+    @classmethod
+    def for_client(cls, client: AsyncClient) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client)
 
     async def run(
         self,
@@ -167,6 +174,7 @@ class AsyncFlowsAPI(AsyncAPIBase):
                 await submit_flow(self._engine, compiled, start, on_full, timeout_s, force=force)
             except NotReplicated as error:
                 raise with_ids(error, [compiled.id]) from None
+        node_hooks.after_enqueue(self._client, compiled.nodes)
         if inline.runner is not None:
             await inline.runner.after_enqueue_async(self._engine)
         return AsyncFlowHandle(self, compiled.id)
@@ -331,6 +339,7 @@ class AsyncFlowsAPI(AsyncAPIBase):
         ]
         for call in calls.add_tasks(flow_id, await prepare_nodes(self._engine, nodes)):
             await self._engine.run(call)
+        node_hooks.after_enqueue(self._client, nodes)
         return {node.key: node.id for node in nodes}
 
     async def cancel(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from graphlib import CycleError, TopologicalSorter
 from typing import Any, Final, NoReturn, TypeVar
 
@@ -189,6 +190,7 @@ class FlowCompiler:
             signal=spec.signal,
             callback_on=spec.callback_on,
             occurrence=self.occurrences.get(node, 1),
+            hooks=replace(spec.hooks, call=spec.hooks.call.copy()) if spec.hooks else None,
         )
 
     def _stands_for_tasks(self, node: Node) -> bool:

@@ -14,6 +14,7 @@ from dataclasses import replace
 from coordq.base.json_fields import read_json
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import InvalidFlow
+from coordq.work.flows import node_hooks
 from coordq.work.flows.model import CompiledNode, inherit_on_full_force, inherit_tenant
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.builtin_names import EXPAND
@@ -31,7 +32,7 @@ async def prepare_nodes(
 ) -> tuple[CompiledNode, ...]:
     """Returns nodes as they are sent: with declared options, and with large arguments stored.
 
-    Inside a handler, nodes without a tenant get that of the handler.
+    Their `before_enqueue` hooks run first. Inside a handler, nodes without a tenant get its own.
 
     Raises:
         InvalidFlow: A task declares a unique key.
@@ -44,7 +45,7 @@ async def prepare_nodes(
     tenant = current_tenant()
     prepared = []
     by_spec_line: dict[str, tuple[TaskTemplate, int]] = {}  # most nodes share a few templates
-    for node in nodes:
+    for node in map(node_hooks.before_enqueue, nodes):
         template, delay_ms = node.template, 0
         if template.spec.name == EXPAND:
             template = await _follow_mapped_task(catalog, node)

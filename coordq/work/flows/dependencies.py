@@ -24,6 +24,7 @@ from coordq.work.tasks.calls.enqueue import (
 )
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
+from coordq.work.tasks.enqueue_hooks import HookedBulk, HookedName, OnReply
 from coordq.work.tasks.model import TaskState
 from coordq.work.tasks.option_table import DEPENDS_ON
 from coordq.work.tasks.option_values import to_seconds
@@ -39,21 +40,31 @@ _INCOMPATIBLE: Final = {
 
 
 async def enqueue_after(
-    engine: AsyncEngine, builder: TaskBuilder, items: Iterable[Item], options: Mapping[str, Any]
+    engine: AsyncEngine,
+    builder: TaskBuilder,
+    items: Iterable[Item],
+    options: Mapping[str, Any],
+    hooks: HookedBulk,
 ) -> list[EnqueueResult]:
     """Enqueues items, as `enqueue_many` takes them, after the tasks in options["depends_on"]."""
     parents = dependency_ids(options[DEPENDS_ON])
     common = {**options, DEPENDS_ON: parents}
     catalog = AsyncCatalogCache(engine)
     checked = []
-    for name, args, own in split_items(items):
+    for position, (name, args, own) in enumerate(split_items(items)):
         resolved = await catalog.resolve(name, merge_options(common, own))
-        checked.append(prepare(builder, name, args, resolved))
-    return await enqueue_prepared(engine, checked, parents)
+        item: tuple[str, Any, Mapping[str, Any]] = name, args, resolved
+        if type(name) is HookedName:
+            item = hooks.before(position, name, args, resolved)
+        checked.append(prepare(builder, *item))
+    return await enqueue_prepared(engine, checked, parents, hooks.on_reply)
 
 
 async def enqueue_prepared(
-    engine: AsyncEngine, checked: Sequence[tuple[TaskRequest, int]], parents: list[str]
+    engine: AsyncEngine,
+    checked: Sequence[tuple[TaskRequest, int]],
+    parents: list[str],
+    on_reply: OnReply | None = None,
 ) -> list[EnqueueResult]:
     """Enqueues what `prepare` has returned, after the tasks with these ids."""
     requests = [await blobs.store_args(engine, request) for request, _delay in checked]
@@ -68,7 +79,10 @@ async def enqueue_prepared(
         for request, (_, delay_ms) in zip(requests, checked, strict=True)
     ]
     try:
-        results = await _enqueue_all(engine, tasks)
+        if on_reply:
+            results = await _enqueue_in_turn(engine, tasks, on_reply)
+        else:
+            results = await _enqueue_all(engine, tasks)
     except QueueFull as error:
         await _tell_parents(engine, shards, parents)  # some tasks may have been accepted
         raise with_task_ids(error, ids) from None
@@ -95,6 +109,17 @@ async def _enqueue_all(
     for index, (request, make_call) in enumerate(tasks):
         if results[index].no_room:
             results[index] = await operations.enqueue(engine, request, make_call)
+    return results
+
+
+async def _enqueue_in_turn(
+    engine: AsyncEngine, tasks: Sequence[tuple[TaskRequest, MakeCall]], on_reply: OnReply
+) -> list[EnqueueResult]:
+    """Sends tasks one by one, so that a refusal hides no reply to another."""
+    results = []
+    for position, (request, make_call) in enumerate(tasks):
+        results.append(await operations.enqueue(engine, request, make_call))
+        on_reply(position, request, results[-1])
     return results
 
 

@@ -269,7 +269,9 @@ class Flow:
         template = inherit_on_full_force(template, item_task.template.on_full)
         inputs = {"over": over.result if isinstance(over, Node) else over}
         node = self._add_node(
-            CheckedTask(EXPAND, template, 0, b"{}", inputs, item_task.also_awaited),
+            CheckedTask(
+                EXPAND, template, 0, b"{}", inputs, item_task.also_awaited, item_task.hooks
+            ),
             self._map_key(key, task, dynamic=True),
             edge_options,
             map_inputs=item_task.inputs,
@@ -653,6 +655,7 @@ class Flow:
         shared = {f"{name} of each": value for name, value in (map_inputs or {}).items()}
         edges = builder.build({**task.inputs, **shared, "also awaited": list(task.also_awaited)})
         spec = NodeSpec(node, task.template, task.args, task.inputs, task.delay_ms, edges)
+        spec.hooks = task.hooks
         spec.need = builder.need
         spec.early = options.first is not None
         spec.cancel_losers = options.cancel_losers
@@ -723,9 +726,9 @@ class Flow:
         fallback_args = args if own_args is None else own_args
         checked = self._tasks.check(key, task, fallback_args, options, error_of=failed)
         fallback = Node(self, check_key(self.name, key), checked.name)
-        self._register(
-            NodeSpec(fallback, checked.template, checked.args, checked.inputs, checked.delay_ms)
-        )
+        spec = NodeSpec(fallback, checked.template, checked.args, checked.inputs, checked.delay_ms)
+        spec.hooks = checked.hooks
+        self._register(spec)
         return fallback
 
     def _connect_fallback(self, node: Node, fallback: Node) -> None:

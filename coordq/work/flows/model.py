@@ -6,12 +6,14 @@ complete and valid, so it is not checked again.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, NoReturn
 
 from coordq.base.ids import shard_of
 from coordq.errors import InvalidFlow
 from coordq.work.flows.condition_parser import Condition
+from coordq.work.tasks.enqueue_hooks import HookedCall
 from coordq.work.tasks.options import TaskTemplate
 
 NODES_MAX: Final = 100_000
@@ -46,6 +48,15 @@ class Edge:
 
 
 @dataclass(frozen=True, slots=True)
+class NodeHooks:
+    """The enqueue hooks of a node, which `node_hooks.py` runs when it is submitted."""
+
+    call: HookedCall
+    encode: Callable[[str, dict[str, Any], Mapping[str, Any]], tuple[TaskTemplate, int, bytes]]
+    """Turns the edited name, arguments and options into a template, a delay in ms, and JSON."""
+
+
+@dataclass(frozen=True, slots=True)
 class CompiledNode:
     """A node of a compiled flow."""
 
@@ -76,6 +87,7 @@ class CompiledNode:
     """Its number among nodes that wait for this signal one after the other."""
     callback_on: str = ""
     """success or failure: the flow's outcome that starts it. Its edges are drawn, never fired."""
+    hooks: NodeHooks | None = None
 
     @property
     def starts_with_flow(self) -> bool:

@@ -13,7 +13,7 @@ from typing import Any, NoReturn, Protocol, Unpack
 
 from coordq.errors import InvalidFlow
 from coordq.work.flows.condition_parser import Condition
-from coordq.work.flows.model import refuse
+from coordq.work.flows.model import NodeHooks, refuse
 from coordq.work.flows.typed_options import JoinNodeOptionsDict
 from coordq.work.tasks.builtin_names import EMPTY
 from coordq.work.tasks.options import TaskTemplate
@@ -327,3 +327,4 @@ class NodeSpec:
     map_args: dict[str, Any] | None = None
     """For a map over a result: the arguments of `coordq.expand`, see `dynamic_map.py`."""
     map_inputs: dict[str, Value] = field(default_factory=dict)
+    hooks: NodeHooks | None = None

@@ -5,10 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 
 from coordq.errors import InvalidArguments, InvalidFlow
-from coordq.work.flows.model import inherit_on_full_force, refuse
+from coordq.work.flows.model import NodeHooks, inherit_on_full_force, refuse
 from coordq.work.flows.node import (
     FirstResult,
     Node,
@@ -24,6 +25,7 @@ from coordq.work.tasks.ambiguous_values import AmbiguousValue, split_readings
 from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.builtin_names import EMPTY, PLAN, RESERVED, VERDICT
 from coordq.work.tasks.catalog.declared_options import mark_undeclared
+from coordq.work.tasks.enqueue_hooks import HookedCall, HookedName
 from coordq.work.tasks.key_templates import TENANT_FIELD, fill_keys, has_templates
 from coordq.work.tasks.option_table import NOT_IN_FLOWS
 from coordq.work.tasks.option_values import to_seconds
@@ -57,6 +59,7 @@ class CheckedTask:
     inputs: dict[str, Value]
     also_awaited: tuple[NodeResult, ...] = ()
     """Results that it waits for as for its inputs, but does not get."""
+    hooks: NodeHooks | None = None
 
 
 class CheckedTaskBuilder:
@@ -121,12 +124,49 @@ class CheckedTaskBuilder:
                 values, deferred=_deferred(task, values, inputs, deferred)
             )
             on_full = own.get("on_full")
-            own = {option: value for option, value in own.items() if option not in _IGNORED}
-            options = merge_options(own, options)
+            options = merge_options(_without_ignored(own), options)
         elif is_by_name(name):
             options = mark_undeclared(options)  # see declared_options.py
         if self._defaults:
             options = merge_options(self._defaults_of(name), options)
+        not_final = [*inputs, deferred] if deferred else [*inputs]
+        template, delay_ms, dumped = self._encode(
+            key, name, values, options, not_final=not_final, on_full=on_full
+        )
+        hooks = None
+        if type(name) is HookedName:
+            encode = partial(self._encode_edited, key, not_final=not_final, on_full=on_full)
+            hooks = NodeHooks(HookedCall(name, values, options), encode)
+        placeholders = placeholders_in(args.values()) if args else ()
+        return CheckedTask(name, template, delay_ms, dumped, inputs, placeholders, hooks)
+
+    def _encode_edited(
+        self,
+        key: str,
+        name: str,
+        values: dict[str, Any],
+        options: Mapping[str, Any],
+        *,
+        not_final: list[str],
+        on_full: object,
+    ) -> tuple[TaskTemplate, int, bytes]:
+        """Like `_encode`, after hooks, which cannot know that their task is in a flow."""
+        on_full = options.get("on_full", on_full)
+        return self._encode(
+            key, name, values, _without_ignored(options), not_final=not_final, on_full=on_full
+        )
+
+    def _encode(
+        self,
+        key: str,
+        name: str,
+        values: dict[str, Any],
+        options: Mapping[str, Any],
+        *,
+        not_final: list[str],
+        on_full: object,
+    ) -> tuple[TaskTemplate, int, bytes]:
+        """Returns the template of a task, its delay in ms, and its arguments as JSON."""
         if self._parent:
             options = with_tenant(options, self._parent.tenant)
         if not FLAT.issuperset(map(type, values.values())):
@@ -134,15 +174,11 @@ class CheckedTaskBuilder:
         if AmbiguousValue in map(type, values.values()):
             values, options = split_readings(values, options)
         if options.get("unique") is None:  # a unique key is refused, whatever its arguments are
-            not_final = [*inputs, deferred] if deferred else inputs
             # An outer flow, or the handler that runs this one, may still give it a tenant.
             later = () if options.get("tenant") else (TENANT_FIELD,)
             options = fill_keys(name, values, options, deferred=[*not_final, *later])
         template, delay_ms = self.template(key, name, options)
-        template = inherit_on_full_force(template, on_full)
-        placeholders = placeholders_in(args.values()) if args else ()
-        dumped = self.dump(name, values, key)
-        return CheckedTask(name, template, delay_ms, dumped, inputs, placeholders)
+        return inherit_on_full_force(template, on_full), delay_ms, self.dump(name, values, key)
 
     def placeholder(self, key: str, args: Any, options: Mapping[str, Any]) -> CheckedTask:
         """Returns the task that takes the place of no tasks with these arguments and options."""
@@ -257,6 +293,10 @@ class CheckedTaskBuilder:
                     f"{path} is a node inside an argument: give it as a parameter of its own, or "
                     "in a list of nodes",
                 )
+
+
+def _without_ignored(options: Mapping[str, Any]) -> dict[str, Any]:
+    return {option: value for option, value in options.items() if option not in _IGNORED}
 
 
 def _deferred(

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
     from coordq.work.limits.step_calls import Pause, StepRequest, StepWait
     from coordq.work.tasks.calls.enqueue import TaskRequest
+    from coordq.work.tasks.enqueue_hooks import HookedCall
     from coordq.work.tasks.journal.model import Entry, WriteLabel
     from coordq.work.tasks.output.model import Chunk
 
@@ -128,6 +129,9 @@ class ContextBackendProtocol(Protocol):
     ) -> str:
         """Makes a task, adds `entry` with a body to the journal, and returns the task's id."""
 
+    async def after_spawn(self, claim: Any, child: SpawnRequest, task_id: str, /) -> None:
+        """Runs `after_enqueue` for a prepared child that has been stored."""
+
     async def prepare_spawn(self, claim: Any, child: SpawnRequest, /) -> SpawnRequest:
         """Returns the child with its task `prepared`, unless it needs the scripts of flows."""
 
@@ -175,6 +179,8 @@ class SpawnRequest:
     """Whether it is independent of its parent, and of the parent's flow."""
     prepared: TaskRequest | None = None
     """Its task, if that has been built already."""
+    hooks: HookedCall | None = None
+    """Its enqueue hooks, once `before_enqueue` has run."""
 
 
 class SpawnWrite(NamedTuple):

@@ -30,7 +30,6 @@ import asyncio
 import inspect
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from dataclasses import dataclass, field
 from types import TracebackType
 from typing import Any, Final
 
@@ -39,6 +38,8 @@ from coordq.errors import invalid_agent
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.injection import function_name
 from coordq.work.tasks.control_exceptions import ControlException, Suspended
+from coordq.work.tasks.enqueue_hooks import OutgoingTask
+from coordq.work.tasks.options import merge_options
 
 CallNext = Callable[[], Awaitable[Any]]
 Hook = Callable[..., Any]
@@ -48,21 +49,6 @@ _log: Final = logging.getLogger("coordq.middleware")
 
 _ENQUEUE_HOOKS: Final = ("before_enqueue", "after_enqueue")
 _HOOKS_OF_EACH_RUN: Final = ("before_run", "wrap_run", "after_run", "on_suspend")
-
-
-@dataclass(slots=True)
-class OutgoingTask:
-    """A task that is about to be enqueued; `before_enqueue` may edit it."""
-
-    name: str
-    arguments: dict[str, Any]
-    """JSON values by parameter name."""
-    options: dict[str, Any] = field(default_factory=dict)
-    """The options that were given; the others have their defaults."""
-
-    def set_header(self, name: str, value: str) -> None:
-        """Adds a short text that the handler finds in `ctx.headers`."""
-        self.options["headers"] = {**(self.options.get("headers") or {}), name: value}
 
 
 class AttemptError(dict[str, Any]):
@@ -88,10 +74,14 @@ class Middleware:
     `before_run`, `wrap_run`, `after_run` and `on_suspend` make each wait end its run."""
 
     def before_enqueue(self, task: OutgoingTask) -> None:
-        """Runs in the producer, before a typed task is sent."""
+        """Runs in the producer, before the call of a task function is sent, also in a flow."""
 
     def after_enqueue(self, task: OutgoingTask, handle: Any) -> None:
-        """Runs in the producer, after a typed task was sent."""
+        """Runs in the producer, when the task is stored. It may have started or ended by then.
+
+        Args:
+            handle: Has the task's `id`. `created` is False if another task held its unique key.
+        """
 
     def before_worker_boot(self) -> Any:
         """Runs before a child process claims its first task."""
@@ -137,7 +127,7 @@ HOOKS: Final = tuple(name for name, value in vars(Middleware).items() if inspect
 class Hooks:
     """The hooks that the middleware of an agent overrides, by name, outermost first."""
 
-    __slots__ = ("_by_name", "has_run_hooks", "may_span_waits")
+    __slots__ = ("_by_name", "has_enqueue_hooks", "has_run_hooks", "may_span_waits")
 
     def __init__(self, middleware: Iterable[object] = ()) -> None:
         listed = list(middleware)
@@ -146,6 +136,7 @@ class Hooks:
         self._by_name = {name: hooks for name in HOOKS if (hooks := _overrides(listed, name))}
         self.has_run_hooks = any(name not in _ENQUEUE_HOOKS for name in self._by_name)
         """Whether there is any hook around runs."""
+        self.has_enqueue_hooks = any(name in self._by_name for name in _ENQUEUE_HOOKS)
         per_run = [one for one in listed if not getattr(one, "may_span_waits", False)]
         self.may_span_waits = not any(_overrides(per_run, name) for name in _HOOKS_OF_EACH_RUN)
 
@@ -180,9 +171,12 @@ class Hooks:
         return run
 
     def before_enqueue(self, task: OutgoingTask) -> None:
-        """Lets every middleware edit or refuse the task."""
+        """Lets every middleware edit or refuse the task. None can remove coordq's own headers."""
+        reserved = _reserved_headers(task.options.get("headers"))
         for hook in self.overrides("before_enqueue"):
             hook(task)
+        if reserved:
+            task.options = merge_options({"headers": reserved}, task.options)
 
     def after_enqueue(self, task: OutgoingTask, handle: Any) -> None:
         """Tells every middleware about the task that was sent; exceptions are logged."""
@@ -191,6 +185,12 @@ class Hooks:
                 hook(task, handle)
             except Exception:  # noqa: BLE001 - as promised in the module's docstring
                 _log.exception("%s failed", function_name(hook))
+
+
+def _reserved_headers(headers: object) -> dict[str, str]:
+    if not isinstance(headers, Mapping):  # the check of the options reports a wrong type
+        return {}
+    return {name: value for name, value in headers.items() if str(name).startswith("coordq-")}
 
 
 def _bind_hook(hook: Hook, ctx: Context, run: CallNext) -> CallNext:

@@ -12,7 +12,7 @@ from coordq.work.handlers.default_client import get_async_client, get_client
 
 if TYPE_CHECKING:
     from coordq.work.handlers.handler import Handler
-    from coordq.work.handlers.middleware import OutgoingTask
+    from coordq.work.tasks.enqueue_hooks import OutgoingTask
 
 # These functions split `client.tasks.enqueue` into its parts, which users have no need for.
 # ruff: noqa: SLF001

@@ -30,7 +30,7 @@ from coordq.base.ids import id_to_uuid
 from coordq.errors import CoordqError, InvalidArguments
 from coordq.work.handlers import sending
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.middleware import OutgoingTask
+from coordq.work.tasks.enqueue_hooks import HookedCall, HookedName, OutgoingTask
 from coordq.work.tasks.key_templates import fill_keys
 from coordq.work.tasks.option_table import DEPENDS_ON, NAMES
 from coordq.work.tasks.options import (
@@ -219,7 +219,6 @@ class TaskFunction(Generic[P, R]):
 
         Raises:
             InvalidArguments: The arguments do not fit the handler.
-            Exception: Whatever a `before_enqueue` hook raises.
         """
         task = self._make_task(args, kwargs)
         return task.name, task.arguments, task.options
@@ -234,7 +233,6 @@ class TaskFunction(Generic[P, R]):
 
         Raises:
             InvalidArguments: The arguments do not fit the handler.
-            Exception: Whatever a `before_enqueue` hook raises.
         """
         task = self._make_task((), arguments, deferred=deferred, in_flow=True)
         return task.name, task.arguments, task.options
@@ -263,20 +261,12 @@ class TaskFunction(Generic[P, R]):
             InvalidArguments: The arguments do not fit the handler. Nothing was sent.
             CoordqError: Any error of `coordq.get_client` and `client.tasks.enqueue`.
         """
-        task = self._make_task(args, kwargs)
-
-        def after_enqueue(raw: Any) -> None:
-            self.handler.hooks.after_enqueue(task, TypedHandle(self.handler, raw))
-
+        task, after_enqueue = self._begin_enqueue(args, kwargs)
         return TypedHandle(self.handler, sending.send(self.handler, task, after_enqueue))
 
     async def delay_async(self, /, *args: P.args, **kwargs: P.kwargs) -> AsyncTypedHandle[R]:
         """Does the same as `delay` without blocking the event loop. The handle is async too."""
-        task = self._make_task(args, kwargs)
-
-        def after_enqueue(raw: Any) -> None:
-            self.handler.hooks.after_enqueue(task, AsyncTypedHandle(self.handler, raw))
-
+        task, after_enqueue = self._begin_enqueue(args, kwargs)
         raw_handle = await sending.send_async(self.handler, task, after_enqueue)
         return AsyncTypedHandle(self.handler, raw_handle)
 
@@ -297,15 +287,11 @@ class TaskFunction(Generic[P, R]):
         task = self._make_task(args, kwargs)
         raw = tasks_api.enqueue(task.name, task.arguments, **task.options)
         if inspect.isawaitable(raw):
-            return self._await_handle(task, raw)
-        handle = TypedHandle[R](self.handler, raw)
-        self.handler.hooks.after_enqueue(task, handle)
-        return handle
+            return self._await_handle(raw)
+        return TypedHandle(self.handler, raw)
 
-    async def _await_handle(self, task: OutgoingTask, raw: Awaitable[Any]) -> AsyncTypedHandle[R]:
-        handle = AsyncTypedHandle[R](self.handler, await raw)
-        self.handler.hooks.after_enqueue(task, handle)
-        return handle
+    async def _await_handle(self, raw: Awaitable[Any]) -> AsyncTypedHandle[R]:
+        return AsyncTypedHandle(self.handler, await raw)
 
     @overload
     def run(self, client: Client, /, *args: P.args, **kwargs: P.kwargs) -> R: ...
@@ -356,16 +342,38 @@ class TaskFunction(Generic[P, R]):
             raise InvalidArguments(f"{error.message} {advice}", **error.facts) from None
         # A flow fills the keys itself, since only it knows which arguments are final.
         options = self._options if in_flow else fill_keys(self.name, arguments, self._options)
-        # A hook may change the options, so it gets a copy. `FunctionName` says that the declared
-        # ones are included, and need not be read from the catalog.
-        task = OutgoingTask(FunctionName(self.name), arguments, dict(options))
-        self.handler.hooks.before_enqueue(task)
-        # This comes after the hooks, which may have replaced the headers.
+        task = OutgoingTask(self._name_of_call(), arguments, dict(options))
         if signature.secret_names:
             task.options.update(with_header(task.options, signature.secret_names))
         if inline.runner is not None:
             inline.runner.note_call(self.handler, task)
         return task
+
+    def _name_of_call(self) -> FunctionName:
+        if not self.handler.hooks.has_enqueue_hooks:
+            return FunctionName(self.name)
+        name = HookedName(self.name)
+        name.function = self
+        return name
+
+    def _begin_enqueue(self, args: Any, kwargs: Any) -> tuple[OutgoingTask, sending.AfterEnqueue]:
+        """Returns the task to send, and what to call when it is stored, maybe after a commit."""
+        task = self._make_task(args, kwargs)
+        if not isinstance(task.name, HookedName):
+            return task, lambda _handle: None
+        call = HookedCall(task.name, task.arguments, task.options)
+        call.before()
+        return call.task, call.after
+
+    def _before_enqueue(self, task: OutgoingTask) -> None:
+        self.handler.hooks.before_enqueue(task)
+        task.options = with_header(task.options, self.handler.signature.secret_names)
+        if inline.runner is not None:
+            inline.runner.note_call(self.handler, task)
+
+    def _after_enqueue(self, task: OutgoingTask, raw_handle: Any) -> None:
+        typed = AsyncTypedHandle if inspect.iscoroutinefunction(raw_handle.get) else TypedHandle
+        self.handler.hooks.after_enqueue(task, typed(self.handler, raw_handle))
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         """Calls the plain function: no queue, no validation, no dependencies.

@@ -45,6 +45,7 @@ from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, with_task_ids
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
+from coordq.work.tasks.enqueue_hooks import HookedBulk, HookedCall, HookedName, OnReply
 from coordq.work.tasks.key_templates import fill_keys
 from coordq.work.tasks.listing.model import Filters, Selection, TaskCount, TaskPage, select
 from coordq.work.tasks.model import Task, TaskState
@@ -190,7 +191,12 @@ class AsyncTasksAPI(AsyncAPIBase):
                 the call with `id=error.ids[0]`.
             RedisUnreachable: Redis did not answer within the client's `redis_timeout`.
         """
-        handle = await self._enqueue_call(name, args, options)
+        if type(name) is HookedName:
+            hooks = HookedCall(name, args, options)
+            handle = await self._enqueue_call(*hooks.before())
+            hooks.after(handle)
+        else:
+            handle = await self._enqueue_call(name, args, options)
         if inline.runner is not None:
             await inline.runner.after_enqueue_async(self._engine)
         return handle
@@ -251,7 +257,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         with features.loading:
             from coordq.work.flows.dependencies import enqueue_after
         results: builtins.list[EnqueueResult] = await enqueue_after(
-            self._engine, self._builder, items, options
+            self._engine, self._builder, items, options, HookedBulk(self._handle)
         )
         return results
 
@@ -300,9 +306,10 @@ class AsyncTasksAPI(AsyncAPIBase):
             if "depends_on" in common:
                 results = await self._enqueue_after(items, common)
             else:
-                requests = await self._build_many(items, common)
+                hooks = HookedBulk(self._handle)
+                requests = await self._build_many(items, common, hooks)
                 try:
-                    results = await self._enqueue_in_batches(requests)
+                    results = await self._enqueue_in_batches(requests, hooks.on_reply)
                 except NotReplicated as error:
                     raise with_ids(error, [request.id for request in requests]) from None
                 except QueueFull as error:
@@ -313,12 +320,16 @@ class AsyncTasksAPI(AsyncAPIBase):
         return [AsyncTaskHandle(self, result) for result in results]
 
     async def _build_many(
-        self, items: Iterable[Item], common: Mapping[str, Any]
+        self, items: Iterable[Item], common: Mapping[str, Any], hooks: HookedBulk
     ) -> builtins.list[TaskRequest]:
-        requests = []
+        requests: builtins.list[TaskRequest] = []
         templates: dict[object, TaskTemplate] = {}  # most items share their name and options
         common_id = common.get("id")
         for name, args, own in split_items(items):
+            if type(name) is HookedName:
+                edited = hooks.before(len(requests), name, args, merge_options(common, own))
+                requests.append(self._builder.build(*edited))
+                continue
             key: object = (name, type(name), options_key(own) if own else None)
             try:
                 template = templates.get(key)
@@ -335,14 +346,14 @@ class AsyncTasksAPI(AsyncAPIBase):
         return requests
 
     async def _enqueue_in_batches(
-        self, requests: builtins.list[TaskRequest]
+        self, requests: builtins.list[TaskRequest], on_reply: OnReply | None
     ) -> builtins.list[EnqueueResult]:
         if dry_run.current():
             return [await self._enqueue(request) for request in requests]
         for index, request in enumerate(requests):
             if len(request.args) > PAYLOAD_MAX:
                 requests[index] = await blobs.store_args(self._engine, request)
-        return await operations.enqueue_in_batches(self._engine, requests)
+        return await operations.enqueue_in_batches(self._engine, requests, on_reply)
 
     # -- wait ----------------------------------------------------------------------------------
 
@@ -365,9 +376,27 @@ class AsyncTasksAPI(AsyncAPIBase):
         """
         limit = arguments.timeout("wait_timeout", wait_timeout)
         refuse_wait_in_task(self._namespace, "task", repr(name))
+        if type(name) is HookedName:
+            hooks = HookedCall(name, args, options)
+            return await self._run(*hooks.before(), limit=limit, hooks=hooks)
+        return await self._run(name, args, options, limit=limit, hooks=None)
+
+    async def _run(
+        self,
+        name: str,
+        args: Mapping[str, Any] | None,
+        options: Mapping[str, Any],
+        *,
+        limit: float | None,
+        hooks: HookedCall | None,
+    ) -> Any:
         is_special = "depends_on" in options or options.get("id") or name in features.RESULT_READERS
         if is_special or inline.runner is not None:
-            handle = await self.enqueue(name, args, **options)
+            handle = await self._enqueue_call(name, args, options)
+            if hooks:
+                hooks.after(handle)
+            if inline.runner is not None:
+                await inline.runner.after_enqueue_async(self._engine)
             return await handle.result(limit)
         mailbox = self._completions.get().mailbox
         resolved = await self._catalog.resolve(name, options)
@@ -380,6 +409,8 @@ class AsyncTasksAPI(AsyncAPIBase):
                 wait = stack.enter_context(self._completions.get().expect(request.id))
                 enqueued = await self._enqueue(request)
                 note([enqueued])
+            if hooks:
+                hooks.after(self._handle(enqueued))
             if enqueued.created and enqueued.id == request.id:
                 try:
                     task = await wait(limit)
@@ -1089,6 +1120,9 @@ class AsyncTasksAPI(AsyncAPIBase):
 
         signal = calls.make_signal(name, value, idempotency_key)
         task_name, args, options = calls.split_receiver(task)
+        hooks = HookedCall(task_name, args, options) if type(task_name) is HookedName else None
+        if hooks:
+            task_name, args, options = hooks.before()
         resolved = await self._catalog.resolve(task_name, options)
         calls.check_receiver_options(resolved)
         with tracing.sending("enqueue", resolved.get("queue", "default"), task_name) as note:
@@ -1096,6 +1130,8 @@ class AsyncTasksAPI(AsyncAPIBase):
             make_call = partial(calls.signal_with_start, signal)
             result = await operations.enqueue(self._engine, request, make_call)
             note([result])
+        if hooks:
+            hooks.after(self._handle(result))
         if inline.runner is not None:
             await inline.runner.after_enqueue_async(self._engine)
         return AsyncTaskHandle(self, result)

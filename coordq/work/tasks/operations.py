@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 
 from coordq.base import inline
 from coordq.base.blocking_waits import waiting
@@ -16,6 +17,7 @@ from coordq.engine.call import BLOCK_S, blocking
 from coordq.work.tasks.calls import approvals_and_signals, queries
 from coordq.work.tasks.calls import enqueue as enqueue_calls
 from coordq.work.tasks.calls.enqueue import EnqueueResult, MakeCall, TaskRequest
+from coordq.work.tasks.enqueue_hooks import OnReply
 from coordq.work.tasks.shards.api import enqueue_one, enqueue_rest, read_backlog
 from coordq.work.tasks.shards.calls import Backlog, check_can_fit
 from coordq.work.tasks.task_builder import Batch, batch_calls, split_into_rounds
@@ -81,12 +83,19 @@ async def enqueue(
 
 
 async def enqueue_in_batches(
-    engine: AsyncEngine, requests: Sequence[TaskRequest]
+    engine: AsyncEngine, requests: Sequence[TaskRequest], on_reply: OnReply | None = None
 ) -> list[EnqueueResult]:
-    """Enqueues tasks, and returns the results in their order. Raises QueueFull, DuplicateTask."""
+    """Enqueues tasks, and returns the results in their order. Raises QueueFull, DuplicateTask.
+
+    Args:
+        on_reply: Learns of each stored task at least once, even if a later one is refused.
+    """
     results: dict[int, EnqueueResult] = {}
-    for batches in split_into_rounds(requests, engine.shards):
-        results |= await _enqueue_round(engine, requests, batches)
+    rounds = split_into_rounds(requests, engine.shards)
+    if on_reply:  # the refusal of one batch would hide the replies to those that were sent with it
+        rounds = [[batch] for batches in rounds for batch in batches]
+    for batches in rounds:
+        results |= await _enqueue_round(engine, requests, batches, on_reply)
     for index, result in results.items():  # last, so that one refusal keeps no other task out
         if not result.created:
             enqueue_calls.check_duplicate(requests[index], result)
@@ -94,14 +103,20 @@ async def enqueue_in_batches(
 
 
 async def _enqueue_round(
-    engine: AsyncEngine, requests: Sequence[TaskRequest], batches: Sequence[Batch]
+    engine: AsyncEngine,
+    requests: Sequence[TaskRequest],
+    batches: Sequence[Batch],
+    on_reply: OnReply | None,
 ) -> dict[int, EnqueueResult]:
     """Sends batches at once, and then waits for room for what is left. Returns results by index."""
+    report = partial(_report, on_reply, requests)
     calls = batch_calls(requests, batches)
     if len(batches) == 1:
         replies = [await engine.run(next(calls))]
     else:
         replies = await engine.run_many(calls)
+    for (_, places), reply in zip(batches, replies, strict=True):
+        report(places, reply)
     without_room = [
         requests[index]
         for (_, places), reply in zip(batches, replies, strict=True)
@@ -115,11 +130,24 @@ async def _enqueue_round(
         if engine.shards > 1:
             batch = [requests[index] for index in places]
             reply = await enqueue_rest(engine, batch, reply)
+            report(places, reply)
         for index, result in zip(places, reply, strict=True):
             results[index] = result
             if result.no_room:
                 results[index] = await _retry_until_room(engine, requests[index])
+                report([index], [results[index]])
     return results
+
+
+def _report(
+    on_reply: OnReply | None,
+    requests: Sequence[TaskRequest],
+    places: Sequence[int],
+    results: Sequence[EnqueueResult],
+) -> None:
+    if on_reply:
+        for index, result in zip(places, results, strict=True):
+            on_reply(index, requests[index], result)
 
 
 # -- inspect -----------------------------------------------------------------------------------

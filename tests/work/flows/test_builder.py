@@ -16,7 +16,6 @@ from coordq.work.flows.condition_parser import parse
 from coordq.work.flows.flow import Flow
 from coordq.work.flows.node import Node
 from coordq.work.handlers.agent import Agent
-from coordq.work.handlers.middleware import Middleware, OutgoingTask
 from tests.work.flows.read_plan import edges, inputs, nodes_by_key
 
 agent = Agent("auditor")
@@ -179,25 +178,6 @@ def test_known_arguments_are_checked() -> None:
         "tags": ["a", "b"],
         "$from": {"path": plan.nodes[0].id},
     }
-
-
-def test_middleware_is_called_for_tasks_of_a_flow() -> None:
-    """For example to add a trace context."""
-
-    class Tracing(Middleware):
-        def before_enqueue(self, task: OutgoingTask) -> None:
-            task.set_header("trace", task.name)
-
-    traced = Agent("traced", middleware=[Tracing()])
-
-    @traced.task
-    def work(x: int) -> int:
-        return x
-
-    flow = Flow("f")
-    flow.task(work, {"x": 1})
-
-    assert nodes_by_key(flow)["work"].template.spec.headers == {"trace": "work"}
 
 
 # -- fallbacks -------------------------------------------------------------------------------------

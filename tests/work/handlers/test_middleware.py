@@ -14,8 +14,9 @@ from coordq.errors import InvalidInput
 from coordq.testing import run_burst
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.context import Context, SyncContext
-from coordq.work.handlers.middleware import Hooks, Middleware, OutgoingTask
+from coordq.work.handlers.middleware import Hooks, Middleware
 from coordq.work.tasks.control_exceptions import ControlException, Reject, Retry, Snooze
+from coordq.work.tasks.enqueue_hooks import OutgoingTask
 from tests.claims import claim_of, error_of, executed, outcome_of
 from tests.raising import raises_code
 

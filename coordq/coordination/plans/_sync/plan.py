@@ -61,6 +61,7 @@ from coordq.fleet.agents._sync.selection import update_directory
 from coordq.work.claims._sync.api import ClaimedTask
 from coordq.work.claims.calls import Claimant
 from coordq.work.claims.model import PLAN_ITEM_KEPT_S, make_claimant
+from coordq.work.flows import node_hooks
 from coordq.work.flows._sync.api import FlowHandle
 from coordq.work.tasks import arguments
 from coordq.work.tasks._sync.api import CLAIM_LEASE_S, TaskHandle
@@ -425,9 +426,11 @@ class Plan(PlanView, APIBase):
             check_not_reserved(item["task"])
             return self._runs.start_task(start, request)
         checked = DEFAULTS.merge(**given)
-        return self._runs.start_flow(
-            start, flow_of(item, flow, overrides).compile(self._runs.shard), checked
-        )
+        compiled = flow_of(item, flow, overrides).compile(self._runs.shard)
+        result = self._runs.start_flow(start, compiled, checked)
+        if result.created:
+            node_hooks.after_enqueue(self._client, compiled.nodes)
+        return result
 
     def _check_ready(self, name: str, me: Claimant | None, *, again: bool) -> None:
         """Raises unless `me` may claim an item, or, without `me`, unless it may be started."""

@@ -7,7 +7,7 @@ import builtins
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal, Self
 from uuid import UUID
 
 from coordq.base import inline, tracing
@@ -19,7 +19,6 @@ from coordq.base.number_validation import whole
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.durability import with_ids
 from coordq.engine.sync_concurrency import per_loop
-from coordq.engine.sync_engine import Engine
 from coordq.errors import (
     CoordqError,
     FlowFailed,
@@ -28,7 +27,7 @@ from coordq.errors import (
     RedisUnreachable,
     WaitTimeout,
 )
-from coordq.work.flows import calls
+from coordq.work.flows import calls, node_hooks
 from coordq.work.flows._sync.declared_options import prepare_nodes
 from coordq.work.flows._sync.lookup import delete_flow, get_flow_view, read_flow_progress
 from coordq.work.flows._sync.submission import retry_flow, submit_flow
@@ -49,6 +48,7 @@ from coordq.work.tasks.results.sync_completion_waiter import CompletionWaiter
 from coordq.work.tasks.shards.placement import shard_of_flow
 
 if TYPE_CHECKING:
+    from coordq._sync.client import Client
     from coordq.work.flows.flow import Flow
     from coordq.work.flows.render.graph import Graph
 
@@ -120,10 +120,17 @@ class FlowHandle:
 class FlowsAPI(APIBase):
     """The flows of a namespace."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, client: Client) -> None:
+        engine = client.engine
         super().__init__(engine)
+        self._client = client
         self._completions = per_loop(lambda: CompletionWaiter(engine, FLOWS))
         self._poller = FlowPoller(engine, FLOWS)
+
+    @classmethod
+    def for_client(cls, client: Client) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client)
 
     def run(
         self,
@@ -164,6 +171,7 @@ class FlowsAPI(APIBase):
                 submit_flow(self._engine, compiled, start, on_full, timeout_s, force=force)
             except NotReplicated as error:
                 raise with_ids(error, [compiled.id]) from None
+        node_hooks.after_enqueue(self._client, compiled.nodes)
         if inline.runner is not None:
             inline.runner.after_enqueue(self._engine)
         return FlowHandle(self, compiled.id)
@@ -324,6 +332,7 @@ class FlowsAPI(APIBase):
         ]
         for call in calls.add_tasks(flow_id, prepare_nodes(self._engine, nodes)):
             self._engine.run(call)
+        node_hooks.after_enqueue(self._client, nodes)
         return {node.key: node.id for node in nodes}
 
     def cancel(

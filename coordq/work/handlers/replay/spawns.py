@@ -142,6 +142,8 @@ class Spawns:
             await scope.refuse(call, error)
             raise
         self._remember(task_id, child, entry)
+        if prepared.hooks:
+            await run.backend.after_spawn(run.claim, prepared, task_id)
         await scope.deliver(call, entry)
         return task_id
 

@@ -45,6 +45,7 @@ from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, with_task_ids
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.catalog._sync.cache import CatalogCache
+from coordq.work.tasks.enqueue_hooks import HookedBulk, HookedCall, HookedName, OnReply
 from coordq.work.tasks.key_templates import fill_keys
 from coordq.work.tasks.listing.model import Filters, Selection, TaskCount, TaskPage, select
 from coordq.work.tasks.model import Task, TaskState
@@ -188,7 +189,12 @@ class TasksAPI(APIBase):
                 the call with `id=error.ids[0]`.
             RedisUnreachable: Redis did not answer within the client's `redis_timeout`.
         """
-        handle = self._enqueue_call(name, args, options)
+        if type(name) is HookedName:
+            hooks = HookedCall(name, args, options)
+            handle = self._enqueue_call(*hooks.before())
+            hooks.after(handle)
+        else:
+            handle = self._enqueue_call(name, args, options)
         if inline.runner is not None:
             inline.runner.after_enqueue(self._engine)
         return handle
@@ -249,7 +255,7 @@ class TasksAPI(APIBase):
         with features.loading:
             from coordq.work.flows._sync.dependencies import enqueue_after
         results: builtins.list[EnqueueResult] = enqueue_after(
-            self._engine, self._builder, items, options
+            self._engine, self._builder, items, options, HookedBulk(self._handle)
         )
         return results
 
@@ -298,9 +304,10 @@ class TasksAPI(APIBase):
             if "depends_on" in common:
                 results = self._enqueue_after(items, common)
             else:
-                requests = self._build_many(items, common)
+                hooks = HookedBulk(self._handle)
+                requests = self._build_many(items, common, hooks)
                 try:
-                    results = self._enqueue_in_batches(requests)
+                    results = self._enqueue_in_batches(requests, hooks.on_reply)
                 except NotReplicated as error:
                     raise with_ids(error, [request.id for request in requests]) from None
                 except QueueFull as error:
@@ -311,12 +318,16 @@ class TasksAPI(APIBase):
         return [TaskHandle(self, result) for result in results]
 
     def _build_many(
-        self, items: Iterable[Item], common: Mapping[str, Any]
+        self, items: Iterable[Item], common: Mapping[str, Any], hooks: HookedBulk
     ) -> builtins.list[TaskRequest]:
-        requests = []
+        requests: builtins.list[TaskRequest] = []
         templates: dict[object, TaskTemplate] = {}  # most items share their name and options
         common_id = common.get("id")
         for name, args, own in split_items(items):
+            if type(name) is HookedName:
+                edited = hooks.before(len(requests), name, args, merge_options(common, own))
+                requests.append(self._builder.build(*edited))
+                continue
             key: object = (name, type(name), options_key(own) if own else None)
             try:
                 template = templates.get(key)
@@ -333,14 +344,14 @@ class TasksAPI(APIBase):
         return requests
 
     def _enqueue_in_batches(
-        self, requests: builtins.list[TaskRequest]
+        self, requests: builtins.list[TaskRequest], on_reply: OnReply | None
     ) -> builtins.list[EnqueueResult]:
         if dry_run.current():
             return [self._enqueue(request) for request in requests]
         for index, request in enumerate(requests):
             if len(request.args) > PAYLOAD_MAX:
                 requests[index] = blobs.store_args(self._engine, request)
-        return operations.enqueue_in_batches(self._engine, requests)
+        return operations.enqueue_in_batches(self._engine, requests, on_reply)
 
     # -- wait ----------------------------------------------------------------------------------
 
@@ -363,9 +374,27 @@ class TasksAPI(APIBase):
         """
         limit = arguments.timeout("wait_timeout", wait_timeout)
         refuse_wait_in_task(self._namespace, "task", repr(name))
+        if type(name) is HookedName:
+            hooks = HookedCall(name, args, options)
+            return self._run(*hooks.before(), limit=limit, hooks=hooks)
+        return self._run(name, args, options, limit=limit, hooks=None)
+
+    def _run(
+        self,
+        name: str,
+        args: Mapping[str, Any] | None,
+        options: Mapping[str, Any],
+        *,
+        limit: float | None,
+        hooks: HookedCall | None,
+    ) -> Any:
         is_special = "depends_on" in options or options.get("id") or name in features.RESULT_READERS
         if is_special or inline.runner is not None:
-            handle = self.enqueue(name, args, **options)
+            handle = self._enqueue_call(name, args, options)
+            if hooks:
+                hooks.after(handle)
+            if inline.runner is not None:
+                inline.runner.after_enqueue(self._engine)
             return handle.result(limit)
         mailbox = self._completions.get().mailbox
         resolved = self._catalog.resolve(name, options)
@@ -378,6 +407,8 @@ class TasksAPI(APIBase):
                 wait = stack.enter_context(self._completions.get().expect(request.id))
                 enqueued = self._enqueue(request)
                 note([enqueued])
+            if hooks:
+                hooks.after(self._handle(enqueued))
             if enqueued.created and enqueued.id == request.id:
                 try:
                     task = wait(limit)
@@ -1081,6 +1112,9 @@ class TasksAPI(APIBase):
 
         signal = calls.make_signal(name, value, idempotency_key)
         task_name, args, options = calls.split_receiver(task)
+        hooks = HookedCall(task_name, args, options) if type(task_name) is HookedName else None
+        if hooks:
+            task_name, args, options = hooks.before()
         resolved = self._catalog.resolve(task_name, options)
         calls.check_receiver_options(resolved)
         with tracing.sending("enqueue", resolved.get("queue", "default"), task_name) as note:
@@ -1088,6 +1122,8 @@ class TasksAPI(APIBase):
             make_call = partial(calls.signal_with_start, signal)
             result = operations.enqueue(self._engine, request, make_call)
             note([result])
+        if hooks:
+            hooks.after(self._handle(result))
         if inline.runner is not None:
             inline.runner.after_enqueue(self._engine)
         return TaskHandle(self, result)

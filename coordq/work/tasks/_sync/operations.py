@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 
 from coordq.base import inline
 from coordq.base.blocking_waits import waiting
@@ -15,6 +16,7 @@ from coordq.engine.sync_engine import Engine
 from coordq.work.tasks.calls import approvals_and_signals, queries
 from coordq.work.tasks.calls import enqueue as enqueue_calls
 from coordq.work.tasks.calls.enqueue import EnqueueResult, MakeCall, TaskRequest
+from coordq.work.tasks.enqueue_hooks import OnReply
 from coordq.work.tasks.shards._sync.api import enqueue_one, enqueue_rest, read_backlog
 from coordq.work.tasks.shards.calls import Backlog, check_can_fit
 from coordq.work.tasks.task_builder import Batch, batch_calls, split_into_rounds
@@ -79,11 +81,20 @@ def enqueue(
     return result
 
 
-def enqueue_in_batches(engine: Engine, requests: Sequence[TaskRequest]) -> list[EnqueueResult]:
-    """Enqueues tasks, and returns the results in their order. Raises QueueFull, DuplicateTask."""
+def enqueue_in_batches(
+    engine: Engine, requests: Sequence[TaskRequest], on_reply: OnReply | None = None
+) -> list[EnqueueResult]:
+    """Enqueues tasks, and returns the results in their order. Raises QueueFull, DuplicateTask.
+
+    Args:
+        on_reply: Learns of each stored task at least once, even if a later one is refused.
+    """
     results: dict[int, EnqueueResult] = {}
-    for batches in split_into_rounds(requests, engine.shards):
-        results |= _enqueue_round(engine, requests, batches)
+    rounds = split_into_rounds(requests, engine.shards)
+    if on_reply:  # the refusal of one batch would hide the replies to those that were sent with it
+        rounds = [[batch] for batches in rounds for batch in batches]
+    for batches in rounds:
+        results |= _enqueue_round(engine, requests, batches, on_reply)
     for index, result in results.items():  # last, so that one refusal keeps no other task out
         if not result.created:
             enqueue_calls.check_duplicate(requests[index], result)
@@ -91,14 +102,20 @@ def enqueue_in_batches(engine: Engine, requests: Sequence[TaskRequest]) -> list[
 
 
 def _enqueue_round(
-    engine: Engine, requests: Sequence[TaskRequest], batches: Sequence[Batch]
+    engine: Engine,
+    requests: Sequence[TaskRequest],
+    batches: Sequence[Batch],
+    on_reply: OnReply | None,
 ) -> dict[int, EnqueueResult]:
     """Sends batches at once, and then waits for room for what is left. Returns results by index."""
+    report = partial(_report, on_reply, requests)
     calls = batch_calls(requests, batches)
     if len(batches) == 1:
         replies = [engine.run(next(calls))]
     else:
         replies = engine.run_many(calls)
+    for (_, places), reply in zip(batches, replies, strict=True):
+        report(places, reply)
     without_room = [
         requests[index]
         for (_, places), reply in zip(batches, replies, strict=True)
@@ -112,11 +129,24 @@ def _enqueue_round(
         if engine.shards > 1:
             batch = [requests[index] for index in places]
             reply = enqueue_rest(engine, batch, reply)
+            report(places, reply)
         for index, result in zip(places, reply, strict=True):
             results[index] = result
             if result.no_room:
                 results[index] = _retry_until_room(engine, requests[index])
+                report([index], [results[index]])
     return results
+
+
+def _report(
+    on_reply: OnReply | None,
+    requests: Sequence[TaskRequest],
+    places: Sequence[int],
+    results: Sequence[EnqueueResult],
+) -> None:
+    if on_reply:
+        for index, result in zip(places, results, strict=True):
+            on_reply(index, requests[index], result)
 
 
 # -- inspect -----------------------------------------------------------------------------------

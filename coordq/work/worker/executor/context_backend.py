@@ -65,6 +65,7 @@ from coordq.work.tasks.shards.api import flush_outbox
 from coordq.work.tasks.shards.placement import check_shards_exist
 from coordq.work.tasks.task_builder import TaskBuilder
 from coordq.work.worker.executor.run_threads import RunThreads
+from coordq.work.worker.executor.spawn_hooks import SpawnHooks
 from coordq.work.worker.executor.spending import SpendingRecorder
 from coordq.work.worker.executor.stop_reasons import LOST, SUSPENDED, WRITES_LOST
 
@@ -104,6 +105,7 @@ class ContextBackend:
         self,
         engine: Callable[[], AsyncEngine],
         threads: RunThreads,
+        hooks: SpawnHooks,
         *,
         stop: Callable[[str, str], Any],
         is_running: Callable[[str], bool],
@@ -115,6 +117,7 @@ class ContextBackend:
         self.may_cache = may_cache
         self.wait_in_cache = wait_in_cache
         self._get = engine
+        self._hooks = hooks
         self._stop = stop
         self._is_running = is_running
         self.run_in_thread = threads.call
@@ -206,10 +209,15 @@ class ContextBackend:
 
     async def prepare_spawn(self, claim: Any, child: SpawnRequest, /) -> SpawnRequest:
         """Returns the child with its task `prepared`, unless it needs the scripts of flows."""
+        child = await self._hooks.before(claim, child)
         if child.after or (claim.spec.flow and not child.detached):
             return child
         request, _ = await _outlast_outage(self._build_child, claim, child)
         return replace(child, prepared=request)
+
+    async def after_spawn(self, claim: Any, child: SpawnRequest, task_id: str, /) -> None:
+        """Runs `after_enqueue` for a prepared child that has been stored."""
+        await self._hooks.after(claim, child, task_id)
 
     async def spawn_many(self, claim: Any, writes: Sequence[SpawnWrite], /) -> list[str]:
         """Spawns children in one call, up to the first that is refused. Returns their ids."""
@@ -220,6 +228,7 @@ class ContextBackend:
         self, claim: Any, label: WriteLabel, child: SpawnRequest, entry: Entry, /
     ) -> str:
         """Creates a task, and returns its id, which follows from its parent and its key."""
+        child = await self._hooks.before(claim, child)  # one that is sent again was not prepared
         await _outlast_outage(self.spending.book, claim)
         remote = [task_id for task_id in child.after if shard_of(task_id) != shard_of(claim.id)]
         succeeded = []
@@ -405,17 +414,18 @@ class ContextBackend:
         from coordq.work.flows.calls import add_tasks
         from coordq.work.flows.declared_options import prepare_nodes
 
-        nodes = await prepare_nodes(self._engine, nodes)
+        prepared: Sequence[CompiledNode] = await prepare_nodes(self._engine, nodes)
         if claim.spec.inherited_budgets or claim.spec.plan_runs:  # as in the flow of a plan's item
-            nodes = [
+            prepared = [
                 replace(node, template=node.template.for_child_of(claim.id, claim.spec))
-                for node in nodes
+                for node in prepared
             ]
         try:
-            for call in add_tasks(claim.spec.flow, nodes, edges, added_by=claim.key):
+            for call in add_tasks(claim.spec.flow, prepared, edges, added_by=claim.key):
                 await self._engine.run(call)
         except StaleClaim:
             await self._lost(claim)
+        await self._hooks.after_map(nodes)
 
     async def get_outcomes(self, ids: Sequence[str], /) -> dict[str, tuple[str, ParentOutcome]]:
         """Returns for each task the id and outcome of it or its fallback. Raises TaskNotFound."""
@@ -504,6 +514,8 @@ async def _outlast_outage(send: Callable[..., Coroutine[Any, Any, T]], *args: An
 
 def _task_without_flow(child: SpawnRequest) -> tuple[str, Any, dict[str, Any]]:
     """Name, arguments and options of a task without a flow. Raises the InvalidInput errors."""
+    if child.hooks:
+        return child.hooks.before()
     task = child.task
     if not isinstance(task, TaskFunction):
         return task, child.args, dict(child.options)

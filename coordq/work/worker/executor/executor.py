@@ -64,6 +64,7 @@ from coordq.work.worker.executor.middleware_chain import MiddlewareChain
 from coordq.work.worker.executor.outcomes import Chance
 from coordq.work.worker.executor.run_cache import CachedRun, RunCache
 from coordq.work.worker.executor.run_threads import RunThreads
+from coordq.work.worker.executor.spawn_hooks import SpawnHooks
 from coordq.work.worker.executor.suspect_lock import SUSPECT_CRASHES
 from coordq.work.worker.executor.thread_pool import ThreadPool
 
@@ -184,6 +185,7 @@ class Executor:
             self._context_backend = ContextBackend(
                 engine,
                 self.threads,
+                SpawnHooks(self.handlers, self.threads, provider),
                 stop=self.cancel,
                 is_running=self.is_running,
                 may_cache=self.may_cache,

@@ -22,9 +22,10 @@ async def add_node(engine: AsyncEngine, claim: Any, child: SpawnRequest, task_id
     checked = builder.check(child.key, child.task, child.args, child.options)
     key = child.key if child.has_key else f"{checked.name}.{task_id[-6:]}"
     parents = tuple(Edge(parent_id) for parent_id in child.after)
-    template = checked.template.for_child_of(claim.id, claim.spec)
-    node = CompiledNode(
-        task_id, key, template, checked.args, delay_ms=checked.delay_ms, parents=parents
-    )
+    template, delay_ms, args = checked.template, checked.delay_ms, checked.args
+    if checked.hooks and child.hooks:
+        template, delay_ms, args = checked.hooks.encode(*child.hooks.before())
+    template = template.for_child_of(claim.id, claim.spec)
+    node = CompiledNode(task_id, key, template, args, delay_ms=delay_ms, parents=parents)
     (call,) = add_tasks(claim.spec.flow, await prepare_nodes(engine, [node]))
     return call

@@ -1,0 +1,114 @@
+"""Carries the enqueue hooks of a task function to the place where its task is stored.
+
+An item or the node of a flow may never be sent, or be sent twice, so building one runs no hook.
+Its name is a `HookedName` instead. Whoever sends it makes a `HookedCall`, and calls `before` and
+`after`. Tasks of agents without these hooks have neither.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Protocol
+
+from coordq.engine import dry_run
+from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
+from coordq.work.tasks.options import FunctionName
+
+# The hooks of a task function are not for its users to call.
+# ruff: noqa: SLF001
+
+OnReply = Callable[[int, TaskRequest, EnqueueResult], None]
+"""Takes the position of a request in a bulk, the request, and what Redis has answered."""
+
+
+@dataclass(slots=True)
+class OutgoingTask:
+    """A task that is about to be enqueued; `before_enqueue` may edit it."""
+
+    name: str
+    arguments: dict[str, Any]
+    """JSON values by parameter name. In a flow, the results of other tasks are not among them."""
+    options: dict[str, Any] = field(default_factory=dict)
+    """The options that were given; the others have their defaults."""
+
+    def set_header(self, name: str, value: str) -> None:
+        """Adds a short text that the handler finds in `ctx.headers`."""
+        self.options["headers"] = {**(self.options.get("headers") or {}), name: value}
+
+
+class HookedFunction(Protocol):
+    """A task function whose agent has enqueue hooks."""
+
+    def _before_enqueue(self, task: OutgoingTask) -> None: ...
+    def _after_enqueue(self, task: OutgoingTask, raw_handle: Any) -> None: ...
+
+
+class HookedName(FunctionName):
+    """The name in a call whose hooks have yet to run."""
+
+    function: HookedFunction
+
+
+class HookedCall:
+    """The hooks of one task. Each runs once, however often the task has to be sent."""
+
+    def __init__(
+        self, name: HookedName, arguments: Mapping[str, Any] | None, options: Mapping[str, Any]
+    ) -> None:
+        self._name = name
+        self.task = OutgoingTask(FunctionName(name), _copy(arguments or {}), _copy(options))
+        self._has_run_before = False
+        self._has_run_after = False
+
+    def copy(self) -> HookedCall:
+        """Returns the same call for another task, as when a flow is run again."""
+        return HookedCall(self._name, self.task.arguments, self.task.options)
+
+    def before(self) -> tuple[str, dict[str, Any], dict[str, Any]]:
+        """Runs `before_enqueue`, and returns the name, arguments and options to send."""
+        if not self._has_run_before:
+            self._name.function._before_enqueue(self.task)
+            self._has_run_before = True
+        return self.task.name, self.task.arguments, self.task.options
+
+    def after(self, raw_handle: Any) -> None:
+        """Runs `after_enqueue`, except in a dry run, which stores nothing."""
+        if not self._has_run_after and not dry_run.current():
+            self._has_run_after = True
+            self._name.function._after_enqueue(self.task, raw_handle)
+
+
+class HookedBulk:
+    """The hooks of the items of one `enqueue_many`."""
+
+    def __init__(self, make_handle: Callable[[EnqueueResult], Any]) -> None:
+        self._make_handle = make_handle
+        self._calls: dict[int, HookedCall] = {}
+
+    def before(
+        self, position: int, name: HookedName, args: Any, options: Mapping[str, Any]
+    ) -> tuple[str, Any, Mapping[str, Any]]:
+        """Runs `before_enqueue` for one item, and returns the item to send."""
+        self._calls[position] = HookedCall(name, args, options)
+        return self._calls[position].before()
+
+    @property
+    def on_reply(self) -> OnReply | None:
+        """What runs `after_enqueue` for an item that Redis has accepted; None if none has hooks."""
+        return self._after if self._calls else None
+
+    def _after(self, position: int, request: TaskRequest, result: EnqueueResult) -> None:
+        if position not in self._calls:
+            return
+        if result.no_room or result.id_conflict or result.order_refusal:
+            return
+        if result.created or not request.template.reject_duplicate:
+            self._calls[position].after(self._make_handle(result))
+
+
+def _copy(value: Any) -> Any:
+    """Copies containers, so that a hook's edits reach neither the caller nor other tasks."""
+    if isinstance(value, Mapping):
+        return {key: _copy(item) for key, item in value.items()}
+    return list(map(_copy, value)) if type(value) is list else value
