@@ -40,7 +40,6 @@ from coordq.work.tasks.options import (
     merge_options,
     warn_of_dropped_limits,
 )
-from coordq.work.tasks.secret_arguments import with_header
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
@@ -245,7 +244,7 @@ class TaskFunction(Generic[P, R]):
         if not isinstance(arguments, Mapping):
             raise InvalidArguments(f"task {self.name!r}: args={arguments!r:.80} is not a mapping.")
         signature = self.handler.signature
-        options = with_header(self._options, signature.secret_names)
+        options = self.handler.with_own_headers(self._options)
         bound = signature.bind((), arguments, by_name=True)
         if inline.runner is not None:
             inline.runner.note_agent(self.handler.agent)
@@ -343,8 +342,8 @@ class TaskFunction(Generic[P, R]):
         # A flow fills the keys itself, since only it knows which arguments are final.
         options = self._options if in_flow else fill_keys(self.name, arguments, self._options)
         task = OutgoingTask(self._name_of_call(), arguments, dict(options))
-        if signature.secret_names:
-            task.options.update(with_header(task.options, signature.secret_names))
+        if signature.secret_names or self.handler.hooks.has_end_hooks:
+            task.options.update(self.handler.with_own_headers(task.options))
         if inline.runner is not None:
             inline.runner.note_call(self.handler, task)
         return task
@@ -367,7 +366,8 @@ class TaskFunction(Generic[P, R]):
 
     def _before_enqueue(self, task: OutgoingTask) -> None:
         self.handler.hooks.before_enqueue(task)
-        task.options = with_header(task.options, self.handler.signature.secret_names)
+        # The hooks may have replaced the headers.
+        task.options = self.handler.with_own_headers(task.options)
         if inline.runner is not None:
             inline.runner.note_call(self.handler, task)
 

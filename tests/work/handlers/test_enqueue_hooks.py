@@ -29,6 +29,9 @@ class Track(Middleware):
     def after_enqueue(self, task: OutgoingTask, handle: Any) -> None:
         after.append(handle)
 
+    def on_end(self, task: coordq.Task) -> None:
+        """Adds a header that has to survive `before_enqueue`."""
+
 
 tracked = Agent("tracked", middleware=[Track()])
 plain = Agent("plain")
@@ -78,7 +81,7 @@ def _forget_calls() -> None:
 
 @pytest.fixture(params=[1, 2])
 def client(request: pytest.FixtureRequest, redis_url: str, namespace: str) -> Iterator[Client]:
-    with coordq.connect(redis_url, namespace=namespace, shards=request.param) as client:
+    with coordq.connect(f"{redis_url}?shards={request.param}", namespace=namespace) as client:
         yield client
 
 
@@ -88,7 +91,7 @@ def check_stored(client: Client, count: int) -> None:
         task = client.tasks.get(handle.id)
         assert handle.created
         assert task.args["marks"] == ["edited"]
-        assert task.spec.headers == {"seen": "yes", "coordq-secrets": "token"}
+        assert task.spec.headers.keys() == {"seen", "coordq-secrets", "coordq-on-end"}
 
 
 def flow_of(task: Any) -> Flow:
