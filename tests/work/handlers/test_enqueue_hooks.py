@@ -60,7 +60,7 @@ def sync_parent(ctx: SyncContext) -> None:
 @plain.task(backoff=coordq.Backoff.fixed(0))
 async def async_parent(ctx: Context) -> None:
     async def spawn_and_wait(n: int) -> None:
-        await ctx.wait_for(await ctx.spawn(work, {"n": n}))
+        await ctx.wait_for(await ctx.spawn(work, key=f"child-{n}"))
 
     await asyncio.gather(*map(spawn_and_wait, range(3)))
     if ctx.attempt == 1:
