@@ -85,7 +85,7 @@ class TaskOptionsDict(DeclaredOptionsDict, total=False):
 class EnqueueOptionsDict(TaskOptionsDict, total=False):
     """The options of `client.tasks.enqueue`."""
 
-    depends_on: Id | HasTaskId | Iterable[Id | HasTaskId]
+    depends_on: Id | HasTaskId | Iterable[Id | HasTaskId] | None
 '''
 
 
@@ -113,6 +113,7 @@ def typed_keys(names: Iterable[str]) -> str:
     lines = []
     for name in names:
         annotation = alias_of(name) if OPTIONS[name].choices else TaskOptions.__annotations__[name]
+        annotation = annotation.removesuffix(" | None") + " | None"
         last_break = "\n" if "\n\n" in helps[name] else ""
         lines.append(f"{name}: {annotation.replace('tuple[str, ...]', 'Names')}")
         lines.append(f'"""{helps[name]}{last_break}"""')

@@ -9,11 +9,12 @@ from coordq.base.durations import as_seconds
 from coordq.base.json_fields import plain
 from coordq.base.number_validation import is_number
 from coordq.engine.codes import END_NOTICE
+from coordq.errors import InvalidOption
 from coordq.interfaces.policy.routing import SPENDING_OPTIONS
 from coordq.interfaces.policy.tokens import Caller, permission_denied
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
 from coordq.work.tasks.key_templates import templates_in
-from coordq.work.tasks.option_table import DEPENDS_ON, DURATION_OPTIONS, OPTIONS
+from coordq.work.tasks.option_table import DEPENDS_ON, DURATION_OPTIONS, OPTIONS, UNSET_BY_NONE
 from coordq.work.tasks.options import DEFAULTS, merge_options
 from coordq.work.tasks.spec import MAX_ATTEMPTS
 
@@ -58,6 +59,14 @@ def check_options(
                 f"{problem}. Leave the option out.",
                 option=option,
             )
+    _refuse_null(options)
+
+
+def _refuse_null(options: Mapping[str, Any]) -> None:
+    """Refuses a null that would remove a default of the server, such as its queue."""
+    for option, value in options.items():
+        if value is None and option in UNSET_BY_NONE:
+            raise InvalidOption(f"{option} cannot be null: leave it out.", option=option)
 
 
 def _problem(option: str, value: Any, declared: Mapping[str, Any]) -> str:

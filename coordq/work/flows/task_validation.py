@@ -36,6 +36,7 @@ from coordq.work.tasks.options import (
     merge_options,
     template_of_call,
     with_tenant,
+    without_unset,
 )
 from coordq.work.tasks.payload import FLAT, dump_args
 from coordq.work.tasks.result_refs import Mark
@@ -71,7 +72,7 @@ class CheckedTaskBuilder:
         self.flow = flow
         self._parent = parent
         self._templates = TaskTemplateCache()
-        self._defaults = dict(defaults)
+        self._defaults = dict(without_unset(defaults))
         if self._defaults:
             self.template("", "default", self._defaults)
 
@@ -224,10 +225,11 @@ class CheckedTaskBuilder:
 
         Raises InvalidOption, InvalidFlow.
         """
+        options = without_unset(options)
         if not options:
             return self._templates.get_default(name), 0
-        for option in options:
-            if option in NOT_IN_FLOWS:
+        for option, value in options.items():
+            if option in NOT_IN_FLOWS and value is not None:
                 refuse(
                     self.flow, key, f"{option}= cannot be used in a flow: {NOT_IN_FLOWS[option]}"
                 )

@@ -210,7 +210,7 @@ class Agent:
             no_retry_on: These exceptions make a dead letter at once.
             check_hints: Whether arguments are checked against the type hints. Defaults to True.
                 With False they are passed as they are, which helps if the hints are wrong. Hints
-                then still restore UUIDs, dates, times and decimals.
+                then still restore UUIDs, dates, times, decimals, dataclasses and pydantic models.
             validate_by: A role. A result counts only if an agent with this role accepts it: its
                 task `validate(task, args, result)` returns true, false, or {"ok": ..., "note":
                 ...}. Otherwise the attempt fails with CoordqError (result-rejected).

@@ -36,6 +36,7 @@ from coordq.work.tasks.argument_errors import (
     invalid_argument,
     no_such_parameter,
 )
+from coordq.work.tasks.model_values import ModelConverter, has_model_type
 from coordq.work.tasks.round_trip import ValueChanged
 from coordq.work.tasks.secret_arguments import names_in_schema, secret_fields
 from coordq.work.tasks.text_values import (
@@ -155,6 +156,11 @@ def _check_parameter(parameter: inspect.Parameter, task: str) -> None:
     raise invalid_agent(f"task {task!r}: {why}.", task=task, parameter=name)
 
 
+def _restores_values(hint: Any) -> bool:
+    """Returns whether a hint is needed even if it is not checked."""
+    return has_text_type(hint) or has_model_type(hint)
+
+
 class Signature:
     """The parameters and the result of a task.
 
@@ -168,7 +174,7 @@ class Signature:
         always: Dependencies that are provided even though no parameter asks for them.
         names: Further names that hints may use, beside the globals of the function.
         check_hints: With False, each parameter takes any JSON value. A hint then only restores
-            what is sent as text, see `text_values.py`.
+            what is sent as text, and models; see `text_values.py` and `model_values.py`.
     """
 
     def __init__(
@@ -202,9 +208,9 @@ class Signature:
         self._partial: dict[frozenset[str], ArgumentCodec] = {}
         self._result: ResultCodec | None = None
         self._checks_hints = check_hints
-        self._text_hints: dict[str, Any] = {}
-        """The hints that are not checked, but name a type that is sent as text."""
-        self._converters: dict[str, TextConverter] = {}
+        self._restoring_hints: dict[str, Any] = {}
+        """The hints that are not checked, but name a type that JSON does not have."""
+        self._converters: dict[str, TextConverter | ModelConverter] = {}
         self._resolved = False
         try:
             self._resolve(names or {}, is_final=False)
@@ -235,9 +241,9 @@ class Signature:
         Raises InvalidInput (invalid-agent) for unusable ones.
         """
         self.resolve()
-        for name in self._text_hints.keys() - self._converters.keys():
+        for name in self._restoring_hints.keys() - self._converters.keys():
             with suppress(Exception):  # the hint may be wrong
-                self._converters[name] = TextConverter(self._text_hints[name])
+                self._converters[name] = self._converter_of(name)
         try:
             self._result = self._result or compile_result(self.task, self.returns)
             self._arguments = self._arguments or compile_arguments(
@@ -252,6 +258,12 @@ class Signature:
                 raise
             message = f"{error.message.rstrip('.')}. {_IF_WRONG}"
             raise invalid_agent(message, **error.facts) from error
+
+    def _converter_of(self, name: str) -> TextConverter | ModelConverter:
+        hint = self._restoring_hints[name]
+        return (
+            ModelConverter(self.task, name, hint) if has_model_type(hint) else TextConverter(hint)
+        )
 
     def _resolve(self, names: Mapping[str, Any], *, is_final: bool) -> None:
         """Resolves all hints. Raises HintMissing.
@@ -325,13 +337,15 @@ class Signature:
             if is_needed:
                 raise
             return Any
-        is_used = is_needed or has_text_type(hint) or find_dependency(hint, parameter.default)
+        is_used = is_needed or _restores_values(hint) or find_dependency(hint, parameter.default)
         return hint if is_used else Any
 
     def _drop_hints(self) -> None:
         """Lets every parameter take any JSON value."""
         hints = self.parameters
-        self._text_hints = {name: hint for name, hint in hints.items() if has_text_type(hint)}
+        self._restoring_hints = {
+            name: hint for name, hint in hints.items() if _restores_values(hint)
+        }
         variadic = self.shape.variadic
         self.parameters = {name: list[Any] if name == variadic else Any for name in hints}
         if self.shape.is_decorated and not self.batched:
@@ -375,9 +389,6 @@ class Signature:
         if variadic and variadic in kwargs and not by_name:
             raise self._invalid(variadic, f"it is *{variadic}, so give its values by position")
         named = self._by_name(args, kwargs)
-        for name, converter in self._converters.items():
-            if name in named:
-                named[name] = converter.write(named[name])
         try:
             return self._write(codec, named)
         except InvalidArguments:
@@ -388,6 +399,9 @@ class Signature:
 
     def _write(self, codec: ArgumentCodec, named: dict[str, Any]) -> dict[str, Any]:
         try:
+            for name, converter in self._converters.items():
+                if name in named:
+                    named[name] = converter.write(named[name])
             values = codec.from_python(named) if codec.simple else named
             for name, value in values.items():
                 self._check(name, value, exact=codec.simple)
@@ -413,7 +427,10 @@ class Signature:
     @cached_property
     def secret_names(self) -> frozenset[str]:
         """The parameters, and the fields in them, whose hint is a secret such as `SecretStr`."""
-        return frozenset() if self._codec().simple else names_in_schema(self.schema)
+        if not self._codec().simple:
+            return names_in_schema(self.schema)
+        models = [one for one in self._converters.values() if isinstance(one, ModelConverter)]
+        return frozenset(name for model in models for name in model.secret_names)
 
     @cached_property
     def secret_defaults(self) -> dict[str, Any]:
@@ -506,14 +523,14 @@ class Signature:
         codec = self._arguments or self._codec()
         try:
             arguments = codec.from_json(args)
+            if self._converters:
+                for name in self._converters.keys() & arguments.keys():
+                    arguments[name] = self._converters[name].read(arguments[name])
         except Exception as error:  # noqa: BLE001 - validators are the user's code
             raise self._convert_error(error) from None
         for name in self._taken_names:
             if name in arguments:
                 raise self._invalid(name, "it is provided by the worker and cannot be sent")
-        if self._converters:
-            for name in self._converters.keys() & arguments.keys():
-                arguments[name] = self._converters[name].read(arguments[name])
         return arguments
 
     def errors_in(self, args: bytes) -> list[ErrorDetails]:

@@ -27,6 +27,7 @@ from coordq.work.tasks.options import (
     options_from_json,
     options_to_json,
     template_of_call,
+    without_unset,
 )
 from coordq.work.tasks.payload import dump_args
 from coordq.work.tasks.secret_arguments import reveal
@@ -145,7 +146,7 @@ def make_schedule(
         name=name,
         task=check_name("task", task),
         args=read_json(dump_args(task, args)),
-        options=_options_to_json(task, dict(options or {})),
+        options=_options_to_json(task, dict(without_unset(options or {}))),
         every_ms=0 if every is None else _to_ms("every", every, least_s=SHORTEST_S),
         cron="" if cron is None else check_cron(cron),
         tz=tz,

@@ -327,6 +327,9 @@ class TaskOptions:
             value = getattr(self, row.name)
             if value is row.default:
                 continue
+            if value is None:
+                object.__setattr__(self, row.name, row.default)
+                continue
             if row.name in DURATION_OPTIONS:
                 to_seconds(row.name, value)
                 # Kept as seconds, since "0s" would count as a time that is set.
@@ -361,23 +364,47 @@ NOT_IN_SCHEDULES: Final = {
 }
 DEPENDS_ON: Final = "depends_on"
 """An option of single calls, which is no field of TaskOptions: it chooses another script."""
+UNSET_BY_NONE: Final = frozenset(
+    {DEPENDS_ON, *(name for name, row in OPTIONS.items() if row.default is not None)}
+)
+"""The options for which None is the same as leaving them out. For the others it is a value."""
 INSTEAD_OF: Final = {
     "acks_late": "a task is always acknowledged after it has run",
     "agent": "use 'assignee'",
-    "autoretry_for": "exceptions are retried by default; 'retry_on' limits that to those it lists",
+    "autoretry_for": "use 'retry_on'; without it, all exceptions are retried",
     "base": "put the hooks of the class into a coordq.Middleware, for Agent(middleware=[...])",
     "bind": "give the handler a first parameter `ctx: Context`",
+    "compression": "it is not supported; large arguments can go to a blob store",
     "countdown": "use 'delay'",
     "default_retry_delay": "use backoff=Backoff.fixed(seconds)",
     DEPENDS_ON: "give it to the call that enqueues the task; in a flow or a spawn, use 'after'",
+    "dont_autoretry_for": "use 'no_retry_on'",
     "eta": "use 'at'",
     "ignore_result": "leave it out; 'result_ttl' says how long a result is kept",
+    "link": "put the task into a coordq.Flow, and use flow.on_success or flow.chain",
+    "link_error": "put the task into a coordq.Flow, and use flow.on_failure",
     "max_retries": "use 'max_attempts', which counts the first attempt, too",
+    "on_failure": "use the hook on_end of a coordq.Middleware, or flow.on_failure",
+    "on_success": "use the hook on_end of a coordq.Middleware, or flow.on_success",
     "quorum": "use client.verdicts.enqueue, or the name and options from Quorum.as_task",
     "rate_limit": "add a limit with client.limits.set, and name it in 'limits'",
-    "soft_time_limit": "use 'timeout'",
-    "time_limit": "use 'timeout'",
+    "reject_on_worker_lost": "leave it out; a task always runs again if its worker dies",
+    "retry_backoff": "use backoff=Backoff.exponential(seconds)",
+    "retry_backoff_max": "use backoff=Backoff.exponential(max=seconds)",
+    "retry_jitter": "use backoff=Backoff.exponential(jitter='full'), or jitter='none'",
+    "retry_kwargs": "use 'max_attempts' for its max_retries plus one, and 'backoff' for countdown",
+    "routing_key": "use 'queue'",
+    "serializer": "it is not supported; arguments are JSON, and type hints restore their classes",
+    "soft_time_limit": (
+        "it is not supported, and 'timeout' raises nothing in a sync handler; "
+        "check ctx.remaining() there, or use asyncio.timeout in an async one"
+    ),
+    "task_id": "ids of your own are not supported; store handle.id, or use 'unique' for a key",
+    "throws": "it is not supported; 'no_retry_on' keeps expected exceptions from being retried",
+    "time_limit": "use 'timeout', and isolation='process' to stop a sync handler on time",
     "timezone": "a schedule takes 'tz'",
+    "track_started": "leave it out; a task that has started always has the state 'running'",
+    "trail": "leave it out; only the tasks of ctx.spawn are recorded as children",
 }
 """Advice for options, mostly of Celery, for which the most similar name is the wrong one."""
 

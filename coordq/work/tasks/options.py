@@ -27,6 +27,7 @@ from coordq.work.tasks.option_table import (
     NAMES,
     ON_DUPLICATE,
     STORED_DURATIONS,
+    UNSET_BY_NONE,
     TaskOptions,
 )
 from coordq.work.tasks.option_values import DURATION_MAX_S, to_seconds, to_unix_ms, write_headers
@@ -78,13 +79,25 @@ def is_by_name(name: object) -> bool:
     return not name.startswith(RESERVED)
 
 
+def without_unset(options: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Leaves out options such as `queue=None`, so that they keep their declared value."""
+    if None not in options.values():
+        return options
+    return {
+        name: value
+        for name, value in options.items()
+        if value is not None or name not in UNSET_BY_NONE
+    }
+
+
 def merge_options(declared: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
     """Returns defaults or declared options, overridden by more specific ones.
 
     Headers are merged by name. `at` and `delay` replace each other, and `unique=None` also removes
     the period of the key.
     """
-    merged = {**declared, **given}
+    given = without_unset(given)
+    merged = {**without_unset(declared), **given}
     headers = given.get("headers")
     # Not even None removes the declared headers, because one of them names the secret arguments.
     if isinstance(declared.get("headers"), Mapping) and isinstance(headers, Mapping | None):
@@ -152,6 +165,8 @@ def warn_of_dropped_limits(
 
 def dependency_ids(depends_on: Any) -> list[str]:
     """Returns the ids of tasks or handles, each once. Raises InvalidOption."""
+    if depends_on is None:
+        return []
     alone = isinstance(depends_on, Id) or hasattr(depends_on, "id")
     if not alone and not isinstance(depends_on, Iterable):
         raise InvalidOption(

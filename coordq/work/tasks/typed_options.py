@@ -33,39 +33,39 @@ class HasTaskId(Protocol):
 class CommonOptionsDict(TypedDict, total=False):
     """The options that every task takes, also inside a flow."""
 
-    queue: str
+    queue: str | None
     """The queue in which the task waits. A worker serves the queues that its tasks name."""
-    priority: Priority
+    priority: Priority | None
     """`critical`, `high`, `normal` or `low`. Tasks gain priority as they wait, so none starves."""
-    delay: Duration
+    delay: Duration | None
     """How long to wait before the task may start."""
     max_attempts: int | None
     """How often the task is tried, including the first attempt. Defaults to 9."""
     backoff: Backoff | None
     """The delays between attempts. Without it, they double from about one second."""
-    timeout: Duration
+    timeout: Duration | None
     """How long one attempt may run. With 0, there is no limit."""
-    expires: Duration
+    expires: Duration | None
     """If no worker starts the task in this time, it becomes a dead letter. With 0, it waits."""
-    total_timeout: Duration
+    total_timeout: Duration | None
     """The time from enqueueing to the end, including all attempts. With 0, there is no limit."""
-    estimate: Duration
+    estimate: Duration | None
     """How long a run is expected to take. Forecasts of flows and plans use it until a task with
     this name has succeeded. It limits nothing."""
     result_ttl: Duration | None
     """How long the task is kept after it has succeeded or was cancelled. Without it, that is ten
     minutes, or a day if the task has steps or was spawned. It is at least five seconds."""
-    role: str
+    role: str | None
     """Only agents with this role may run the task."""
-    capabilities: Names
+    capabilities: Names | None
     """Only agents with all of these capabilities may run the task."""
     headers: Mapping[str, str] | None
     """Short strings that travel with the task, such as a request id."""
-    limits: Names
+    limits: Names | None
     """The limits that the task counts against, besides those of its queue, name and tenant. Give
     a name such as `openai`, or a name with a key, such as `openai:gpt-4`. In a decorator, the key
     may name parameters and the tenant, as in `openai:{model}` or `chat:{tenant}:{chat_id}`."""
-    cost: float
+    cost: float | None
     """The units that the task takes from quotas, until `ctx.spend` reports the real number."""
     tenant: str | None
     """The customer for whom the task runs. Tenants share a queue by their weights. A task that a
@@ -81,10 +81,10 @@ class DeclaredOptionsDict(CommonOptionsDict, total=False):
     unique: str | None
     """A deduplication key. Only one task of a tenant holds it, until that task ends or for
     `unique_for`. In a decorator, it may name parameters, as in `user:{user_id}`."""
-    unique_for: Duration
+    unique_for: Duration | None
     """How long the task holds its `unique` key, counted from enqueueing, whether or not it has
     ended. With 0, it holds the key until it ends."""
-    on_duplicate: OnDuplicate
+    on_duplicate: OnDuplicate | None
     """What `enqueue` does if another task holds the `unique` key:
 
     - `return` returns the handle of that task, and `reject` raises DuplicateTask.
@@ -93,12 +93,12 @@ class DeclaredOptionsDict(CommonOptionsDict, total=False):
     - `debounce` also restarts its `delay`, for at most `unique_for` in all.
     - `keep-last` is like `replace`, but lets one more task wait while that one runs.
     """
-    on_full: OnFull
+    on_full: OnFull | None
     """What `enqueue` does if the queue has reached its `max_backlog`: `wait` for room, `reject`
     with QueueFull, `shed` the least urgent task, or `force` the task in."""
-    on_full_timeout: Duration
+    on_full_timeout: Duration | None
     """How long `on_full="wait"` waits before it raises QueueFull."""
-    force: bool
+    force: bool | None
     """Enqueue even while the fleet is read-only. The task starts when that has ended."""
 
 
@@ -116,7 +116,7 @@ class TaskOptionsDict(DeclaredOptionsDict, total=False):
 
     at: datetime | float | None
     """The earliest start, instead of `delay`: an aware datetime, or a Unix timestamp."""
-    assignee: str
+    assignee: str | None
     """Only the agent with this name may run the task, in a worker or by a claim. The task waits
     while that agent is absent. Its children do not inherit this."""
     id: Id | None
@@ -128,4 +128,4 @@ class TaskOptionsDict(DeclaredOptionsDict, total=False):
 class EnqueueOptionsDict(TaskOptionsDict, total=False):
     """The options of `client.tasks.enqueue`."""
 
-    depends_on: Id | HasTaskId | Iterable[Id | HasTaskId]
+    depends_on: Id | HasTaskId | Iterable[Id | HasTaskId] | None

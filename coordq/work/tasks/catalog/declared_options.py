@@ -22,6 +22,7 @@ from coordq.work.tasks.options import (
     make_template,
     merge_options,
     options_from_json,
+    without_unset,
 )
 from coordq.work.tasks.spec import TaskSpec
 
@@ -106,6 +107,7 @@ def resolve(
 
 def mark_undeclared(options: Mapping[str, Any], *, may_be_ordered: bool = False) -> dict[str, Any]:
     """Returns the options of a call for a task that has yet to get its declared ones."""
+    options = without_unset(options)
     mark = GivenOptionsMaybeOrdered if may_be_ordered else GivenOptions
     earlier_mark = options.get(UNDECLARED)  # a server tells its defaults from what was given
     given = earlier_mark if isinstance(earlier_mark, GivenOptions) else options
