@@ -71,6 +71,10 @@ class KnownAgents:
         """Whether one of them has an `on_end` hook."""
         return any(agent.hooks.has_end_hooks for agent in tuple(self._agents))
 
+    def handlers(self) -> list[Handler]:
+        """Returns the handlers of their tasks."""
+        return [handler for agent in tuple(self._agents) for handler in agent.handlers.values()]
+
     def find(self, route: str) -> Agent | None:
         """Returns the agent for a route. An imported one counts only if no other has its task."""
         for agent in (*self._agents, _builtin_agent()):
@@ -326,6 +330,7 @@ class InlineWorker:
                 engine=lambda: self._engine,
                 slots=1,
             )
+            executor.spawn_hooks.known_handlers = self._agents.handlers
             executor.on_failure = self._on_failure
             await executor.boot()
             self._cleanup.push_async_callback(executor.close)

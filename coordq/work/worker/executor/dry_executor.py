@@ -14,7 +14,6 @@ from coordq.work.handlers.handler import HandlerTable
 from coordq.work.worker.executor import outcomes
 from coordq.work.worker.executor.context_backend import ContextBackend
 from coordq.work.worker.executor.executor import Executor
-from coordq.work.worker.executor.spawn_hooks import SpawnHooks
 from coordq.work.worker.executor.spending import SpendingRecorder
 
 if TYPE_CHECKING:
@@ -44,7 +43,7 @@ class DryExecutor(Executor):
         handlers = [handler for agent in agents for handler in agent.handlers.values()]
         table = HandlerTable(map(_in_this_process, handlers))
         super().__init__(table, provider=provider, threads=THREADS)
-        self.backend = self._context_backend = _DryBackend(self, provider)
+        self.backend = self._context_backend = _DryBackend(self)
 
     async def _suspended(self, run: Execution, error: BaseException | None) -> TaskOutcome:
         run.mark_ended()
@@ -79,12 +78,12 @@ class _DryBackend(ContextBackend):
 
     buffers_chunks = False
 
-    def __init__(self, executor: Executor, provider: ClientProvider) -> None:
+    def __init__(self, executor: Executor) -> None:
         is_running = executor.is_running
         super().__init__(
             _no_engine,
             executor.threads,
-            SpawnHooks(executor.handlers, executor.threads, provider),
+            executor.spawn_hooks,
             stop=executor.cancel,
             is_running=is_running,
             may_cache=executor.may_cache,

@@ -180,12 +180,13 @@ class Executor:
         self._pool = ThreadPool(threads) if isinstance(threads, int) else threads
         self.threads = RunThreads(self._pool, self._running)
         self._middleware = MiddlewareChain(self.threads, grace_s=grace_s)
+        self.spawn_hooks = SpawnHooks(self.handlers, self.threads, provider)
         self._context_backend: ContextBackend | None = None
         if engine is not None:
             self._context_backend = ContextBackend(
                 engine,
                 self.threads,
-                SpawnHooks(self.handlers, self.threads, provider),
+                self.spawn_hooks,
                 stop=self.cancel,
                 is_running=self.is_running,
                 may_cache=self.may_cache,

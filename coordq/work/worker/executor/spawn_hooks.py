@@ -5,7 +5,7 @@ They run in a thread, because a hook that was written for a sync producer may bl
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -34,7 +34,8 @@ class SpawnHooks:
     def __init__(
         self, handlers: Mapping[str, Handler], threads: RunThreads, provider: ClientProvider
     ) -> None:
-        self._handlers = handlers
+        self.known_handlers: Callable[[], Iterable[Handler]] = handlers.values
+        """Returns the handlers among which the task of a map is looked up."""
         self._threads = threads
         self._provider = provider
 
@@ -65,7 +66,7 @@ class SpawnHooks:
         if not nodes or nodes[0].template.spec.given_options is not None:  # given by name
             return
         name = nodes[0].template.spec.name
-        handlers = [handler for handler in self._handlers.values() if handler.name == name]
+        handlers = [handler for handler in self.known_handlers() if handler.name == name]
         if any(handler.hooks.has_enqueue_hooks for handler in handlers):
             await self._threads.call(self._after_map, handlers, nodes)
 
