@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import dataclasses
-import logging
 import typing
 from inspect import Parameter
 from typing import Any, Final
 
 from coordq.work.tasks.secret_arguments import names_in_schema
+from coordq.work.tasks.text_values import TextConverter, has_text_type
 from coordq.work.tasks.type_codec import NotJSONSerializable, check_json, compile_arguments
 
-_log: Final = logging.getLogger("coordq.tasks")
+MARK: Final = "$typed"
+"""A key that tells an instance from a dictionary, which must arrive as it is despite the hint."""
 
 
 def has_model_type(hint: Any) -> bool:
@@ -25,7 +26,7 @@ class ModelConverter:
     """Converts one parameter as if its hint were checked, but lets any JSON value pass."""
 
     def __init__(self, task: str, parameter: str, hint: Any) -> None:
-        self._task = task
+        self._texts = TextConverter(hint) if has_text_type(hint) else None  # as in `Order | UUID`
         self._parameter = parameter
         self._codec = compile_arguments(task, {parameter: hint}, (parameter,), Parameter.empty)
         self.secret_names = names_in_schema(self._codec.schema)
@@ -35,22 +36,27 @@ class ModelConverter:
         try:
             check_json(value, exact=True)
         except NotJSONSerializable:
-            return self._codec.to_jsonable({self._parameter: value})[self._parameter]
-        return value
+            written = self._codec.to_jsonable({self._parameter: value})[self._parameter]
+            if objects := _outer_objects(written):
+                for one in objects:
+                    one[MARK] = True
+                return written
+        return self._texts.write(value) if self._texts else value
 
     def read(self, written: Any) -> Any:
-        """Returns the value that the hint makes of `written`, or else `written` itself."""
-        from pydantic_core import ValidationError, to_json
+        """Reverses `write`. Raises pydantic's ValidationError if the class no longer fits."""
+        from pydantic_core import to_json
 
-        try:
-            return self._codec.from_json(to_json({self._parameter: written}))[self._parameter]
-        except ValidationError as error:
-            if isinstance(written, dict | list):  # the class may have changed in a deploy
-                problem = error.errors()[0]
-                _log.warning(
-                    "task %r gets plain JSON, since %s does not fit its hint (%s)",
-                    self._task,
-                    ".".join(map(str, problem["loc"])),
-                    problem["type"],
-                )
-            return written
+        marked = [one for one in _outer_objects(written) if MARK in one]
+        if not marked:
+            return self._texts.read(written) if self._texts else written
+        for one in marked:
+            del one[MARK]
+        return self._codec.from_json(to_json({self._parameter: written}))[self._parameter]
+
+
+def _outer_objects(value: Any) -> list[dict[str, Any]]:
+    """Returns the objects in JSON that are inside no other object."""
+    if isinstance(value, list):
+        return [one for item in value for one in _outer_objects(item)]
+    return [value] if isinstance(value, dict) else []

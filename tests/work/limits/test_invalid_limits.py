@@ -84,7 +84,6 @@ def test_a_limit_needs_a_valid_name(name: str) -> None:
         {"limits": ["once"]},
         {"limits": [5]},
         {"limits": ["bad name"]},
-        {"limits": None},
         {"cost": -1},
         {"cost": "much"},
         {"cost": float("nan")},

@@ -82,7 +82,7 @@ class Upload:
 def consume(upload: Upload, more: list[Upload] | None = None) -> None: ...
 
 
-@pytest.mark.parametrize("upload", [Upload(Path("a.pdf"), SecretStr("x")), None, 7, {"other": 1}])
+@pytest.mark.parametrize("upload", [Upload(Path("a.pdf"), SecretStr("x")), None, 7, {"path": "a"}])
 def test_an_unchecked_hint_restores_a_dataclass(upload: Any) -> None:
     """Such arguments were pickled. The hint may still be wrong."""
     more = [Upload(Path("b.txt"))]
