@@ -31,7 +31,6 @@ import asyncio
 import inspect
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from dataclasses import dataclass, field
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final
 
@@ -40,6 +39,7 @@ from coordq.errors import invalid_agent
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.injection import function_name
 from coordq.work.tasks.control_exceptions import ControlException, Suspended
+from coordq.work.tasks.enqueue_hooks import OutgoingTask
 
 if TYPE_CHECKING:
     from coordq.work.tasks.model import Task
@@ -53,21 +53,6 @@ _log: Final = logging.getLogger("coordq.middleware")
 _ENQUEUE_HOOKS: Final = ("before_enqueue", "after_enqueue")
 _REPLACED_BY_ON_END: Final = {"on_dead_letter": "failed", "on_cancel": "cancelled"}
 _HOOKS_OF_EACH_RUN: Final = ("before_run", "wrap_run", "after_run", "on_suspend")
-
-
-@dataclass(slots=True)
-class OutgoingTask:
-    """A task that is about to be enqueued; `before_enqueue` may edit it."""
-
-    name: str
-    arguments: dict[str, Any]
-    """JSON values by parameter name."""
-    options: dict[str, Any] = field(default_factory=dict)
-    """The options that were given; the others have their defaults."""
-
-    def set_header(self, name: str, value: str) -> None:
-        """Adds a short text that the handler finds in `ctx.headers`."""
-        self.options["headers"] = {**(self.options.get("headers") or {}), name: value}
 
 
 class AttemptError(dict[str, Any]):
@@ -93,10 +78,14 @@ class Middleware:
     `before_run`, `wrap_run`, `after_run` and `on_suspend` make each wait end its run."""
 
     def before_enqueue(self, task: OutgoingTask) -> None:
-        """Runs in the producer, before a typed task is sent."""
+        """Runs in the producer, before the call of a task function is sent, also in a flow."""
 
     def after_enqueue(self, task: OutgoingTask, handle: Any) -> None:
-        """Runs in the producer, after a typed task was sent."""
+        """Runs in the producer, when the task is stored. It may have started or ended by then.
+
+        Args:
+            handle: Has the task's `id`. `created` is False if another task held its unique key.
+        """
 
     def before_worker_boot(self) -> Any:
         """Runs before a child process claims its first task."""
@@ -153,7 +142,13 @@ HOOKS: Final = tuple(name for name, value in vars(Middleware).items() if inspect
 class Hooks:
     """The hooks that the middleware of an agent overrides, by name, outermost first."""
 
-    __slots__ = ("_by_name", "has_end_hooks", "has_run_hooks", "may_span_waits")
+    __slots__ = (
+        "_by_name",
+        "has_end_hooks",
+        "has_enqueue_hooks",
+        "has_run_hooks",
+        "may_span_waits",
+    )
 
     def __init__(self, middleware: Iterable[object] = ()) -> None:
         listed = list(middleware)
@@ -163,6 +158,7 @@ class Hooks:
         self.has_end_hooks = "on_end" in self._by_name
         self.has_run_hooks = bool(self._by_name.keys() - {*_ENQUEUE_HOOKS, "on_end"})
         """Whether there is any hook around runs."""
+        self.has_enqueue_hooks = any(name in self._by_name for name in _ENQUEUE_HOOKS)
         per_run = [one for one in listed if not getattr(one, "may_span_waits", False)]
         self.may_span_waits = not any(_overrides(per_run, name) for name in _HOOKS_OF_EACH_RUN)
 

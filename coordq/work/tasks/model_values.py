@@ -1,0 +1,62 @@
+"""Dataclasses and pydantic models as arguments of a task whose hints are not checked."""
+
+from __future__ import annotations
+
+import dataclasses
+import typing
+from inspect import Parameter
+from typing import Any, Final
+
+from coordq.work.tasks.secret_arguments import names_in_schema
+from coordq.work.tasks.text_values import TextConverter, has_text_type
+from coordq.work.tasks.type_codec import NotJSONSerializable, check_json, compile_arguments
+
+MARK: Final = "$typed"
+"""A key that tells an instance from a dictionary, which must arrive as it is despite the hint."""
+
+
+def has_model_type(hint: Any) -> bool:
+    """Returns whether a hint names such a class, as `Order` and `list[Order] | None` do."""
+    kind = typing.get_origin(hint) or hint
+    is_model = dataclasses.is_dataclass(kind) or hasattr(kind, "model_validate")
+    return (is_model and isinstance(kind, type)) or any(map(has_model_type, typing.get_args(hint)))
+
+
+class ModelConverter:
+    """Converts one parameter as if its hint were checked, but lets any JSON value pass."""
+
+    def __init__(self, task: str, parameter: str, hint: Any) -> None:
+        self._texts = TextConverter(hint) if has_text_type(hint) else None  # as in `Order | UUID`
+        self._parameter = parameter
+        self._codec = compile_arguments(task, {parameter: hint}, (parameter,), Parameter.empty)
+        self.secret_names = names_in_schema(self._codec.schema)
+
+    def write(self, value: Any) -> Any:
+        """Returns the JSON form of a value. Raises as `ArgumentCodec.to_jsonable`."""
+        try:
+            check_json(value, exact=True)
+        except NotJSONSerializable:
+            written = self._codec.to_jsonable({self._parameter: value})[self._parameter]
+            if objects := _outer_objects(written):
+                for one in objects:
+                    one[MARK] = True
+                return written
+        return self._texts.write(value) if self._texts else value
+
+    def read(self, written: Any) -> Any:
+        """Reverses `write`. Raises pydantic's ValidationError if the class no longer fits."""
+        from pydantic_core import to_json
+
+        marked = [one for one in _outer_objects(written) if MARK in one]
+        if not marked:
+            return self._texts.read(written) if self._texts else written
+        for one in marked:
+            del one[MARK]
+        return self._codec.from_json(to_json({self._parameter: written}))[self._parameter]
+
+
+def _outer_objects(value: Any) -> list[dict[str, Any]]:
+    """Returns the objects in JSON that are inside no other object."""
+    if isinstance(value, list):
+        return [one for item in value for one in _outer_objects(item)]
+    return [value] if isinstance(value, dict) else []
