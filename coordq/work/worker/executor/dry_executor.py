@@ -83,6 +83,7 @@ class _DryBackend(ContextBackend):
         super().__init__(
             _no_engine,
             executor.threads,
+            executor.spawn_hooks,
             stop=executor.cancel,
             is_running=is_running,
             may_cache=executor.may_cache,

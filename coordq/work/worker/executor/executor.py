@@ -65,6 +65,7 @@ from coordq.work.worker.executor.middleware_chain import MiddlewareChain
 from coordq.work.worker.executor.outcomes import Chance
 from coordq.work.worker.executor.run_cache import CachedRun, RunCache
 from coordq.work.worker.executor.run_threads import RunThreads
+from coordq.work.worker.executor.spawn_hooks import SpawnHooks
 from coordq.work.worker.executor.suspect_lock import SUSPECT_CRASHES
 from coordq.work.worker.executor.thread_pool import ThreadPool
 
@@ -184,11 +185,13 @@ class Executor:
         self._pool = ThreadPool(threads) if isinstance(threads, int) else threads
         self.threads = RunThreads(self._pool, self._running)
         self._middleware = MiddlewareChain(self.threads, grace_s=grace_s)
+        self.spawn_hooks = SpawnHooks(self.handlers, self.threads, provider)
         self._context_backend: ContextBackend | None = None
         if engine is not None:
             self._context_backend = ContextBackend(
                 engine,
                 self.threads,
+                self.spawn_hooks,
                 stop=self.cancel,
                 is_running=self.is_running,
                 may_cache=self.may_cache,
