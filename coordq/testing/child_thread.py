@@ -13,6 +13,7 @@ from typing import Any
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.work.handlers.agent import Agent
 from coordq.work.worker.child_process import ChildProcess
+from coordq.work.worker.executor.application import LoadedApplication
 from coordq.work.worker.executor.child_main import ChildMain
 from coordq.work.worker.executor.containment.event_loop import run_until_done
 from coordq.work.worker.ipc import IPCConnection
@@ -40,7 +41,12 @@ class ChildThread(ChildProcess):
             code = 1
             try:
                 with closing(table), child_socket, asyncio.Runner() as runner:
-                    main = _ThreadMain(settings, name=child.name, claim_table=table, agents=agents)
+                    main = _ThreadMain(
+                        settings,
+                        name=child.name,
+                        claim_table=table,
+                        application=LoadedApplication(agents, settings),
+                    )
                     code = run_until_done(runner.get_loop(), main.run(child_socket))
             finally:
                 child._exited(code)

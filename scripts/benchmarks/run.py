@@ -20,6 +20,7 @@ from benchmarks import (
     listeners,
     monitoring,
     ordered_keys,
+    preload,
     report,
     routing,
     scaling,
@@ -76,6 +77,7 @@ STEPS: dict[str, Step] = {
     "token-limit": token_limit.token_limit,
     "answers": streams.answers,
     "startup": startup.startup,
+    "preload": preload.preload,
     "scale": scaling.cost_by_backlog,
     "cluster": lambda _: cluster.compare_primaries(),
     "durability": lambda _: durability.durability(),
@@ -131,6 +133,7 @@ ONCE = (
     "monitoring",
     "ordered",
     "overhead",
+    "preload",
     "suspended",
     "thousand-agents",
 )

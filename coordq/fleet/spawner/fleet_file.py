@@ -158,6 +158,7 @@ class GroupConfig(Table):
     concurrency: Annotated[int, whole(1, 4096)] = 16
     threads: Annotated[int, whole(0, 4096)] = 0
     max_cached_runs: Annotated[int, whole(0, 10_000)] | None = None
+    preload: Flag = False
     zone: Name | None = None
     labels: Pairs = Field(default_factory=dict)
     heartbeat_interval: Annotated[float, duration(0.05, 3600)] = 2.0

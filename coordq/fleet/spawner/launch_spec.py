@@ -107,6 +107,7 @@ def _of_group(name: str, group: GroupConfig, fleet: FleetFile, shared: FleetSett
         *_flag("concurrency", group.concurrency),
         *_flag("threads", group.threads),
         *_flag("max-cached-runs", group.max_cached_runs),
+        *(["--preload"] if group.preload else []),
         *_flag("queues", format_queues(group.queues)),
         *_flag("zone", group.zone or fleet.zone),
         *_gossip_flags(fleet),

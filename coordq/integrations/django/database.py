@@ -65,6 +65,16 @@ def close_connections() -> None:
         connections.close_all()
 
 
+def close_connections_and_pools() -> None:
+    """Closes what the import has opened in a template process, which would hold it for ever."""
+    if not settings.configured:
+        return
+    connections.close_all()
+    for connection in connections.all():
+        if hasattr(connection, "close_pool"):
+            connection.close_pool()
+
+
 def refuse_isolation_in_tests(task: str) -> None:
     """Raises Reject during Django's tests, whose databases a new process would not know."""
     # Django has no public way to ask whether `setup_test_environment` is in effect.

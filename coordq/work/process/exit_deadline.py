@@ -8,9 +8,12 @@ the deadline the process exits with code 1. It logs nothing then, because the lo
 from __future__ import annotations
 
 import faulthandler
+import fcntl
 import math
 import os
+import select
 import signal
+import socket
 import sys
 import time
 from contextlib import suppress
@@ -51,6 +54,26 @@ def set_on_parent_exit(parent_pid: int, limit_s: float) -> None:
 
     BackgroundTasks.start_thread(watch)
     set_alarm_on_parent_exit()
+
+
+def set_on_peer_exit(sock: socket.socket, limit_s: float) -> None:
+    """Exits about `limit_s` after the other end of a socket, which sends nothing, was closed.
+
+    This is for a fork that works for another process than its parent. It has inherited the handler
+    of `set_alarm_on_parent_exit`, but here the socket's end sends the signal.
+    """
+
+    def watch() -> None:
+        poller = select.poll()  # during a `recv`, the kernel would send no signal
+        poller.register(sock, select.POLLIN)
+        poller.poll()
+        set_after(limit_s)
+
+    BackgroundTasks.start_thread(watch)
+    if sys.platform == "linux":
+        fcntl.fcntl(sock, fcntl.F_SETOWN, os.getpid())
+        fcntl.fcntl(sock, fcntl.F_SETSIG, signal.SIGUSR2)
+        fcntl.fcntl(sock, fcntl.F_SETFL, os.O_ASYNC)
 
 
 def cancel() -> None:

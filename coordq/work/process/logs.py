@@ -39,9 +39,10 @@ _NO_TASK: Final = dict.fromkeys(("task_id", "task_name", "attempt", "trace_id", 
 _WORKER_LOGGERS: Final = frozenset({"coordq", "coordq.worker", TASK_LOGGER})
 """These name their task themselves: a shared background task inherits the context of any one."""
 _TRACEBACK_HEADING: Final = "\nTraceback (most recent call last):\n"
-_PID: Final = os.getpid()
 _PYTHONS_BASIC_CONFIG: Final = logging.basicConfig
 
+_listeners_pid = os.getpid()
+"""The process in which the threads of the application's `QueueListener`s run."""
 configured: Final[dict[str, str]] = {}
 """What `configure` was called with, for the processes of isolated tasks."""
 
@@ -317,7 +318,7 @@ def _writes_nothing(handler: logging.Handler) -> bool:
     A QueueHandler does so in a fork, such as a job of RQ, because its listener stays behind.
     """
     is_local = isinstance(getattr(handler, "queue", None), queue.Queue | queue.SimpleQueue)
-    return isinstance(handler, logging.NullHandler) or (is_local and os.getpid() != _PID)
+    return isinstance(handler, logging.NullHandler) or (is_local and os.getpid() != _listeners_pid)
 
 
 def _handlers_of(record: logging.LogRecord) -> Iterator[logging.Handler]:
@@ -370,6 +371,17 @@ def _basic_config(**options: Any) -> None:
     elif options.get("level") is not None:
         root.setLevel(options["level"])
     _PYTHONS_BASIC_CONFIG(**options)
+
+
+def rename(who: str) -> None:
+    """Names a fork of the template process. `configure` would undo the application's settings."""
+    global _listeners_pid  # noqa: PLW0603 - such a fork has started them again
+    _listeners_pid = os.getpid()
+    configured["who"] = who
+    formatter = JSONFormatter(who) if configured["form"] == "json" else TextFormatter(who)
+    for handler in (*logging.getLogger().handlers, logging.lastResort):
+        if isinstance(handler, _StderrHandler) and isinstance(handler.formatter, type(formatter)):
+            handler.setFormatter(formatter)
 
 
 def configure(

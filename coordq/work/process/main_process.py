@@ -19,6 +19,8 @@ from coordq.base.background_tasks import BackgroundTasks
 from coordq.work.process import exit_deadline
 
 REAP_EVERY_S: Final = 0.5
+UNKNOWN_EXIT: Final = 256
+"""The exit code of a fork that has outlived its template, which alone could read the real one."""
 
 awaited_pids: Final[set[int]] = set()
 """The children whose exit codes are awaited; they are not reaped here."""

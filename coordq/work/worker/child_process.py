@@ -16,7 +16,7 @@ from coordq.base import clock, settings
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.engine.call import Call
 from coordq.engine.redis_url import parse
-from coordq.work.process.main_process import awaited_pids, kill_group
+from coordq.work.process.main_process import UNKNOWN_EXIT, awaited_pids, kill_group
 from coordq.work.worker.ipc import IPCConnection, Message
 from coordq.work.worker.settings import WorkerSettings
 from coordq.work.worker.shared_claim_table import (
@@ -93,7 +93,7 @@ class ChildProcess:
         module = MODULE if settings.rq is None else RQ_MODULE
         command = [sys.executable, "-P", "-m", module, child.name, *map(str, inherited)]
         descriptors = (*inherited, claim_table.get(CounterField.SUSPECT_LOCK))
-        child._process = _start(command, descriptors, _environment(settings))
+        child._process = start_process(command, descriptors, settings)
         theirs.close()
         child._ipc = IPCConnection(ours)
         log_name = f"{worker}/{index}"
@@ -212,11 +212,11 @@ def _environment(worker: WorkerSettings) -> dict[str, str]:
     return settings.environment(**settings.override_variables(values))
 
 
-def _start(
-    command: list[str], inherited: tuple[int, ...], environment: dict[str, str]
+def start_process(
+    command: list[str], inherited: tuple[int, ...], worker: WorkerSettings
 ) -> subprocess.Popen[bytes]:
     """Starts a process without asyncio, whose child watchers differ by version and loop."""
-    return subprocess.Popen(command, pass_fds=inherited, env=environment)
+    return subprocess.Popen(command, pass_fds=inherited, env=_environment(worker), process_group=0)
 
 
 async def wait_for_exit(process: subprocess.Popen[bytes]) -> int:
@@ -256,6 +256,8 @@ async def _wait_in_thread(process: subprocess.Popen[bytes]) -> None:
 
 def describe_exit(exit_code: int) -> str:
     """Returns how a process ended, as a predicate: "exited with 1", "was killed by SIGKILL"."""
+    if exit_code == UNKNOWN_EXIT:
+        return "has ended"
     if exit_code >= 0:
         return f"exited with {exit_code}"
     try:

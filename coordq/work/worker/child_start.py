@@ -36,9 +36,17 @@ def start_child(argv: list[str]) -> ChildStart | None:
     name = argv[1]
     socket_fd = int(argv[2])
     table_fd = int(argv[3])
+    sock = socket.socket(fileno=socket_fd)
+    settings = set_up_process(sock)
+    if settings is None:
+        return None
+    return ChildStart(name, sock, SharedClaimTable(table_fd), settings)
+
+
+def set_up_process(sock: socket.socket) -> WorkerSettings | None:
+    """Does the part of `start_child` that a template process needs too."""
     signal.signal(signal.SIGINT, lambda *_: None)  # the parent decides what Ctrl-C means
     faulthandler.register(signal.SIGUSR1, all_threads=True)
-    sock = socket.socket(fileno=socket_fd)
     sock.set_inheritable(False)
     start = ipc.receive(sock)
     if start is None:
@@ -47,4 +55,4 @@ def start_child(argv: list[str]) -> ChildStart | None:
     settings = WorkerSettings.from_dict(start["settings"])
     log_name = start["log_name"]
     logs.configure(log_name, form=settings.log_format, level=settings.log_level, everything=True)
-    return ChildStart(name, sock, SharedClaimTable(table_fd), settings)
+    return settings

@@ -20,6 +20,7 @@ end has lost its parent: it gives its claims back and exits.
 | --- | --- |
 | `{"event": "ready", "agents": [...], ...}` | targets are loaded: profiles, queues, schedules |
 | `{"event": "broken", "message": ...}` | they cannot be loaded; it exits |
+| `{"event": "imported", "seconds": s}` | it, or an isolated attempt, has imported the targets |
 | `{"event": "pong", "id": ...}` | the answer to a ping |
 | `{"event": "metrics", "changes": [...], ...}` | what it has recorded, for the health port |
 | `{"event": "retiring", "reason": ...}` | it drains and exits; start another |

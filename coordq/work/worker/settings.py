@@ -64,6 +64,8 @@ class WorkerSettings:
     are left to the next worker."""
     reload: bool = False
     """Replace the children when a source file of the targets changes."""
+    preload: bool = False
+    """Import the targets once, in a template process that forks children and isolated attempts."""
     may_restart: bool = True
     """Whether tasks and messages wait for its version of the code after it has stopped."""
     max_tasks: int = 0
@@ -104,6 +106,12 @@ class WorkerSettings:
         """Raises InvalidOption or InvalidInput (invalid-name) for invalid settings."""
         if self.rq is not None:
             self.rq.check()
+            if self.preload:
+                raise InvalidOption(
+                    "RQ's worker forks for each job already: name the modules to import in "
+                    "`RQSettings.preload` instead.",
+                    option="preload",
+                )
         elif needs_targets and not self.targets:
             raise InvalidOption(
                 "Nothing to run: name a file, a folder or a module.", option="targets"

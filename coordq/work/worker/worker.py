@@ -45,6 +45,8 @@ from coordq.work.worker.executor.time_accounting import trimmed
 from coordq.work.worker.heartbeat import Heartbeat
 from coordq.work.worker.held_tasks import HeldTasks
 from coordq.work.worker.ipc import Message
+from coordq.work.worker.preload.import_cost import ImportCost
+from coordq.work.worker.preload.templates import Templates
 from coordq.work.worker.recycling import rss_mb
 from coordq.work.worker.remote_commands import reply_to_command
 from coordq.work.worker.schedule_registrar import LoadedCode, ScheduleRegistrar
@@ -80,7 +82,9 @@ class Worker:
     def __init__(
         self, settings: WorkerSettings, *, name: str, spawn: SpawnChild = ChildProcess.spawn
     ) -> None:
-        self._spawn = spawn
+        self._templates = Templates(on_death=self._on_template_death, on_failure=self._on_failure)
+        self._spawn = self._templates.spawn if settings.preload else spawn
+        self._import_cost = ImportCost(expected=settings.processes)
         self._settings = settings
         self._name = name
         self._gossip = process_gossip(settings, name=name, kind="worker")
@@ -262,6 +266,7 @@ class Worker:
         if self._listeners is not None:
             await self._listeners.leave()
         await self._heartbeat.leave()
+        await self._templates.close()
         never_started = self._child_pool.failure and not self._child_pool.ever_served
         was_killed = self._shutdown.stage is ShutdownStage.KILLED
         code = 1 if never_started or was_killed or self._failed else 0
@@ -346,6 +351,9 @@ class Worker:
                 self._reply(message["id"], {"child": child.index, "agents": names})
             case "broken":
                 _log.error("child %d: %s", child.index, message["message"])
+                self._templates.retire_template_of(child)  # the next import may succeed
+            case "imported" if not self._settings.reload and not self._settings.preload:
+                self._import_cost.add(message["seconds"])
             case "shutdown":
                 self._shutdown.advance(ShutdownStage.DRAINING, "requested through RQ")
             case "idle":
@@ -463,7 +471,15 @@ class Worker:
         # The new code tries the held tasks, even if `--release` gives it the name of the old.
         self._release = ""
         self._code_since_ms = clock.redis_now_ms()
+        self._templates.retire()
         await self._child_pool.replace_all()
+
+    async def _on_template_death(self) -> None:
+        """Replaces the children, whose isolated attempts would each import the application."""
+        for child in list(self._child_pool.children):
+            if child.phase is ChildPhase.SERVING:
+                child.send({"do": "drain", "share_slots": True})
+                await self._child_pool.replace(child)
 
     def _ping_children(self, ping_id: str) -> None:
         """Passes a ping on to the serving children, and tells its sender which will answer."""

@@ -28,7 +28,7 @@ WORKER_SECTIONS: Final = {
 }
 _SECTIONS: Final = {
     "Everyday options": (
-        "--processes --concurrency --threads --max-cached-runs --queues --burst --reload"
+        "--processes --concurrency --threads --max-cached-runs --queues --burst --reload --preload"
     ),
     **WORKER_SECTIONS,
 }
@@ -123,6 +123,7 @@ class WorkerCommand(CLICommand):
     default=(),
 )
 @option("--reload", "Restart the child processes when a file changes.", is_flag=True)
+@option("--preload", "Import the application once, and fork new processes from it.", is_flag=True)
 @option(
     "--max-cached-runs N",
     "Waiting tasks that a child process keeps in memory, so that they need no replay.",

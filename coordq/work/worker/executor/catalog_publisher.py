@@ -54,19 +54,31 @@ class AgentVersion:
             return True
 
 
+def agent_versions(agents: Sequence[Agent]) -> list[AgentVersion]:
+    """Describes the agents that have tasks."""
+    return [AgentVersion(agent) for agent in agents if agent.handlers]
+
+
 class CatalogPublisher:
     """Keeps the catalog current for the agents of one child process.
 
     Args:
         queues: The queues that it serves. They are stored with the groups of its listeners.
+        versions: The result of `agent_versions`, if the caller has it.
     """
 
     def __init__(
-        self, engine: AsyncEngine, worker: str, agents: Sequence[Agent], queues: Sequence[str] = ()
+        self,
+        engine: AsyncEngine,
+        worker: str,
+        agents: Sequence[Agent],
+        queues: Sequence[str] = (),
+        *,
+        versions: Sequence[AgentVersion] = (),
     ) -> None:
         self._engine = engine
         self._worker = worker
-        self._versions = [AgentVersion(agent) for agent in agents if agent.handlers]
+        self._versions = versions or agent_versions(agents)
         self._listeners = [_listeners_of(agent, queues) for agent in agents] if queues else []
         self._gone_groups: set[str] = set()
         self._removed_names: set[str] = set()

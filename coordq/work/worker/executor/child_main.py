@@ -1,6 +1,8 @@
 """A worker's child process: claims tasks, runs their handlers, reports outcomes.
 
-It is started as `python -m <this module> <name> <socket fd> <claim table fd>`, and not forked.
+It is started as `python -m <this module> <name> <socket fd> <claim table fd>`, or forked by
+the template process of `--preload`.
+
 It shows that it is alive by regularly writing the time, a *tick*, into the shared claim table.
 When its parent has died, it is an *orphan*: it gives its claims back and exits. When the parent
 gets no answer from Redis, the child stops claiming after half a lease, and cancels its handlers
@@ -51,9 +53,10 @@ from coordq.work.tasks.payload import PAYLOAD_MAX
 from coordq.work.worker import ipc
 from coordq.work.worker.agent_counters import AgentCounterTable
 from coordq.work.worker.child_metrics import ChildMetrics
-from coordq.work.worker.child_start import start_child
+from coordq.work.worker.child_start import ChildStart, start_child
 from coordq.work.worker.example_command import example_command
 from coordq.work.worker.executor.agent_summary import describe_agents, task_modules, task_queues
+from coordq.work.worker.executor.application import LoadedApplication
 from coordq.work.worker.executor.builtin_tasks import builtin
 from coordq.work.worker.executor.catalog_publisher import CatalogPublisher
 from coordq.work.worker.executor.claim_filter import AgentCapabilities, ClaimFilter, served_queues
@@ -72,8 +75,7 @@ from coordq.work.worker.executor.isolated_process import Isolation
 from coordq.work.worker.executor.late_options import LateOptions
 from coordq.work.worker.executor.loader import load
 from coordq.work.worker.executor.progress_reporter import ProgressReporter
-from coordq.work.worker.executor.release_hash import hash_of_code
-from coordq.work.worker.executor.rerouter import Rerouter, code_version
+from coordq.work.worker.executor.rerouter import Rerouter
 from coordq.work.worker.executor.slots import Slots
 from coordq.work.worker.executor.stop_reasons import LOST, SHUTDOWN
 from coordq.work.worker.executor.task_consumer import (
@@ -124,14 +126,17 @@ class ChildMain:
         *,
         name: str,
         claim_table: SharedClaimTable,
-        agents: list[Agent],
+        application: LoadedApplication,
+        template: socket.socket | None = None,
     ) -> None:
         self._settings = settings
         self._name = name
         self._claim_table = claim_table
-        self._agents = agents
-        self._release = settings.release or hash_of_code(agents)
-        self._queues = served_queues(settings.queues, task_queues(agents))
+        self._agents = application.agents
+        self._application = application
+        self._template = template
+        self._release = application.release
+        self._queues = application.queues
         self._queue_names = [name for name, _ in self._queues]
         self._recycling = RecyclingLimits(settings.max_tasks, settings.max_rss_mb)
         self._closing = asyncio.Event()
@@ -236,7 +241,13 @@ class ChildMain:
             threads=settings.threads or settings.concurrency,
             result_max=VALUE_MAX if has_store(engine.address) else PAYLOAD_MAX,
             isolation=Isolation(
-                settings.targets, settings.url, engine.namespace, engine.shards, settings.consensus
+                settings.targets,
+                settings.url,
+                engine.namespace,
+                engine.shards,
+                settings.consensus,
+                template=self._template,
+                on_import=lambda seconds: self._parent.send(_imported(seconds)),
             ),
             engine=lambda: engine,
             slots=settings.concurrency,
@@ -295,7 +306,13 @@ class ChildMain:
 
     async def _publish_tasks(self) -> None:
         worker_name, _, _child = self._name.rpartition("/")
-        publisher = CatalogPublisher(self._engine, worker_name, self._agents, self._queue_names)
+        publisher = CatalogPublisher(
+            self._engine,
+            worker_name,
+            self._agents,
+            self._queue_names,
+            versions=self._application.catalog,
+        )
         await publisher.publish()
         self._background.keep_running(publisher.renew)
 
@@ -337,7 +354,7 @@ class ChildMain:
 
     def _add_consumers(self, agents: list[Agent], shared: TaskConsumerContext) -> None:
         engine = shared.engine
-        self._code_version = code_version(self._agents, self._queue_names)
+        self._code_version = self._application.code_version
         capabilities = [
             AgentCapabilities(frozenset(agent.handlers), agent.role, agent.capabilities, agent.name)
             for agent in agents
@@ -717,36 +734,64 @@ def main(argv: list[str]) -> int:
     start = start_child(argv)
     if start is None:
         return 0
-    sock = start.socket
-    settings = start.settings
+    contain_forks(start.socket)
+    began = clock.monotonic()
+    try:
+        agents = load_agents(start.settings)
+    except CoordqError as error:
+        report_load_error(start.socket, error)
+        force_exit_later(1)  # the import may have started threads before it failed
+        return 1
+    ipc.send(start.socket, _imported(clock.monotonic() - began))
+    return run_child(start, LoadedApplication(agents, start.settings))
+
+
+def _imported(seconds: float) -> Message:
+    return {"event": "imported", "seconds": seconds}
+
+
+def report_load_error(sock: socket.socket, error: CoordqError) -> None:
+    """Tells the parent why the application cannot be imported."""
+    ipc.send(sock, {"event": "broken", "code": error.code, "message": error.message})
+
+
+def contain_forks(sock: socket.socket) -> None:
+    """Keeps the child's socket and signal handlers from processes that the application forks."""
     forks.close_in_forks(sock)
     forks.install((signal.SIGINT, signal.SIGTERM, signal.SIGUSR2))
+
+
+def run_child(
+    start: ChildStart, application: LoadedApplication, *, template: socket.socket | None = None
+) -> int:
+    """Runs the child, and returns its exit code. With `template`, that forks isolated attempts."""
+    settings = start.settings
+    blocking_waits.served_namespaces.add(
+        parse(settings.url, namespace=settings.namespace).namespace
+    )
+
+    async def run() -> int:
+        child = ChildMain(
+            settings,
+            name=start.name,
+            claim_table=start.claim_table,
+            application=application,
+            template=template,
+        )
+        working_directory.watch(child.is_running)
+        return await child.run(start.socket)
+
+    return _run_to_exit(run())
+
+
+def load_agents(settings: WorkerSettings) -> list[Agent]:
+    """Imports the application, and warns if that changes the Redis URL or the namespace."""
     if settings.reload:
         # Python compares compiled files by second and size: two saves within a second look alike
         sys.dont_write_bytecode = True
     default_client.worker_options.update(
         url=settings.url, namespace=settings.namespace, consensus=settings.consensus
     )
-    try:
-        agents = _load_agents(settings)
-    except CoordqError as error:
-        ipc.send(sock, {"event": "broken", "code": error.code, "message": error.message})
-        force_exit_later(1)  # the import may have started threads before it failed
-        return 1
-    blocking_waits.served_namespaces.add(
-        parse(settings.url, namespace=settings.namespace).namespace
-    )
-
-    async def run() -> int:
-        child = ChildMain(settings, name=start.name, claim_table=start.claim_table, agents=agents)
-        working_directory.watch(child.is_running)
-        return await child.run(sock)
-
-    return _run_to_exit(run())
-
-
-def _load_agents(settings: WorkerSettings) -> list[Agent]:
-    """Imports the application, and warns if that changes the Redis URL or the namespace."""
     working_directory.at_import = str(Path.cwd())
     before = {name: get_setting(name) for name in ("URL", "NAMESPACE")}
     agents = load(settings.targets)

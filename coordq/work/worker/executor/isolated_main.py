@@ -40,6 +40,7 @@ from coordq.work.worker.executor.loader import load
 from coordq.work.worker.executor.thread_pool import ThreadPool
 
 if TYPE_CHECKING:
+    from coordq.work.handlers.agent import Agent
     from coordq.work.handlers.handler import Handler
     from coordq.work.tasks.progress import Progress
 
@@ -176,17 +177,28 @@ def _claim(job: dict[str, Any]) -> Claim:
     )
 
 
-def _load(targets: Sequence[str], name: str, agent_name: str) -> Handler:
+def _import_agents(job: dict[str, Any], pipe: _ParentPipe) -> list[Agent]:
+    """Imports the task's targets as the worker has. Raises InvalidInput."""
+    _change_directory(job["import_cwd"])
+    began = clock.monotonic()
+    agents = load(job["targets"])
+    pipe.send("imported", clock.monotonic() - began)
+    return agents
+
+
+def _find_handler(job: dict[str, Any], loaded: Sequence[Agent]) -> Handler:
     """Returns the task's handler, set to run in this process. Raises InvalidInput."""
+    name = _claim(job).name
     # Another agent will do if there is only one: its name may contain the id of the process.
-    agents = [agent for agent in load(targets) if name in agent.handlers]
+    agents = [agent for agent in loaded if name in agent.handlers]
     for agent in agents:
-        if agent.name == agent_name or len(agents) == 1:
+        if agent.name == job["agent"] or len(agents) == 1:
             handler = agent.handlers[name]
             handler.isolation = "none"
             return handler
     raise InvalidInput(
-        f"a fresh process found no task {name!r} in {', '.join(targets)}.", code="invalid-agent"
+        f"a fresh process found no task {name!r} in {', '.join(job['targets'])}.",
+        code="invalid-agent",
     )
 
 
@@ -222,12 +234,21 @@ def _change_directory(folder: str) -> None:
 
 def main() -> None:
     """Runs the one task that the worker sends over the inherited socket."""
-    sock = socket.socket(fileno=int(sys.argv[1]))
+    exit_deadline.set_alarm_on_parent_exit()
+    run_job(socket.socket(fileno=int(sys.argv[1])))
+
+
+def run_job(sock: socket.socket, preloaded: Sequence[Agent] = ()) -> None:
+    """Reads the job and runs it. A fork of the template process has its agents `preloaded`."""
     forks.close_in_forks(sock)
     forks.install()
-    exit_deadline.set_alarm_on_parent_exit()
-    job = _read_message(sock)
-    if job["logs"]:
+    try:
+        job = _read_message(sock)
+    except ConnectionError:  # the attempt was stopped while this process started
+        return
+    if preloaded:
+        logs.rename(job["logs"]["who"])
+    elif job["logs"]:
         logs.configure(**job["logs"], everything=True)
     pipe = _ParentPipe(sock)
     BackgroundTasks.start_thread(_die_with_worker, sock, pipe)
@@ -235,9 +256,8 @@ def main() -> None:
         url=job["url"], namespace=job["namespace"], consensus=job["consensus"]
     )
     sys.path[:] = job["path"]
-    _change_directory(job["import_cwd"])
     try:
-        handler = _load(job["targets"], _claim(job).name, job["agent"])
+        handler = _find_handler(job, preloaded or _import_agents(job, pipe))
     except CoordqError as error:
         pipe.send("unloadable", str(error))
         return

@@ -3,7 +3,7 @@
 This is for code that leaks, crashes, holds the GIL or must be stoppable at any moment. The process
 is started anew (never forked: the worker has threads), loads the same targets, runs the one task
 with its dependencies and middleware, and sends the outcome over a socket. Both sides use JSON,
-never pickle; each message begins with its length.
+never pickle; each message begins with its length. With `--preload`, the template process forks it.
 
 The process leads a process group, which is killed when the task is stopped or has ended, so nothing
 that it started stays behind. It kills its group itself when the worker's end of the socket closes:
@@ -21,7 +21,7 @@ import os
 import socket
 import struct
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -38,6 +38,7 @@ from coordq.work.tasks.spec import write_spec
 from coordq.work.worker.executor.containment import forks
 from coordq.work.worker.executor.containment.working_directory import working_directory
 from coordq.work.worker.executor.outcomes import Crashed
+from coordq.work.worker.preload.forked_process import ISOLATED, ForkedProcess
 
 if TYPE_CHECKING:
     from coordq.work.handlers.context import ReporterProtocol
@@ -68,6 +69,8 @@ class Isolation:
     Attributes:
         targets: What the worker's agents were loaded from.
         cwd: The folder in which the process runs, even if a handler has changed the worker's.
+        template: With `--preload`, the socket on which the template process takes requests.
+        on_import: Gets the seconds for which a process has imported the application.
     """
 
     targets: Sequence[str] = ()
@@ -76,6 +79,8 @@ class Isolation:
     shards: int = 1
     consensus: str | None = None
     cwd: str = field(default_factory=os.getcwd)
+    template: socket.socket | None = None
+    on_import: Callable[[float], None] | None = None
 
 
 def frame(message: list[Any]) -> bytes:
@@ -102,14 +107,8 @@ async def run_isolated(
     """
     ours, theirs = socket.socketpair()
     forks.close_in_forks(ours)
-    command = (sys.executable, "-P", "-c", _START, str(theirs.fileno()), _ROOT)
     try:
-        process = await asyncio.create_subprocess_exec(
-            *command,
-            stdin=asyncio.subprocess.DEVNULL,
-            pass_fds=(theirs.fileno(),),
-            start_new_session=True,
-        )
+        process = await _start(theirs, isolation.template)
     except BaseException:
         ours.close()
         raise
@@ -119,7 +118,9 @@ async def run_isolated(
     try:
         reader, writer = await asyncio.open_connection(sock=ours)
         writer.write(frame(["job", _job(run, isolation, remaining_s, result_max)]))
-        listening = BackgroundTasks.start_awaited(_listen(reader, run, reporter, process))
+        listening = BackgroundTasks.start_awaited(
+            _listen(reader, run, reporter, process, isolation=isolation)
+        )
         outcome = await _await_outcome(run, listening, writer)
         if outcome is not None:
             run.make_final()  # the wait for its exit is no part of the run
@@ -132,6 +133,24 @@ async def run_isolated(
             writer.close()
         kill_group(process.pid)
         await process.wait()
+
+
+async def _start(
+    sock: socket.socket, template: socket.socket | None
+) -> asyncio.subprocess.Process | ForkedProcess:
+    """Starts a process that inherits `sock`: a fork of the template, unless that has died."""
+    if template is not None:
+        with contextlib.suppress(OSError):
+            fork = ForkedProcess(template, ISOLATED, [sock.fileno()])
+            if await fork.wait_for_start():
+                return fork
+    command = (sys.executable, "-P", "-c", _START, str(sock.fileno()), _ROOT)
+    return await asyncio.create_subprocess_exec(
+        *command,
+        stdin=asyncio.subprocess.DEVNULL,
+        pass_fds=(sock.fileno(),),
+        start_new_session=True,
+    )
 
 
 async def _await_outcome(
@@ -195,7 +214,9 @@ async def _listen(  # noqa: C901 - one case for each message
     reader: asyncio.StreamReader,
     run: Execution,
     reporter: ReporterProtocol,
-    process: asyncio.subprocess.Process,
+    process: asyncio.subprocess.Process | ForkedProcess,
+    *,
+    isolation: Isolation,
 ) -> TaskOutcome | None:
     """Passes on what the process reports, until it sends the outcome."""
     while (message := await _receive(reader)) is not None:
@@ -212,6 +233,8 @@ async def _listen(  # noqa: C901 - one case for each message
                 run.extend_timeout(seconds)
             case ["metrics", changes]:
                 metrics.add_changes(changes)
+            case ["imported", seconds] if isolation.on_import:
+                isolation.on_import(seconds)
             case ["unloadable", text]:
                 raise InvalidInput(text, code="invalid-agent")
             case ["cleans-up"] if run.cancellation is not None:

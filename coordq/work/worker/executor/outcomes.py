@@ -33,6 +33,7 @@ from coordq.errors import (
 from coordq.work.handlers.middleware import AttemptError
 from coordq.work.handlers.replay.final_errors import causes, is_final, unrepairable_cause
 from coordq.work.limits.model import encode_limit_name
+from coordq.work.process.main_process import UNKNOWN_EXIT
 from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.tasks.control_exceptions import (
@@ -75,6 +76,9 @@ class Crashed(Exception):
         """Takes the exit code of the process, or the negated number of the signal."""
         self.reason = f"crashed: exit code {code}" if code >= 0 else f"crashed: signal {-code}"
         end = f"exited with code {code}" if code >= 0 else f"was killed by signal {-code}"
+        if code == UNKNOWN_EXIT:
+            self.reason = "crashed"
+            end = "ended"
         super().__init__(f"its process {end} without an outcome")
 
 

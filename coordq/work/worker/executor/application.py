@@ -1,0 +1,39 @@
+"""The agents of a worker, with what is derived from their code."""
+
+from __future__ import annotations
+
+from functools import cached_property
+
+from coordq.work.handlers.agent import Agent
+from coordq.work.worker.executor.agent_summary import task_queues
+from coordq.work.worker.executor.catalog_publisher import AgentVersion, agent_versions
+from coordq.work.worker.executor.claim_filter import served_queues
+from coordq.work.worker.executor.release_hash import hash_of_code
+from coordq.work.worker.executor.rerouter import code_version
+from coordq.work.worker.settings import WorkerSettings
+
+
+class LoadedApplication:
+    """Derives each value once. With `--preload`, the template does that for all its children."""
+
+    def __init__(self, agents: list[Agent], settings: WorkerSettings) -> None:
+        self.agents = agents
+        self.release = settings.release or hash_of_code(agents)
+        self.queues = served_queues(settings.queues, task_queues(agents))
+
+    @cached_property
+    def code_version(self) -> str:
+        """The hash of the tasks that it serves, and of how it reads their arguments."""
+        return code_version(self.agents, [name for name, _ in self.queues])
+
+    @cached_property
+    def catalog(self) -> list[AgentVersion]:
+        """What its agents publish in the catalog."""
+        return agent_versions(self.agents)
+
+    def prepare(self) -> None:
+        """Derives everything now. Raises InvalidInput (invalid-agent) for an unusable type hint."""
+        for agent in self.agents:
+            for handler in agent.handlers_and_listeners:
+                handler.prepare()
+        _ = self.code_version, self.catalog

@@ -1,0 +1,111 @@
+"""The template's loop: forks for each request, and reports exit codes. See `forked_process.py`."""
+
+from __future__ import annotations
+
+import logging
+import os
+import selectors
+import signal
+import socket
+import warnings
+from dataclasses import dataclass
+from typing import Final
+
+from coordq.work.worker import ipc
+from coordq.work.worker.executor.containment.process_exit import flush_output
+
+DESCRIPTORS_MAX: Final = 4
+
+_log: Final = logging.getLogger("coordq.worker")
+
+
+@dataclass(frozen=True, slots=True)
+class ForkRequest:
+    """What a fork is for, and the descriptors that its requester has sent."""
+
+    kind: bytes
+    status: socket.socket
+    descriptors: list[int]
+
+
+class ForkServer:
+    """Serves the socket for requests. It has no event loop, which the forks would inherit."""
+
+    def __init__(self, requests: socket.socket) -> None:
+        self._requests = requests
+        self._is_open = True
+        self._status_by_pid: dict[int, socket.socket] = {}
+        self._signals, self._wakeup = os.pipe()
+        os.set_blocking(self._wakeup, False)
+        signal.set_wakeup_fd(self._wakeup, warn_on_full_buffer=False)
+        # systemd may send TERM to every process, and the children need their template to drain.
+        handled = (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT)
+        self._handlers = {number: signal.signal(number, lambda *_: None) for number in handled}
+        self._selector = selectors.PollSelector()  # unlike epoll, it shares nothing with forks
+        self._selector.register(requests, selectors.EVENT_READ)
+        self._selector.register(self._signals, selectors.EVENT_READ)
+
+    def serve(self) -> ForkRequest | None:
+        """Returns its request in each fork, and None in the template when nobody needs it."""
+        while self._is_open or self._status_by_pid:
+            for key, _ in self._selector.select():
+                if key.fd == self._signals:
+                    os.read(self._signals, ipc.READ_BYTES)
+                    self._report_exits()
+                elif (request := self._receive()) and self._fork(request):
+                    self._close()
+                    return request
+        return None
+
+    def _receive(self) -> ForkRequest | None:
+        kind, descriptors, flags, _ = socket.recv_fds(self._requests, 1, DESCRIPTORS_MAX)
+        if not kind:
+            self._is_open = False
+            self._selector.unregister(self._requests)
+            return None
+        if flags & socket.MSG_CTRUNC:  # only the template's exit can still tell the requester
+            raise OSError("the template process has too many open files: raise `ulimit -n`")
+        for fd in descriptors:
+            os.set_inheritable(fd, False)  # noqa: FBT003 - the name says what it is
+        status, *others = descriptors
+        return ForkRequest(kind, socket.socket(fileno=status), others)
+
+    def _fork(self, request: ForkRequest) -> bool:
+        """Returns True in the fork, and False in the template."""
+        flush_output()  # or each fork would write it again
+        try:
+            # Python warns of any thread; `inherited.py` names those that matter.
+            with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+                pid = os.fork()
+        except OSError as error:
+            _log.error("the template process cannot fork: %s", error)
+            _report_exit(request.status, 1)
+        else:
+            if pid == 0:
+                return True
+            self._status_by_pid[pid] = request.status
+        for fd in request.descriptors:
+            os.close(fd)
+        return False
+
+    def _report_exits(self) -> None:
+        # Not `waitpid(-1)`, which would take the exit codes of the application's subprocesses.
+        for pid in list(self._status_by_pid):
+            has_exited, status = os.waitpid(pid, os.WNOHANG)
+            if has_exited:
+                _report_exit(self._status_by_pid.pop(pid), os.waitstatus_to_exitcode(status))
+
+    def _close(self) -> None:
+        signal.set_wakeup_fd(-1)
+        for number, handler in self._handlers.items():
+            signal.signal(number, handler or signal.SIG_DFL)
+        os.close(self._signals)
+        os.close(self._wakeup)
+        self._requests.close()
+        for status in self._status_by_pid.values():
+            status.close()
+
+
+def _report_exit(status: socket.socket, code: int) -> None:
+    with status:
+        ipc.send(status, {"exit_code": code})

@@ -1,0 +1,116 @@
+"""A fork of the template, as the process that has asked for it sees it.
+
+A *request* is one byte, so that several processes can write to the template's socket. It carries
+descriptors, the first of which is one end of a new *status socket*. On that, the fork sends
+`{"pid": n}`, and later the template sends `{"exit_code": n}`. The requester sends nothing. So each
+side learns of the other's death from the socket's end, even if the template has died before.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import socket
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+from typing import Final
+
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.work.process.main_process import UNKNOWN_EXIT
+from coordq.work.worker.executor.containment import forks
+from coordq.work.worker.ipc import IPCConnection
+
+CHILD: Final = b"c"
+ISOLATED: Final = b"i"
+
+
+class ForkedProcess:
+    """Asks for a fork without waiting, since the template may still be importing.
+
+    Args:
+        template: The socket for requests.
+        kind: `CHILD` or `ISOLATED`.
+        descriptors: The fork gets copies of these.
+
+    Raises:
+        OSError: If the template has died, or has too many requests waiting.
+    """
+
+    def __init__(self, template: socket.socket, kind: bytes, descriptors: Sequence[int]) -> None:
+        self._pid: int | None = None
+        self._is_killed = False
+        self._answered = asyncio.Event()
+        ours, theirs = socket.socketpair()
+        forks.close_in_forks(ours)
+        with theirs, ExitStack() as on_error:
+            on_error.enter_context(ours)
+            self._in_transit = on_error.enter_context(ExitStack())
+            sent = [theirs.fileno(), *descriptors]
+            self._keep_in_transit(template, sent)
+            socket.send_fds(template, [kind], sent)
+            on_error.pop_all()
+        self._status = IPCConnection(ours)
+        self._exit_code: asyncio.Future[int] = BackgroundTasks.start_awaited(self._listen())
+
+    def _keep_in_transit(self, template: socket.socket, descriptors: Sequence[int]) -> None:
+        """Keeps them open until the template answers or dies: macOS may discard them otherwise."""
+        for fd in descriptors:
+            self._in_transit.callback(os.close, os.dup(fd))
+        loop = asyncio.get_running_loop()
+        watched = os.dup(template.fileno())
+        self._in_transit.callback(os.close, watched)
+        loop.add_reader(watched, self._in_transit.close)
+        self._in_transit.callback(loop.remove_reader, watched)
+
+    async def _listen(self) -> int:
+        try:
+            async for message in self._status.messages():
+                if "exit_code" in message:
+                    return int(message["exit_code"])
+                self._pid = message["pid"]
+                self._in_transit.close()
+                self._answered.set()
+                if self._is_killed:
+                    self.send_signal(signal.SIGKILL)
+            return -signal.SIGKILL if self._is_killed else UNKNOWN_EXIT
+        finally:
+            self._in_transit.close()
+            self._status.close()
+            self._answered.set()
+
+    @property
+    def has_started(self) -> bool:
+        """Whether the process has been forked."""
+        return self._pid is not None
+
+    @property
+    def pid(self) -> int:
+        """The id of the process and of its group, once it has started."""
+        assert self._pid is not None
+        return self._pid
+
+    async def wait_for_start(self) -> bool:
+        """Returns whether the template has forked it. A cancellation withdraws the request."""
+        try:
+            await self._answered.wait()
+        except asyncio.CancelledError:
+            self.send_signal(signal.SIGKILL)
+            raise
+        return self.has_started
+
+    def send_signal(self, number: int) -> None:
+        """Sends a signal. Before the start only SIGKILL has an effect: it withdraws the request."""
+        if self._exit_code.done():
+            return
+        if number == signal.SIGKILL:
+            self._is_killed = True
+        if self.has_started:
+            with suppress(ProcessLookupError):
+                os.kill(self.pid, number)
+        elif self._is_killed:
+            self._status.end_messages()
+
+    async def wait(self) -> int:
+        """Waits until it has exited; returns the exit code, negative for a signal."""
+        return await asyncio.shield(self._exit_code)

@@ -1,0 +1,48 @@
+"""Suggests `--preload`, once, to a worker that keeps importing its application."""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+
+from coordq.base import clock
+from coordq.base.durations import format_duration
+
+SHARE: Final = 0.1
+"""Imports are worth a hint while they take this share of the time."""
+IMPORTS_MIN: Final = 2
+TOTAL_MIN_S: Final = 2.0
+
+_log: Final = logging.getLogger("coordq.worker")
+
+
+class ImportCost:
+    """Adds up the imports of a worker's processes, after the `expected` ones of its start."""
+
+    def __init__(self, *, expected: int) -> None:
+        self._expected = expected
+        self._has_warned = False
+        self._since = clock.monotonic()
+        self._imports = 0
+        self._total_s = 0.0
+
+    def add(self, seconds: float) -> None:
+        """Counts an import that has just ended."""
+        self._expected -= 1
+        if self._expected >= 0 or self._has_warned:
+            return
+        now = clock.monotonic()
+        self._imports += 1
+        self._total_s += seconds
+        if self._total_s < SHARE * (now - self._since):  # a quiet night must not hide a busy hour
+            self._since = now - seconds
+            self._imports = 1
+            self._total_s = seconds
+        if self._imports >= IMPORTS_MIN and self._total_s >= TOTAL_MIN_S:
+            self._has_warned = True
+            _log.warning(
+                "%d new processes have spent %s importing the application. "
+                "With --preload it is imported only once",
+                self._imports,
+                format_duration(self._total_s * 1000),
+            )

@@ -1,0 +1,170 @@
+"""The template process: imports the application, and forks children and isolated attempts.
+
+It is started as `python -m <this module> <worker> <socket fd> <requests fd>`. It runs no task and
+no hook, so each fork begins as if it had just imported the application.
+"""
+
+from __future__ import annotations
+
+import atexit
+import gc
+import logging
+import os
+import signal
+import socket
+import sys
+import threading
+from contextlib import suppress
+from importlib import import_module
+from typing import Final, NoReturn
+
+from coordq.base import clock
+from coordq.base.durations import format_duration
+from coordq.base.settings import wants_traces
+from coordq.engine import scripts
+from coordq.errors import CoordqError
+from coordq.work.process import exit_deadline, logs
+from coordq.work.worker import ipc
+from coordq.work.worker.child_start import ORPHAN_EXIT_S, ChildStart, set_up_process
+from coordq.work.worker.executor import child_main, isolated_main
+from coordq.work.worker.executor.application import LoadedApplication
+from coordq.work.worker.executor.builtin_tasks import builtin
+from coordq.work.worker.executor.containment import forks
+from coordq.work.worker.executor.containment.process_exit import exit_now, force_exit_later
+from coordq.work.worker.preload.fork_server import ForkRequest, ForkServer
+from coordq.work.worker.preload.forked_process import CHILD
+from coordq.work.worker.preload.inherited import InheritedState
+from coordq.work.worker.settings import WorkerSettings
+from coordq.work.worker.shared_claim_table import SharedClaimTable
+
+LAZY_MODULES: Final = ("uvloop",)
+"""What nearly every fork would import. One that is missing here only costs time."""
+TRACING_MODULES: Final = (
+    "coordq.integrations.opentelemetry",
+    "opentelemetry.sdk.trace.export",
+    "opentelemetry.exporter.otlp.proto.http.trace_exporter",
+)
+SCRIPTS: Final = ()
+"""The scripts that nearly every child would assemble."""
+
+_log: Final = logging.getLogger("coordq.worker")
+
+
+def main(argv: list[str]) -> NoReturn:
+    """Runs the template, and each of its forks, to its exit."""
+    requests = socket.socket(fileno=int(argv[3]))
+    requests.set_inheritable(False)
+    with socket.socket(fileno=int(argv[2])) as sock:
+        settings = set_up_process(sock)
+    if settings is None:
+        sys.exit(0)
+    own_threads = set(threading.enumerate())
+    began = clock.monotonic()
+    try:
+        application = LoadedApplication(child_main.load_agents(settings), settings)
+        _warm_up(application)
+        gc.collect()
+        _log.info(
+            "the template process (pid %d) has imported the application in %s",
+            os.getpid(),
+            format_duration((clock.monotonic() - began) * 1000),
+        )
+        inherited = InheritedState(own_threads)
+    except CoordqError as error:
+        _report_to_each_child(requests, error)
+    gc.freeze()  # a collection in a fork would write to every object, and so copy its memory
+    request = ForkServer(requests).serve()
+    if request is None:
+        inherited.start_log_listeners()
+        force_exit_later(0)
+        _exit(0, inherited)
+    _begin_fork(request)
+    inherited.renew_in_fork()
+    if request.kind == CHILD:
+        _exit(_run_child(request, settings, application), inherited)
+    _run_isolated(request, application)
+    _exit(0, inherited)
+
+
+def _warm_up(application: LoadedApplication) -> None:
+    """Does once what each fork would do before its first task."""
+    with suppress(Exception):  # the children report a type hint that cannot be used
+        application.prepare()
+    for handler in builtin().handlers.values():
+        handler.prepare()
+    modules: list[str] = [*LAZY_MODULES]
+    if wants_traces():
+        modules += TRACING_MODULES
+    for module in modules:
+        with suppress(ImportError, CoordqError):  # an extra that is not installed
+            import_module(module)
+    for name in SCRIPTS:
+        scripts.load(name)
+
+
+def _report_to_each_child(requests: socket.socket, error: CoordqError) -> NoReturn:
+    """Lets each child fail as if it had imported the application itself."""
+    request = ForkServer(requests).serve()
+    if request is None:
+        force_exit_later(0)  # the import may have started threads before it failed
+        sys.exit(0)
+    _begin_fork(request)
+    child_main.report_load_error(_blocking_socket(request.descriptors[0]), error)
+    os._exit(1)
+
+
+def _begin_fork(request: ForkRequest) -> None:
+    """Gives the fork its own process group, and ties its life to that of its requester."""
+    if request.kind == CHILD:
+        os.setpgid(0, 0)
+    else:
+        os.setsid()
+    try:
+        request.status.sendall(ipc.encode({"pid": os.getpid()}))
+    except OSError:  # the request was withdrawn
+        os._exit(0)
+    forks.close_in_forks(request.status)
+    exit_deadline.set_on_peer_exit(request.status, ORPHAN_EXIT_S)
+
+
+def _run_child(
+    request: ForkRequest, settings: WorkerSettings, application: LoadedApplication
+) -> int:
+    socket_fd, table_fd, template_fd = request.descriptors
+    sock = _blocking_socket(socket_fd)
+    names = ipc.receive(sock)
+    if names is None:
+        return 0
+    logs.rename(names["log_name"])
+    template = socket.socket(fileno=template_fd)
+    template.setblocking(False)  # noqa: FBT003 - the name says what it is
+    forks.close_in_forks(template)
+    child_main.contain_forks(sock)
+    start = ChildStart(names["name"], sock, SharedClaimTable(table_fd), settings)
+    return child_main.run_child(start, application, template=template)
+
+
+def _run_isolated(request: ForkRequest, application: LoadedApplication) -> None:
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    null = os.open(os.devnull, os.O_RDONLY)
+    os.dup2(null, 0)
+    os.close(null)
+    isolated_main.run_job(_blocking_socket(request.descriptors[0]), application.agents)
+
+
+def _blocking_socket(fd: int) -> socket.socket:
+    sock = socket.socket(fileno=fd)
+    sock.settimeout(None)  # the application may have called `socket.setdefaulttimeout`
+    return sock
+
+
+def _exit(code: int, inherited: InheritedState) -> NoReturn:
+    """Exits as Python does, but frees no objects, which would copy all memory that is shared."""
+    threading._shutdown()  # type: ignore[attr-defined]  # noqa: SLF001 - as multiprocessing does
+    atexit._run_exitfuncs()  # noqa: SLF001 - there is no public way
+    inherited.flush_files()
+    exit_now(code)
+
+
+if __name__ == "__main__":
+    main(sys.argv)

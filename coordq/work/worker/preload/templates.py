@@ -1,0 +1,157 @@
+"""The parent's side of `--preload`: starts a template, and has it fork the children."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import socket
+import sys
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, Final
+
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.work.process.main_process import UNKNOWN_EXIT, kill_group
+from coordq.work.worker.child_process import (
+    ChildProcess,
+    describe_exit,
+    start_process,
+    wait_for_exit,
+)
+from coordq.work.worker.ipc import IPCConnection
+from coordq.work.worker.preload.forked_process import CHILD, ForkedProcess
+from coordq.work.worker.settings import WorkerSettings
+from coordq.work.worker.shared_claim_table import CounterField
+
+MODULE: Final = "coordq.work.worker.preload.template_main"
+EXIT_S: Final = 3.0
+"""How long an exiting worker waits for the `atexit` functions of its templates."""
+
+_log: Final = logging.getLogger("coordq.worker")
+
+
+class TemplateProcess:
+    """One template. It exits when the parent and all its children have closed `requests`."""
+
+    def __init__(self, settings: WorkerSettings, *, worker: str, suspect_lock: int) -> None:
+        self.requests, their_requests = socket.socketpair()
+        self.requests.setblocking(False)  # noqa: FBT003 - the name says what it is
+        ours, theirs = socket.socketpair()
+        with theirs, their_requests:
+            inherited = (theirs.fileno(), their_requests.fileno())
+            command = [sys.executable, "-P", "-m", MODULE, worker, *map(str, inherited)]
+            self._process = start_process(command, (*inherited, suspect_lock), settings)
+        self.pid = self._process.pid
+        self._ipc = IPCConnection(ours)
+        start = {"settings": settings.to_dict(), "log_name": worker, "parent_pid": os.getpid()}
+        self._ipc.send({"do": "start", **start})
+        self._exit_code: asyncio.Future[int] = BackgroundTasks.start_awaited(self._watch())
+
+    async def _watch(self) -> int:
+        code = await wait_for_exit(self._process)
+        kill_group(self.pid)  # what the import has started; each fork has a group of its own
+        self._ipc.close()
+        return code
+
+    async def wait(self) -> int:
+        """Waits until it has exited; returns the exit code, negative for a signal."""
+        return await asyncio.shield(self._exit_code)
+
+    def kill(self) -> None:
+        """Kills it, but not its forks."""
+        self._process.kill()
+
+
+class ForkedChild(ChildProcess):
+    """A child that a template forks. Raises OSError if that takes no request."""
+
+    def __init__(self, template: TemplateProcess, *, worker: str, **identity: Any) -> None:
+        super().__init__(worker=worker, **identity)
+        self.template = template
+        ours, theirs = socket.socketpair()
+        with ours, theirs:
+            descriptors = (theirs.fileno(), self.claim_table.fd, template.requests.fileno())
+            self._fork = ForkedProcess(template.requests, CHILD, descriptors)
+            self._ipc = IPCConnection(ours.dup())
+        self.send({"do": "start", "name": self.name, "log_name": f"{worker}/{self.index}"})
+
+    @property
+    def pid(self) -> int:
+        """The process id. Until the fork it is that of the template, which imports for it."""
+        return self._fork.pid if self._fork.has_started else self.template.pid
+
+    def signal(self, number: int) -> None:
+        """Sends it a signal, unless it has exited."""
+        self._fork.send_signal(number)
+
+    async def wait(self) -> int:
+        """Waits until it has exited; returns the exit code, negative for a signal."""
+        code = await self._fork.wait()
+        if code != UNKNOWN_EXIT:
+            return code
+        if not self._fork.has_started:
+            return await self.template.wait()
+        return 0 if self.exit_announced else code
+
+
+class Templates:
+    """The current template of a worker, and older ones whose children still drain.
+
+    Args:
+        on_death: Called after the current template has died.
+        on_failure: Called when a background task fails.
+    """
+
+    def __init__(
+        self,
+        *,
+        on_death: Callable[[], Awaitable[None]],
+        on_failure: Callable[[BaseException], None],
+    ) -> None:
+        self._on_death = on_death
+        self._current: TemplateProcess | None = None
+        self._running: set[TemplateProcess] = set()
+        self._background = BackgroundTasks(on_failure)
+
+    async def spawn(self, settings: WorkerSettings, **identity: Any) -> ChildProcess:
+        """Takes the place of `ChildProcess.spawn`, and starts a template if there is none."""
+        if self._current is not None:
+            with suppress(OSError):  # it has just died
+                return ForkedChild(self._current, **identity)
+        self.retire()
+        suspect_lock = identity["claim_table"].get(CounterField.SUSPECT_LOCK)
+        template = TemplateProcess(settings, worker=identity["worker"], suspect_lock=suspect_lock)
+        self._current = template
+        self._running.add(template)
+        self._background.start(self._watch(template))
+        return ForkedChild(template, **identity)
+
+    async def _watch(self, template: TemplateProcess) -> None:
+        code = await template.wait()
+        self._running.remove(template)
+        is_current = template is self._current
+        if is_current or code:
+            _log.warning("the template process (pid %d) %s", template.pid, describe_exit(code))
+        if is_current:
+            self.retire()
+            await self._on_death()
+
+    def retire(self) -> None:
+        """Has the application imported anew for the next child."""
+        if self._current is not None:
+            self._current.requests.close()
+            self._current = None
+
+    def retire_template_of(self, child: ChildProcess) -> None:
+        """Calls `retire`, unless the child comes from an older template."""
+        if isinstance(child, ForkedChild) and child.template is self._current:
+            self.retire()
+
+    async def close(self) -> None:
+        """Ends all templates. Call it when the children have exited."""
+        self.retire()
+        await self._background.wait(EXIT_S)
+        for template in self._running:
+            template.kill()
+        await self._background.wait(EXIT_S)
