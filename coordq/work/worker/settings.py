@@ -104,18 +104,7 @@ class WorkerSettings:
 
     def check(self, *, needs_targets: bool = True) -> None:
         """Raises InvalidOption or InvalidInput (invalid-name) for invalid settings."""
-        if self.rq is not None:
-            self.rq.check()
-            if self.preload:
-                raise InvalidOption(
-                    "RQ's worker forks for each job already: name the modules to import in "
-                    "`RQSettings.preload` instead.",
-                    option="preload",
-                )
-        elif needs_targets and not self.targets:
-            raise InvalidOption(
-                "Nothing to run: name a file, a folder or a module.", option="targets"
-            )
+        self._check_what_it_runs(needs_targets=needs_targets)
         check_range("processes", self.processes, 1, PROCESSES_MAX)
         check_range("concurrency", self.concurrency, 1, CONCURRENCY_MAX)
         check_range("threads", self.threads, 0, CONCURRENCY_MAX)
@@ -137,6 +126,20 @@ class WorkerSettings:
             check_name("worker", self.name)
             if ":" in self.name:
                 raise InvalidOption(f"A worker's name has no ':': {self.name!r}.", option="name")
+
+    def _check_what_it_runs(self, *, needs_targets: bool) -> None:
+        if self.rq is not None:
+            self.rq.check()
+            if self.preload:
+                raise InvalidOption(
+                    "RQ's worker forks for each job already: name the modules to import in "
+                    "`RQSettings.preload` instead.",
+                    option="preload",
+                )
+        elif needs_targets and not self.targets:
+            raise InvalidOption(
+                "Nothing to run: name a file, a folder or a module.", option="targets"
+            )
 
     @property
     def lease_ms(self) -> int:

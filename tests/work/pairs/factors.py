@@ -19,6 +19,7 @@ WORKER_OPTIONS: Factors = {
     "max_rss_mb": (0, 100),
     "burst": (False, True),
     "reload": (False, True),
+    "preload": (False, True),
     "drain_timeout_s": (30, 0),
     "log_tasks": (True, False),
 }

@@ -5,9 +5,11 @@ from __future__ import annotations
 from functools import cached_property
 
 from coordq.work.handlers.agent import Agent
+from coordq.work.tasks.catalog.late_declarations import ShardDeclaration
 from coordq.work.worker.executor.agent_summary import task_queues
 from coordq.work.worker.executor.catalog_publisher import AgentVersion, agent_versions
 from coordq.work.worker.executor.claim_filter import served_queues
+from coordq.work.worker.executor.late_options import declarations_of
 from coordq.work.worker.executor.release_hash import hash_of_code
 from coordq.work.worker.executor.rerouter import code_version
 from coordq.work.worker.settings import WorkerSettings
@@ -31,9 +33,14 @@ class LoadedApplication:
         """What its agents publish in the catalog."""
         return agent_versions(self.agents)
 
+    @cached_property
+    def declarations(self) -> list[ShardDeclaration]:
+        """The options that its tasks declare."""
+        return declarations_of(self.agents)
+
     def prepare(self) -> None:
         """Derives everything now. Raises InvalidInput (invalid-agent) for an unusable type hint."""
         for agent in self.agents:
             for handler in agent.handlers_and_listeners:
                 handler.prepare()
-        _ = self.code_version, self.catalog
+        _ = self.code_version, self.catalog, self.declarations

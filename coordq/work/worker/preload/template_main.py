@@ -23,7 +23,7 @@ from coordq.base.durations import format_duration
 from coordq.base.settings import wants_traces
 from coordq.engine import scripts
 from coordq.errors import CoordqError
-from coordq.work.process import exit_deadline, logs
+from coordq.work.process import exit_deadline, logs, process_group
 from coordq.work.worker import ipc
 from coordq.work.worker.child_start import ORPHAN_EXIT_S, ChildStart, set_up_process
 from coordq.work.worker.executor import child_main, isolated_main
@@ -37,15 +37,30 @@ from coordq.work.worker.preload.inherited import InheritedState
 from coordq.work.worker.settings import WorkerSettings
 from coordq.work.worker.shared_claim_table import SharedClaimTable
 
-LAZY_MODULES: Final = ("uvloop",)
-"""What nearly every fork would import. One that is missing here only costs time."""
+LAZY_MODULES: Final = (
+    "uvloop",
+    "coordq.client",
+    "coordq._sync.client",
+    "coordq.engine.sync_engine",
+    "coordq.work.worker.executor.context_backend",
+)
+"""What most forks would import. One that is missing here only costs time."""
 TRACING_MODULES: Final = (
     "coordq.integrations.opentelemetry",
     "opentelemetry.sdk.trace.export",
     "opentelemetry.exporter.otlp.proto.http.trace_exporter",
 )
-SCRIPTS: Final = ()
-"""The scripts that nearly every child would assemble."""
+SCRIPTS: Final = (
+    "catalog/declare",
+    "catalog/register_worker",
+    "engine/check_rights",
+    "journal/append",
+    "tasks/claim",
+    "tasks/enqueue",
+    "tasks/finish",
+    "tasks/register_code_version",
+)
+"""The scripts that most forks would assemble."""
 
 _log: Final = logging.getLogger("coordq.worker")
 
@@ -116,7 +131,7 @@ def _report_to_each_child(requests: socket.socket, error: CoordqError) -> NoRetu
 def _begin_fork(request: ForkRequest) -> None:
     """Gives the fork its own process group, and ties its life to that of its requester."""
     if request.kind == CHILD:
-        os.setpgid(0, 0)
+        process_group.lead_own_group()
     else:
         os.setsid()
     try:
