@@ -77,6 +77,7 @@ nav:
           - guides/progress.md
           - guides/shared-resources.md
           - guides/middleware.md
+          - guides/status-table.md
           - guides/checkpoints.md
           - guides/batches.md
           - guides/large-values.md
@@ -156,6 +157,7 @@ nav:
       - production/tokens.md
       - production/reverse-proxy.md
       - production/workers.md
+      - production/preload.md
       - production/supervisors.md
       - production/scaling.md
       - production/deploying.md

@@ -8,6 +8,7 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Callable
+from contextlib import chdir
 from importlib import import_module
 from pathlib import Path
 from statistics import median
@@ -31,7 +32,7 @@ _PROCESS_PER_TASK = ("--concurrency", "1", "--max-tasks-per-child", "1")
 
 def preload(server: BenchmarkServer) -> Figures:
     """Returns the CPU time of a process per task, the start of isolated attempts, and memory."""
-    with ProcessGroup() as processes:
+    with ProcessGroup() as processes, chdir(processes.folder):
         write_project(processes.folder, server.url)
         processes.env["DJANGO_SETTINGS_MODULE"] = "project_settings"
         figures = _coordq(processes, server.url, "--preload", FORKS)
@@ -82,11 +83,7 @@ def _coordq(processes: ProcessGroup, url: str, mode: str, tasks: int) -> Figures
 def _celery_cpu_ms(processes: ProcessGroup, url: str) -> float:
     notes = processes.folder / "notes"
     celery = [sys.executable, "-m", "celery", "-A", "on_celery"]
-    worker = processes.start(
-        "celery",
-        [*celery, "worker", "-l", "info", *_PROCESS_PER_TASK],
-        prefix=("env", "-C", str(processes.folder)),
-    )
+    worker = processes.start("celery", [*celery, "worker", "-l", "info", *_PROCESS_PER_TASK])
     with import_module("celery").Celery(broker=url) as app:
         return _cpu_ms_per_task(worker, lambda: app.send_task("note", [str(notes)]), notes, FORKS)
 

@@ -14,6 +14,7 @@ from typing import Any
 
 from coordq.base import clock, settings
 from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.subprocesses import kill_left_by
 from coordq.engine.call import Call
 from coordq.engine.redis_url import parse
 from coordq.work.process.main_process import UNKNOWN_EXIT, awaited_pids, kill_group
@@ -178,6 +179,10 @@ class ChildProcess:
     async def wait(self) -> int:
         """Waits until it has exited; returns the exit code, negative for a signal."""
         return await wait_for_exit(self._process)
+
+    async def kill_subprocesses(self) -> None:
+        """Kills what a child that has exited has left running, and waits for that."""
+        await kill_left_by(self.pid)
 
     def close(self) -> None:
         """Frees the process group, socket and claim table of a child that has exited."""

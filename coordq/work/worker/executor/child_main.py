@@ -135,6 +135,7 @@ class ChildMain:
         self._template = template
         self._release = application.release
         self._queues = application.queues
+        self._notice_agents = application.notice_agents
         self._queue_names = [name for name, _ in self._queues]
         self._recycling = RecyclingLimits(settings.max_tasks, settings.max_rss_mb)
         self._closing = asyncio.Event()
@@ -231,7 +232,7 @@ class ChildMain:
             engine.address, engine.shards, settings.consensus, fallback=engine
         )
         default_client.worker_clients.set(self._clients.get)
-        agents = [*self._agents, builtin()]
+        agents = [*self._agents, *self._notice_agents, builtin()]
         self._executor = Executor(
             agents,
             reporter=self._reporter,
@@ -471,8 +472,8 @@ class ChildMain:
 
     def _on_start(self) -> None:
         self._runner.write_counters()
-        if self._recycling.reached(self._runner.started):
-            self._recycle(f"it has started {self._runner.started} tasks")
+        if self._recycling.reached(self._runner.tasks_started):
+            self._recycle(f"it has started {self._runner.tasks_started} tasks")
 
     def _recycle(self, reason: str) -> None:
         """Retires the child because it has reached `max_tasks` or `max_rss_mb`."""

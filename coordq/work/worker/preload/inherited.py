@@ -23,8 +23,8 @@ from typing import Any, Final
 from coordq.base import features
 from coordq.errors import invalid_agent
 
-_FORK_SAFE_THREADS: Final = ("coordq", "sentry", "Otel")
-"""How the names of threads begin that their libraries start again in a fork."""
+_FORK_SAFE_PACKAGES: Final = ("coordq.", "opentelemetry.", "sentry_sdk.")
+"""These start their threads again in a fork."""
 _WRITERS: Final = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
 _STDERR: Final = 2
 _ADVICE: Final = "in a `before_worker_boot` hook or on first use, or run without --preload"
@@ -66,6 +66,8 @@ class InheritedState:
         _close_pools(objects)
         _refuse_bare_connections(objects)
         self._thread_pools = objects.of("concurrent.futures.thread.ThreadPoolExecutor")
+        self._conditions = objects.of("threading.Condition")
+        self._sentry_senders = objects.of("sentry_sdk.worker.BackgroundWorker")
         self._finalizers = objects.of("weakref.finalize")
         self._files = weakref.WeakSet(objects.of("io.FileIO"))
         listeners = objects.of("logging.handlers.QueueListener")
@@ -82,7 +84,7 @@ class InheritedState:
         threads -= {listener._thread for listener in self._log_listeners}
         for pool in self._thread_pools:
             threads -= pool._threads
-        names = sorted(one.name for one in threads if not one.name.startswith(_FORK_SAFE_THREADS))
+        names = sorted(one.name for one in threads if not _is_fork_safe(one))
         if names:
             _log.warning(
                 "the import has started threads that forked processes do not have: %s. "
@@ -97,10 +99,7 @@ class InheritedState:
             _disconnect(fd)
         for file in self._files:
             _reopen_for_reading(file)
-        for pool in self._thread_pools:  # it would take its missing threads for idle ones
-            pool._threads.clear()
-            pool._idle_semaphore = threading.Semaphore(0)
-            pool._work_queue = queue.SimpleQueue()
+        self._forget_threads()
         self.start_log_listeners()
         # Temporary folders and helper processes end with the template, not with its first fork.
         for finalizer in self._finalizers:
@@ -109,6 +108,16 @@ class InheritedState:
             processes._children.clear()
         if numpy_random := sys.modules.get("numpy.random"):
             numpy_random.seed()  # Python does this for `random`
+
+    def _forget_threads(self) -> None:
+        for condition in self._conditions:  # a queue would wake a missing thread, not its new one
+            condition._waiters.clear()
+        for pool in self._thread_pools:  # it would take its missing threads for idle ones
+            pool._threads.clear()
+            pool._idle_semaphore = threading.Semaphore(0)
+            pool._work_queue = queue.SimpleQueue()
+        for sender in self._sentry_senders:  # its flush would wait for what the template sends
+            sender.__init__(sender._queue.maxsize)
 
     def start_log_listeners(self) -> None:
         """Starts the threads that write the application's log."""
@@ -120,6 +129,11 @@ class InheritedState:
         for file in {*self._writers, *_writers()}:
             with suppress(OSError, ValueError):  # it is closed
                 file.flush()
+
+
+def _is_fork_safe(thread: threading.Thread) -> bool:
+    target = getattr(thread, "_target", None)
+    return str(getattr(target, "__module__", "")).startswith(_FORK_SAFE_PACKAGES)
 
 
 def _writers() -> list[Any]:

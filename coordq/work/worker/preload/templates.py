@@ -94,6 +94,11 @@ class ForkedChild(ChildProcess):
             return await self.template.wait()
         return 0 if self.exit_announced else code
 
+    async def kill_subprocesses(self) -> None:
+        """Kills what it has left running. Without a fork, `pid` would select its siblings."""
+        if self._fork.has_started:
+            await super().kill_subprocesses()
+
 
 class Templates:
     """The current template of a worker, and older ones whose children still drain.

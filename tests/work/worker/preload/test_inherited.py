@@ -96,7 +96,7 @@ from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExport
 from opentelemetry.sdk.trace import TracerProvider, export
 
 dsn = os.environ["COLLECTOR"].replace("//", "//key@") + "/1"
-sentry_sdk.init(dsn, default_integrations=False, shutdown_timeout=60)
+sentry_sdk.init(dsn, default_integrations=False, shutdown_timeout=600)
 provider = TracerProvider()
 provider.add_span_processor(export.BatchSpanProcessor(OTLPSpanExporter()))
 trace.set_tracer_provider(provider)
@@ -107,6 +107,9 @@ def probe(who: str = "") -> str:
     sentry_sdk.capture_message(f"event of {who}.")
     trace.get_tracer("app").start_span(f"span of {who}.").end()
     provider.force_flush()
+    sentry_sdk.flush()
+    sentry_sdk.capture_message("for a thread that is waiting by now")
+    sentry_sdk.flush()
     return who
 
 probe("the import")
