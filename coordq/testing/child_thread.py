@@ -72,6 +72,9 @@ class ChildThread(ChildProcess):
         """Waits until the thread has ended or was given up; returns the exit code."""
         return await asyncio.wrap_future(self._exit_code)
 
+    async def kill_subprocesses(self) -> None:
+        """Does nothing, since they may be those of the test."""
+
 
 class _ThreadMain(ChildMain):
     """A child that leaves the signals and the end of its process to the test."""

@@ -22,7 +22,9 @@ from chaos.system import process_tree
 from coordq.base import clock
 
 FORKS = 30
-IMPORTS = 3
+CELERY_FORKS = 8
+"""Fewer, since Celery may pause for five seconds before it replaces a child."""
+IMPORTS = 2
 """How many processes are measured if each imports the project."""
 CHILDREN = 4
 PAUSE_S = 0.1
@@ -85,7 +87,7 @@ def _celery_cpu_ms(processes: ProcessGroup, url: str) -> float:
     celery = [sys.executable, "-m", "celery", "-A", "on_celery"]
     worker = processes.start("celery", [*celery, "worker", "-l", "info", *_PROCESS_PER_TASK])
     with import_module("celery").Celery(broker=url) as app:
-        return _cpu_ms_per_task(worker, lambda: app.send_task("note", [str(notes)]), notes, FORKS)
+        return _cpu_ms_per_task(worker, lambda: app.send_task("note", [str(notes)]), notes, CELERY_FORKS)
 
 
 def _cpu_ms_per_task(
