@@ -26,6 +26,7 @@ from coordq.base import features, subprocesses, tracing
 from coordq.base.blocking_waits import current_claims
 from coordq.base.durations import format_duration
 from coordq.base.terminal import printable
+from coordq.base.tracebacks import drop_tracebacks
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import CoordqError, InvalidArguments, InvalidInput, UnrecognizedData
@@ -171,6 +172,10 @@ class Executor:
         """Gets the exception of each failed attempt, for tests."""
         self.on_extended_timeout: Callable[[float], None] | None = None
         """Gets the seconds, in an isolated process, whose worker also watches the timeout."""
+        self.draining = asyncio.Event()
+        """Set when the worker has begun to shut down; see `Context.draining`."""
+        self.shutdown_cause = outcomes.SHUTTING_DOWN
+        """What the history says of the runs that are stopped with the reason "shutdown"."""
         self._provider = provider
         self._isolation = isolation or Isolation()
         self._result_max = result_max
@@ -226,6 +231,10 @@ class Executor:
         """Logs where each async handler waits."""
         for run in self._running.values():
             run.log_stack()
+
+    def claims(self) -> list[Any]:
+        """Returns the claims of the tasks and messages that run here, or wait in memory."""
+        return [run.claim for run in self._running.values()]
 
     def is_running(self, member: str) -> bool:
         """Returns whether the claim with this key runs here."""
@@ -310,7 +319,7 @@ class Executor:
             return run(claim)
         return tracing.tracer.process(claim, mode.handler.agent.name, run)
 
-    async def _run(self, claim: Claim) -> TaskOutcome | None:  # noqa: C901 - calls would cost time
+    async def _run(self, claim: Claim) -> TaskOutcome | None:  # noqa: C901, PLR0912 - calls would cost time
         """Registers the run, and keeps it open until its handler and its threads have ended."""
         mode = self._mode_of(claim)
         if mode is None:
@@ -329,6 +338,8 @@ class Executor:
                 if isinstance(error, GeneratorExit) and not run.is_current:
                     raise  # nobody awaits this run any more
                 outcome = await self._raised_or_cancelled(run, error)
+                if self.on_failure is None:  # a test raises it again
+                    drop_tracebacks(error)
             # A thread cannot be interrupted. The claim is held until it returns, or the next
             # attempt could run beside it.
             if self.threads.calls.get(run.claim.key):
@@ -350,6 +361,9 @@ class Executor:
                 pass
         if run.ctx is not None:
             await self._add_writes_and_spending(run, run.ctx, outcome)
+            if self.on_failure is None:
+                run_control.release_data(run.ctx)
+        run.claims.release()
         return outcome
 
     async def _fill_limits(self, claim: Claim) -> TaskOutcome:
@@ -495,9 +509,13 @@ class Executor:
         """Runs a task whose handler is called for many tasks at once."""
         result = await self._batcher.join(run, arguments)
         run.phase = result.phase
-        if result.error is not None:
-            return await self._raised(run, result.error)
-        return await self._returned(run, result.value)
+        if result.error is None:
+            return await self._returned(run, result.value)
+        outcome = await self._raised(run, result.error)
+        if self.on_failure is None:
+            # Not at once: the other tasks of the batch are about to store the same traceback.
+            asyncio.get_running_loop().call_soon(drop_tracebacks, result.error)
+        return outcome
 
     async def _returned(self, run: Execution, value: Any) -> TaskOutcome | None:
         """Returns the outcome of a handler that has returned."""
@@ -550,6 +568,7 @@ class Executor:
             asynchronous=handler.is_async,
             handler=handler,
             main_task=run.task,
+            draining=self.draining,
             max_attempts=outcomes.attempts_of(claim, handler),
         )
         return ctx
@@ -573,6 +592,7 @@ class Executor:
             reporter=self.reporter,
             remaining_s=ctx.remaining(),
             result_max=self._result_max,
+            draining=self.draining,
         )
         if run.reason is not None:  # its process has dealt with the stop
             run.undo_cancellation(None)
@@ -701,9 +721,9 @@ class Executor:
                 return None
             # The task is not at fault in these two cases, so they use up no attempt.
             case stop_reasons.SHUTDOWN:
-                return outcomes.released(run.claim)
+                return outcomes.interrupted(run.claim, because=self.shutdown_cause)
             case stop_reasons.WRITES_LOST:
-                return outcomes.released(run.claim, because="Redis had lost writes of its run")
+                return outcomes.interrupted(run.claim, because="Redis had lost writes of its run")
             case None | stop_reasons.SUSPENDED if run.suspension is not None:
                 return await self._suspended(run, error or run.suspension)
             case None:

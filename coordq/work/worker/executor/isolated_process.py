@@ -97,6 +97,7 @@ async def run_isolated(
     reporter: ReporterProtocol,
     remaining_s: float | None,
     result_max: int,
+    draining: asyncio.Event,
 ) -> TaskOutcome | None:
     """Runs a claim's task in a new process. Returns its outcome, or None for a lost claim.
 
@@ -122,6 +123,8 @@ async def run_isolated(
         listening = BackgroundTasks.start_awaited(
             _listen(reader, run, reporter, process, isolation=isolation)
         )
+        announcing = BackgroundTasks.start_awaited(_announce_drain(draining, writer))
+        listening.add_done_callback(lambda _: announcing.cancel())
         outcome = await _await_outcome(run, listening, writer)
         if outcome is not None:
             run.make_final()  # the wait for its exit is no part of the run
@@ -153,6 +156,12 @@ async def _start(
         pass_fds=(sock.fileno(),),
         start_new_session=True,
     )
+
+
+async def _announce_drain(draining: asyncio.Event, writer: asyncio.StreamWriter) -> None:
+    await draining.wait()
+    if not writer.is_closing():
+        writer.write(frame(["drain", None]))
 
 
 async def _await_outcome(
