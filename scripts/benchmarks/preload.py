@@ -87,7 +87,9 @@ def _celery_cpu_ms(processes: ProcessGroup, url: str) -> float:
     celery = [sys.executable, "-m", "celery", "-A", "on_celery"]
     worker = processes.start("celery", [*celery, "worker", "-l", "info", *_PROCESS_PER_TASK])
     with import_module("celery").Celery(broker=url) as app:
-        return _cpu_ms_per_task(worker, lambda: app.send_task("note", [str(notes)]), notes, CELERY_FORKS)
+        return _cpu_ms_per_task(
+            worker, lambda: app.send_task("note", [str(notes)]), notes, CELERY_FORKS
+        )
 
 
 def _cpu_ms_per_task(

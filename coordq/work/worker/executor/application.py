@@ -7,6 +7,7 @@ from functools import cached_property
 from coordq.engine.codes import END_NOTICE
 from coordq.work.handlers.agent import Agent
 from coordq.work.tasks.catalog.late_declarations import ShardDeclaration
+from coordq.work.worker.blocked_timeouts import retry_rules
 from coordq.work.worker.executor.agent_summary import task_queues
 from coordq.work.worker.executor.catalog_publisher import AgentVersion, agent_versions
 from coordq.work.worker.executor.claim_filter import served_queues
@@ -24,6 +25,7 @@ class LoadedApplication:
         self.agents = agents
         self.release = settings.release or hash_of_code(agents)
         self.queues = served_queues(settings.queues, task_queues(agents))
+        self.retry_rules = retry_rules(agents)
         self.notice_agents = notice_agents(agents)
         if self.notice_agents and END_NOTICE.QUEUE not in dict(self.queues):
             self.queues += ((END_NOTICE.QUEUE, None),)

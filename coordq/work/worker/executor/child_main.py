@@ -56,7 +56,6 @@ from coordq.work.tasks.calls.heartbeat import release
 from coordq.work.tasks.payload import PAYLOAD_MAX
 from coordq.work.worker import ipc
 from coordq.work.worker.agent_counters import AgentCounterTable
-from coordq.work.worker.blocked_timeouts import retry_rules
 from coordq.work.worker.child_metrics import ChildMetrics
 from coordq.work.worker.child_start import ChildStart, start_child
 from coordq.work.worker.example_command import example_command
@@ -388,7 +387,7 @@ class ChildMain:
             "code_version": self._code_version,
             "release": self._release,
             "schedules": self._schedules,
-            "retry_rules": retry_rules(self._agents),
+            "retry_rules": self._application.retry_rules,
             "modules": task_modules(self._agents),
             "groups": groups.versions if groups else [],
             "visibilities_s": [group.visibility_s for group in groups.settings] if groups else [],
