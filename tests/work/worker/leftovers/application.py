@@ -62,7 +62,9 @@ def begin(job: str) -> str:
         return ENDLESS.format(name)
     if behaviour == "fails" or (behaviour == "fails-once" and is_first):
         return "false"
-    return behaviour if behaviour == "hangs" else "true"
+    if behaviour == "hangs":
+        return behaviour if is_first else "false"  # a replay looks for clean-up steps
+    return "true"
 
 
 def work(job: str) -> str:
@@ -175,6 +177,18 @@ async def with_clean_up(ctx: Context, job: str) -> str:
 async def cached(ctx: Context, job: str) -> str:
     await ctx.step("copy", job.lower)
     await ctx.sleep(0.05)
+    return await work_async(job)
+
+
+@agent.task
+async def echo(text: str) -> str:
+    return text
+
+
+@agent.task
+async def parent(ctx: Context, job: str) -> str:
+    child = await ctx.spawn("echo", {"text": job})
+    await asyncio.gather(ctx.wait_for(child), ctx.sleep(0.05))
     return await work_async(job)
 
 
