@@ -11,6 +11,7 @@ import io
 import logging
 import os
 import queue
+import selectors
 import socket
 import stat
 import sys
@@ -56,7 +57,8 @@ class InheritedState:
         own_threads: Those that ran before the import.
 
     Raises:
-        InvalidInput: With the code invalid-agent, for a connection that no fork could use.
+        InvalidInput: With the code invalid-agent, for a connection or helper process that no fork
+            could use.
     """
 
     def __init__(self, own_threads: set[threading.Thread]) -> None:
@@ -65,6 +67,13 @@ class InheritedState:
             sentry.flush()  # or each fork would send the import's events again
         _close_pools(objects)
         _refuse_bare_connections(objects)
+        process_pools = objects.of("concurrent.futures.process.ProcessPoolExecutor")
+        self._process_pools = [pool for pool in process_pools if not pool._shutdown_thread]
+        _refuse_helper_processes(objects, self._process_pools)
+        loops = objects.of("asyncio.selector_events.BaseSelectorEventLoop")
+        self._loops = [loop for loop in loops if not loop.is_closed() and not loop.is_running()]
+        for loop in self._loops:
+            _switch_to_poll(loop)
         self._thread_pools = objects.of("concurrent.futures.thread.ThreadPoolExecutor")
         self._conditions = objects.of("threading.Condition")
         self._sentry_senders = objects.of("sentry_sdk.worker.BackgroundWorker")
@@ -100,6 +109,11 @@ class InheritedState:
         for file in self._files:
             _reopen_for_reading(file)
         self._forget_threads()
+        for pool in self._process_pools:
+            _renew_process_pool(pool)
+        for loop in self._loops:  # another fork would read what is meant to wake this one
+            loop._close_self_pipe()
+            loop._make_self_pipe()
         self.start_log_listeners()
         # Temporary folders and helper processes end with the template, not with its first fork.
         for finalizer in self._finalizers:
@@ -167,6 +181,44 @@ def _refuse_bare_connections(objects: _LiveObjects) -> None:
                 f"the import leaves a {class_path} open, which forked processes cannot share. "
                 f"Open it {_ADVICE}."
             )
+
+
+def _refuse_helper_processes(objects: _LiveObjects, process_pools: list[Any]) -> None:
+    """Refuses those that answer through a pipe, where any fork could read any answer."""
+    helpers = [f"a {type(pool).__name__}" for pool in process_pools if pool._processes]
+    running = [pool for pool in objects.of("multiprocessing.pool.Pool") if pool._state == "RUN"]
+    helpers += [f"a {type(pool).__name__} of multiprocessing" for pool in running]
+    for process in objects.of("subprocess.Popen"):
+        is_two_way = all(pipe and not pipe.closed for pipe in (process.stdin, process.stdout))
+        if is_two_way and process.poll() is None:
+            words = process.args if isinstance(process.args, list | tuple) else [process.args]
+            program = os.fsdecode(words[0]).split()[0]  # its arguments may be secret
+            helpers.append(f"the program {program} with pipes")
+    if helpers:
+        raise invalid_agent(
+            f"the import has started {helpers[0]}, which forked processes cannot share. "
+            f"Start it {_ADVICE}."
+        )
+
+
+def _renew_process_pool(pool: Any) -> None:
+    """Gives an unused pool its own queues, or a task would get the result of another fork's."""
+    sys.modules["concurrent.futures.process"].ProcessPoolExecutor.__init__(
+        pool,
+        pool._max_workers,
+        pool._mp_context,
+        pool._initializer,
+        pool._initargs,
+        max_tasks_per_child=pool._max_tasks_per_child,
+    )
+
+
+def _switch_to_poll(loop: Any) -> None:
+    """Replaces epoll, which all forks would share, or kqueue, which none inherits."""
+    with loop._selector as old:
+        loop._selector = selectors.PollSelector()
+        for key in old.get_map().values():
+            loop._selector.register(key.fileobj, key.events, key.data)
 
 
 def _warn_of_connections() -> None:

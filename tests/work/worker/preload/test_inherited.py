@@ -26,6 +26,20 @@ REGISTER = """
 agent.task(name="plain", max_attempts=1)(probe)
 agent.task(name="isolated", max_attempts=1, isolation="process")(probe)
 """
+HELPERS = """
+import asyncio, multiprocessing, time
+from concurrent.futures import ProcessPoolExecutor
+from subprocess import PIPE, Popen
+import coordq
+
+agent = coordq.Agent("tester")
+processes = ProcessPoolExecutor(2)
+loop = asyncio.new_event_loop()
+
+def probe(number: int) -> int:
+    loop.run_until_complete(loop.run_in_executor(processes, time.sleep, 0.05))
+    return processes.submit(int, number).result()
+"""
 LIBRARIES = """
 import logging.handlers, os, queue, random, socket, tempfile, threading
 from concurrent.futures import ThreadPoolExecutor
@@ -209,6 +223,39 @@ def test_database_connection_that_nothing_would_open_again_is_refused(
     worker.ready_text = "leaves a psycopg.Connection open"
     with worker:
         assert worker.wait() == 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("code", "said"),
+    [
+        ("helper = multiprocessing.Pool(1)", "a Pool of multiprocessing"),
+        ("processes.submit(int).result()", "a ProcessPoolExecutor"),
+        ("helper = Popen(['cat'], stdin=PIPE, stdout=PIPE)", "the program cat"),
+    ],
+)
+def test_helper_process_that_answers_through_a_pipe_is_refused(
+    tmp_path: Path, redis_url: str, namespace: str, *, code: str, said: str
+) -> None:
+    """A task would get the answer for another one, or none."""
+    worker = WorkerProcess(tmp_path, redis_url, namespace, preload=True)
+    worker.file.write_text(HELPERS + REGISTER + code)
+    worker.ready_text = f"the import has started {said}"
+    with worker:
+        assert worker.wait() == 1
+
+
+@pytest.mark.long
+def test_each_fork_has_its_own_process_pool_and_event_loop(
+    new_worker: NewWorker, client: Client, tmp_path: Path
+) -> None:
+    """Both open their pipes when they are created, long before their first use."""
+    (tmp_path / "tester.py").write_text(HELPERS + REGISTER)
+    new_worker(preload=True, processes=2, concurrency=1, lease_s=600)
+
+    handles = [client.tasks.enqueue(name, {"number": n}) for n, name in enumerate(NAMES * 3)]
+
+    assert [handle.result(timeout=60) for handle in handles] == list(range(len(handles)))
 
 
 def test_sentry_and_opentelemetry_export_from_each_fork(

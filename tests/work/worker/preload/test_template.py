@@ -72,7 +72,7 @@ def test_each_process_is_a_fork_of_a_template_that_has_run_no_task(
     new_worker: NewWorker, client: Client
 ) -> None:
     """Also after the file has changed: a worker must not mix two versions of the code."""
-    worker = new_worker(preload=True, max_tasks=1, processes=2)
+    worker = new_worker(preload=True, max_tasks=1, processes=2, lease_s=600)
     worker.file.write_text("half a deploy")
 
     answers = [run(client, name) for name in ("about", "isolated_about", "isolated_async") * 2]
