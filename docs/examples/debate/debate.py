@@ -8,7 +8,6 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import signal
 import subprocess
 import sys
 import sysconfig
@@ -150,8 +149,7 @@ class _Debate:
         print(f"     {body['claim'][:160]}  [{body['source']}]")
 
     def _kill(self, victim: subprocess.Popen[bytes]) -> None:
-        with suppress(ProcessLookupError):
-            os.killpg(victim.pid, signal.SIGKILL)
+        victim.kill()  # its child processes end with it
         print(f"     ... killed the worker of the {VICTIM}")
 
     def _votes(self, session: Session) -> dict[str, Any]:
@@ -182,12 +180,11 @@ class _Debate:
 
 
 def _end(process: subprocess.Popen[bytes]) -> None:
-    """Ask a process to end, then kill whatever is left of it and its children."""
+    """Ask a process to end, and kill it if it does not."""
     process.terminate()
     with suppress(subprocess.TimeoutExpired):
         process.wait(10)
-    with suppress(ProcessLookupError, PermissionError):
-        os.killpg(process.pid, signal.SIGKILL)
+    process.kill()
     process.wait()
 
 
