@@ -94,6 +94,8 @@ class SubprocessOwner:
     """The attempt around a step, which also owns the step's processes."""
     has_started_any = False
     has_ended_any = False
+    has_timed_out = False
+    """Whether its handler has failed with a timeout of its own; see `is_own_timeout`."""
     is_abandoned = False
     """Whether its step was interrupted. `thread` then may start processes only to clean up."""
     thread: threading.Thread | None = None
@@ -162,6 +164,11 @@ class SubprocessOwner:
 
         try:
             if running := with_descendants(os.getsid(0), matches):
+                _log.info(
+                    "ending the subprocesses of an interrupted attempt (pids %s). If other tasks "
+                    'need one, start it in a dependency with scope="worker"',
+                    ", ".join(map(str, running)),
+                )
                 self._note_end()
                 await _end_processes(os.getsid(0), running, matches, grace_s=TERM_S)
         except OSError as error:  # as when no file descriptor is left
@@ -185,20 +192,39 @@ def owner_of_caller() -> SubprocessOwner | None:
         return _thread_owners.get(threading.current_thread())
 
 
-async def kill_left_by(pid: int, *, session: int | None = None) -> None:
-    """Kills all that a process has started, and returns when that has exited.
+def is_own_timeout(error: BaseException) -> bool:
+    """Returns whether a handler has interrupted itself, with a timeout of asyncio or `subprocess`.
 
-    Args:
-        session: That of the process. Defaults to ours.
+    Neither ends the program that was waited for, or at least not the commands of a shell.
     """
-    session = session or os.getsid(0)
+    if isinstance(error, BaseExceptionGroup):
+        return any(map(is_own_timeout, error.exceptions))
+    if isinstance(error, TimeoutError):
+        return isinstance(error.__context__, asyncio.CancelledError)
+    return isinstance(error, subprocess.TimeoutExpired)
+
+
+async def kill_left_by(pid: int) -> None:
+    """Kills all that a process of our session has started, and returns when that has exited."""
 
     def matches(process: ProcessEntry) -> bool:
         is_related = pid in {process.group, process.parent} and process.pid != pid
         # Some programs, such as `timeout`, make a process group of their own.
         return is_related or process.variable(VARIABLE).startswith(f"{pid}/")
 
-    await _end_processes(session, with_descendants(session, matches), matches, grace_s=0)
+    await _kill(os.getsid(0), matches)
+
+
+async def kill_session(leader: int) -> None:
+    """Kills all processes in the session of `leader`, and returns when they have exited."""
+    await _kill(leader, lambda _: True)
+
+
+async def _kill(session: int, matches: Callable[[ProcessEntry], bool]) -> None:
+    try:
+        await _end_processes(session, with_descendants(session, matches), matches, grace_s=0)
+    except OSError as error:  # as when no file descriptor is left; the claims must still be freed
+        _log.error("the subprocesses of tasks could not be listed, and may go on: %s", error)
 
 
 async def _end_processes(
@@ -235,6 +261,7 @@ def track() -> None:
         _wrap(subprocess.Popen, "__init__", _start_process)
         _wrap(subprocess.Popen, "wait", _wait_for_process)
         _wrap(subprocess.Popen, "communicate", _wait_for_process)
+    _disown_forks()
     _wrap(threading.Thread, "start", _start_thread)
     _wrap(ThreadPoolExecutor, "submit", _submit)
     loops = [asyncio.BaseEventLoop]
@@ -243,6 +270,12 @@ def track() -> None:
     for loop in loops:
         _wrap(loop, "subprocess_exec", _start_transport)
         _wrap(loop, "subprocess_shell", _start_transport)
+
+
+@cache
+def _disown_forks() -> None:
+    """A process pool forks in the attempt that uses it first, and then works for all tasks."""
+    os.register_at_fork(after_in_child=lambda: current_owner.set(None))
 
 
 @cache

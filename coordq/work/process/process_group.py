@@ -21,7 +21,7 @@ def lead_own_group() -> None:
     if os.getpgrp() != os.getpid():
         os.setpgid(0, 0)
     _leave_job_control()
-    _kill_group_at_exit()
+    kill_group_at_exit()
 
 
 def _leave_job_control() -> None:
@@ -34,7 +34,7 @@ def _leave_job_control() -> None:
         fcntl.ioctl(terminal, termios.TIOCNOTTY)
 
 
-def _kill_group_at_exit() -> None:
+def kill_group_at_exit() -> None:
     """Has Linux kill the group however this process ends, also if no parent is left to do that.
 
     Only this process holds the pipe. When the kernel closes one end, it notifies the owner of the

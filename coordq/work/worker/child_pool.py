@@ -197,10 +197,10 @@ class ChildPool:
     async def _watch(self, child: ChildProcess) -> None:
         listening = self._background.start(self._listen(child))
         code = await child.wait()
-        await child.kill_subprocesses()  # before its tasks can run again
         # The listener is never cancelled, since it may be starting the child's replacement.
         child.end_messages()
         await asyncio.wait({listening})
+        await child.kill_subprocesses()  # before its tasks can run again
         await self._on_child_exit(child, code)
 
     async def _listen(self, child: ChildProcess) -> None:  # noqa: C901 - one case for each event
@@ -226,6 +226,10 @@ class ChildPool:
                     child.slots_report = message
                     self._reserve_slots(child.index)
                     self._limit_stuck_children()
+                case "isolated":
+                    child.isolated_pids.add(message["pid"])
+                case "isolated-ended":
+                    child.isolated_pids.discard(message["pid"])
                 case "call-after-exit":
                     child.calls_after_exit.append(load_call(message["call"]))
             self._on_message(child, message)

@@ -14,7 +14,7 @@ from typing import Any
 
 from coordq.base import clock, settings
 from coordq.base.background_tasks import BackgroundTasks
-from coordq.base.subprocesses import kill_left_by
+from coordq.base.subprocesses import kill_left_by, kill_session
 from coordq.engine.call import Call
 from coordq.engine.redis_url import parse
 from coordq.work.process.main_process import UNKNOWN_EXIT, awaited_pids, kill_group
@@ -78,6 +78,8 @@ class ChildProcess:
         """Reason and claim of each cancel that it was sent."""
         self.slots_report: Message | None = None
         """Its last message "slots", if it is recycled or a handler in it did not stop."""
+        self.isolated_pids: set[int] = set()
+        """The processes of its isolated attempts, each of which leads a session."""
         self.calls_after_exit: list[Call[None]] = []
         """They store the outcomes of handlers whose threads end only with the process."""
         self._process: subprocess.Popen[bytes]
@@ -189,6 +191,8 @@ class ChildProcess:
     async def kill_subprocesses(self) -> None:
         """Kills what a child that has exited has left running, and waits for that."""
         await kill_left_by(self.pid)
+        for pid in self.isolated_pids:  # one that holds the GIL cannot notice the child's death
+            await kill_session(pid)
 
     def close(self) -> None:
         """Frees the process group, socket and claim table of a child that has exited."""

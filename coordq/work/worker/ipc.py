@@ -23,6 +23,8 @@ end has lost its parent: it gives its claims back and exits.
 | `{"event": "ready", "agents": [...], ...}` | targets are loaded: profiles, queues, schedules |
 | `{"event": "broken", "message": ...}` | they cannot be loaded; it exits |
 | `{"event": "imported", "seconds": s}` | it, or an isolated attempt, has imported the targets |
+| `{"event": "isolated", "pid": n}` | an isolated attempt starts: kill it if this child dies |
+| `{"event": "isolated-ended", "pid": n}` | that process has ended or was killed |
 | `{"event": "pong", "id": ...}` | the answer to a ping |
 | `{"event": "metrics", "changes": [...], ...}` | what it has recorded, for the health port |
 | `{"event": "retiring", "reason": ...}` | it drains and exits; start another |

@@ -16,6 +16,8 @@ from coordq.errors import CoordqError
 
 agent = Agent("hanging")
 one_thread = ThreadPoolExecutor(1)
+lock = threading.Lock()
+semaphore = threading.Semaphore()
 
 
 def note_start(path: str) -> None:
@@ -32,6 +34,27 @@ def spin(path: str) -> None:
 @agent.task
 def hang(path: str) -> None:
     spin(path)
+
+
+@agent.task
+def hang_with_locks(path: str) -> None:
+    with lock, semaphore:
+        spin(path)
+
+
+@agent.task(max_attempts=1)
+def take_lock(path: str, how: str) -> None:
+    note_start(path)
+    if how == "acquire":
+        lock.acquire()
+        lock.release()
+    with semaphore if how == "semaphore" else lock:
+        pass
+
+
+@agent.task(max_attempts=1)
+def healthy_in_pool(path: str) -> None:
+    one_thread.submit(asyncio.run, healthy(path)).result()
 
 
 @agent.task

@@ -14,6 +14,7 @@ from coordq.errors import WaitTimeout
 from coordq.testing import FakeContext
 from coordq.work.worker.child_pool import STUCK_CHILDREN_MAX
 from coordq.work.worker.executor.child_main import WAITS_CHECK_S
+from coordq.work.worker.executor.containment.lock_waits import BLOCKED_AFTER_S
 from tests.fixtures.commands import Shell
 from tests.fixtures.processes import NewWorker
 from tests.waiting import wait_until
@@ -37,7 +38,7 @@ def test_a_listener_and_a_task_that_waits_for_healthy_work_finish_beside_a_hang(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:
     """Only a wait for the stuck task is a reason to end the process early."""
-    worker = new_worker(targets=TARGETS, drain_timeout_s=0)
+    worker = new_worker(targets=TARGETS, drain_timeout_s=0, lease_s=600)
     gate = tmp_path / "gate"
     healthy = start(client, "healthy", gate)
     waiter = start(client, "waiter", tmp_path / "waiter", {"how": "result", "other": healthy.id})
@@ -74,7 +75,7 @@ def test_a_task_that_waits_for_the_stuck_one_does_not_keep_their_process(
     new_worker: NewWorker, client: Client, tmp_path: Path, name: str, how: str
 ) -> None:
     """Each would wait for the other for ever."""
-    new_worker(targets=TARGETS, drain_timeout_s=600)
+    new_worker(targets=TARGETS, drain_timeout_s=600, lease_s=600)
     client.limits.set("account", concurrency=1)
     hung = start(client, name, tmp_path / "hung", limits=["account"] if name == "hang" else [])
     waiter = start(client, "waiter", tmp_path / "waiter", {"how": how, "other": hung.id})
@@ -86,6 +87,30 @@ def test_a_task_that_waits_for_the_stuck_one_does_not_keep_their_process(
     if name == "hang" and how != "step":  # a step may be parked instead
         (restart,) = client.history.errors(waiter.id)
         assert f"{hung.id} (hang) was stuck" in restart.message
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("preload", [False, True])
+def test_tasks_that_wait_for_a_lock_of_the_stuck_thread_do_not_keep_their_process(
+    new_worker: NewWorker, client: Client, tmp_path: Path, *, preload: bool
+) -> None:
+    """A task that waits for a future is healthy, although Python uses a lock for that too."""
+    new_worker(targets=TARGETS, preload=preload, lease_s=600)
+    gate = tmp_path / "gate"
+    healthy = start(client, "healthy_in_pool", gate)
+    hung = start(client, "hang_with_locks", tmp_path / "hung")
+    ways = ("with", "acquire", "semaphore")
+    waiters = [start(client, "take_lock", tmp_path / how, {"how": how}) for how in ways]
+
+    hung.cancel()
+    with pytest.raises(WaitTimeout):
+        hung.result(2 * BLOCKED_AFTER_S)
+    gate.touch()
+
+    assert ended(hung).state == "cancelled"
+    assert {ended(handle).state for handle in (healthy, *waiters)} == {"succeeded"}
+    assert len(started(gate)) == 1
+    assert "waited for a lock" in client.history.errors(waiters[0].id)[0].message
 
 
 @pytest.mark.long
@@ -179,7 +204,7 @@ def test_every_kind_of_handler_sees_the_drain(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:
     """A long task can then stop at a safe point, before it is interrupted."""
-    worker = new_worker(targets=TARGETS, drain_timeout_s=3600, stall_after_s=3600)
+    worker = new_worker(targets=TARGETS, drain_timeout_s=3600, stall_after_s=3600, lease_s=600)
     names = ("drain_def", "drain_async", "drain_isolated")
     handles = [start(client, name, tmp_path / name) for name in names]
     client.bus.publish("drains", {"path": str(tmp_path / "listener")})
@@ -207,7 +232,7 @@ def test_every_restart_is_in_the_history(
     gate = tmp_path / "gate"
     handle = client.tasks.enqueue("healthy", {"path": str(gate)})
     for starts, number in enumerate((signal.SIGTERM, signal.SIGQUIT), 1):
-        worker = new_worker(targets=TARGETS, drain_timeout_s=0)
+        worker = new_worker(targets=TARGETS, drain_timeout_s=0, lease_s=600)
         wait_until(lambda: len(started(gate)) == starts)  # noqa: B023 - it is called at once
         worker.signal(number)
         worker.wait()

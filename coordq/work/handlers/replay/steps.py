@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 from coordq.base import clock, tracing
 from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
 from coordq.base.signatures import read_signature
-from coordq.base.subprocesses import SubprocessOwner, current_owner, owner_of_caller
+from coordq.base.subprocesses import SubprocessOwner, current_owner, is_own_timeout, owner_of_caller
 from coordq.base.tracebacks import drop_tracebacks
 from coordq.errors import BudgetExceeded, CoordqError, InvalidInput
 from coordq.work.handlers.replay import activity
@@ -418,9 +418,10 @@ class Steps:
         try:
             with set_temporarily(current_owner, subprocesses):
                 return await self._call_function(step, on_start)
-        except (asyncio.CancelledError, Exception):
+        except (asyncio.CancelledError, Exception) as error:
             has_timed_out = step in self.timeouts and self.timeouts[step].expired()
-            if has_timed_out or (self._run.is_stopped and self._run.ended_by is None):
+            is_stopped = self._run.is_stopped and self._run.ended_by is None
+            if has_timed_out or is_stopped or is_own_timeout(error):
                 subprocesses.is_abandoned = True
                 await subprocesses.end()
             raise

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from coordq.base import tracing
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.blocking_waits import current_claims
-from coordq.base.subprocesses import current_owner
+from coordq.base.subprocesses import current_owner, is_own_timeout
 from coordq.work.handlers import run_control
 from coordq.work.handlers.batch import Batch, collect_arguments
 from coordq.work.handlers.context import Context, ReporterProtocol
@@ -215,6 +215,7 @@ class TaskBatcher:
             failure = RuntimeError("it raised CancelledError, but nobody had cancelled it")
             return [BatchItemResult(error=failure)] * len(items)
         except BaseException as error:  # noqa: BLE001 - it is reported for the tasks
+            run.subprocesses.has_timed_out = is_own_timeout(error)
             return [BatchItemResult(error=error, phase=run.phase)] * len(items)
 
 

@@ -12,7 +12,7 @@ A thread that does not stop when its run is cancelled (`run_threads.py`) ends wi
 
 1. The child claims nothing more and asks for a successor, which gets the slots that are not in use.
 2. The other handlers, its *neighbours*, finish. They are cancelled and given back only if one of
-   them waits for a stuck run, or if the parent has too many such children (`child_pool.py`).
+   them waits for a stuck run, if all wait for locks, or if the parent has too many such children.
 3. CancelledError is raised in the remaining threads, so that their `finally` blocks run.
 4. The parent stores the outcomes of those that still run, once the process has ended.
 """
@@ -252,7 +252,7 @@ class ChildMain:
                 engine.shards,
                 settings.consensus,
                 template=self._template,
-                on_import=lambda seconds: self._parent.send(_imported(seconds)),
+                tell_parent=self._parent.send,
             ),
             engine=lambda: engine,
             slots=settings.concurrency,
@@ -550,6 +550,8 @@ class ChildMain:
         self._runner.cancel_all(SHUTDOWN, where=is_held_up)  # the successor has threads for them
         if self._running_keys() <= blocked:
             self._stopping.set()
+        elif self._executor.threads.all_wait_for_locks(self._running_keys() - blocked):
+            self._stop_for_stuck_run("all other handlers of the process waited for a lock")
 
     def _stuck_and_neighbours(self) -> tuple[list[Any], list[Any]]:
         """Returns the claims of the stuck runs, and those of the other tasks and messages."""
@@ -818,12 +820,8 @@ def main(argv: list[str]) -> int:
         report_load_error(start.socket, error)
         force_exit_later(1)  # the import may have started threads before it failed
         return 1
-    ipc.send(start.socket, _imported(clock.monotonic() - began))
+    ipc.send(start.socket, {"event": "imported", "seconds": clock.monotonic() - began})
     return run_child(start, LoadedApplication(agents, start.settings))
-
-
-def _imported(seconds: float) -> Message:
-    return {"event": "imported", "seconds": seconds}
 
 
 def report_load_error(sock: socket.socket, error: CoordqError) -> None:

@@ -298,7 +298,8 @@ class Execution:
     @property
     def must_end_subprocesses(self) -> bool:
         """Whether it has started any, and was interrupted by something other than a wait."""
-        return self.subprocesses.has_started_any and self.reason not in {None, SUSPENDED}
+        is_interrupted = self.reason not in {None, SUSPENDED} or self.subprocesses.has_timed_out
+        return self.subprocesses.has_started_any and is_interrupted
 
     @property
     def has_outrun_stop(self) -> bool:

@@ -348,7 +348,7 @@ class Executor:
             if self.threads.calls.get(run.claim.key):
                 run.stop_remaining_threads()
                 await self.threads.wait(run)
-            if run.reason is not None and run.must_end_subprocesses:
+            if run.subprocesses.has_started_any and run.must_end_subprocesses:
                 await run.subprocesses.end()
         finally:
             claim = run.claim  # a run that has waited in memory has a later one
@@ -675,6 +675,7 @@ class Executor:
         if run.suspension is not None:
             return await self._suspended(run, error)
         run.mark_ended()
+        run.subprocesses.has_timed_out = subprocesses.is_own_timeout(error)
         reason = error.reason if isinstance(error, outcomes.Crashed) else run.phase
         outcome = self._error_outcome(run, error, reason)
         if outcome.kind in ("retry", "failed") and self._stays_held(run, error):

@@ -25,7 +25,7 @@ from coordq.base.terminal import traceback_lines, write_lines
 from coordq.engine.redis_url import parse
 from coordq.errors import CoordqError, InvalidInput
 from coordq.work.handlers import default_client
-from coordq.work.process import exit_deadline, logs
+from coordq.work.process import exit_deadline, logs, process_group
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.tasks.journal.api import get_history
@@ -253,6 +253,7 @@ def main() -> None:
 
 def run_job(sock: socket.socket, preloaded: Sequence[Agent] = ()) -> None:
     """Reads the job and runs it. A fork of the template process has its agents `preloaded`."""
+    process_group.kill_group_at_exit()
     forks.close_in_forks(sock)
     forks.install()
     try:

@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Any, Final
 from coordq.base import metrics, tracing
 from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
 from coordq.base.blocking_waits import report_wait
-from coordq.base.subprocesses import kill_left_by
+from coordq.base.subprocesses import kill_session
 from coordq.errors import InvalidInput
 from coordq.work.process import logs
 from coordq.work.process.main_process import kill_group
@@ -71,7 +71,7 @@ class Isolation:
         targets: What the worker's agents were loaded from.
         cwd: The folder in which the process runs, even if a handler has changed the worker's.
         template: With `--preload`, the socket on which the template process takes requests.
-        on_import: Gets the seconds for which a process has imported the application.
+        tell_parent: Sends an event to the worker's parent process; see `ipc.py`.
     """
 
     targets: Sequence[str] = ()
@@ -81,7 +81,7 @@ class Isolation:
     consensus: str | None = None
     cwd: str = field(default_factory=os.getcwd)
     template: socket.socket | None = None
-    on_import: Callable[[float], None] | None = None
+    tell_parent: Callable[[dict[str, Any]], None] = field(default=lambda _: None)
 
 
 def frame(message: list[Any]) -> bytes:
@@ -118,6 +118,7 @@ async def run_isolated(
         theirs.close()
     writer: asyncio.StreamWriter | None = None
     try:
+        isolation.tell_parent({"event": "isolated", "pid": process.pid})
         reader, writer = await asyncio.open_connection(sock=ours)
         writer.write(frame(["job", _job(run, isolation, remaining_s, result_max)]))
         listening = BackgroundTasks.start_awaited(
@@ -136,8 +137,9 @@ async def run_isolated(
         if writer is not None:
             writer.close()
         kill_group(process.pid)
+        isolation.tell_parent({"event": "isolated-ended", "pid": process.pid})
         await process.wait()
-        await kill_left_by(process.pid, session=process.pid)
+        await kill_session(process.pid)
 
 
 async def _start(
@@ -244,8 +246,8 @@ async def _listen(  # noqa: C901 - one case for each message
                 run.extend_timeout(seconds)
             case ["metrics", changes]:
                 metrics.add_changes(changes)
-            case ["imported", seconds] if isolation.on_import:
-                isolation.on_import(seconds)
+            case ["imported", seconds]:
+                isolation.tell_parent({"event": "imported", "seconds": seconds})
             case ["unloadable", text]:
                 raise InvalidInput(text, code="invalid-agent")
             case ["cleans-up"] if run.cancellation is not None:

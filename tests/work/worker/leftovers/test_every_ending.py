@@ -67,14 +67,22 @@ ENDINGS = {
 }
 CHEAP = {("success", "uvloop", False), ("error", "asyncio", False), ("cancel", "uvloop", True)}
 CASES = [
-    pytest.param(*case, marks=pytest.mark.integration if case in CHEAP else pytest.mark.long)
+    pytest.param(*case, False, marks=pytest.mark.integration if case in CHEAP else pytest.mark.long)
     for case in product(ENDINGS, ("asyncio", "uvloop"), (False, True))
 ]
+CASES += [pytest.param(way, "uvloop", True, True, marks=pytest.mark.long) for way in ENDINGS]
 
 
-@pytest.mark.parametrize(("way", "loop", "has_table"), CASES)
+@pytest.mark.parametrize(("way", "loop", "has_table", "preload"), CASES)
 def test_a_task_leaves_nothing_behind_however_it_ends(  # noqa: C901 - one story for all endings
-    *, new_worker: NewWorker, client: Client, tmp_path: Path, way: str, loop: str, has_table: bool
+    *,
+    new_worker: NewWorker,
+    client: Client,
+    tmp_path: Path,
+    way: str,
+    loop: str,
+    has_table: bool,
+    preload: bool,
 ) -> None:
     """Without the table's middleware, handlers take a shorter path through the worker."""
     ending = ENDINGS[way]
@@ -85,6 +93,7 @@ def test_a_task_leaves_nothing_behind_however_it_ends(  # noqa: C901 - one story
     target = shutil.copy(HERE / "application.py", tmp_path)
     lease_s = 10 if way == "both-killed" else 60
     settings = {"targets": (str(target),), "concurrency": 64, "beat_s": 0.3, "lease_s": lease_s}
+    settings["preload"] = preload
     worker = new_worker(**settings, drain_timeout_s=0.1 if way == "deploy" else 60)
     descriptors = _census(client)["descriptors"]
     neighbour = client.tasks.enqueue("neighbour")
