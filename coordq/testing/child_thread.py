@@ -13,6 +13,7 @@ from typing import Any
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.work.handlers.agent import Agent
 from coordq.work.worker.child_process import ChildProcess
+from coordq.work.worker.executor.application import LoadedApplication
 from coordq.work.worker.executor.child_main import ChildMain
 from coordq.work.worker.executor.containment.event_loop import run_until_done
 from coordq.work.worker.ipc import IPCConnection
@@ -40,7 +41,12 @@ class ChildThread(ChildProcess):
             code = 1
             try:
                 with closing(table), child_socket, asyncio.Runner() as runner:
-                    main = _ThreadMain(settings, name=child.name, claim_table=table, agents=agents)
+                    main = _ThreadMain(
+                        settings,
+                        name=child.name,
+                        claim_table=table,
+                        application=LoadedApplication(agents, settings),
+                    )
                     code = run_until_done(runner.get_loop(), main.run(child_socket))
             finally:
                 child._exited(code)
@@ -66,6 +72,9 @@ class ChildThread(ChildProcess):
         """Waits until the thread has ended or was given up; returns the exit code."""
         return await asyncio.wrap_future(self._exit_code)
 
+    async def kill_subprocesses(self) -> None:
+        """Does nothing, since they may be those of the test."""
+
 
 class _ThreadMain(ChildMain):
     """A child that leaves the signals and the end of its process to the test."""
@@ -86,6 +95,9 @@ class _ThreadMain(ChildMain):
     async def _end_threads(self) -> None:
         """Leaves handlers running, since interrupting them could leave the test's locks held."""
         self._executor.threads.stop_waiting()
+
+    async def _kill_subprocesses(self) -> None:
+        """Does nothing, since they may be those of the test."""
 
     def _exit_process(self) -> None:
         pass

@@ -38,7 +38,7 @@ from coordq.work.worker.executor.builtin_tasks import builtin
 from coordq.work.worker.executor.end_hooks import notice_agents
 from coordq.work.worker.executor.executor import Executor
 from coordq.work.worker.executor.input_loader import InputLoader, needs_inputs
-from coordq.work.worker.executor.late_options import LateOptions
+from coordq.work.worker.executor.late_options import LateOptions, declarations_of
 from coordq.work.worker.executor.progress_reporter import ProgressReporter
 
 CLAIMANT: Final = "inline/0.0:a"
@@ -307,7 +307,7 @@ class InlineWorker:
         assert agent is not None
         executor = await self._executor_of(agent)
         if claimed.spec.given_options is not None and executor.late_options is None:
-            executor.late_options = LateOptions(self._engine, [agent])
+            executor.late_options = LateOptions(self._engine, declarations_of([agent]))
         if needs_inputs(claimed):
             claimed = await InputLoader(self._engine).load(claimed)
         # In an asyncio task of its own, since a run is stopped by cancelling its task.

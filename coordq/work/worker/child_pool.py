@@ -197,6 +197,7 @@ class ChildPool:
     async def _watch(self, child: ChildProcess) -> None:
         listening = self._background.start(self._listen(child))
         code = await child.wait()
+        await child.kill_subprocesses()  # before its tasks can run again
         # The listener is never cancelled, since it may be starting the child's replacement.
         child.end_messages()
         await asyncio.wait({listening})

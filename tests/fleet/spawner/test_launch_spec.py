@@ -30,6 +30,7 @@ max = 8
 processes = 2
 concurrency = 4
 threads = 2
+preload = true
 labels = { gpu = "yes", room = "a=b" }
 heartbeat_interval = "500ms"
 lease = "2s"
@@ -80,6 +81,7 @@ def test_all_settings_of_a_group_reach_its_workers() -> None:
         "processes": 2,
         "concurrency": 4,
         "threads": 2,
+        "preload": True,
         "zone": "rack-1",
         "label": (("gpu", "yes"), ("room", "a=b")),
         "heartbeat_interval": 0.5,

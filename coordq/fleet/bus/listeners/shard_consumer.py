@@ -230,6 +230,7 @@ class ShardConsumer:
                 self._fetch_wanted = True
                 await self._pause(error)
                 continue
+            del batch  # or an idle worker would keep the bodies
             self._refusals.reset()
             for _ in range(completed_flushes):
                 self._flushes.pop(0).set()

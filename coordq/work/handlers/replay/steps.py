@@ -20,6 +20,8 @@ from typing import TYPE_CHECKING, Any
 from coordq.base import clock, tracing
 from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
 from coordq.base.signatures import read_signature
+from coordq.base.subprocesses import SubprocessOwner, current_owner, owner_of_caller
+from coordq.base.tracebacks import drop_tracebacks
 from coordq.errors import BudgetExceeded, CoordqError, InvalidInput
 from coordq.work.handlers.replay import activity
 from coordq.work.handlers.replay.final_errors import is_final, mark_final
@@ -54,6 +56,8 @@ class StepCall(DurableCall):
 
     limited: LimitedAttempt | None = None
     """What it holds in its limits, or waits for."""
+    error: BaseException | None = None
+    """What its function has raised."""
     mistake: Exception | None = None
     """See `DurableRun.note_mistake`."""
 
@@ -101,10 +105,21 @@ class StepCall(DurableCall):
             vars(step).pop(made_on_first_use, None)
         step.attempt = 0
         step.limited = None
+        step.error = None
         step.cost = 0.0
         step.is_over_budget = False
         step.is_abandoned = False
         return step
+
+    def release_data(self) -> None:
+        """Also drops its arguments, since a connection that it has opened keeps `current_step`."""
+        super().release_data()
+        drop_tracebacks(self.error)
+        if self.has_inner_calls:
+            self.inner_scope.release_data()
+        self.function = partial(_has_ended)
+        self.error = None
+        self.task = None
 
     def cleans_up(self) -> bool:
         """Returns whether it, or a step around it, says so or is called while handling an error."""
@@ -185,6 +200,12 @@ class Steps:
         self.spent += units
         if self.limits is not None:
             self.limits.note_spending(step, units)
+
+    def release_data(self) -> None:
+        """See `DurableRun.release_data`."""
+        self._last_failed.clear()
+        if self.latest_retry is not None:
+            drop_tracebacks(self.latest_retry, self.latest_retry.error)
 
     def _step_limits(self) -> StepLimits:
         if self.limits is None:
@@ -376,8 +397,8 @@ class Steps:
         timeout = asyncio.timeout(None)  # the wait for a free thread does not count
 
         def start_timeout() -> None:
-            with suppress(RuntimeError):  # the step has ended meanwhile
-                timeout.reschedule(loop.time() + timeout_s)
+            with suppress(KeyError, RuntimeError):  # the step has ended meanwhile
+                self.timeouts[step].reschedule(loop.time() + timeout_s)
 
         try:
             async with timeout:
@@ -389,8 +410,22 @@ class Steps:
             raise
         finally:
             del self.timeouts[step]
+            del timeout  # it leads to the asyncio task, and so to an error that holds this frame
 
     async def _call(self, step: StepCall, on_start: Callable[[], object]) -> Any:
+        """Calls the function, and ends its subprocesses after a timeout or a stop of the run."""
+        subprocesses = SubprocessOwner.inside_current()
+        try:
+            with set_temporarily(current_owner, subprocesses):
+                return await self._call_function(step, on_start)
+        except (asyncio.CancelledError, Exception):
+            has_timed_out = step in self.timeouts and self.timeouts[step].expired()
+            if has_timed_out or (self._run.is_stopped and self._run.ended_by is None):
+                subprocesses.is_abandoned = True
+                await subprocesses.end()
+            raise
+
+    async def _call_function(self, step: StepCall, on_start: Callable[[], object]) -> Any:
         if inspect.iscoroutinefunction(step.function):
             on_start()
             return await step.function()
@@ -398,6 +433,8 @@ class Steps:
         return await value if inspect.isawaitable(value) else value
 
     def _call_in_thread(self, step: StepCall, on_start: Callable[[], object]) -> Any:
+        if subprocesses := owner_of_caller():
+            subprocesses.thread = threading.current_thread()
         on_start()
         self.in_threads.add(step)
         try:
@@ -409,6 +446,8 @@ class Steps:
 
     async def _end(self, step: StepCall, result: bytes | BaseException) -> Ending | None:
         """Ends an attempt. Returns None if the next one is due in this run."""
+        if isinstance(result, BaseException):
+            step.error = result
         if step.limited is not None:
             request = None if isinstance(result, bytes) else _control_exception_in(result)
             self._step_limits().release(step, request)
@@ -456,9 +495,11 @@ class Steps:
                 return inner.ended_by  # whatever the function has made of that exception
         if step.mistake is not None and isinstance(result, bytes | Exception):
             return step.mistake
-        if isinstance(result, bytes):
-            return await self._succeed(step, result)
         run = self._run
+        if isinstance(result, bytes):
+            if run.is_stopped and not step.is_after_stop and _has_lost_subprocesses():
+                return asyncio.CancelledError()  # its work may be half done
+            return await self._succeed(step, result)
         may_go_on = run.cancellation.is_open if step.is_after_stop else not run.is_stopped
         if isinstance(result, Exception) and may_go_on:
             return await self._fail(step, result)
@@ -529,6 +570,15 @@ class Steps:
         if not isinstance(outcome, Entry) or outcome.status != SUCCEEDED:
             step.is_abandoned = True
             self._last_failed[step.scope, step.key] = step, _arguments_digest(step)
+
+
+def _has_ended() -> None:
+    raise asyncio.CancelledError
+
+
+def _has_lost_subprocesses() -> bool:
+    owner = owner_of_caller()
+    return owner is not None and owner.has_ended_any
 
 
 def _replay(step: StepCall, outcome: Entry) -> Any:

@@ -22,10 +22,11 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from coordq.base import features, tracing
+from coordq.base import features, subprocesses, tracing
 from coordq.base.blocking_waits import current_claims
 from coordq.base.durations import format_duration
 from coordq.base.terminal import printable
+from coordq.base.tracebacks import drop_tracebacks
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import CoordqError, InvalidArguments, InvalidInput, UnrecognizedData
@@ -263,6 +264,7 @@ class Executor:
             InvalidInput: With the code invalid-agent, for type hints that cannot be used.
             Exception: Whatever a `before_worker_boot` hook raises.
         """
+        subprocesses.track()
         for handler in self.handlers.values():
             handler.prepare()
         for hooks in self._all_hooks():
@@ -320,7 +322,7 @@ class Executor:
             return run(claim)
         return tracing.tracer.process(claim, mode.handler.agent.name, run)
 
-    async def _run(self, claim: Claim) -> TaskOutcome | None:  # noqa: C901 - calls would cost time
+    async def _run(self, claim: Claim) -> TaskOutcome | None:  # noqa: C901, PLR0912 - calls would cost time
         """Registers the run, and keeps it open until its handler and its threads have ended."""
         mode = self._mode_of(claim)
         if mode is None:
@@ -331,6 +333,7 @@ class Executor:
             return await self._fill_limits(claim)
         run = self._running[claim.key] = Execution(claim, mode.handler, grace_s=self.grace_s)
         token = current_claims.set(run.claims)
+        owner_token = subprocesses.current_owner.set(run.subprocesses)
         try:
             try:
                 outcome = await self._outcome(run, mode)
@@ -338,11 +341,15 @@ class Executor:
                 if isinstance(error, GeneratorExit) and not run.is_current:
                     raise  # nobody awaits this run any more
                 outcome = await self._raised_or_cancelled(run, error)
+                if self.on_failure is None:  # a test raises it again
+                    drop_tracebacks(error)
             # A thread cannot be interrupted. The claim is held until it returns, or the next
             # attempt could run beside it.
             if self.threads.calls.get(run.claim.key):
                 run.stop_remaining_threads()
                 await self.threads.wait(run)
+            if run.reason is not None and run.must_end_subprocesses:
+                await run.subprocesses.end()
         finally:
             claim = run.claim  # a run that has waited in memory has a later one
             del self._running[claim.key]
@@ -350,12 +357,16 @@ class Executor:
             run.close()
             if working_directory.changed_by:
                 working_directory.release(claim.key)
-            try:  # noqa: SIM105 - suppress() would cost time in every run
+            try:
                 current_claims.reset(token)
+                subprocesses.current_owner.reset(owner_token)
             except ValueError:  # the garbage collector closes an abandoned run in another context
                 pass
         if run.ctx is not None:
             await self._add_writes_and_spending(run, run.ctx, outcome)
+            if self.on_failure is None:
+                run_control.release_data(run.ctx)
+        run.claims.release()
         return outcome
 
     async def _fill_limits(self, claim: Claim) -> TaskOutcome:
@@ -501,9 +512,13 @@ class Executor:
         """Runs a task whose handler is called for many tasks at once."""
         result = await self._batcher.join(run, arguments)
         run.phase = result.phase
-        if result.error is not None:
-            return await self._raised(run, result.error)
-        return await self._returned(run, result.value)
+        if result.error is None:
+            return await self._returned(run, result.value)
+        outcome = await self._raised(run, result.error)
+        if self.on_failure is None:
+            # Not at once: the other tasks of the batch are about to store the same traceback.
+            asyncio.get_running_loop().call_soon(drop_tracebacks, result.error)
+        return outcome
 
     async def _returned(self, run: Execution, value: Any) -> TaskOutcome | None:
         """Returns the outcome of a handler that has returned."""
