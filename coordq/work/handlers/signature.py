@@ -63,6 +63,9 @@ _EMPTY: Final = inspect.Parameter.empty
 _BY_POSITION: Final = inspect.Parameter.POSITIONAL_OR_KEYWORD
 _POSITIONAL: Final = (inspect.Parameter.POSITIONAL_ONLY, _BY_POSITION)
 _IF_WRONG: Final = "If the hint is wrong and has to stay, give the task check_hints=False."
+_IF_UNCHECKED: Final = (
+    "Hints restore bytes, sets, paths and keys that are not text only with check_hints=True"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,6 +162,15 @@ def _check_parameter(parameter: inspect.Parameter, task: str) -> None:
 def _restores_values(hint: Any) -> bool:
     """Returns whether a hint is needed even if it is not checked."""
     return has_text_type(hint) or has_model_type(hint)
+
+
+def _hint_could_restore(value: object) -> bool:
+    """Returns whether only its types keep a value from being sent, and not, say, a NaN in it."""
+    try:
+        check_json(value, exact=False)
+    except NotJSONSerializable:
+        return False
+    return True
 
 
 class Signature:
@@ -500,6 +512,8 @@ class Signature:
                     f"a {kind} is sent as text, and only a type hint can restore it: name {kind}"
                     f" in the hint of a parameter {name!r}, or pass text"
                 )
+            elif not self._checks_hints and _hint_could_restore(value):
+                problem += f". {_IF_UNCHECKED}"
             raise self._invalid(name, problem) from None
 
     def _find_culprit(self, values: Mapping[str, Any]) -> str:

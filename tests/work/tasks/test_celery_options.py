@@ -97,3 +97,21 @@ def test_a_dataclass_that_would_arrive_changed_is_refused() -> None:
     upload.suffix = "edited"
     with pytest.raises(InvalidArguments, match="upload"):
         consume.item(upload)
+
+
+@pytest.mark.parametrize(
+    "arguments", [{"numbers": {7: 1}}, {"ids": {7}}, {"data": b"x"}, {"path": Path("a")}], ids=str
+)
+def test_the_error_says_why_a_correct_hint_has_no_effect(arguments: dict[str, Any]) -> None:
+    """Advice to add a hint does not help somebody who has one."""
+
+    def restore(
+        numbers: dict[int, int] | None = None,
+        ids: set[int] | None = None,
+        data: bytes = b"",
+        path: Path | None = None,
+    ) -> None: ...
+
+    with pytest.raises(InvalidArguments, match="only with check_hints=True"):
+        Agent("a").task(check_hints=False)(restore).item(**arguments)
+    Agent("a").task(check_hints=True)(restore).item(**arguments)

@@ -38,6 +38,7 @@ from coordq.base.durations import format_duration
 from coordq.base.ids import shard_of
 from coordq.base.settings import get as get_setting
 from coordq.base.subprocesses import kill_left_by
+from coordq.base.wording import pluralize
 from coordq.engine.async_engine import AsyncEngine, open_async_engine
 from coordq.engine.call import SMALL_PAGE, chunks
 from coordq.engine.redis_url import parse
@@ -489,7 +490,7 @@ class ChildMain:
     def _on_start(self) -> None:
         self._runner.write_counters()
         if self._recycling.reached(self._runner.tasks_started):
-            self._recycle(f"it has started {self._runner.tasks_started} tasks")
+            self._recycle(f"it has started {pluralize(self._runner.tasks_started, 'task')}")
 
     def _recycle(self, reason: str) -> None:
         """Retires the child without a deadline, and shares its slots with its successor."""

@@ -93,7 +93,11 @@ class Rerouter:
         if not untried and not awaits_loading:
             body["versions_tried"] = len(tried)  # without the list: a requeue tries all again
             return TaskOutcome("failed", claim.id, claim.fence, dump_json(body))
-        _log.info("task %s is left to workers with another version of the code", claim.id)
+        _log.info(
+            "task %s is left to workers with another version of the code: %s",
+            claim.id,
+            body["message"],
+        )
         body |= {
             "rerouted_to": untried[rounds % len(untried)] if untried else "",
             "unreadable_by": tried,

@@ -59,6 +59,20 @@ async def test_only_a_worker_that_could_take_the_task_is_waited_for(
     assert await pass_on(client, url) == version
 
 
+@pytest.mark.integration
+async def test_the_log_says_what_could_not_be_read(
+    client: Client, url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The cause may have nothing to do with versions, and the dead letter comes minutes later."""
+    caplog.set_level("INFO", "coordq.worker")
+    client.tasks.enqueue("job")
+    join(client, "other", NEWER)
+
+    await pass_on(client, url)
+
+    assert "another version of the code: no" in caplog.text
+
+
 async def test_a_worker_that_never_finishes_loading_is_not_waited_for_for_ever(
     client: Client, url: str
 ) -> None:
