@@ -90,7 +90,7 @@ def check_stored(client: Client, count: int) -> None:
     for handle in after:
         task = client.tasks.get(handle.id)
         assert handle.created
-        assert task.args["marks"] == ["edited"]
+        assert (task.args or {})["marks"] == ["edited"]
         assert task.spec.headers.keys() == {"seen", "coordq-secrets", "coordq-on-end"}
 
 
