@@ -114,13 +114,15 @@ def test_every_way_to_enqueue_asks_for_the_hook(client: Client) -> None:
 
 
 @pytest.mark.integration
-def test_an_interrupted_run_is_no_end(client: Client) -> None:
+def test_an_interrupted_run_is_no_end(client: Client, caplog: pytest.LogCaptureFixture) -> None:
     """A deploy must not tell a user that the export has failed."""
+    caplog.set_level(logging.INFO)
     handle = job.enqueue(client, "hang")
     with InProcessWorker(client, agent, drain_timeout=0):
         wait_until(lambda: runs)
 
     assert handle.get().state == "ready"
+    assert f"task {handle.id} (job) was interrupted" in caplog.text
     assert not ends
     assert not list(client.tasks.list(queue="coordq.hooks"))
 

@@ -1,4 +1,4 @@
-"""Logs one line for each task that has succeeded or was cancelled. The executor logs failures."""
+"""Logs one line for each task that has succeeded or was stopped. The executor logs failures."""
 
 from __future__ import annotations
 
@@ -16,7 +16,11 @@ from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.worker.executor.consumer_rules import EndedRun
 from coordq.work.worker.executor.slots import ActiveClaim
 
-_VERBS: Final = {"succeeded": "succeeded in", "cancelled": "was cancelled after"}
+_VERBS: Final = {
+    "succeeded": "succeeded in",
+    "cancelled": "was cancelled after",
+    "interrupted": "was interrupted after",
+}
 _duration: Final = lru_cache(format_duration)
 
 
@@ -34,18 +38,19 @@ class TaskLog:
         records = [
             self._record(active, outcome)
             for (active, outcome), status in zip(batch, statuses, strict=True)
-            if outcome.kind in _VERBS and status != "stale"
+            if (outcome.kind in _VERBS or outcome.is_interrupted) and status != "stale"
             if active.claim.spec.name != END_NOTICE.NAME
         ]
         log_together(self._logger, records)
 
     def _record(self, active: ActiveClaim, outcome: TaskOutcome) -> logging.LogRecord:
         claim = active.claim
+        state = "interrupted" if outcome.is_interrupted else outcome.kind
         duration_ms = round(active.took_s * 1000)
         fields: dict[str, Any] = {
             **claim_fields(claim),
             "queue": claim.queue,
-            "state": outcome.kind,
+            "state": state,
             "duration_ms": duration_ms,
             "release": self._release,
         }
@@ -59,7 +64,7 @@ class TaskLog:
             fields["trace_id"] = traceparent.split("-")[1]
         logger = self._logger
         message = "task %s (%s) %s %s%s"
-        words = (claim.id, claim.name, _VERBS[outcome.kind], _duration(duration_ms), remarks)
+        words = (claim.id, claim.name, _VERBS[state], _duration(duration_ms), remarks)
         # `logger.info` would search the stack for its caller, and refuse fields that the
         # application's records have already.
         record = logger.makeRecord(logger.name, logging.INFO, __file__, 0, message, words, None)
