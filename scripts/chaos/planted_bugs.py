@@ -56,6 +56,12 @@ BUGS: Final = {
         "    if now % 10 > 0 then add_record(group, id, args) end\n",
         frozenset({"lost"}),
     ),
+    "no-notice-of-cancel": PlantedBug(
+        "lua/tasks/lib/finalize_task.lua",
+        "if not is_plain then notify_agent(",
+        "if state ~= STATE.CANCELLED then notify_agent(",
+        frozenset({"on-end"}),
+    ),
     "early-join": PlantedBug(
         "lua/flows/lib/resolve_edges.lua",
         "'left', -sum.left)",

@@ -14,6 +14,7 @@ from chaos.checks.task_timeline import TaskTimeline
 from chaos.checks.violation import Violation
 from chaos.history.history import History
 from chaos.workload.containers import KILLED
+from coordq.engine.codes import END_NOTICE
 
 
 def check_blame(history: History, timelines: dict[str, TaskTimeline]) -> Iterator[Violation]:
@@ -30,6 +31,8 @@ def check_blame(history: History, timelines: dict[str, TaskTimeline]) -> Iterato
         for task_id, other in blamed.items():
             is_later = other.ended_ms > fatal.ended_ms + history.offset_ms
             if other is hog or other.worker != hog.worker or not is_later:
+                continue
+            if other.name == END_NOTICE.NAME:  # no journal says when its run began
                 continue
             run = history.runs.get((task_id, other.fence))
             if run is None or run.outcome or run.began_ms > fatal.began_ms:

@@ -19,6 +19,7 @@
 | `repaired` | the audit had nothing to repair |
 | `flow` | a flow starts and ends as its shape says, and each task runs after its parents |
 | `callback` | each end of a flow calls the callback for that end, once, and no other |
+| `on-end` | `on_end` is called for each end of a task, with its state, and for nothing else |
 | `side-effect` | a spawned task is committed once, however often its parent runs |
 | `descendant` | no task starts after the task that it descends from was cancelled |
 | `answer` | an answer belongs to one question; each participant's answer to a turn is kept |
@@ -83,6 +84,7 @@ from chaos.checks.answers import check_answers
 from chaos.checks.blame import check_blame
 from chaos.checks.callbacks import check_callbacks
 from chaos.checks.deliveries import check_deliveries
+from chaos.checks.end_hooks import check_end_hooks
 from chaos.checks.failures import check_failures
 from chaos.checks.flows import CRASHED_TOO_OFTEN, check_flows, lost_starts
 from chaos.checks.group_counters import check_group_counters
@@ -102,7 +104,7 @@ from chaos.history.history import FinalState, History
 from chaos.history.lost_writes import FailoverLosses
 from chaos.workload.tasks import MADE_BY_HANDLERS
 from coordq.base.ids import child_id
-from coordq.engine.codes import DUE
+from coordq.engine.codes import DUE, END_NOTICE
 
 SLACK_MS = 250
 """For differences between the clocks of one machine, and because Redis rounds a script's time."""
@@ -208,7 +210,7 @@ def _is_expiry(member: str, history: History, timelines: dict[str, TaskTimeline]
 
 def _premature_success(history: History, timelines: dict[str, TaskTimeline]) -> Iterator[Violation]:
     for task_id, timeline in timelines.items():
-        if timeline.ended != "succeeded":
+        if timeline.ended != "succeeded" or timeline.name == END_NOTICE.NAME:  # see `end_hooks`
             continue
         run = history.runs.get((task_id, timeline.end_fence))
         if run is None:
@@ -267,7 +269,8 @@ def _reason(history: History, timelines: dict[str, TaskTimeline]) -> Iterator[Vi
 
 def _unknown_tasks(history: History, timelines: dict[str, TaskTimeline]) -> Iterator[Violation]:
     for task_id, timeline in timelines.items():
-        if task_id not in history.attempted and timeline.name not in MADE_BY_HANDLERS:
+        needs_no_producer = timeline.name in MADE_BY_HANDLERS or timeline.name == END_NOTICE.NAME
+        if task_id not in history.attempted and not needs_no_producer:
             yield Violation("unknown-task", task_id, "no producer has tried to enqueue it")
 
 
@@ -341,6 +344,7 @@ RULES: tuple[Callable[[History, dict[str, TaskTimeline]], Iterator[Violation]], 
     check_blame,
     check_flows,
     check_callbacks,
+    check_end_hooks,
     check_spawned_tasks,
     check_answers,
     check_agent_runs,

@@ -117,6 +117,8 @@ class History:
     """By id and fence."""
     resource_answers: list[tuple[str, int, str]] = field(default_factory=list)
     """What the fenced resource answered: id, fence, answer."""
+    reported_ends: set[tuple[str, int, str]] | None = None
+    """What `on_end` was told: id, version, state. None if the agents have no such hook."""
     bus: BusHistory = field(default_factory=BusHistory)
     """Messages and turns of sessions."""
     orders: OrderHistory = field(default_factory=OrderHistory)
@@ -151,7 +153,7 @@ class History:
 
 def read_history(folder: Path) -> History:
     """Reads the journals in a folder. The caller adds the final state."""
-    history = History()
+    history = History(reported_ends=set())
     _read_producers(history, all_lines(folder, "producer-*.journal"))
     _read_runs(history, all_lines(folder, "run-*.journal"))
     history.state.read(all_lines(folder, "state-*.journal"))
@@ -213,6 +215,8 @@ def _read_runs(history: History, records: Iterable[list[str]]) -> None:  # noqa:
                 run = _run_of(history, task_id, int(fence))
                 run.outcome = intern(outcome)
                 run.ended_ms = int(ms)
+            case ["end-reported", task_id, version, state] if history.reported_ends is not None:
+                history.reported_ends.add((task_id, int(version), intern(state)))
             case ["child-added", task_id]:
                 history.attempted[task_id] = "-"
             case ["parent-results", task_id, fence, results]:

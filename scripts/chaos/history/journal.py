@@ -44,6 +44,8 @@ A handler of `sagas`
     saga-outcome <id> <ms> <step> <status> <fence> <attempt> <position>
 A handler of `limited_steps`
     limited-call <id> <fence> <limits> <units> <asked ms> <began ms> <ms>
+The hook `on_end`
+    end-reported <id> <version> <state>
 A listener
     voted <session> <voter> <began ms> <ms>
     delivery-began <process> <run> <group> <id> <attempt> <ms>

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from chaos.workload.agent_runs import add_agent_runs, add_reviewers
 from chaos.workload.containers import add_container_tasks
-from chaos.workload.handlers import Recorder, recording_agent
+from chaos.workload.handlers import Recorder, recording_agent, tracked_agent
 from chaos.workload.limited_steps import add_limited_steps
 from chaos.workload.listeners import catalog_agent, listening_agents, record_returned_messages
 from chaos.workload.orders import add_cancelled_orders, add_orders, add_reviews
@@ -37,7 +37,7 @@ def make_agents(folder: Path, version: int) -> dict[str, Agent]:
     add_container_tasks(agent, recorder, folder)
     _add_price(agent, recorder, version)
     others = *listening_agents(recorder), catalog_agent(recorder, version), *poll_agents(recorder)
-    return {member.name: member for member in (agent, *others)}
+    return {member.name: member for member in (agent, tracked_agent(recorder), *others)}
 
 
 def _add_price(agent: Agent, recorder: Recorder, version: int) -> None:

@@ -14,7 +14,7 @@ from typing import Any
 
 from chaos.history.journal import Journal, monotonic_ms
 from chaos.workload.fenced_resource import FencedResource
-from coordq import Agent, Snooze
+from coordq import Agent, Middleware, Snooze, Task
 from coordq.work.handlers.context import Context
 
 
@@ -73,9 +73,20 @@ class Recorder:
 
 
 def recording_agent(recorder: Recorder) -> Agent:
-    """Returns an agent with the handlers of this module."""
+    """Returns an agent with the handlers that succeed."""
     agent = Agent("chaos")
     _add_reliable_tasks(agent, recorder)
+    return agent
+
+
+def tracked_agent(recorder: Recorder) -> Agent:
+    """Returns an agent with an `on_end` hook. The other has none, so that fast paths are tested."""
+
+    class Track(Middleware):
+        def on_end(self, task: Task) -> None:
+            recorder.journal.write("end-reported", task.id, task.version, task.state)
+
+    agent = Agent("tracked", middleware=[Track()])
     _add_unreliable_tasks(agent, recorder)
     _add_flow_tasks(agent, recorder)
     return agent
