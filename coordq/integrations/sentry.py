@@ -7,6 +7,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final
 
 from coordq.base.masking import mask_texts
+from coordq.engine.codes import END_NOTICE
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.middleware import AttemptError, CallNext, Middleware
 from coordq.work.process.logs import TASK_LOGGER
@@ -26,6 +27,8 @@ except ImportError as missing:
 if TYPE_CHECKING:
     from sentry_sdk.types import Event, Hint
 
+_REPORTED_HOOK_ATTEMPT: Final = 2
+"""The last attempt of `on_end` comes after days, which is too late to hear of a bug in it."""
 _PARTS_WITH_VALUES: Final = (
     "breadcrumbs",
     "contexts",
@@ -42,7 +45,7 @@ _failed_run: Final[ContextVar[tuple[Context, sentry_sdk.Scope] | None]] = Contex
 
 
 class SentryMiddleware(Middleware):
-    """Gives each run its own Sentry scope, and sends an event when a task becomes a dead letter.
+    """Gives each run its own Sentry scope, and sends an event when a task's last attempt fails.
 
     The application calls `sentry_sdk.init` when its tasks are imported; without that call nothing
     is sent. Put this middleware first, so that the others run inside its scope.
@@ -53,6 +56,7 @@ class SentryMiddleware(Middleware):
     """
 
     may_span_waits = True
+    _wraps_on_end = True
 
     def __init__(self, *, report_retries: bool = False) -> None:
         self._report_retries = report_retries
@@ -74,7 +78,9 @@ class SentryMiddleware(Middleware):
 
     def on_error(self, ctx: Context, *, error: AttemptError, will_retry: bool) -> None:
         _, exception, _ = error.exc_info
-        if not will_retry or (self._report_retries and not isinstance(exception, Retry)):
+        is_broken_hook = ctx.name == END_NOTICE.NAME and ctx.attempt == _REPORTED_HOOK_ATTEMPT
+        reports_retry = self._report_retries or is_broken_hook
+        if not will_retry or (reports_retry and not isinstance(exception, Retry)):
             _capture(ctx, error, final=not will_retry)
 
     async def before_worker_shutdown(self) -> None:

@@ -98,8 +98,8 @@ end
 -- What a task of another shard needs or has spawned: see tasks/lib/retention and tasks/lib/spawn
 
 function handlers.keep(id, holder, score)
-  local is_for_budget = tonumber(score) == NEEDED_AS.RECORD_ONLY
-  local needed_as = is_for_budget and NEEDED_AS.RECORD_ONLY or NEEDED_AS.OTHER
+  local is_record_only = tonumber(score) == NEEDED_AS.RECORD_ONLY
+  local needed_as = is_record_only and NEEDED_AS.RECORD_ONLY or NEEDED_AS.OTHER
   add_need({ id = holder, flags = FLAG.NEEDS_OTHERS }, id, needed_as)
 end
 

@@ -20,7 +20,7 @@ AGENT = """
 import asyncio, logging, os, sentry_sdk
 from sentry_sdk.integrations.logging import LoggingIntegration
 from pydantic import SecretStr
-from coordq import Agent, Backoff
+from coordq import Agent, Backoff, Middleware
 from coordq.integrations.sentry import SentryMiddleware
 
 sentry_sdk.init(
@@ -64,6 +64,15 @@ def leak(pin: SecretStr, password: str) -> None:
 
 agent.task(name="leak")(leak)
 agent.task(name="leak_isolated", isolation="process")(leak)
+
+class Broken(Middleware):
+    def on_end(self, task):
+        raise ValueError(task.args)
+
+tracked = Agent("tracked", middleware=[SentryMiddleware(), Broken()])
+
+@tracked.task
+def login(password: str) -> None: ...
 
 async def flaky(ctx) -> None:
     assert ctx.attempt > 1
@@ -169,3 +178,18 @@ def test_secret_arguments_reach_neither_sentry_nor_the_log(
     for text in (*map(str, events), worker.log()):
         assert "pin=**********" in text
         assert "hunter" not in text
+
+
+@pytest.mark.integration
+def test_a_broken_end_hook_is_reported_long_before_its_last_attempt(
+    events: list[Any], new_worker: NewWorker, client: Client, tmp_path: Path
+) -> None:
+    """The secrets of the task that has ended are masked."""
+    (tmp_path / "shop.py").write_text(AGENT)
+    client.tasks.enqueue("login", {"password": "hunter2"})
+    worker = new_worker(targets=(str(tmp_path / "shop.py"),))
+    worker.wait_for("failed on attempt 2")
+    worker.stop()
+
+    assert [event["transaction"] for event in events] == ["coordq.on_end"]
+    assert "hunter" not in str(events)

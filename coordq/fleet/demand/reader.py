@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from typing import Final
 
+from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.codes import END_NOTICE
 from coordq.engine.scan import scan_pairs
 from coordq.fleet.demand import calls
 from coordq.fleet.demand.model import Demand, ReadyList, ServedAgent
@@ -14,7 +17,7 @@ from coordq.fleet.demand.startable import StartableTasks
 from coordq.work.tasks.builtin_names import BUILTIN, DJANGO_TASK
 from coordq.work.tasks.catalog.declared_options import get_declarations
 from coordq.work.tasks.catalog.listener_groups import read_listener_groups
-from coordq.work.tasks.queues.calls import Queue
+from coordq.work.tasks.queues.calls import Queue, WorkerView
 from coordq.work.tasks.queues.stats import read_workers
 
 GROUPS_PER_CALL: Final = 50
@@ -36,11 +39,12 @@ async def read_demand(
     """
     queues = [queue for queue in queues if served is None or queue.name in served]
     lists = await _ready_lists(engine, queues)
+    lists, notices = await _split_off_notices(engine, lists, served, agents)
     if agents is None:
         handled, needing_a_worker = await _split_by_catalog(engine, lists)
     else:
         handled, needing_a_worker = [one for one in lists if _has_handler(one.route, agents)], set()
-    counted = await StartableTasks(engine).count(await _by_tenant(engine, handled))
+    counted = await StartableTasks(engine).count(await _by_tenant(engine, handled + notices))
     for queue_name in needing_a_worker:
         counted[queue_name] = max(1, counted[queue_name])
     waiting_messages, held_messages = await _count_messages(engine, served, agents)
@@ -68,6 +72,40 @@ async def _ready_lists(engine: AsyncEngine, queues: Sequence[Queue]) -> list[Rea
             index = await scan_pairs(engine, shard, "ZSCAN", keys.ready_index(root, queue))
             lists += [ReadyList(shard, queue, name) for name in index]
     return lists
+
+
+async def _split_off_notices(
+    engine: AsyncEngine,
+    lists: list[ReadyList],
+    served: Collection[str] | None,
+    agents: Sequence[ServedAgent] | None,
+) -> tuple[list[ReadyList], list[ReadyList]]:
+    """Takes out the calls of `on_end` that live workers make. Returns the rest, and ours of them.
+
+    All workers of an agent make these calls. They must not wake a group with expensive machines
+    while the workers of other queues are there.
+    """
+    routes = {one.route for one in lists if one.queue == END_NOTICE.QUEUE}
+    if not routes:
+        return lists, []
+    own_queues = set(served or ()) - {END_NOTICE.QUEUE}
+    taken: set[str] = set()
+    left_to_others: set[str] = set()
+    for worker in await read_workers(engine):
+        its_routes = {route for route in routes if _has_handler(route, _claiming_agents(worker))}
+        taken |= its_routes
+        if own_queues and own_queues.isdisjoint(worker.info.get("queues", ())):
+            left_to_others |= its_routes
+    ours = {one for one in taken - left_to_others if agents is None or _has_handler(one, agents)}
+    rest = [one for one in lists if one.route not in taken]
+    return rest, [one for one in lists if one.route in ours]
+
+
+def _claiming_agents(worker: WorkerView) -> list[ServedAgent]:
+    with suppress(*READ_ERRORS):
+        if worker.info["state"] == "running":
+            return [ServedAgent.from_json(facts) for facts in worker.info["agents"]]
+    return []
 
 
 async def _by_tenant(engine: AsyncEngine, lists: Sequence[ReadyList]) -> list[ReadyList]:
@@ -104,7 +142,8 @@ async def _split_by_catalog(
     if needing_a_worker:
         for worker in await read_workers(engine):
             if worker.info.get("agents"):  # it has loaded its code
-                needing_a_worker.difference_update(worker.info.get("queues", ()))
+                # The calls of `on_end` that are left are for an agent that it does not have.
+                needing_a_worker -= set(worker.info.get("queues", ())) - {END_NOTICE.QUEUE}
     # Before any worker has declared a task, there is no reason to doubt that all have a handler.
     trusted = set() if names else needing_a_worker
     handled = [one for one in lists if one.route in known or one.queue in trusted]

@@ -14,6 +14,7 @@ from collections.abc import Sequence
 
 from coordq.base.settings import get as get_setting
 from coordq.engine.async_engine import AsyncEngine, open_async_engine
+from coordq.engine.codes import END_NOTICE
 from coordq.errors import CoordqError
 from coordq.fleet.bus.calls.listener_registry import register_listeners
 from coordq.fleet.bus.listeners.listener_groups import ListenerGroups
@@ -83,6 +84,8 @@ def _main(parent_pid: str, queue_names: str, *targets: str) -> int:
     except CoordqError as error:
         _log.critical("%s", " ".join(error.message.split()))
         return 1
+    if any(agent.hooks.has_end_hooks for agent in agents):
+        queues.append(END_NOTICE.QUEUE)
     with result:
         facts = {"agents": describe_agents(agents), "queues": queues}
         json.dump(facts | {"passive_listeners": _passive_listeners(agents)}, result)

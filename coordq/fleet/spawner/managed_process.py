@@ -19,7 +19,8 @@ from typing import Any, Final
 from coordq.base import clock
 from coordq.base.json_fields import read_json
 from coordq.base.terminal import printable_json, write_lines
-from coordq.base.untrusted_data import count_or_zero
+from coordq.base.untrusted_data import READ_ERRORS, count_or_zero
+from coordq.engine.codes import END_NOTICE
 from coordq.fleet.spawner.launch_spec import LaunchSpec
 from coordq.fleet.spawner.release_links import current_python
 from coordq.work.process.logs import Format
@@ -27,6 +28,7 @@ from coordq.work.process.main_process import kill_group
 from coordq.work.process.shutdown import STOP_S
 from coordq.work.process.spawner_link import NEEDED, READY, SURPLUS
 from coordq.work.tasks.queues.calls import WorkerView
+from coordq.work.worker.agent_counters import BUILTIN
 from coordq.work.worker.child_process import wait_for_exit
 
 ORPHANS_S: Final = 2.0
@@ -132,8 +134,8 @@ class ManagedProcess:
     def update(self, view: WorkerView) -> None:
         """Takes over what the registry of workers says of it."""
         self.worker = view.name
-        self.running = _sum_of(view, "running", "messages_running")
-        self.ended = _sum_of(view, "succeeded", "failed", "messages_ended")
+        self.running = _count_tasks(view, "running") + _sum_of(view, "messages_running")
+        self.ended = _count_tasks(view, "succeeded", "failed") + _sum_of(view, "messages_ended")
         children = view.info.get("children") or []
         ready = [child for child in children if child.get("state") != "starting"]
         if view.info.get("agents") and len(ready) >= self._spec.processes:
@@ -310,6 +312,15 @@ def _write(lines: list[str]) -> None:
     """Writes to stderr, unless it is closed: that is no reason to stop."""
     with suppress(OSError, ValueError):
         write_lines(lines, sys.stderr)
+
+
+def _count_tasks(view: WorkerView, *counters: str) -> int:
+    """Leaves out the calls of `on_end`: those for other groups would keep a worker for ever."""
+    if END_NOTICE.QUEUE in view.info.get("queues", ()):
+        with suppress(*READ_ERRORS):
+            rows = [row for agent, row in view.info["by_agent"].items() if agent != BUILTIN]
+            return sum(int(row[counter]) for row in rows for counter in counters)
+    return _sum_of(view, *counters)
 
 
 def _sum_of(view: WorkerView, *counters: str) -> int:

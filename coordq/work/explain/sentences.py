@@ -8,7 +8,7 @@ from typing import Any, Final
 from coordq.base.durations import format_duration
 from coordq.base.json_fields import parse_object
 from coordq.base.wording import closest, join_names, one_line, pluralize
-from coordq.engine.codes import WAITS_FOR
+from coordq.engine.codes import END_NOTICE, WAITS_FOR
 from coordq.work.claims.calls import Claimant
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
 from coordq.work.limits.calls import LimitWait, OrderedPlace
@@ -375,6 +375,22 @@ def _explain_undeclared(task: Task, workers: Sequence[WorkerView]) -> str:
 
 def explain_unserved(queue: str, route: str, workers: Sequence[WorkerView]) -> str:
     """Explains why none of the live workers can run tasks of a queue and route; "" if one can."""
+    if queue == END_NOTICE.QUEUE and route.startswith(f"{END_NOTICE.NAME}@"):
+        return _explain_unserved_hook(route, workers)
+    return _explain_unserved_task(queue, route, workers)
+
+
+def _explain_unserved_hook(route: str, workers: Sequence[WorkerView]) -> str:
+    if any(_serves_route(worker, route) for worker in workers):
+        return ""
+    _role, _capabilities, agent = read_requirement(route.partition("@")[2])
+    return (
+        f"No live worker has the agent {agent!r} with an on_end hook. Start one, or if you have "
+        "removed the hook, cancel this call."
+    )
+
+
+def _explain_unserved_task(queue: str, route: str, workers: Sequence[WorkerView]) -> str:
     _, _, requirement = route.partition("@")
     if not workers:
         others = (

@@ -76,6 +76,8 @@ class Middleware:
     may_span_waits = False
     """Whether a run may wait in the worker's memory between this middleware's hooks. If not,
     `before_run`, `wrap_run`, `after_run` and `on_suspend` make each wait end its run."""
+    _wraps_on_end = False
+    """Whether its hooks also run around the built-in task that calls `on_end`."""
 
     def before_enqueue(self, task: OutgoingTask) -> None:
         """Runs in the producer, before the call of a task function is sent, also in a flow."""

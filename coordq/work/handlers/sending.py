@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from coordq.base import features, inline
 from coordq.work.handlers.default_client import get_async_client, get_client
@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 # These functions split `client.tasks.enqueue` into its parts, which users have no need for.
 # ruff: noqa: SLF001
 
+T = TypeVar("T")
 AfterEnqueue = Callable[[Any], None]
 """Takes the handle of a task that Redis has accepted."""
 
@@ -51,10 +52,19 @@ async def send_async(handler: Handler, task: OutgoingTask, after_enqueue: AfterE
         if pending := await send_on_commit_async(task, tasks, after_enqueue):
             return pending
     handle = await tasks._enqueue_call(task.name, task.arguments, task.options)
-    after_enqueue(handle)
+    await call_hooks(handler, after_enqueue, handle)
     if inline.runner is not None:
         await inline.runner.after_enqueue_async(tasks._engine)
     return handle
+
+
+async def call_hooks(handler: Handler, call: Callable[..., T], *args: Any) -> T:
+    """Makes a call that runs enqueue hooks. Django's ORM would refuse them on an event loop."""
+    if not handler.hooks.has_enqueue_hooks or "django.db" not in sys.modules:
+        return call(*args)
+    from asgiref.sync import sync_to_async
+
+    return await sync_to_async(call)(*args)
 
 
 def is_in_transaction() -> bool:

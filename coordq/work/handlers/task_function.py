@@ -265,7 +265,8 @@ class TaskFunction(Generic[P, R]):
 
     async def delay_async(self, /, *args: P.args, **kwargs: P.kwargs) -> AsyncTypedHandle[R]:
         """Does the same as `delay` without blocking the event loop. The handle is async too."""
-        task, after_enqueue = self._begin_enqueue(args, kwargs)
+        begin = self._begin_enqueue
+        task, after_enqueue = await sending.call_hooks(self.handler, begin, args, kwargs)
         raw_handle = await sending.send_async(self.handler, task, after_enqueue)
         return AsyncTypedHandle(self.handler, raw_handle)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from threading import Event
 from typing import Any
 
 import pytest
@@ -359,3 +360,38 @@ def test_a_worker_that_is_still_loading_does_not_rule_out_unknown_tasks(client: 
     ShardClient(client.engine).heartbeat(worker="loading", info=info)
 
     assert demand(client).waiting == 1
+
+
+# -- calls of on_end ---------------------------------------------------------------------------
+
+
+@pytest.mark.integration
+def test_calls_of_on_end_count_unless_the_workers_of_other_queues_make_them(client: Client) -> None:
+    """Without any worker, an autoscaler that does not know the agents starts one."""
+    may_end = Event()
+
+    class Slow(coordq.Middleware):
+        def on_end(self, task: coordq.Task) -> None:
+            may_end.wait()
+
+    agent = Agent("ours", middleware=[Slow()])
+
+    @agent.task
+    def job() -> None: ...
+
+    def waiting(queue: str, agents: Sequence[ServedAgent] | None = None) -> int:
+        return demand(client, served=[queue, "coordq.hooks"], agents=agents).waiting
+
+    ours = [OURS._replace(tasks=frozenset({"coordq.on_end"}))]
+    run_burst(client, agent)
+    client.tasks.enqueue_many([job.item()] * 5)
+    client.queues.purge("default")
+    assert (waiting("gpu", ours), waiting("gpu")) == (5, 1)
+
+    with InProcessWorker(client, agent, concurrency=1):
+        try:
+            wait_until(lambda: waiting("default") == waiting("default", ours) == 4)
+            wait_until(lambda: waiting("gpu") == waiting("gpu", ours) == 0)
+            assert waiting("default", [OURS]) == 0
+        finally:
+            may_end.set()

@@ -10,7 +10,7 @@ import pytest
 from coordq import Client
 from coordq.errors import CoordqError
 from tests.fixtures.commands import Shell
-from tests.fixtures.processes import NewSpawner
+from tests.fixtures.processes import NewSpawner, NewWorker
 from tests.fleet.spawner.spawner_process import GROUP, SpawnerProcess, events
 from tests.waiting import wait_until
 from tests.work.worker.worker_process import started
@@ -35,6 +35,17 @@ agent = Agent("billing")
 async def wait(body: str) -> None:
     while not os.path.exists(body):
         await asyncio.sleep(0.02)
+"""
+TRACKED = """
+from coordq import Agent, Middleware
+
+class Track(Middleware):
+    def on_end(self, task): ...
+
+agent = Agent("billing", middleware=[Track()])
+
+@agent.task
+def bill(): ...
 """
 AT_ZERO = """
 [groups.web]
@@ -184,3 +195,23 @@ def test_a_rolling_restart_follows_the_link_to_the_release(
         assert client.bus.ask("billing", "tea", timeout=60) == "new"
         current.unlink()
         current.symlink_to("old")  # which has the log
+
+
+@pytest.mark.long
+def test_calls_of_on_end_wake_a_group_but_do_not_keep_it_beside_other_workers(
+    new_spawner: NewSpawner, new_worker: NewWorker, client: Client, tmp_path: Path
+) -> None:
+    """The group has never run, and has no tasks of its own."""
+    file = tmp_path / "billing.py"
+    file.write_text(TRACKED)
+    spawner = new_spawner(AT_ZERO.format(file=file, cooldown="5s") + 'queues = ["gpu"]')
+    wait_until(lambda: spawner.group()["agents_on_demand"])
+    client.tasks.enqueue("bill").cancel()
+    wait_until(lambda: client.queues.get("coordq.hooks").succeeded)
+    new_worker(targets=(str(file),))
+
+    def is_idle_despite_calls() -> bool:
+        client.tasks.enqueue("bill", delay="1h").cancel()
+        return bool(spawner.group()["state"] == "idle")
+
+    wait_until(is_idle_despite_calls)

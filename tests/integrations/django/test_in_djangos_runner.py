@@ -29,7 +29,7 @@ def test_the_inline_runner_shares_the_transaction_of_a_test(tmp_path: Path) -> N
     tasks = {"default": {"BACKEND": BACKEND}}
     project = Project(tmp_path, COORDQ={"URL": NO_SERVER, "EAGER": True}, TASKS=tasks)
 
-    assert "Ran 8 tests" in project.manage("test", "checks.inline", "shop.tests")
+    assert "Ran 9 tests" in project.manage("test", "checks.inline", "shop.tests")
 
 
 def test_the_fixture_works_with_pytest_django(tmp_path: Path) -> None:

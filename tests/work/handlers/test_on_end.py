@@ -200,7 +200,7 @@ def test_each_agent_gets_its_own_ends_and_a_broken_hook_blocks_no_other(client: 
     mail.enqueue(client).cancel()
     (notice,) = client.tasks.list(queue="coordq.hooks")
     with InProcessWorker(client, agent):
-        wait_until(lambda: "'other'" in client.tasks.why(notice.id))
+        wait_until(lambda: "'other' with an on_end hook" in client.tasks.why(notice.id))
     with InProcessWorker(client, agent, other):
         job.enqueue(client)
         wait_until(lambda: seen and ends)

@@ -15,6 +15,7 @@ from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.codes import END_NOTICE
 from coordq.engine.durability import skip_replica_wait
 from coordq.engine.scan import scan_pairs
 from coordq.errors import CoordqError
@@ -146,4 +147,6 @@ def _listeners_of(agent: Agent, queues: Sequence[str]) -> AgentListeners:
     # Each process gets all messages of a fan-out listener, so more workers would not help it.
     shared = [listener for listener in agent.listeners.values() if not listener.fanout]
     modules = {listener.group: module_of(listener) for listener in shared}
+    # The queues tell groups of workers apart, and all of these serve that of the hooks.
+    queues = [name for name in queues if name != END_NOTICE.QUEUE]
     return AgentListeners(agent.name, queues, sorted(modules), modules, former={})

@@ -31,13 +31,14 @@ BACKOFF: Final = Backoff(max=300)
 def notice_agents(agents: Iterable[Agent]) -> list[Agent]:
     """Returns an agent that handles notices for each one that has `on_end` hooks.
 
-    It has the same name, but no middleware or dependencies, which are meant for the user's tasks.
+    It has the same name, but not the dependencies and middleware that are for the user's tasks.
     """
     return [_notice_agent(agent) for agent in agents if agent.hooks.has_end_hooks]
 
 
 def _notice_agent(owner: Agent) -> Agent:
-    agent = Agent(owner.name)
+    reporters = [one for one in owner.middleware if one._wraps_on_end]  # noqa: SLF001 - only ours
+    agent = Agent(owner.name, middleware=reporters)
     hooks = owner.hooks.overrides("on_end")
 
     @agent.task(

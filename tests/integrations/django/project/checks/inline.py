@@ -8,7 +8,7 @@ from django_tasks import task
 from shop.models import Order
 from shop.tasks import agent, confirm_order, count_orders
 
-from coordq import SyncContext
+from coordq import Agent, Middleware, OutgoingTask, SyncContext, Task
 from coordq.testing import InlineRunner
 
 
@@ -20,6 +20,21 @@ def with_step(ctx: SyncContext) -> int:
 @task
 def django_task() -> int:
     return int(Order.objects.count())
+
+
+class Track(Middleware):
+    def before_enqueue(self, task: OutgoingTask) -> None:
+        Order.objects.create(email=task.name)
+
+    def after_enqueue(self, task: OutgoingTask, handle: object) -> None:
+        Order.objects.create(email="stored")
+
+    def on_end(self, task: Task) -> None:
+        Order.objects.create(email=task.state)
+
+
+@Agent("tracked", middleware=[Track()]).task(name="export")
+def export() -> None: ...
 
 
 def new_order() -> int:
@@ -61,6 +76,12 @@ class RunnerTests(TestCase):
         assert await (await count_orders.delay_async()).result() == 1
         assert (await Order.objects.aget()).confirmed
         assert with_step.delay().get().result == 1
+
+    async def test_hooks_may_use_the_orm_under_async_code(self) -> None:
+        await export.delay_async()
+
+        rows = [order.email async for order in Order.objects.order_by("pk")]
+        assert rows == ["export", "stored", "succeeded"]
 
     def test_it_waits_for_the_blocks_of_the_application(self) -> None:
         with self.captureOnCommitCallbacks(execute=True), transaction.atomic():
