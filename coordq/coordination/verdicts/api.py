@@ -31,6 +31,7 @@ from coordq.engine import keys
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import Conflict, InvalidInput, UnrecognizedData, suppress_errors
+from coordq.work.tasks import end_notices
 from coordq.work.tasks.api import AsyncTaskHandle, AsyncTasksAPI
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls import queries
@@ -128,6 +129,8 @@ class AsyncVerdictsAPI(AsyncAPIBase):
         elif declarations := await AsyncCatalogCache(self._engine).declarations(task):
             declared = choose(declarations, options).options
         inherited = {key: declared[key] for key in declared if key not in _OPTIONS_OF_ONE_RUN}
+        # Judges run the task, so its agent may have no worker that could call `on_end`.
+        inherited["headers"] = end_notices.without_header(declared.get("headers"))
         merged = merge_options(inherited, options)
         options = dict(fill_keys(str(task), args, merged))
         name, options = quorum.as_task(task, **options)

@@ -13,6 +13,7 @@ from coordq.errors import InvalidOption
 from coordq.interfaces.policy.routing import SPENDING_OPTIONS
 from coordq.interfaces.policy.tokens import Caller, permission_denied
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
+from coordq.work.tasks import end_notices
 from coordq.work.tasks.key_templates import templates_in
 from coordq.work.tasks.option_table import DEPENDS_ON, DURATION_OPTIONS, OPTIONS, UNSET_BY_NONE
 from coordq.work.tasks.options import DEFAULTS, merge_options
@@ -84,7 +85,7 @@ def _problem(option: str, value: Any, declared: Mapping[str, Any]) -> str:
     if may == "lower":
         return _ceiling_problem(option, value, declared.get(option))
     if may == "add":
-        return _headers_problem(value, declared.get(option) or {})
+        return _headers_problem(value, end_notices.without_header(declared.get(option)))
     if may == "set-unless-declared":
         deciding = "unique" if option in _DEDUPLICATION else option
         return f"the task declares its own {deciding!r}" if declared.get(deciding) else ""

@@ -307,7 +307,7 @@ class Context(Generic[ClientT]):
         if end_notices.HEADER not in headers:
             return headers
         # A handler may pass these on to the task of another agent, which has other hooks.
-        return {name: text for name, text in headers.items() if name != end_notices.HEADER}
+        return end_notices.without_header(headers)
 
     @property
     def scheduled_time(self) -> datetime | None:

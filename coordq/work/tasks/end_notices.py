@@ -20,3 +20,8 @@ def with_header(options: Mapping[str, Any], agent: str) -> dict[str, Any]:
     if not isinstance(headers, Mapping):  # the check of the options says so
         return dict(options)
     return {**options, "headers": {**headers, HEADER: agent}}
+
+
+def without_header(headers: Mapping[str, str] | None) -> dict[str, str]:
+    """Returns the other headers of a task."""
+    return {name: text for name, text in (headers or {}).items() if name != HEADER}

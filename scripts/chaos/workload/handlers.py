@@ -103,13 +103,6 @@ def _add_reliable_tasks(agent: Agent, recorder: Recorder) -> None:
         return len(load)
 
     @agent.task
-    async def sleep(ctx: Context, seconds: float) -> None:
-        """Waits without blocking the event loop."""
-        recorder.run_began(ctx)
-        await asyncio.sleep(seconds)
-        recorder.run_ended(ctx)
-
-    @agent.task
     async def nap(ctx: Context, seconds: float) -> None:
         """Waits without a slot."""
         recorder.run_began(ctx)
@@ -166,7 +159,14 @@ def _add_flow_tasks(agent: Agent, recorder: Recorder) -> None:
 
 
 def _add_unreliable_tasks(agent: Agent, recorder: Recorder) -> None:
-    """Adds handlers that do not succeed at once."""
+    """Adds handlers that may not succeed at once."""
+
+    @agent.task
+    async def sleep(ctx: Context, seconds: float) -> None:
+        """Waits without blocking the event loop, and may be cancelled or time out."""
+        recorder.run_began(ctx)
+        await asyncio.sleep(seconds)
+        recorder.run_ended(ctx)
 
     @agent.task
     async def flaky(ctx: Context, failures: int) -> None:

@@ -23,7 +23,7 @@ MADE_BY_HANDLERS: Final = frozenset(
     | {"assistant", "reviewer", "hog", "neighbour"}
 )
 """Names of the tasks that `orders`, `agent_runs` and the fault `kill-container` make."""
-TRACKED: Final = frozenset({"flaky", "failing", "snoozer", "part", "join", "spawner"})
+TRACKED: Final = frozenset({"sleep", "flaky", "failing", "snoozer", "part", "join", "spawner"})
 """Names of the tasks whose agent has an `on_end` hook."""
 MUST_NOT_FAIL: Final = frozenset(
     {"order", "approver", "operator", "poll", "price", "reviewer", "batch"}

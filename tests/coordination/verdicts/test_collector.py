@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from coordq import Agent, Client, JudgeList, Quorum, errors
+from coordq import Middleware, Agent, Client, JudgeList, Quorum, errors
 from coordq.coordination.verdicts import keys as verdict_keys
 from coordq.coordination.verdicts.calls import record_decision
 from coordq.coordination.verdicts.judges.files import write_judge_list
@@ -115,6 +115,21 @@ def test_a_task_without_a_verdict_yet_says_where_to_look(client: Client) -> None
 
     with pytest.raises(errors.Conflict, match="coordq why"):
         client.verdicts.get(client.verdicts.enqueue(review).id)
+
+
+@pytest.mark.integration
+def test_a_verdict_does_not_ask_for_the_end_hook_of_the_judges_agent(client: Client) -> None:
+    """No worker might ever make that call, and the task would be kept for it."""
+
+    class Track(Middleware):
+        def on_end(self, task: object) -> None: ...
+
+    @Agent("caller", middleware=[Track()]).task
+    def review() -> None: ...
+
+    client.verdicts.enqueue(review).cancel()
+
+    assert not list(client.tasks.list(queue="coordq.hooks"))
 
 
 def test_a_decision_is_recorded_once_whatever_is_damaged(client: Client) -> None:

@@ -55,7 +55,13 @@ OPTIONS: dict[str, Any] = {
     "budget": 500,
 }
 UNIQUE: dict[str, Any] = {"unique": "key:{user}", "unique_for": 900, "on_duplicate": "reject"}
-office = Agent("office", role="clerk", capabilities=["smtp"])
+
+
+class Track(coordq.Middleware):
+    def on_end(self, task: coordq.Task) -> None: ...
+
+
+office = Agent("office", role="clerk", capabilities=["smtp"], middleware=[Track()])
 starter = Agent("starter")
 
 
@@ -194,7 +200,7 @@ def fleet(
 
 def declared_part(spec: TaskSpec) -> TaskSpec:
     """Removes what says where a task came from."""
-    headers = {"team": spec.headers["team"]}
+    headers = {name: spec.headers[name] for name in ("team", "coordq-on-end")}
     origin: dict[str, Any] = {"flow": "", "parent": "", "schedule": "", "depends_on": ()}
     return replace(spec, **origin, delay_ms=0, headers=headers)
 

@@ -49,6 +49,7 @@ PER_USER = KeyTemplate.of("user:{id}", {"id": KeyField("str", None)})
         (ADMIN, {"unique": "key"}, "on_duplicate", [], ["replace"]),
         (ADMIN, {}, "headers", [None, {"trace": "1"}], [{"A2A-Caller": "x"}, {"coordq-x": "x"}]),
         (ADMIN, {}, "headers", [], [{'x"coordq-on-end': "other"}]),
+        (ADMIN, {"headers": {"coordq-on-end": "a"}}, "headers", [None], [{"coordq-on-end": "b"}]),
         (ADMIN, {"headers": {"a": "1"}}, "headers", [{"a": "1", "b": "2"}], [None, {"a": "2"}]),
     ],
 )

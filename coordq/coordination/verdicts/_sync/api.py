@@ -30,6 +30,7 @@ from coordq.engine import keys
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.sync_engine import Engine
 from coordq.errors import Conflict, InvalidInput, UnrecognizedData, suppress_errors
+from coordq.work.tasks import end_notices
 from coordq.work.tasks._sync.api import TaskHandle, TasksAPI
 from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.calls import queries
@@ -127,6 +128,8 @@ class VerdictsAPI(APIBase):
         elif declarations := CatalogCache(self._engine).declarations(task):
             declared = choose(declarations, options).options
         inherited = {key: declared[key] for key in declared if key not in _OPTIONS_OF_ONE_RUN}
+        # Judges run the task, so its agent may have no worker that could call `on_end`.
+        inherited["headers"] = end_notices.without_header(declared.get("headers"))
         merged = merge_options(inherited, options)
         options = dict(fill_keys(str(task), args, merged))
         name, options = quorum.as_task(task, **options)
