@@ -157,6 +157,7 @@ nav:
       - production/tokens.md
       - production/reverse-proxy.md
       - production/workers.md
+      - production/preload.md
       - production/supervisors.md
       - production/scaling.md
       - production/deploying.md

@@ -25,7 +25,7 @@ from coordq.work.schedules.declared import declared_schedules
 from coordq.work.worker.executor.agent_summary import describe_agents, task_modules, task_queues
 from coordq.work.worker.executor.catalog_publisher import CatalogPublisher
 from coordq.work.worker.executor.claim_filter import served_queues
-from coordq.work.worker.executor.late_options import LateOptions
+from coordq.work.worker.executor.late_options import LateOptions, declarations_of
 from coordq.work.worker.executor.loader import load
 from coordq.work.worker.schedule_registrar import LoadedCode, ScheduleRegistrar
 
@@ -39,7 +39,7 @@ async def _store(
         # No worker is registered under this name, so the versions do not count as running.
         await CatalogPublisher(engine, "spawner", agents, queues).store()
         await _subscribe(engine, agents)
-        late_options = LateOptions(engine, agents)
+        late_options = LateOptions(engine, declarations_of(agents))
         for shard in range(engine.shards):
             await late_options.apply(shard)
         registrar = ScheduleRegistrar(engine, worker="")

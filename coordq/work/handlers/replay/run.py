@@ -14,8 +14,10 @@ from pydantic_core import to_json
 
 from coordq.base import clock
 from coordq.base.json_fields import read_json
+from coordq.base.tracebacks import drop_tracebacks
 from coordq.errors import PayloadTooLarge
 from coordq.work.handlers.replay.cancellation import RunCancellation
+from coordq.work.handlers.replay.checkpoints import Checkpoints
 from coordq.work.handlers.replay.clean_up import CleanUp, InnerCleanUps
 from coordq.work.handlers.replay.handler_order import HandlerOrder
 from coordq.work.handlers.replay.identity import running_task
@@ -27,13 +29,13 @@ from coordq.work.handlers.replay.spawns import Spawns
 from coordq.work.handlers.replay.steps import StepCall, Steps
 from coordq.work.handlers.replay.waits import Waits
 from coordq.work.handlers.replay.writer import RunWriter
+from coordq.work.tasks.calls.claim import without_data
 from coordq.work.tasks.control_exceptions import StepRetry, Suspended
 from coordq.work.tasks.journal.history import JournalHistory
 from coordq.work.tasks.journal.model import ENTRIES_MAX, PATCH, STEP, Entry
 
 if TYPE_CHECKING:
     from coordq.work.handlers.context_protocols import ContextBackendProtocol
-    from coordq.work.handlers.replay.checkpoints import Checkpoints
     from coordq.work.handlers.replay.dry_replay import DryReplay
 
 IGNORED_ENDS_MAX: Final = 2
@@ -87,6 +89,8 @@ class DurableRun:
         self.requested_arguments: bytes | None = None
         """Set by that call itself, whose exception may get lost in a branch."""
         self._ignored_ends = 0
+        self._closed_calls: WeakSet[DurableCall] = WeakSet()
+        self._has_released_data = False
         self._is_held: bool = getattr(claim, "is_held", False)
         self._patches = {name: read_json(one.body) for name, one in self.history.patches.items()}
         self._unconfirmed_patches = self.history.patches_without_calls()
@@ -264,6 +268,35 @@ class DurableRun:
         )
         if running_task() is not None:
             asyncio.get_running_loop().call_soon(self.cancel_branches)
+
+    def release_data(self) -> None:
+        """Drops the arguments, results and errors of a run that is over.
+
+        Its parts refer to each other, so only the garbage collector frees them. They stay intact
+        to refuse the calls of threads and asyncio tasks that the handler has left behind.
+        """
+        drop_tracebacks(self._fatal_error, self._mistake)
+        self.claim = without_data(self.claim)
+        self.history.outcomes.clear()
+        self.checkpoints = Checkpoints(None)
+        self.next_arguments = None
+        self.requested_arguments = None
+        self._replayed_checkpoint = None
+        self._parallel_outcomes.clear()
+        self.writer.release_data(self.claim)
+        self.scope.release_data()
+        self.steps.release_data()
+        self.cancellation.release_data()
+        self.spawns.remote.clear()
+        self._has_released_data = True
+        for call in list(self._closed_calls):
+            call.release_data()
+
+    def note_closed(self, call: DurableCall) -> None:
+        """Notes a call for `release_data`. A cancelled branch may close it only after that."""
+        self._closed_calls.add(call)
+        if self._has_released_data and call.raised is not None:
+            asyncio.get_running_loop().call_soon(call.release_data)
 
     def cancel_branches(self) -> None:
         """Cancels what a suspended async handler still awaits beside the caller."""

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 from pydantic_core import to_json
 
 from coordq.base import clock
+from coordq.base.tracebacks import drop_tracebacks
 from coordq.work.handlers.replay import outer_errors
 from coordq.work.handlers.replay.final_errors import is_replayed, mark_replayed
 from coordq.work.handlers.replay.identity import ambiguous_key, running_task
@@ -60,6 +61,14 @@ class DurableCall:
         self.turn: OutcomeTurn | None = None
         self.stored: Entry | None = None
         """Its outcome from an earlier run."""
+        self.raised: BaseException | None = None
+        """What has ended it without an outcome."""
+
+    def release_data(self) -> None:
+        """Drops what leads to its outcome and to the handler's variables, after the run."""
+        drop_tracebacks(self.raised, self.handling, *self.outer.errors)
+        self.caller = None
+        self.stored = None
 
     def _find_outer_errors(self) -> outer_errors.OuterErrors:
         run = self.scope.run
@@ -254,6 +263,8 @@ class Scope:
         self.open_calls.discard(call)
         self.stop_running(call)
         self.release_turn(call)
+        call.raised = error
+        self.run.note_closed(call)
 
     # -- parts of that way -----------------------------------------------------------------------
 
@@ -358,6 +369,11 @@ class Scope:
         if not self.is_closed:
             self.ended_by = reason
             self.is_closed = True
+
+    def release_data(self) -> None:
+        """See `DurableRun.release_data`."""
+        drop_tracebacks(self.ended_by)
+        self._branches.clear()
 
     def reopen(self) -> None:
         """Takes `close_for` back, since the run has waited in memory."""

@@ -1,6 +1,8 @@
 """A worker's child process: claims tasks, runs their handlers, reports outcomes.
 
-It is started as `python -m <this module> <name> <socket fd> <claim table fd>`, and not forked.
+It is started as `python -m <this module> <name> <socket fd> <claim table fd>`, or forked by
+the template process of `--preload`.
+
 It shows that it is alive by regularly writing the time, a *tick*, into the shared claim table.
 When its parent has died, it is an *orphan*: it gives its claims back and exits. When the parent
 gets no answer from Redis, the child stops claiming after half a lease, and cancels its handlers
@@ -20,6 +22,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import os
 import random
 import signal
 import socket
@@ -34,9 +37,9 @@ from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.durations import format_duration
 from coordq.base.ids import shard_of
 from coordq.base.settings import get as get_setting
+from coordq.base.subprocesses import kill_left_by
 from coordq.engine.async_engine import AsyncEngine, open_async_engine
 from coordq.engine.call import SMALL_PAGE, chunks
-from coordq.engine.codes import END_NOTICE
 from coordq.engine.redis_url import parse
 from coordq.engine.schema import read_time
 from coordq.errors import CoordqError
@@ -53,32 +56,26 @@ from coordq.work.tasks.calls.heartbeat import release
 from coordq.work.tasks.payload import PAYLOAD_MAX
 from coordq.work.worker import ipc
 from coordq.work.worker.agent_counters import AgentCounterTable
-from coordq.work.worker.blocked_timeouts import retry_rules
 from coordq.work.worker.child_metrics import ChildMetrics
-from coordq.work.worker.child_start import start_child
+from coordq.work.worker.child_start import ChildStart, start_child
 from coordq.work.worker.example_command import example_command
 from coordq.work.worker.executor.agent_summary import describe_agents, task_modules, task_queues
+from coordq.work.worker.executor.application import LoadedApplication
 from coordq.work.worker.executor.builtin_tasks import builtin
 from coordq.work.worker.executor.catalog_publisher import CatalogPublisher
 from coordq.work.worker.executor.claim_filter import AgentCapabilities, ClaimFilter, served_queues
 from coordq.work.worker.executor.containment import forks
 from coordq.work.worker.executor.containment.event_loop import run_until_done
-from coordq.work.worker.executor.containment.process_exit import (
-    exit_now,
-    force_exit_later,
-    kill_subprocesses,
-)
+from coordq.work.worker.executor.containment.process_exit import exit_now, force_exit_later
 from coordq.work.worker.executor.containment.working_directory import working_directory
 from coordq.work.worker.executor.context_clients import ContextClients
 from coordq.work.worker.executor.declaration_checks import warn_of_ineffective_declarations
-from coordq.work.worker.executor.end_hooks import notice_agents
 from coordq.work.worker.executor.executor import Executor
 from coordq.work.worker.executor.isolated_process import Isolation
 from coordq.work.worker.executor.late_options import LateOptions
 from coordq.work.worker.executor.loader import load
 from coordq.work.worker.executor.progress_reporter import ProgressReporter
-from coordq.work.worker.executor.release_hash import hash_of_code
-from coordq.work.worker.executor.rerouter import Rerouter, code_version
+from coordq.work.worker.executor.rerouter import Rerouter
 from coordq.work.worker.executor.slots import ActiveClaim, Slots
 from coordq.work.worker.executor.stop_reasons import LOST, SHUTDOWN
 from coordq.work.worker.executor.task_consumer import (
@@ -133,17 +130,18 @@ class ChildMain:
         *,
         name: str,
         claim_table: SharedClaimTable,
-        agents: list[Agent],
+        application: LoadedApplication,
+        template: socket.socket | None = None,
     ) -> None:
         self._settings = settings
         self._name = name
         self._claim_table = claim_table
-        self._agents = agents
-        self._release = settings.release or hash_of_code(agents)
-        self._queues = served_queues(settings.queues, task_queues(agents))
-        self._notice_agents = notice_agents(agents)
-        if self._notice_agents and END_NOTICE.QUEUE not in dict(self._queues):
-            self._queues += ((END_NOTICE.QUEUE, None),)
+        self._agents = application.agents
+        self._application = application
+        self._template = template
+        self._release = application.release
+        self._queues = application.queues
+        self._notice_agents = application.notice_agents
         self._queue_names = [name for name, _ in self._queues]
         self._recycling = RecyclingLimits(settings.max_tasks, settings.max_rss_mb)
         self._closing = asyncio.Event()
@@ -248,7 +246,13 @@ class ChildMain:
             threads=settings.threads or settings.concurrency,
             result_max=VALUE_MAX if has_store(engine.address) else PAYLOAD_MAX,
             isolation=Isolation(
-                settings.targets, settings.url, engine.namespace, engine.shards, settings.consensus
+                settings.targets,
+                settings.url,
+                engine.namespace,
+                engine.shards,
+                settings.consensus,
+                template=self._template,
+                on_import=lambda seconds: self._parent.send(_imported(seconds)),
             ),
             engine=lambda: engine,
             slots=settings.concurrency,
@@ -307,12 +311,18 @@ class ChildMain:
 
     async def _publish_tasks(self) -> None:
         worker_name, _, _child = self._name.rpartition("/")
-        publisher = CatalogPublisher(self._engine, worker_name, self._agents, self._queue_names)
+        publisher = CatalogPublisher(
+            self._engine,
+            worker_name,
+            self._agents,
+            self._queue_names,
+            versions=self._application.catalog,
+        )
         await publisher.publish()
         self._background.keep_running(publisher.renew)
 
     def _add_late_options(self) -> LateOptions:
-        late_options = LateOptions(self._engine, self._agents)
+        late_options = LateOptions(self._engine, self._application.declarations)
         if late_options.names:
             self._executor.late_options = late_options
         for shard in range(self._engine.shards):
@@ -349,7 +359,7 @@ class ChildMain:
 
     def _add_consumers(self, agents: list[Agent], shared: TaskConsumerContext) -> None:
         engine = shared.engine
-        self._code_version = code_version(self._agents, self._queue_names)
+        self._code_version = self._application.code_version
         capabilities = [
             AgentCapabilities(frozenset(agent.handlers), agent.role, agent.capabilities, agent.name)
             for agent in agents
@@ -377,7 +387,7 @@ class ChildMain:
             "code_version": self._code_version,
             "release": self._release,
             "schedules": self._schedules,
-            "retry_rules": retry_rules(self._agents),
+            "retry_rules": self._application.retry_rules,
             "modules": task_modules(self._agents),
             "groups": groups.versions if groups else [],
             "visibilities_s": [group.visibility_s for group in groups.settings] if groups else [],
@@ -388,7 +398,7 @@ class ChildMain:
 
     def _watch_signals(self) -> None:
         loop = asyncio.get_running_loop()
-        # A terminal sends INT to the whole process group; the parent decides what follows.
+        # A service manager may send INT to every process; the parent decides what follows.
         loop.add_signal_handler(signal.SIGINT, lambda: None)
         loop.add_signal_handler(signal.SIGTERM, self._on_term)
         exit_deadline.set_on_signal(signal.SIGTERM, self._settings.drain_timeout_s + TERM_EXIT_S)
@@ -668,7 +678,7 @@ class ChildMain:
         if not threads.interrupt():
             return
         exit_deadline.set_after(INTERRUPTED_EXIT_S)
-        kill_subprocesses()  # they would outlive the claim, and a thread may be waiting for one
+        await self._kill_subprocesses()  # a thread may be waiting for a subprocess
         if await _wait_until(lambda: not self._running_keys(), FINALLY_S):
             return
         if self._is_orphan:
@@ -693,6 +703,8 @@ class ChildMain:
                 calls.append(finish(shard_of(active.claim.id), [outcome], release=self._release))
         for call in calls:
             self._parent.send({"event": "call-after-exit", "call": ipc.dump_call(call)})
+        if self._is_orphan:
+            await self._kill_subprocesses()
         # The parent releases nothing after a child that has ended in good order without claims.
         if self._is_orphan or not self._slots.active:
             await self._release_rest()
@@ -753,11 +765,16 @@ class ChildMain:
         await self._executor.close()
         await self._clients.close()
         await self._engine.close()
+        if self._is_orphan:
+            await self._kill_subprocesses()
         return self._exit_code
 
     @property
     def _exit_code(self) -> int:
         return 1 if self._failed else 0
+
+    async def _kill_subprocesses(self) -> None:
+        await kill_left_by(os.getpid())
 
     def _exit_process(self) -> None:
         """Exits at once: handlers that did not stop would keep the process alive."""
@@ -793,36 +810,64 @@ def main(argv: list[str]) -> int:
     start = start_child(argv)
     if start is None:
         return 0
-    sock = start.socket
-    settings = start.settings
+    contain_forks(start.socket)
+    began = clock.monotonic()
+    try:
+        agents = load_agents(start.settings)
+    except CoordqError as error:
+        report_load_error(start.socket, error)
+        force_exit_later(1)  # the import may have started threads before it failed
+        return 1
+    ipc.send(start.socket, _imported(clock.monotonic() - began))
+    return run_child(start, LoadedApplication(agents, start.settings))
+
+
+def _imported(seconds: float) -> Message:
+    return {"event": "imported", "seconds": seconds}
+
+
+def report_load_error(sock: socket.socket, error: CoordqError) -> None:
+    """Tells the parent why the application cannot be imported."""
+    ipc.send(sock, {"event": "broken", "code": error.code, "message": error.message})
+
+
+def contain_forks(sock: socket.socket) -> None:
+    """Keeps the child's socket and signal handlers from processes that the application forks."""
     forks.close_in_forks(sock)
     forks.install((signal.SIGINT, signal.SIGTERM, signal.SIGUSR2))
+
+
+def run_child(
+    start: ChildStart, application: LoadedApplication, *, template: socket.socket | None = None
+) -> int:
+    """Runs the child, and returns its exit code. With `template`, that forks isolated attempts."""
+    settings = start.settings
+    blocking_waits.served_namespaces.add(
+        parse(settings.url, namespace=settings.namespace).namespace
+    )
+
+    async def run() -> int:
+        child = ChildMain(
+            settings,
+            name=start.name,
+            claim_table=start.claim_table,
+            application=application,
+            template=template,
+        )
+        working_directory.watch(child.is_running)
+        return await child.run(start.socket)
+
+    return _run_to_exit(run())
+
+
+def load_agents(settings: WorkerSettings) -> list[Agent]:
+    """Imports the application, and warns if that changes the Redis URL or the namespace."""
     if settings.reload:
         # Python compares compiled files by second and size: two saves within a second look alike
         sys.dont_write_bytecode = True
     default_client.worker_options.update(
         url=settings.url, namespace=settings.namespace, consensus=settings.consensus
     )
-    try:
-        agents = _load_agents(settings)
-    except CoordqError as error:
-        ipc.send(sock, {"event": "broken", "code": error.code, "message": error.message})
-        force_exit_later(1)  # the import may have started threads before it failed
-        return 1
-    blocking_waits.served_namespaces.add(
-        parse(settings.url, namespace=settings.namespace).namespace
-    )
-
-    async def run() -> int:
-        child = ChildMain(settings, name=start.name, claim_table=start.claim_table, agents=agents)
-        working_directory.watch(child.is_running)
-        return await child.run(sock)
-
-    return _run_to_exit(run())
-
-
-def _load_agents(settings: WorkerSettings) -> list[Agent]:
-    """Imports the application, and warns if that changes the Redis URL or the namespace."""
     working_directory.at_import = str(Path.cwd())
     before = {name: get_setting(name) for name in ("URL", "NAMESPACE")}
     agents = load(settings.targets)

@@ -23,12 +23,14 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import clock
+from coordq.base.subprocesses import SubprocessOwner
 from coordq.base.terminal import printable
 from coordq.work.handlers import run_control
 from coordq.work.handlers.replay.identity import running_task
 from coordq.work.tasks.control_exceptions import JournalMismatch
 from coordq.work.tasks.stored_error import TimedOut, is_own_frame
 from coordq.work.worker.executor.outcomes import attempts_of
+from coordq.work.worker.executor.run_memory import RunClaims
 from coordq.work.worker.executor.stop_reasons import GIVEN_BACK, LOST, SUSPENDED, TIMEOUT
 
 if TYPE_CHECKING:
@@ -64,6 +66,7 @@ class Execution:
         "late_watch",
         "phase",
         "reason",
+        "subprocesses",
         "task",
     )
 
@@ -71,7 +74,7 @@ class Execution:
         task = asyncio.current_task()
         assert task is not None
         self.claim = claim
-        self.claims = [claim]
+        self.claims = RunClaims((claim,))
         """The value of `current_claims`. It is a list, so that all branches see a new claim."""
         self.is_paused = False
         """Whether it has set out to wait in memory, and has not resumed."""
@@ -86,6 +89,7 @@ class Execution:
         self.ended = False
         """The handler has ended: it cannot be stopped any more."""
         self.task: asyncio.Task[Any] = task
+        self.subprocesses = SubprocessOwner()
         self._timer: asyncio.TimerHandle | None = None
         self._cancellations = 0
         self._grace_s = grace_s
@@ -290,6 +294,11 @@ class Execution:
     def must_stop(self) -> bool:
         """Whether a stop decides the outcome: one of this run, or one that it cleans up after."""
         return self.reason is not None or bool(self.earlier_reason)
+
+    @property
+    def must_end_subprocesses(self) -> bool:
+        """Whether it has started any, and was interrupted by something other than a wait."""
+        return self.subprocesses.has_started_any and self.reason not in {None, SUSPENDED}
 
     @property
     def has_outrun_stop(self) -> bool:

@@ -21,7 +21,12 @@ from coordq.engine.call import SMALL_PAGE, chunks
 from coordq.engine.durability import skip_replica_wait
 from coordq.errors import CoordqError
 from coordq.work.handlers.catalog_entry import published_options
-from coordq.work.tasks.catalog.late_declarations import declare, make_declaration, sweep
+from coordq.work.tasks.catalog.late_declarations import (
+    ShardDeclaration,
+    declare,
+    make_declaration,
+    sweep,
+)
 from coordq.work.worker.executor import outcomes
 
 if TYPE_CHECKING:
@@ -41,22 +46,27 @@ GIVEN_BACK_MAX: Final = 1000
 _log: Final = logging.getLogger("coordq.worker")
 
 
+def declarations_of(agents: Iterable[Agent]) -> list[ShardDeclaration]:
+    """Returns what the tasks of these agents declare."""
+    return [
+        make_declaration(
+            name,
+            published_options(handler),
+            agent=agent.name,
+            role=agent.role or "",
+            capabilities=agent.capabilities,
+        )
+        for agent in agents
+        for name, handler in agent.handlers.items()
+    ]
+
+
 class LateOptions:
     """Keeps the declarations of one child on all shards."""
 
-    def __init__(self, engine: AsyncEngine, agents: Iterable[Agent]) -> None:
+    def __init__(self, engine: AsyncEngine, declarations: list[ShardDeclaration]) -> None:
         self._engine = engine
-        self._declarations = [
-            make_declaration(
-                name,
-                published_options(handler),
-                agent=agent.name,
-                role=agent.role or "",
-                capabilities=agent.capabilities,
-            )
-            for agent in agents
-            for name, handler in agent.handlers.items()
-        ]
+        self._declarations = declarations
         self.names = frozenset(one.name for one in self._declarations if one.has_options)
         """The names of the tasks that declare any option."""
         self.applied = [asyncio.Event() for _ in range(engine.shards)]

@@ -12,7 +12,7 @@ from coordq.base.background_tasks import BackgroundTasks
 from coordq.engine import keys
 from coordq.engine.async_engine import open_async_engine
 from coordq.work.worker.executor import late_options
-from coordq.work.worker.executor.late_options import LateOptions
+from coordq.work.worker.executor.late_options import LateOptions, declarations_of
 from tests.waiting import wait_until_async
 from tests.work.manual_worker import claim_task
 
@@ -35,7 +35,7 @@ async def test_a_task_that_has_begun_without_its_options_goes_on_without_them(
     claim = replace(claim_task(client), **fields)
 
     async with await open_async_engine(url) as engine:
-        assert LateOptions(engine, [agent]).are_missing(claim) is is_given_back
+        assert LateOptions(engine, declarations_of([agent])).are_missing(claim) is is_given_back
 
 
 async def test_a_declaration_that_redis_has_lost_is_stored_again(
@@ -47,7 +47,7 @@ async def test_a_declaration_that_redis_has_lost_is_stored_again(
     background = BackgroundTasks()
 
     async with await open_async_engine(url) as engine:
-        options = LateOptions(engine, [agent])
+        options = LateOptions(engine, declarations_of([agent]))
         background.start(options.maintain(0))
         await options.applied[0].wait()
 
