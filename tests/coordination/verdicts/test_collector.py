@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from coordq import Middleware, Agent, Client, JudgeList, Quorum, errors
+from coordq import Agent, Client, JudgeList, Middleware, Quorum, errors
 from coordq.coordination.verdicts import keys as verdict_keys
 from coordq.coordination.verdicts.calls import record_decision
 from coordq.coordination.verdicts.judges.files import write_judge_list
