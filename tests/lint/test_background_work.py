@@ -32,6 +32,7 @@ def test_no_connection_or_id_relies_on_a_fork_hook() -> None:
     """Servers such as uWSGI run no hooks. Use `ProcessLocal`, which checks the pid."""
     wait_for_other_threads = {"base/features.py", "coordination/memory/stores/sqlite_store.py"}
     serve_forks_of_workers_and_tests = {
+        "base/subprocesses.py",
         "integrations/django/database.py",
         "integrations/rq/worker/child_main.py",
         "testing/inline_hooks.py",
