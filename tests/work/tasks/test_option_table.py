@@ -18,8 +18,8 @@ from coordq.interfaces.policy.options import check_options
 from coordq.interfaces.policy.tokens import Caller
 from coordq.work.flows.file.values import FieldReader, read_data
 from coordq.work.tasks.builtin_names import check_not_reserved
-from coordq.work.tasks.catalog.declared_options import with_declared_options
-from coordq.work.tasks.catalog.late_declarations import TOO_LATE, make_declaration
+from coordq.work.tasks.catalog.declared_options import TOO_LATE, with_declared_options
+from coordq.work.tasks.catalog.late_declarations import make_declaration
 from coordq.work.tasks.option_table import NAMES, NOT_IN_FLOWS, OPTIONS, STORED, Option
 from coordq.work.tasks.options import DEFAULTS, make_template, merge_options
 from coordq.work.tasks.spec import LETTERS, TaskSpec, read_spec, write_spec

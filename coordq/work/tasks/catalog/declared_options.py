@@ -11,7 +11,6 @@ from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import READ_ERRORS, check_shape
 from coordq.engine.call import Call
 from coordq.errors import InvalidInput
-from coordq.work.tasks.catalog.late_declarations import TOO_LATE
 from coordq.work.tasks.key_templates import read_fields, with_templates
 from coordq.work.tasks.option_table import STORED
 from coordq.work.tasks.options import (
@@ -26,6 +25,8 @@ from coordq.work.tasks.options import (
 )
 from coordq.work.tasks.spec import TaskSpec
 
+TOO_LATE: Final = ("unique", "unique_for", "on_duplicate", "delay", "on_full")
+"""The options that only work at the moment of enqueueing."""
 ROUTING_OPTIONS: Final = ("queue", "role", "capabilities", "assignee")
 """The options that decide which agents get a task."""
 

@@ -11,14 +11,13 @@ from typing import Any, Final, NamedTuple
 
 from coordq.engine.call import Call
 from coordq.engine.codes import OPTION
+from coordq.work.tasks.catalog.declared_options import TOO_LATE
 from coordq.work.tasks.option_table import STORED
 from coordq.work.tasks.options import DEFAULTS, make_template
 from coordq.work.tasks.spec import LETTERS, requirement
 
 KEEP_MS: Final = 30 * 86_400_000
 """When a declaration has expired, the next worker stores it again and repeats the sweep."""
-TOO_LATE: Final = ("unique", "unique_for", "on_duplicate", "delay", "on_full")
-"""The options that only work at the moment of enqueueing."""
 _OPTIONS_BY_LETTER: Final = {
     stored.code: name
     for name, stored in STORED.items()

@@ -49,7 +49,7 @@ class DryExecutor(Executor):
         run.mark_ended()
         return outcomes.released(run.claim)
 
-    async def _call_end_hooks(
+    async def _report_failure(
         self, run: Execution, outcome: TaskOutcome, cause: BaseException | None
     ) -> TaskOutcome:
         if cause is not None and self.on_failure is not None:

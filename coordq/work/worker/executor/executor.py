@@ -400,7 +400,7 @@ class Executor:
         if mode is None:
             return self._unknown(claim)
         run = Execution(claim, mode.handler, grace_s=self.grace_s)
-        return await self._call_end_hooks(run, outcomes.failed(claim, error, error.code), error)
+        return await self._report_failure(run, outcomes.failed(claim, error, error.code), error)
 
     def _mode_of(self, claim: Claim) -> _ExecutionMode | None:
         key = self.handlers.key_of(claim) if self.handlers.shared else claim.handler_name
@@ -429,7 +429,7 @@ class Executor:
             arguments = _bind(handler, run.claim)
         except InvalidArguments as error:
             refused = await self._unreadable(run, error)
-            return await self._call_end_hooks(run, refused, error)
+            return await self._report_failure(run, refused, error)
         if handler.batch is not None:
             return await self._run_batched(run, arguments)
         history = getattr(run.claim, "history", None)  # a message has none
@@ -628,7 +628,7 @@ class Executor:
         run.pause()
         try:
             if isinstance(wait, StepRetry):
-                await self._call_end_hooks(run, outcome, wait.error)
+                await self._report_failure(run, outcome, wait.error)
             await self._add_writes_and_spending(run, run.ctx, outcome)
             # Meanwhile the run may have ended, or the cache may have filled.
             if not self.is_running(claim.key) or not self.may_cache(claim, 0):
@@ -682,7 +682,7 @@ class Executor:
             fields = claim_fields(run.claim)
             _log.warning("%s stays held: its replay has failed", run, exc_info=error, extra=fields)
             return outcomes.still_held(run.claim, may_pass=True)
-        return await self._call_end_hooks(run, outcome, error)
+        return await self._report_failure(run, outcome, error)
 
     def _stays_held(self, run: Execution, error: BaseException) -> bool:
         """Returns whether the try of a held task has failed before the code was known to fit.
@@ -753,7 +753,7 @@ class Executor:
             outcome.has_clean_up = await self._has_clean_up_left(run)
         if run.is_newly_stopped and outcome.has_clean_up:
             return outcome  # the hooks are called after its clean-up run
-        return await self._call_end_hooks(run, outcome, cause)
+        return await self._report_failure(run, outcome, cause)
 
     async def _has_clean_up_left(self, run: Execution) -> bool | None:
         """Returns whether a stopped run may have left clean-up steps, or None if it has none."""
@@ -795,7 +795,7 @@ class Executor:
             return outcomes.held(run.claim, wait)
         if isinstance(wait, WaitRefused):
             outcome = self._error_outcome(run, wait.error, "exception")
-            return await self._call_end_hooks(run, outcome, wait.error)
+            return await self._report_failure(run, outcome, wait.error)
         # `Suspended` is no `Exception`. MiddlewareChain raises a caught one again, with a cause.
         was_caught = error is None or isinstance(error, Exception) or error.__cause__ is not None
         if was_caught:
@@ -805,7 +805,7 @@ class Executor:
         outcome = outcomes.of_wait(run.claim, wait)
         if isinstance(wait, StepRetry):
             was_reported = run.is_paused
-            return outcome if was_reported else await self._call_end_hooks(run, outcome, wait.error)
+            return outcome if was_reported else await self._report_failure(run, outcome, wait.error)
         if run.handler.hooks.has_run_hooks:
             await self._middleware.notify(run.handler.hooks, "on_suspend", run.ctx, wait=wait)
         return outcome
@@ -813,7 +813,7 @@ class Executor:
     def _error_outcome(self, run: Execution, error: BaseException, reason: str) -> TaskOutcome:
         return outcomes.of_error(run.claim, run.handler, error, reason=reason, chance=self._chance)
 
-    async def _call_end_hooks(
+    async def _report_failure(
         self, run: Execution, outcome: TaskOutcome, cause: BaseException | None
     ) -> TaskOutcome:
         """Logs a failure, and calls the hooks for an outcome that is about to be reported."""
