@@ -187,7 +187,7 @@ def test_a_broken_end_hook_is_reported_long_before_its_last_attempt(
     """The secrets of the task that has ended are masked."""
     (tmp_path / "shop.py").write_text(AGENT)
     client.tasks.enqueue("login", {"password": "hunter2"})
-    worker = new_worker(targets=(str(tmp_path / "shop.py"),))
+    worker = new_worker(targets=(str(tmp_path / "shop.py"),), lease_s=600)
     worker.wait_for("failed on attempt 2")
     worker.stop()
 

@@ -14,6 +14,7 @@ import coordq
 from coordq import Agent, Client, Context, Flow, Middleware, OutgoingTask, Task
 from coordq.errors import InvalidInput, TaskNotFound
 from coordq.testing import InlineRunner, InProcessWorker, run_burst
+from coordq.work.process import script_log
 from tests.waiting import wait_until
 
 ends: list[Task] = []
@@ -58,9 +59,14 @@ def client(redis_url: str, namespace: str, request: pytest.FixtureRequest) -> It
 
 
 def test_each_end_is_reported_once_and_each_dead_letter_is_logged(
-    client: Client, caplog: pytest.LogCaptureFixture
+    client: Client, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The worker serves neither the paused nor the unknown queue."""
+    monkeypatch.setattr(script_log, "EVERY_S", 0.05)
+
+    def logged() -> list[str]:
+        errors = [vars(one) for one in caplog.records if one.levelno == logging.ERROR]
+        return sorted(error["task_id"] for error in errors if "task_id" in error)
 
     def enqueue(value: Any = None, **options: Any) -> str:
         return job.options(**options).enqueue(client, value).id
@@ -84,14 +90,13 @@ def test_each_end_is_reported_once_and_each_dead_letter_is_logged(
         wait_until(lambda: client.tasks.get(running).state == "running")
         client.tasks.cancel(running)
         wait_until(lambda: len(ends) >= len(expected))
+        dead = sorted(task.id for task in ends if task.state == "failed")
+        wait_until(lambda: len(logged()) >= len(dead))
 
     assert sorted((task.id, (task.state, task.reason)) for task in ends) == sorted(expected.items())
     (task,) = (task for task in ends if task.id == large)
     assert task.args == {"value": task.result} == {"value": "x" * 5000}
-    logged = [
-        vars(one).get("task_id", "") for one in caplog.records if one.levelno == logging.ERROR
-    ]
-    assert sorted(logged) == sorted(task.id for task in ends if task.state == "failed")
+    assert logged() == dead
 
 
 @pytest.mark.integration

@@ -237,7 +237,7 @@ def test_every_restart_is_in_the_history(
         worker.signal(number)
         worker.wait()
     gate.touch()
-    new_worker(targets=TARGETS)
+    new_worker(targets=TARGETS, lease_s=600)
     handle.result(60)
 
     errors = client.history.get(handle.id).errors

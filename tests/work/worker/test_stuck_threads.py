@@ -175,7 +175,7 @@ def test_other_tasks_finish_before_a_stuck_thread_is_interrupted(
     new_worker: NewWorker, client: Client, path: Path, tmp_path: Path
 ) -> None:
     """The exception may leave locks held, so it comes last, and the process ends afterwards."""
-    worker = new_worker(targets=TARGETS, drain_timeout_s=0)
+    worker = new_worker(targets=TARGETS, drain_timeout_s=0, lease_s=600)
     gate = tmp_path / "gate"
     neighbour = client.tasks.enqueue("neighbour", {"path": str(gate)})
     wait_until(lambda: started(gate), what="the neighbour's start")

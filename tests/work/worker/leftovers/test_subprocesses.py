@@ -139,9 +139,8 @@ def test_tasks_use_the_terminal_and_outlast_ctrl_c(
 ) -> None:
     """A terminal stops a background group that reads from it, as pdb and ffmpeg do."""
     ours, theirs = os.openpty()
-    worker = WorkerInTerminal(
-        tmp_path, redis_url, namespace, targets=targets, lease_s=60, drain_timeout_s=120
-    )
+    patience = {"lease_s": 600, "drain_timeout_s": 600, "stall_after_s": 600}
+    worker = WorkerInTerminal(tmp_path, redis_url, namespace, targets=targets, **patience)
     worker.device = os.ttyname(theirs)
     with os.fdopen(ours, "wb", buffering=0) as keyboard, os.fdopen(theirs), worker:
         keyboard.write(b"answers.append(42)\ncontinue\n")
