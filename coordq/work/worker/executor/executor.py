@@ -752,7 +752,7 @@ class Executor:
         if run.must_stop and run.reason not in {stop_reasons.TIMEOUT, stop_reasons.SUSPENDED}:
             outcome.has_clean_up = await self._has_clean_up_left(run)
         if run.is_newly_stopped and outcome.has_clean_up:
-            return outcome  # the hooks are called after its clean-up run
+            return outcome  # a failure is reported after its clean-up run
         return await self._report_failure(run, outcome, cause)
 
     async def _has_clean_up_left(self, run: Execution) -> bool | None:
