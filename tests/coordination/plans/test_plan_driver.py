@@ -65,13 +65,14 @@ def lead_sync(ctx: Context[Client]) -> Any:
 
 
 @agent.task
-def start_flow(ctx: Context[Client]) -> None:
+def start_flow(ctx: Context[Client], *, stays: bool = True) -> None:
     """Starts one item by hand, whose flow grows."""
     flow = Flow("grows")
     flow.map(work, flow.task(names), into="name")
     with ctx.client.plans.open("release", me="lead") as plan:
         plan.start("a", flow=flow)
-    ctx.wait_signal("never")
+    if stays:
+        ctx.wait_signal("never")
 
 
 def item(name: str, *after: str, **fields: Any) -> dict[str, Any]:
@@ -422,3 +423,20 @@ def test_a_worker_without_loro_leaves_the_plan_to_others(
         wait_until(lambda: "coordq[plans]" in client.tasks.why(handle.id))
 
     assert handle.result(WITHOUT_POLLING_S)
+
+
+def test_a_budget_lasts_as_long_as_the_flow_of_its_item(client: Client) -> None:
+    """The nodes that a map has added go on after the task with the budget has ended."""
+    edit(client, a={})
+    owner = client.tasks.enqueue("start_flow", {"stays": False}, budget=1000)
+    owner.result(WITHOUT_POLLING_S)
+    (node,) = wait_until(lambda: client.tasks.list(state="suspended"))
+    shard = shard_of(owner.id)
+    key = keys.task(keys.root(client.namespace, shard), owner.id)
+
+    assert client.engine.execute(shard, "PTTL", key) == -1
+
+    client.tasks.signal("go", ttl=600)
+    client.flows.result(node.spec.flow, timeout=WITHOUT_POLLING_S)
+    client.flows.delete(node.spec.flow)
+    wait_until(lambda: client.engine.execute(shard, "PTTL", key) > 0)

@@ -68,7 +68,8 @@ def test_only_the_cause_of_a_killed_container_becomes_a_dead_letter(
     def all_ended() -> bool:
         nonlocal worker
         if not worker.running:
-            worker = new_worker(**settings, beat_s=0.3, lease_s=2.0)
+            with suppress(AssertionError):  # it may be killed before its second child is ready
+                worker = new_worker(**settings, beat_s=0.3, lease_s=2.0)
         counters = [view.counters for view in client.bus.groups()]
         settled = sum(one["handled"] + one["dead"] for one in counters)
         return settled == 3 and all(one.get().state.ended for one in tasks)
