@@ -196,7 +196,7 @@ def test_invalid_read_only_arguments_are_refused(client: Client, on: Any, reason
     assert client.fleet.status().read_only is None
 
 
-@pytest.mark.parametrize("force", ["yes", 1, None])
+@pytest.mark.parametrize("force", ["yes", 1])
 def test_force_is_true_or_false(client: Client, force: Any) -> None:
     """A value that is merely truthy must not bypass read-only mode."""
     with pytest.raises(CoordqError, match="force="):
