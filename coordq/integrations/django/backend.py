@@ -99,7 +99,7 @@ class CoordqBackend(BaseTaskBackend):
         outgoing = OutgoingTask(FunctionName(_task_name(task.module_path)), call, options)
         handler = _agent().handlers[DJANGO_TASK]
         handler.hooks.before_enqueue(outgoing)
-        outgoing.options = handler.with_own_headers(outgoing.options)
+        outgoing.options = handler.with_reserved_headers(outgoing.options)
 
         def after_enqueue(handle: Any) -> None:
             handler.hooks.after_enqueue(outgoing, handle)

@@ -77,7 +77,7 @@ def describe_handler(handler: Handler) -> CatalogEntry:
 
 def published_options(handler: Handler) -> dict[str, Any]:
     """Returns the options in a task's decorator, and coordq's own headers."""
-    return handler.with_own_headers(handler.declared_options)
+    return handler.with_reserved_headers(handler.declared_options)
 
 
 def module_of(handler: Handler) -> str:

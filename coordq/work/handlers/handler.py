@@ -173,7 +173,7 @@ class Handler:
         """The delay before the next attempt, unless the task has its own."""
         return self.options.backoff or _DEFAULT_BACKOFF
 
-    def with_own_headers(self, options: Mapping[str, Any]) -> dict[str, Any]:
+    def with_reserved_headers(self, options: Mapping[str, Any]) -> dict[str, Any]:
         """Returns a task's options with the headers that name its secrets and ask for `on_end`."""
         if self.hooks.has_end_hooks:
             options = end_notices.with_header(options, self.agent.name)

@@ -244,7 +244,7 @@ class TaskFunction(Generic[P, R]):
         if not isinstance(arguments, Mapping):
             raise InvalidArguments(f"task {self.name!r}: args={arguments!r:.80} is not a mapping.")
         signature = self.handler.signature
-        options = self.handler.with_own_headers(self._options)
+        options = self.handler.with_reserved_headers(self._options)
         bound = signature.bind((), arguments, by_name=True)
         if inline.runner is not None:
             inline.runner.note_agent(self.handler.agent)
@@ -344,7 +344,7 @@ class TaskFunction(Generic[P, R]):
         options = self._options if in_flow else fill_keys(self.name, arguments, self._options)
         task = OutgoingTask(self._name_of_call(), arguments, dict(options))
         if signature.secret_names or self.handler.hooks.has_end_hooks:
-            task.options.update(self.handler.with_own_headers(task.options))
+            task.options.update(self.handler.with_reserved_headers(task.options))
         if inline.runner is not None:
             inline.runner.note_call(self.handler, task)
         return task
@@ -368,7 +368,7 @@ class TaskFunction(Generic[P, R]):
     def _before_enqueue(self, task: OutgoingTask) -> None:
         self.handler.hooks.before_enqueue(task)
         # The hooks may have replaced the headers.
-        task.options = self.handler.with_own_headers(task.options)
+        task.options = self.handler.with_reserved_headers(task.options)
         if inline.runner is not None:
             inline.runner.note_call(self.handler, task)
 

@@ -48,7 +48,7 @@ from coordq.work.worker.heartbeat import Heartbeat
 from coordq.work.worker.held_tasks import HeldTasks
 from coordq.work.worker.ipc import Message
 from coordq.work.worker.preload.import_cost import ImportCost
-from coordq.work.worker.preload.templates import Templates
+from coordq.work.worker.preload.templates import TemplateProcesses
 from coordq.work.worker.recycling import rss_mb
 from coordq.work.worker.remote_commands import reply_to_command
 from coordq.work.worker.schedule_registrar import LoadedCode, ScheduleRegistrar
@@ -84,7 +84,9 @@ class Worker:
     def __init__(
         self, settings: WorkerSettings, *, name: str, spawn: SpawnChild = ChildProcess.spawn
     ) -> None:
-        self._templates = Templates(on_death=self._on_template_death, on_failure=self._on_failure)
+        self._templates = TemplateProcesses(
+            on_death=self._on_template_death, on_failure=self._on_failure
+        )
         self._spawn = self._templates.spawn if settings.preload else spawn
         self._import_cost = ImportCost(expected=settings.processes)
         self._settings = settings

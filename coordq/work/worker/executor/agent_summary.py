@@ -17,10 +17,17 @@ def describe_agents(agents: Sequence[Agent]) -> list[dict[str, Any]]:
             "name": agent.name,
             "role": agent.role or "",
             "capabilities": sorted(agent.capabilities),
-            "tasks": sorted(agent.handlers) + [END_NOTICE.NAME] * agent.hooks.has_end_hooks,
+            "tasks": _task_names(agent),
         }
         for agent in agents
     ]
+
+
+def _task_names(agent: Agent) -> list[str]:
+    names = sorted(agent.handlers)
+    if agent.hooks.has_end_hooks:
+        names.append(END_NOTICE.NAME)
+    return names
 
 
 def task_modules(agents: Sequence[Agent]) -> dict[str, dict[str, str]]:

@@ -142,7 +142,6 @@ class ChildMain:
         self._template = template
         self._release = application.release
         self._queues = application.queues
-        self._notice_agents = application.notice_agents
         self._queue_names = [name for name, _ in self._queues]
         self._recycling = RecyclingLimits(settings.max_tasks, settings.max_rss_mb)
         self._closing = asyncio.Event()
@@ -239,7 +238,7 @@ class ChildMain:
             engine.address, engine.shards, settings.consensus, fallback=engine
         )
         default_client.worker_clients.set(self._clients.get)
-        agents = [*self._agents, *self._notice_agents, builtin()]
+        agents = [*self._agents, *self._application.notice_agents, builtin()]
         self._executor = Executor(
             agents,
             reporter=self._reporter,
@@ -331,7 +330,7 @@ class ChildMain:
         return late_options
 
     async def _add_rerouter(self) -> None:
-        rerouter = Rerouter(self._engine, self._code_version)
+        rerouter = Rerouter(self._engine, self._application.code_version)
         self._executor.rerouter = rerouter
         # Tasks wait for a registered version to return. With reload, old code never does.
         if self._settings.may_restart and not self._settings.reload:
@@ -360,14 +359,16 @@ class ChildMain:
 
     def _add_consumers(self, agents: list[Agent], shared: TaskConsumerContext) -> None:
         engine = shared.engine
-        self._code_version = self._application.code_version
         capabilities = [
             AgentCapabilities(frozenset(agent.handlers), agent.role, agent.capabilities, agent.name)
             for agent in agents
         ]
         for shard in range(engine.shards):
             claim_filter = ClaimFilter(
-                capabilities, self._queues, rng=random.Random(), code_version=self._code_version
+                capabilities,
+                self._queues,
+                rng=random.Random(),
+                code_version=self._application.code_version,
             )
             self._consumers.append(TaskConsumer(shard, context=shared, claim_filter=claim_filter))
 
@@ -385,7 +386,7 @@ class ChildMain:
             "profiles": profiles,
             "queues": queues,
             "named_queues": [name for name, _ in served_queues((), task_queues(self._agents))],
-            "code_version": self._code_version,
+            "code_version": self._application.code_version,
             "release": self._release,
             "schedules": self._schedules,
             "retry_rules": self._application.retry_rules,

@@ -83,8 +83,9 @@ class ClaimFilter:
     @property
     def queue_order(self) -> str:
         """The queues in order of preference, for one claim."""
-        is_as_placed = not (self._draws_order or self._has_notices)
-        return " ".join(self._places if is_as_placed else self.order(self.weights))
+        if self._draws_order or self._has_notices:
+            return " ".join(self.order(self.weights))
+        return " ".join(self._places)
 
     def order(self, queues: Iterable[str]) -> list[str]:
         """Returns some of the queues, in order of preference."""

@@ -68,7 +68,7 @@ async def _read_task(ctx: Context, task_id: str) -> Task:
 
 
 async def _call_all(ctx: Context, hooks: Sequence[Hook], task: Task) -> None:
-    """Calls each hook, also after an earlier one has raised."""
+    """Calls each hook, also after an earlier one has raised. The recursion chains their errors."""
     if not hooks:
         return
     hook, *others = hooks

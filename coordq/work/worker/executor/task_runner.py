@@ -134,7 +134,8 @@ class TaskRunner:
     def start(self, claim: Claim, commit: Commit) -> None:
         """Puts a claim into a slot and runs its handler; `commit` is called with the outcome."""
         self.started += 1
-        self.tasks_started += claim.spec.name != END_NOTICE.NAME
+        if claim.spec.name != END_NOTICE.NAME:
+            self.tasks_started += 1
         if claim.spec.limits:
             self._unset_limits.check(claim.spec)
         active = self._slots.add(claim, phase=ClaimPhase.WAITING)

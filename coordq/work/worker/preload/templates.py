@@ -100,7 +100,7 @@ class ForkedChild(ChildProcess):
             await super().kill_subprocesses()
 
 
-class Templates:
+class TemplateProcesses:
     """The current template of a worker, and older ones whose children still drain.
 
     Args:
