@@ -7,8 +7,10 @@ import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
+from uuid import UUID, uuid4
 
 import pytest
+from pydantic import Field
 
 import coordq
 from coordq import Client, Context
@@ -185,6 +187,31 @@ def test_a_call_that_the_reviewer_has_edited_never_runs_as_proposed(
 
     assert told in handle.result(60)
     assert paid == ["model", *calls, "model"]
+
+
+def test_the_model_gets_the_note_of_a_rejection_but_not_the_reviewer(client: Client) -> None:
+    """It may repeat to the customer whatever it is told."""
+    agent = new_agent(("delete", 1))
+    handle = start(client, lambda _: output(agent))
+    next_request(client, handle.id)
+
+    client.tasks.reject(handle.id, by="ann@example.com", note="Keep it.")
+
+    assert handle.result(60) == "The call did not run. The reviewer rejected it: Keep it. (2)"
+
+
+def test_a_random_default_cannot_be_approved(client: Client) -> None:
+    """Each replay would have another proposal, and ask the person again without end."""
+    agent = new_agent(("pay", 1))
+
+    @agent.tool_plain(requires_approval=True)
+    def pay(n: int, reference: UUID = Field(default_factory=uuid4)) -> None: ...  # noqa: B008
+
+    handle = start(client, lambda _: output(agent))
+    wait_until(lambda: handle.get().state in {"suspended", "failed"})
+
+    assert "argument 'reference' of the tool 'pay'" in str(handle.get().error)
+    assert handle.get().attempt == 1
 
 
 def test_a_test_replaces_the_model_by_its_name(

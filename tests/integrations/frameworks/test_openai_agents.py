@@ -579,6 +579,29 @@ def test_a_deploy_that_removes_a_called_tool_holds_the_task(client: Client, remo
     assert effects == ["search 1", "refund 2"]
 
 
+@pytest.mark.parametrize("cause", ["hold", "wait", "retry"])
+def test_a_run_that_ends_in_a_tool_logs_no_fatal_exception(
+    client: Client, caplog: pytest.LogCaptureFixture, cause: str
+) -> None:
+    """The SDK would report it with a traceback, although nothing has gone wrong."""
+
+    @function_tool(needs_approval=cause == "hold")
+    async def pay() -> None:
+        if cause == "wait":
+            await coordq.current_context().wait_approval("go")
+        raise coordq.Retry(after="1h")
+
+    tool = without_step(pay) if cause == "wait" else pay
+    handle = start(client, lambda: answer(new_agent(tool), [("pay", {})]))
+    wait_until(lambda: handle.get().state == ("scheduled" if cause == "retry" else "suspended"))
+    if cause == "hold":
+        pay.needs_approval = False
+        client.tasks.reject(handle.id)
+        wait_until(lambda: handle.get().held)
+
+    assert "fatal exception" not in caplog.text
+
+
 def test_a_tool_that_the_model_has_made_up_is_no_deploy(client: Client) -> None:
     """Not in the replay after a retry either."""
     handle = start(client, lambda: answer(new_agent(), [SEARCH], [("unknown", {})]))

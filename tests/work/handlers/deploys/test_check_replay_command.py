@@ -167,6 +167,26 @@ def test_problems_are_grouped_and_decide_the_exit_code(
     assert "It would ask for the approval 'ok' again, with another proposal." in result.stdout
 
 
+@pytest.mark.integration
+def test_the_ids_of_tool_calls_do_not_split_a_problem(
+    client: Client, redis_url: str, tmp_path: Path
+) -> None:
+    """Each run of an agent has other ids, so one change would fill the whole report."""
+    agent = Agent("shop")
+
+    @agent.task
+    async def refund(ctx: Context, order: int) -> None:
+        await ctx.wait_approval(f"clerk/1/pay[call_{order}]")
+
+    for order in (1, 2):
+        refund.enqueue(client, order)
+    run_burst(client, agent)
+
+    result = Shell(redis_url, client.namespace)("check-replay", checkout(tmp_path, CHANGED))
+
+    assert "refund (2 tasks): The task waits at the approval 'clerk/1/pay[...]'" in result.stdout
+
+
 @pytest.mark.parametrize("role", ["admin", pytest.param("reader", marks=pytest.mark.integration)])
 def test_nothing_is_written_by_any_way(
     client: Client, redis_server: Server, tmp_path: Path, role: str

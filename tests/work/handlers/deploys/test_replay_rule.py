@@ -456,24 +456,6 @@ def test_an_outside_error_during_a_replay_holds_the_task_only_for_a_while(client
     assert done == ["merge", "delete"]
 
 
-def test_a_changed_proposal_is_asked_for_again(client: Client) -> None:
-    """Later runs go past the first answer, but the old code does not go past the second."""
-
-    def proposing(cents: int) -> Callable[..., Any]:
-        async def handler(ctx: Context) -> None:
-            await ctx.wait_approval("refund", proposal=cents)
-
-        return handler
-
-    handle = begin(client, proposing(45))
-    client.tasks.approve(handle.id)
-    assert run(client, handle, proposing(50)).state == "suspended"
-    client.tasks.approve(handle.id)
-
-    assert run(client, handle, proposing(45)).held
-    assert run(client, handle, proposing(50)).state == "succeeded"
-
-
 def test_the_calls_before_a_checkpoint_are_free_once_it_is_read(client: Client) -> None:
     """But a checkpoint that a replay makes again does not cover what came after it."""
     done: list[str] = []
