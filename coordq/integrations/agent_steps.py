@@ -272,7 +272,10 @@ async def ask_approval(
     try:
         approval = await ctx.wait_approval(short_key(key), proposal=proposal, timeout=timeout)
     except ApprovalRejected as error:
-        return ToolDecision(denial=error.message)
+        # Not its message, since the model may repeat the reviewer's name to the customer.
+        denial = "The call did not run. The reviewer rejected it"
+        note = error.facts.get("note")
+        return ToolDecision(denial=f"{denial}: {note}" if note else f"{denial}.")
     edited = approval.value
     if edited is None:
         return ToolDecision()

@@ -10,7 +10,7 @@ from typing import Any
 from uuid import UUID, uuid4
 
 import pytest
-from pydantic import Field
+from pydantic import BaseModel, Field
 
 import coordq
 from coordq import Client, Context
@@ -200,17 +200,22 @@ def test_the_model_gets_the_note_of_a_rejection_but_not_the_reviewer(client: Cli
     assert handle.result(60) == "The call did not run. The reviewer rejected it: Keep it. (2)"
 
 
+class Payment(BaseModel):
+    n: int
+    reference: UUID = Field(default_factory=uuid4)
+
+
 def test_a_random_default_cannot_be_approved(client: Client) -> None:
     """Each replay would have another proposal, and ask the person again without end."""
     agent = new_agent(("pay", 1))
 
     @agent.tool_plain(requires_approval=True)
-    def pay(n: int, reference: UUID = Field(default_factory=uuid4)) -> None: ...  # noqa: B008
+    def pay(payment: Payment) -> None: ...
 
     handle = start(client, lambda _: output(agent))
     wait_until(lambda: handle.get().state in {"suspended", "failed"})
 
-    assert "argument 'reference' of the tool 'pay'" in str(handle.get().error)
+    assert "argument 'payment' of the tool 'pay'" in str(handle.get().error)
     assert handle.get().attempt == 1
 
 

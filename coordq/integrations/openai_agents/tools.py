@@ -26,7 +26,7 @@ from coordq.work.handlers.replay.final_errors import causes
 from coordq.work.handlers.replay.step_results import codec_of
 from coordq.work.handlers.replay.steps import set_temporarily
 from coordq.work.tasks import type_codec
-from coordq.work.tasks.control_exceptions import ControlException
+from coordq.work.tasks.control_exceptions import ControlException, Suspended
 
 _WITHOUT_STEP: Final = "_coordq_without_step"
 _HOSTED: Final = (
@@ -139,6 +139,12 @@ async def _invoke(
             step = run.ctx.step.options(retry_on=()) if tells_model else run.ctx.step
             stored = await step(run.key(label), partial(_call_in_step, run, tool, call, arguments))
             return _load(tool, stored)
+    except Suspended as end:
+        durable_run = run.ctx._run  # noqa: SLF001 - it is ours
+        if durable_run is None or end is not durable_run.scope.ended_by:
+            raise  # it ends only a step around this agent
+        # The handler is being cancelled for it, and the SDK would log anything else as fatal.
+        raise asyncio.CancelledError from end
     except Exception as error:
         if coordq_cause(error) or isinstance(error, agents.ToolTimeoutError):
             raise

@@ -27,6 +27,7 @@ from coordq.errors import InvalidInput
 from coordq.integrations import agent_steps
 from coordq.integrations.pydantic_ai import retries
 from coordq.integrations.pydantic_ai.outputs import OutputFunction
+from coordq.integrations.pydantic_ai.proposals import proposed_args
 from coordq.integrations.pydantic_ai.span_usage import take_over_span_usage
 from coordq.integrations.pydantic_ai.tools import call_tool
 from coordq.integrations.tool_state import allowing_changes
@@ -184,7 +185,7 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
         results = ai.DeferredToolResults()
         for call in requests.approvals:
             key = _key(self.name, ctx, f"{call.tool_name}[{call.tool_call_id}]")
-            args = requests.validated_args.get(call.tool_call_id, call.args_as_dict())
+            args = proposed_args(ctx, requests, call)
             decision = await agent_steps.ask_approval(
                 task, key, tool=call.tool_name, args=args, timeout=self._approval_timeout
             )

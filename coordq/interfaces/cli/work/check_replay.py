@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import sys
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
@@ -28,6 +29,8 @@ if TYPE_CHECKING:
 IDS_SHOWN: Final = 3
 PROBLEMS_SHOWN: Final = 20
 """Under each heading. With --json, all problems and ids are printed."""
+_TOOL_CALL_ID: Final = re.compile(r"(/\d+/[\w.-]+)\[[^]]+]")
+"""As in the key `clerk/2/refund[call_7]`. It differs in each run of an agent."""
 _HEADINGS: Final = {
     "held": "Would be held",
     "wait-changed": "Waiting for something that this code does not ask for at that point",
@@ -150,7 +153,8 @@ def _report(results: Sequence[ReplayResult]) -> dict[str, Any]:
     groups: dict[tuple[str, str, str], list[str]] = defaultdict(list)
     for result in results:
         if result.problem:
-            groups[result.status, result.name, result.problem].append(result.id)
+            problem = _TOOL_CALL_ID.sub(r"\1[...]", result.problem)
+            groups[result.status, result.name, problem].append(result.id)
     problems = [
         {"status": status, "name": name, "problem": problem, "count": len(ids), "ids": ids}
         for (status, name, problem), ids in sorted(groups.items(), key=lambda one: -len(one[1]))

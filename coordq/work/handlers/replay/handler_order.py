@@ -224,7 +224,10 @@ class HandlerOrder(OutcomeOrder):
         elif turn.call is None:
             self._stop_at(missing, "returned")
         else:
-            self._stop_at(missing, f"asked for {describe_call(turn.call.name)}", turn.call)
+            instead = f"asked for {describe_call(turn.call.name)}"
+            if turn.call.name in self.replaced:
+                instead += " again, with another proposal"
+            self._stop_at(missing, instead, turn.call)
 
     def _may_branch_be_late(self) -> bool:
         """Returns whether a branch may come to further calls, although the event loop is idle."""
@@ -273,8 +276,6 @@ class HandlerOrder(OutcomeOrder):
         error = call.outside_error if call else None
         if error is not None:
             problem += f" while it handled {type(error).__name__}"
-        elif unread.parallel:
-            problem += ", and no branch came to it"
         if dry_replay is not None:
             dry_replay.note_mismatch(problem, is_of_open_wait=is_open_wait)
         self._stop(problem, self._all_unread(), may_pass=error is not None)

@@ -87,6 +87,8 @@ class JournalHistory:
         """What `ctx.patched` has answered, by name."""
         self.reopened: dict[str, Entry] = {}
         """The rejections that a requeue has dropped. The person has to be asked again."""
+        self.asked_again: dict[str, int] = {}
+        """By id: the waits whose failure a requeue has dropped, with the number of that entry."""
         self.passed_over: set[str] = set()
         """The calls that a replay may leave out, as an operator or a new proposal has decided."""
         self.resumes: list[Entry] = []
@@ -111,6 +113,8 @@ class JournalHistory:
     def _add_call(self, entry: Entry) -> None:
         call = entry.call
         self._note_what_is_optional(entry)
+        if entry.replaces:
+            self._replace_answer(entry)
         if entry.after in self.outcomes:
             number = self.outcomes[entry.after].number
             self.received[entry.parent] = max(number, self.received.get(entry.parent, 0))
@@ -137,8 +141,18 @@ class JournalHistory:
         if self.clean_up or self.inner_clean_ups or self.stopped_at:
             entry.optional = True
         self.passed_over.discard(entry.call)
-        if entry.replaces:
-            self.passed_over.add(entry.replaces)
+
+    def _replace_answer(self, answer: Entry) -> None:
+        """Drops the answer to the previous proposal, so that a rollback asks for it again."""
+        self.passed_over.add(answer.replaces)
+        previous = self.outcomes.get(answer.replaces)
+        # An entry between the two may be that of a branch which has acted on the previous one.
+        if previous is None or previous.number != answer.number - 1:
+            return
+        if previous.is_rejection:
+            self.reopened[previous.call] = previous
+        self.asked_again[previous.id] = previous.number
+        self._forget([previous.call])
 
     def _apply(self, entry: Entry) -> None:  # noqa: C901 - one case for each kind
         if entry.kind == HANDLED:
