@@ -113,8 +113,6 @@ class JournalHistory:
     def _add_call(self, entry: Entry) -> None:
         call = entry.call
         self._note_what_is_optional(entry)
-        if entry.replaces:
-            self._replace_answer(entry)
         if entry.after in self.outcomes:
             number = self.outcomes[entry.after].number
             self.received[entry.parent] = max(number, self.received.get(entry.parent, 0))
@@ -141,6 +139,8 @@ class JournalHistory:
         if self.clean_up or self.inner_clean_ups or self.stopped_at:
             entry.optional = True
         self.passed_over.discard(entry.call)
+        if entry.replaces:
+            self._replace_answer(entry)
 
     def _replace_answer(self, answer: Entry) -> None:
         """Drops the answer to the previous proposal, so that a rollback asks for it again."""
