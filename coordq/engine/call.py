@@ -50,6 +50,8 @@ class Call(Generic[T]):
     paged: bool = False
     """Whether the script works in pages. Its last argument and first result are then a cursor, ""
     at the start and at the end. The engine calls it until the end, and `read` gets all pages."""
+    is_optional: bool = False
+    """Whether its caller goes on after RedisFull, so that a handler must not wait for room."""
     nonce: str = field(default="", init=False, compare=False)
     """What all copies of the call share until one is answered, if its script runs once."""
     first_sent_at: float | None = field(default=None, init=False, compare=False)

@@ -49,16 +49,6 @@ POLL_S = 0.25
 """The pause between the polls that replace a blocking command."""
 ROOM_POLL_S = 1.0
 """The pause after which a running task looks again for room in a full Redis."""
-OPTIONAL_WRITES = frozenset(
-    {
-        "memory/set_vectors",
-        "memory/use",
-        "plans/add_conflicts",
-        "plans/compare_digest",
-        "tasks/append_output",
-    }
-)
-"""The scripts whose callers go on after RedisFull, so that a handler must not wait for them."""
 
 
 class AsyncServerConnection(Protocol):
@@ -357,13 +347,12 @@ class AsyncShardConnection(ABC, Generic[E, C]):
             room = await self._repeat_if_lost(self._make_room)
             uses_reserve = may_use_reserve and room.has_reserve and not room.has_deleted
             packed = encoder.pack_for_reserve(call) if uses_reserve else encoder.pack(call)
-            try:
+            try:  # also if nothing was deleted, since another caller may just have made the room
                 return await self._repeat_if_lost(partial(self._run_script, call, packed))
             except RedisFull:
                 if room.has_deleted:
                     continue
-                is_optional = call.script in OPTIONAL_WRITES
-                if is_optional or not blocking_waits.may_wait_for_memory(ROOM_POLL_S):
+                if call.is_optional or not blocking_waits.may_wait_for_memory(ROOM_POLL_S):
                     raise
             await self._wait_for_room()
 

@@ -18,7 +18,7 @@ from typing import Any, Final
 from pydantic import BaseModel
 
 from coordq.base import clock
-from coordq.base.blocking_waits import current_claims
+from coordq.base.blocking_waits import current_message_claim
 from coordq.base.content_hash import digest
 from coordq.base.durations import Duration
 from coordq.base.names import KEY_MAX
@@ -104,7 +104,7 @@ def name_run(ctx: Context, name: str, *, example: str, run_id: str | None = None
 
 def warn_if_in_listener(agent: str) -> None:
     """Says that an agent is not durable, if the reason is that it runs in a listener."""
-    if any(getattr(claim, "message", None) for claim in current_claims.get()):
+    if current_message_claim():
         warn_once(
             _log,
             f"the agent {agent} runs in a listener, which has no steps, so each delivery of the "

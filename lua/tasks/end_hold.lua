@@ -7,7 +7,6 @@ ARGV[1]  member    "id|fence": the claim
 
 Returns  1, or 0 if the claim is no longer held
 ]]
---- @include lib/reserve
 --- @include tasks/lib/hold
 --- @include tasks/lib/record
 local task = load_record(string.sub(ARG.member, 1, LENGTH.ID))

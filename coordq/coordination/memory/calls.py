@@ -290,9 +290,11 @@ def use(
         "tiers": " ".join(tiers),
         "results": listed,
     }
-    return named_call(
+    call = named_call(
         "memory/use", SHARD, args, lambda rows: read_each("memory entry", read_row, rows)
     )
+    call.is_optional = True
+    return call
 
 
 def set_vectors(embedder: str, vectors: Mapping[str, bytes]) -> Call[None]:
@@ -303,4 +305,4 @@ def set_vectors(embedder: str, vectors: Mapping[str, bytes]) -> Call[None]:
             raise _over_share("The vectors were", exceeded, "warm")
 
     pairs: chain[str | bytes] = chain.from_iterable(vectors.items())
-    return Call("memory/set_vectors", SHARD, (embedder, *pairs), read_reply)
+    return Call("memory/set_vectors", SHARD, (embedder, *pairs), read_reply, is_optional=True)

@@ -166,12 +166,14 @@ def finish_trim(
 def add_conflicts(cursor: PlanCursor, conflicts: Sequence[tuple[str, str]]) -> Call[None]:
     """Stores conflicts, each given as a hash of its id and its JSON."""
     words = (word for conflict in conflicts for word in conflict)
-    return _call("plans/add_conflicts", cursor, _ignore, cursor.id, cursor.snapshot_id, *words)
+    args = (cursor.name, cursor.id, cursor.snapshot_id, *words)
+    return Call("plans/add_conflicts", cursor.shard, args, _ignore, is_optional=True)
 
 
 def compare_digest(cursor: PlanCursor, digest: str, by: str) -> Call[bool]:
     """The result is whether another replica that has read as far has another digest."""
-    return _call("plans/compare_digest", cursor, bool, cursor.position, digest, by)
+    args = (cursor.name, cursor.position, digest, by)
+    return Call("plans/compare_digest", cursor.shard, args, bool, is_optional=True)
 
 
 def delete(cursor: PlanCursor) -> Call[None]:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 from coordq.base.durations import format_duration
 from coordq.base.wording import join_names, pluralize
 from coordq.engine import keys
+from coordq.engine.schema import read_time
 from coordq.interfaces.checks.finding import CheckFinding, Grade, finding
 from coordq.interfaces.text_format import format_number, one_line
 from coordq.work.claims._sync.claim_next import active_claimants
@@ -29,9 +30,9 @@ def check_claims(inspection: Inspection) -> Iterator[CheckFinding]:
     held = expired = 0
     for shard in range(client.engine.shards):
         lease = keys.lease(keys.root(client.namespace, shard))
-        seconds, _ = client.engine.execute(shard, "TIME")
+        now_ms = read_time(client.engine.execute(shard, "TIME"))
         held += int(client.engine.execute(shard, "ZCARD", lease))
-        expired += int(client.engine.execute(shard, "ZCOUNT", lease, "-inf", int(seconds) * 1000))
+        expired += int(client.engine.execute(shard, "ZCOUNT", lease, "-inf", now_ms))
     if not expired:
         message = f"{pluralize(held, 'task')} claimed, no lease has expired"
         yield finding("claims", "ok", message, held=held)

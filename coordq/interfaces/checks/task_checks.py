@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 from coordq.base.clock import redis_now_ms
 from coordq.base.wording import join_names, one_line, pluralize
 from coordq.engine import keys
+from coordq.engine.codes import LENGTH
 from coordq.errors import TaskNotFound, UnrecognizedData
 from coordq.interfaces.checks.finding import CheckFinding, finding
 from coordq.interfaces.masking import TaskMask
@@ -33,7 +34,6 @@ SCHEDULED_MAX: Final = 1000
 HELD_MAX: Final = 1000
 FLOWS_MAX: Final = 10_000
 DAY_MS: Final = 86_400_000
-_ID_LENGTH: Final = 22
 _UNSERVED: Final = "Tasks that no worker can run"
 
 
@@ -135,7 +135,7 @@ def _ready_tasks(client: Client, shard: int, key: str) -> Iterator[Task]:
     """Yields the newest tasks of a list. It also holds entries of tasks that were cancelled."""
     for entry in client.engine.execute(shard, "LRANGE", key, -PAGE, -1):
         with suppress(TaskNotFound, UnrecognizedData):
-            task = client.tasks.get(entry[:_ID_LENGTH].decode(errors="replace"), load_blobs=False)
+            task = client.tasks.get(entry[: LENGTH.ID].decode(errors="replace"), load_blobs=False)
             if task.state == "ready":
                 yield task
 

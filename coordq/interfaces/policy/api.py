@@ -26,10 +26,10 @@ from coordq.interfaces.policy.tokens import Caller, TokenScope, permission_denie
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
 from coordq.work.tasks.blobs.model import INLINE_MAX, VALUE_MAX
 from coordq.work.tasks.builtin_names import DJANGO_TASK, RQ_JOB, check_not_reserved
-from coordq.work.tasks.calls.queries import by_shard, get_task
+from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.key_templates import fill_keys
-from coordq.work.tasks.listing.calls import get_specs
+from coordq.work.tasks.listing.search import read_specs
 from coordq.work.tasks.model import Task, task_not_found
 from coordq.work.tasks.option_table import TaskOptions
 from coordq.work.tasks.options import DEFAULTS, UNDECLARED, GivenOptions, merge_options
@@ -271,19 +271,10 @@ class CallerPolicy:
         if not self.caller.is_restricted:
             return
         wanted = dict.fromkeys(as_id(str(task_id)) for task_id in ids)
-        visible = await self._visible_among([one for one in wanted if self.can_exist(one)])
+        tasks = await read_specs(self.client.engine, list(filter(self.can_exist, wanted)))
         for task_id in wanted:
-            if task_id not in visible:
+            if task_id not in tasks or not self.may_see(tasks[task_id]):
                 raise await self.missing_task_error(task_id)
-
-    async def _visible_among(self, ids: list[str]) -> set[str]:
-        visible: set[str] = set()
-        for unread in by_shard(ids):
-            while unread:
-                tasks = await self.client.engine.run(get_specs(shard_of(unread[0]), unread))
-                visible |= {task.id for task in tasks if task and self.may_see(task)}
-                del unread[: len(tasks)]
-        return visible
 
     # -- existing tasks ------------------------------------------------------------------------
 

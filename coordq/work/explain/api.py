@@ -12,7 +12,6 @@ from coordq.base import clock
 from coordq.base.ids import shard_of
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.codes import STATE
 from coordq.errors import FlowNotFound, TaskNotFound, UnrecognizedData
 from coordq.work.claims.claim_next import active_claimants, is_left_to_workers
 from coordq.work.explain.sentences import (
@@ -43,9 +42,9 @@ from coordq.work.tasks.calls.read_only import parse_read_only
 from coordq.work.tasks.calls.task_data import get_checkpoints
 from coordq.work.tasks.history.api import find_summary
 from coordq.work.tasks.journal.api import get_children, get_steps
+from coordq.work.tasks.listing.search import read_specs
 from coordq.work.tasks.model import Task, TaskState, read_task
 from coordq.work.tasks.queues.stats import read_workers
-from coordq.work.tasks.record import state_letter
 from coordq.work.tasks.rewind.api import read_advice
 
 CHILDREN_MAX: Final = 200
@@ -92,18 +91,11 @@ async def _explain_absent_assignees(engine: AsyncEngine, task: Task) -> str:
 
 async def _read_queued_children(engine: AsyncEngine, task_id: str) -> list[Task]:
     """Reads those of a task's latest children that are ready or scheduled."""
-    children = []
     with suppress(TaskNotFound, UnrecognizedData):
         latest = sorted((await get_children(engine, task_id)).values())[-CHILDREN_MAX:]
-        for ids in queries.by_shard(latest):
-            shard = shard_of(ids[0])
-            root = keys.root(engine.namespace, shard)
-            # not `read_records`, which would also fetch the large results of those that have ended
-            records = await engine.execute(shard, "MGET", *(keys.task(root, one) for one in ids))
-            for child_id, record in zip(ids, records, strict=True):
-                if record and state_letter(record) in {STATE.READY, STATE.SCHEDULED}:
-                    children.append(read_task(child_id, record))
-    return children
+        children = (await read_specs(engine, latest)).values()
+        return [one for one in children if one.state in {TaskState.READY, TaskState.SCHEDULED}]
+    return []
 
 
 async def _explain_awaited_held_tasks(engine: AsyncEngine, task: Task) -> str:

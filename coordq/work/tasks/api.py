@@ -877,17 +877,14 @@ class AsyncTasksAPI(AsyncAPIBase):
         with features.loading:
             from coordq.work.tasks import budgets
             from coordq.work.tasks.dead_letters.calls import RETRYABLE, check_requeue, requeue_tasks
-            from coordq.work.tasks.dead_letters.requeue import (
-                read_option_changes,
-                read_tasks,
-                requeue_one,
-            )
+            from coordq.work.tasks.dead_letters.requeue import read_option_changes, requeue_one
+            from coordq.work.tasks.listing.search import read_specs
             from coordq.work.tasks.rewind.api import read_advice, rewind
 
         task_id = queries.check_task_id(task_id)
         changes = {}
         if current_options:
-            tasks = await read_tasks(self._engine, [task_id])
+            tasks = await read_specs(self._engine, [task_id])
             changes = await read_option_changes(self._engine, tasks.values())
         if from_step is not None:
             await rewind(

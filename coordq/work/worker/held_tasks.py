@@ -9,16 +9,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.tick import until_tick
-from coordq.errors import CoordqError, UnrecognizedData
+from coordq.errors import CoordqError
 from coordq.work.tasks.calls.held import offer_held
-from coordq.work.tasks.model import read_task
 from coordq.work.tasks.queues.calls import WorkerView
 
 PAGE: Final = 100
@@ -108,11 +106,7 @@ class HeldTasks:
     async def _served(self, ids: Sequence[str]) -> list[str]:
         """Returns those of the tasks that this worker can claim."""
         from coordq.work.explain.sentences import can_claim
-        from coordq.work.tasks.blobs.api import read_records
+        from coordq.work.tasks.listing.search import read_specs
 
-        served = []
-        for task_id, record in (await read_records(self._engine, ids)).items():
-            with suppress(UnrecognizedData):
-                if record and can_claim(self._worker, read_task(task_id, record)):
-                    served.append(task_id)
-        return served
+        tasks = await read_specs(self._engine, ids)
+        return [task.id for task in tasks.values() if can_claim(self._worker, task)]

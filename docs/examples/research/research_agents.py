@@ -22,7 +22,6 @@ assistant = Agent(
 lead = Agent(
     MODEL,
     name="lead",
-    deps_type=coordq.Context,
     instructions="Search, give three questions to your assistants, and write a short article.",
     tools=[search],
     capabilities=[CoordqDurability()],
@@ -30,9 +29,9 @@ lead = Agent(
 
 
 @lead.tool(durable=False)  # a tool that waits cannot be a step
-async def ask_assistants(run: RunContext[coordq.Context], questions: list[str]) -> list[str]:
+async def ask_assistants(run: RunContext, questions: list[str]) -> list[str]:
     """Have each question answered by an assistant."""
-    ctx = run.deps
+    ctx = coordq.current_context()
     key = f"question {run.run_step} {run.tool_call_id}"
     tasks = [await ctx.spawn(answer, {"question": one}, key=key) for one in questions]
     answers: list[str] = await ctx.wait_for(tasks)
@@ -48,6 +47,6 @@ async def answer(question: str) -> str:
 @agent.task
 async def research(ctx: coordq.Context, topic: str) -> str:
     """Writes a draft, publishes it when a person has approved it, and returns the report."""
-    draft = (await lead.run(topic, deps=ctx, usage_limits=NO_LIMIT)).output
+    draft = (await lead.run(topic, usage_limits=NO_LIMIT)).output
     await ctx.wait_approval("publish", proposal=draft, timeout=86_400)
     return await ctx.step("publish", publish, draft)

@@ -11,7 +11,7 @@ from itertools import islice
 from typing import Any, Final
 
 from coordq.base.clock import monotonic
-from coordq.base.ids import is_id, shard_of
+from coordq.base.ids import is_id
 from coordq.base.untrusted_data import read_each, read_ms
 from coordq.engine import agent_keys, keys
 from coordq.engine.call import PAGE, Call
@@ -26,9 +26,8 @@ from coordq.fleet.agents.track_record import (
     count_runs,
     experience_by_agent,
 )
-from coordq.work.tasks.calls.queries import by_shard
 from coordq.work.tasks.events.model import Event, read_entry
-from coordq.work.tasks.listing.calls import get_records
+from coordq.work.tasks.listing._sync.search import read_specs
 
 RECENT_EVENTS: Final = 1000
 CACHED_S: Final = 1.0
@@ -90,11 +89,8 @@ def find_agents(
     """
     needed = {task_id for claimant, name, task_id in runs if resolver.needs_spec(claimant, name)}
     unread = [task_id for task_id in needed if is_id(task_id) and task_id not in resolver.specs]
-    for ids in by_shard(unread):
-        while ids:
-            tasks = engine.run(get_records(shard_of(ids[0]), ids, large=False))
-            resolver.specs.update((task.id, task.spec) for task in tasks if task)
-            del ids[: len(tasks)]
+    for task in (read_specs(engine, unread)).values():
+        resolver.specs[task.id] = task.spec
     return [resolver.agent_of(*run) for run in runs]
 
 

@@ -326,14 +326,7 @@ def with_inputs(engine: Engine, claim: Claim) -> Claim:
         raise unrecognized_record(claim.id)
     try:
         args = blobs.load(engine, claim.args, patient=False)
-        # The generator yields the ids of the tasks that it needs, and returns the final arguments.
-        resolver = resolve(args)
-        ids = next(resolver)
-        while True:
-            records = blobs.read_with_results(engine, ids, patient=False)
-            ids = resolver.send(records)
-    except StopIteration as end:
-        return replace(claim, args=end.value)
+        return replace(claim, args=blobs.run_resolver(engine, resolve(args), patient=False))
     except InvalidInput:
         raise
     except READ_ERRORS as error:

@@ -13,7 +13,7 @@ from coordq.errors import InvalidInput, InvalidOption
 from coordq.work.handlers.replay.final_errors import mark_final
 from coordq.work.handlers.replay.step_options import StepOptions
 from coordq.work.tasks.backoff import Backoff
-from coordq.work.tasks.option_values import ATTEMPTS_MAX, to_seconds
+from coordq.work.tasks.option_values import ATTEMPTS_MAX, check_backoff, to_seconds
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
@@ -124,7 +124,8 @@ class StepCaller(Generic[ClientT]):
             if max_attempts is not None:
                 changes["max_attempts"] = whole("max_attempts", max_attempts, 1, ATTEMPTS_MAX)
             if backoff is not None:
-                changes["backoff"] = _check_backoff(backoff)
+                check_backoff("backoff", backoff)
+                changes["backoff"] = backoff
             if retry_on is not None:
                 changes["retry_on"] = _check_error_classes("retry_on", retry_on)
             if no_retry_on is not None:
@@ -172,12 +173,6 @@ def _check_limit_options(
                 option="limits",
             )
     return changes | {"limits": tuple(map(encode_limit_name, limits))}
-
-
-def _check_backoff(value: object) -> Backoff:
-    if not isinstance(value, Backoff):
-        raise InvalidOption(f"backoff={value!r}: give a coordq.Backoff.", option="backoff")
-    return value
 
 
 def _check_error_classes(option: str, value: object) -> tuple[type[Exception], ...]:

@@ -874,16 +874,16 @@ class TasksAPI(APIBase):
             from coordq.work.tasks._sync import budgets
             from coordq.work.tasks.dead_letters._sync.requeue import (
                 read_option_changes,
-                read_tasks,
                 requeue_one,
             )
             from coordq.work.tasks.dead_letters.calls import RETRYABLE, check_requeue, requeue_tasks
+            from coordq.work.tasks.listing._sync.search import read_specs
             from coordq.work.tasks.rewind._sync.api import read_advice, rewind
 
         task_id = queries.check_task_id(task_id)
         changes = {}
         if current_options:
-            tasks = read_tasks(self._engine, [task_id])
+            tasks = read_specs(self._engine, [task_id])
             changes = read_option_changes(self._engine, tasks.values())
         if from_step is not None:
             rewind(

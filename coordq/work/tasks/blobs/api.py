@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Generator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -190,6 +190,22 @@ async def _read_outcomes(engine: AsyncEngine, ids: Sequence[str]) -> Any:
     root = keys.root(engine.namespace, shard)
     names = (key(root, task_id) for task_id in ids for key in (keys.task, keys.outcome))
     return await engine.execute(shard, "MGET", *names)
+
+
+async def run_resolver(
+    engine: AsyncEngine, resolver: Generator[Collection[str], Any, T], *, patient: bool = True
+) -> T:
+    """Sends a generator of `flows/resolve_inputs.py` the records that it asks for.
+
+    Returns its result. Raises its errors, and those of `load`.
+    """
+    try:
+        ids = next(resolver)
+        while True:
+            ids = resolver.send(await read_with_results(engine, ids, patient=patient))
+    except StopIteration as end:
+        result: T = end.value
+        return result
 
 
 async def read_with_results(

@@ -72,4 +72,5 @@ def append_output(
         shard_of(claim_key),
         (claim_key, text, new_id(), *clipped),
         lambda reply: reply == 1,
+        is_optional=True,
     )

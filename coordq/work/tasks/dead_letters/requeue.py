@@ -24,7 +24,6 @@ from coordq.errors import (
     TaskNotFound,
     UnrecognizedData,
 )
-from coordq.work.tasks.blobs.api import read_records
 from coordq.work.tasks.calls.queries import by_shard, get_task
 from coordq.work.tasks.catalog.declared_options import (
     Declaration,
@@ -34,7 +33,8 @@ from coordq.work.tasks.catalog.declared_options import (
 )
 from coordq.work.tasks.dead_letters import calls
 from coordq.work.tasks.dead_letters.calls import RequeueAnswer
-from coordq.work.tasks.model import Task, TaskState, read_task
+from coordq.work.tasks.listing.search import read_specs
+from coordq.work.tasks.model import Task, TaskState
 from coordq.work.tasks.shards.api import find_room, read_backlog
 from coordq.work.tasks.shards.calls import full_error
 
@@ -103,7 +103,7 @@ async def requeue_dead_letters(
     engine: AsyncEngine, ids: Sequence[str], *, current_options: bool
 ) -> dict[str, RequeueAnswer]:
     """Requeues dead letters in the order in which they were enqueued. Returns their answers."""
-    tasks = await read_tasks(engine, ids)
+    tasks = await read_specs(engine, ids)
     changes = await read_option_changes(engine, tasks.values()) if current_options else {}
     answers: dict[str, RequeueAnswer] = {}
     no_room: dict[str, RequeueAnswer] = {}  # by queue
@@ -150,17 +150,6 @@ async def raise_if_refused(engine: AsyncEngine, task_id: str, answer: RequeueAns
         case "unstarted":
             raise Conflict(message, id=task_id, flow=answer.detail)
     raise Conflict(message, id=task_id)
-
-
-async def read_tasks(engine: AsyncEngine, ids: Sequence[str]) -> dict[str, Task]:
-    """Returns those of the tasks that exist and can be read, by id."""
-    tasks = {}
-    for page in by_shard(ids):
-        for task_id, record in (await read_records(engine, page)).items():
-            with suppress(UnrecognizedData):  # no script would requeue it
-                if record is not None:
-                    tasks[task_id] = read_task(task_id, record)
-    return tasks
 
 
 async def read_option_changes(engine: AsyncEngine, tasks: Iterable[Task]) -> dict[str, str]:

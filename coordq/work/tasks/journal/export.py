@@ -4,9 +4,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Generator
 from dataclasses import replace
-from typing import Any, Final, TypeVar
+from typing import Final
 
 from coordq.base.ids import shard_of
 from coordq.base.json_fields import read_json
@@ -20,7 +19,6 @@ from coordq.work.tasks.journal.model import WAIT, Entry
 from coordq.work.tasks.journal.saved_journal import SavedJournal, dump_value, read_open_waits
 from coordq.work.tasks.journal.saved_state import read_saved_state
 
-T = TypeVar("T")
 READS_MAX: Final = 10
 """How often a task is read that keeps changing its state in between."""
 
@@ -41,7 +39,7 @@ async def export_journal(engine: AsyncEngine, task_id: str) -> SavedJournal:
     else:
         message = f"Task {task_id} kept changing while its journal was read. Try again."
         raise Conflict(message, id=task_id, state=task.state.value, version=task.version)
-    args = await _with_records(engine, resolve(await blobs.load(engine, args)))
+    args = await blobs.run_resolver(engine, resolve(await blobs.load(engine, args)))
     with reading_journal(task_id):
         saved = read_saved_state(fields)
         pending_result = await blobs.load(engine, saved.pending_result.encode())
@@ -73,17 +71,6 @@ async def _with_whole_body(engine: AsyncEngine, entry: Entry) -> Entry:
         return replace(entry, body=await blobs.load(engine, entry.body))
     tasks = read_json(entry.body)["tasks"]
     succeeded = [task_id for task_id, task in tasks.items() if "digest" in task]
-    for task_id, outcome in (await _with_records(engine, resolve_outcomes(succeeded))).items():
+    for task_id, outcome in (await blobs.run_resolver(engine, resolve_outcomes(succeeded))).items():
         tasks[task_id]["result"] = outcome.result
     return replace(entry, body=dump_value({"tasks": tasks}))
-
-
-async def _with_records(engine: AsyncEngine, resolver: Generator[Collection[str], Any, T]) -> T:
-    """Sends a resolver the records that it asks for, and returns its result."""
-    try:
-        wanted = next(resolver)
-        while True:
-            wanted = resolver.send(await blobs.read_with_results(engine, wanted))
-    except StopIteration as end:
-        result: T = end.value
-        return result

@@ -430,14 +430,14 @@ class ContextBackend:
     async def get_outcomes(self, ids: Sequence[str], /) -> dict[str, tuple[str, ParentOutcome]]:
         """Returns for each task the id and outcome of it or its fallback. Raises TaskNotFound."""
         fallbacks: dict[str, str] = {}
-        resolver = resolve_outcomes(ids, replaced_by=fallbacks)
+
+        async def read() -> dict[str, ParentOutcome]:
+            fallbacks.clear()
+            resolver = resolve_outcomes(ids, replaced_by=fallbacks)
+            return await blobs.run_resolver(self._engine, resolver)
+
         try:
-            wanted = next(resolver)
-            while True:
-                records = await _outlast_outage(blobs.read_with_results, self._engine, wanted)
-                wanted = resolver.send(records)
-        except StopIteration as end:
-            outcomes: dict[str, ParentOutcome] = end.value
+            outcomes = await _outlast_outage(read)
         except TaskNotFound as error:
             raise await self._explain_missing(error) from None
         return {

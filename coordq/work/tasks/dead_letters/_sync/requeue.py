@@ -23,7 +23,6 @@ from coordq.errors import (
     TaskNotFound,
     UnrecognizedData,
 )
-from coordq.work.tasks.blobs._sync.api import read_records
 from coordq.work.tasks.calls.queries import by_shard, get_task
 from coordq.work.tasks.catalog.declared_options import (
     Declaration,
@@ -33,7 +32,8 @@ from coordq.work.tasks.catalog.declared_options import (
 )
 from coordq.work.tasks.dead_letters import calls
 from coordq.work.tasks.dead_letters.calls import RequeueAnswer
-from coordq.work.tasks.model import Task, TaskState, read_task
+from coordq.work.tasks.listing._sync.search import read_specs
+from coordq.work.tasks.model import Task, TaskState
 from coordq.work.tasks.shards._sync.api import find_room, read_backlog
 from coordq.work.tasks.shards.calls import full_error
 
@@ -102,7 +102,7 @@ def requeue_dead_letters(
     engine: Engine, ids: Sequence[str], *, current_options: bool
 ) -> dict[str, RequeueAnswer]:
     """Requeues dead letters in the order in which they were enqueued. Returns their answers."""
-    tasks = read_tasks(engine, ids)
+    tasks = read_specs(engine, ids)
     changes = read_option_changes(engine, tasks.values()) if current_options else {}
     answers: dict[str, RequeueAnswer] = {}
     no_room: dict[str, RequeueAnswer] = {}  # by queue
@@ -149,17 +149,6 @@ def raise_if_refused(engine: Engine, task_id: str, answer: RequeueAnswer) -> Non
         case "unstarted":
             raise Conflict(message, id=task_id, flow=answer.detail)
     raise Conflict(message, id=task_id)
-
-
-def read_tasks(engine: Engine, ids: Sequence[str]) -> dict[str, Task]:
-    """Returns those of the tasks that exist and can be read, by id."""
-    tasks = {}
-    for page in by_shard(ids):
-        for task_id, record in (read_records(engine, page)).items():
-            with suppress(UnrecognizedData):  # no script would requeue it
-                if record is not None:
-                    tasks[task_id] = read_task(task_id, record)
-    return tasks
 
 
 def read_option_changes(engine: Engine, tasks: Iterable[Task]) -> dict[str, str]:

@@ -39,6 +39,17 @@ _CALL_WORK: Final = 40
 """A call that stopped early counts as so many entries, since it may have seen only empty queues."""
 
 
+def read_specs(engine: Engine, ids: Sequence[str]) -> dict[str, Task]:
+    """Reads tasks without their arguments and outcomes. Missing and damaged ones are left out."""
+    found: dict[str, Task] = {}
+    for unread in by_shard(ids):
+        while unread:
+            tasks = engine.run(calls.get_specs(shard_of(unread[0]), unread))
+            found |= {task.id: task for task in tasks if task and task.raw is None}
+            del unread[: len(tasks)]
+    return found
+
+
 class TaskSearch:
     """One search through several sources.
 
