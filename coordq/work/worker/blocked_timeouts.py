@@ -7,9 +7,11 @@ about a retry from what the child has told it at its start.
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
+from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
+from coordq.work.tasks.calls.claim import choose_agent
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.tasks.spec import MAX_ATTEMPTS, TaskSpec, read_spec, write_spec
 from coordq.work.tasks.stored_error import TimedOut, error_body
@@ -17,22 +19,26 @@ from coordq.work.tasks.stored_error import TimedOut, error_body
 if TYPE_CHECKING:
     from coordq.work.handlers.agent import Agent
     from coordq.work.tasks.model import Task
+    from coordq.work.worker.child_process import ChildProcess
 
 
-def retry_rules(agents: Iterable[Agent]) -> dict[str, str]:
-    """Returns the attempts and backoff of each task name as a spec; "" if a timeout is final."""
-    rules = {}
+def retry_rules(agents: Iterable[Agent]) -> dict[str, dict[str, str]]:
+    """Returns attempts and backoff as a spec, by task name and agent; "" if a timeout is final."""
+    rules: dict[str, dict[str, str]] = {}
     for agent in agents:
         for name, handler in agent.handlers.items():
             attempts = handler.options.max_attempts or MAX_ATTEMPTS
             spec = TaskSpec("-", "-", max_attempts=attempts, backoff=handler.backoff)
-            rules[name] = write_spec(spec) if handler.may_retry(TimedOut()) else ""
+            rule = write_spec(spec) if handler.may_retry(TimedOut()) else ""
+            rules.setdefault(name, {})[agent.name] = rule
     return rules
 
 
-def timeout_outcome(task: Task, rules: Mapping[str, str], *, ran_alone: bool) -> TaskOutcome | None:
+def timeout_outcome(task: Task, child: ChildProcess, *, ran_alone: bool) -> TaskOutcome | None:
     """Returns the retry or failure of a running task, or None if it counts a crash instead."""
-    rule = rules.get(task.name)
+    rules = child.retry_rules.get(task.name, {})
+    agents = [SimpleNamespace(**agent) for agent in child.agents if agent["name"] in rules]
+    rule = rules.get(choose_agent(agents, task.id, task.spec))
     if rule is None or task.held or task.cancel_requested:
         return None
     error = TimedOut(

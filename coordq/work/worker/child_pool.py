@@ -310,7 +310,7 @@ class ChildPool:
             details = await call_until_answered(self._engine, get_task(task_id), log=_log)
             if details is None or details.task.fence != int(fence):
                 continue
-            if outcome := timeout_outcome(details.task, child.retry_rules, ran_alone=ran_alone):
+            if outcome := timeout_outcome(details.task, child, ran_alone=ran_alone):
                 consequence = "it is retried" if outcome.kind == "retry" else "no retry"
                 _log.error(
                     "task %s (%s) has timed out, %s", task_id, details.task.name, consequence

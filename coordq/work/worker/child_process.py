@@ -69,7 +69,7 @@ class ChildProcess:
         """If the parent killed it: the claims that caused that."""
         self.timed_out: frozenset[str] = frozenset()
         """If the parent killed it: the claims that were past their timeout."""
-        self.retry_rules: dict[str, str] = {}
+        self.retry_rules: dict[str, dict[str, str]] = {}
         """How its tasks are retried after a timeout; see `blocked_timeouts.py`."""
         self.stuck_since = 0.0
         """When it first reported a stuck run beside healthy ones, in monotonic seconds."""

@@ -15,6 +15,7 @@ from coordq import Agent, Backoff, Context, allow_blocking_waits
 from coordq.errors import CoordqError
 
 agent = Agent("hanging")
+impatient = Agent("impatient")
 one_thread = ThreadPoolExecutor(1)
 lock = threading.Lock()
 semaphore = threading.Semaphore()
@@ -119,6 +120,16 @@ async def waiting_listener(ctx: Context, path: str, other: str) -> None:
 @agent.task(timeout=1, max_attempts=2, backoff=Backoff.fixed(0))
 def hold_gil() -> None:
     ctypes.PyDLL(None).sleep(600)
+
+
+def shared_name(ctx: Context) -> int:
+    if ctx.attempt == 1:
+        ctypes.PyDLL(None).sleep(600)
+    return ctx.attempt
+
+
+agent.task(timeout=1, backoff=Backoff.fixed(0))(shared_name)
+impatient.task(timeout=1, no_retry_on=(Exception,))(shared_name)
 
 
 @agent.task

@@ -245,3 +245,13 @@ def test_every_restart_is_in_the_history(
     shown = shell("show", handle.id).stdout
     assert re.search(r"restarts\W+2", shown)
     assert "its worker process was shutting down" in shown
+
+
+@pytest.mark.long
+def test_a_blocked_timeout_is_retried_as_the_agent_that_ran_the_task_declares(
+    new_worker: NewWorker, client: Client
+) -> None:
+    """Another agent of the worker has a task of the same name that is never retried."""
+    new_worker(targets=TARGETS, lease_s=600)
+
+    assert client.tasks.enqueue("shared_name", assignee="hanging").result(90) == 2
