@@ -165,7 +165,7 @@ def test_every_link_leads_somewhere() -> None:
             file = found / "README.md" if found.is_dir() else found
             assert file.exists(), f"{path.name}: {target}"
             headings = re.findall(r"^#+ (.*)$", file.read_text(), re.MULTILINE) if heading else []
-            anchors = [text.lower().rstrip("?").replace(" ", "-") for text in headings]
+            anchors = [re.sub(r"[?.]", "", text.lower()).replace(" ", "-") for text in headings]
             assert not heading or heading in anchors
 
 
