@@ -260,6 +260,19 @@ def test_a_full_queue_is_a_warning_and_an_empty_paused_one_is_not(client: Client
     assert (full.grade, paused.grade) == ("warn", "info")
 
 
+@pytest.mark.integration
+def test_a_queue_that_has_no_bytes_left_is_full(client: Client) -> None:
+    """Its tasks rarely add up to exactly `max_bytes`."""
+    client.queues.set("small", max_bytes=25_000)
+    for _ in range(2):
+        assert not any(queue.is_full for queue in client.queues.list())
+        client.tasks.enqueue("job", {"text": "x" * 10_000}, queue="small", delay=3600)
+
+    (full,) = queue_checks.check_queues(Inspection(client))
+
+    assert "small is full" in full.message
+
+
 @pytest.mark.parametrize(("names", "last"), [(20, "cannot run"), (21, "there are more")])
 def test_each_kind_of_task_that_cannot_run_is_named_once(
     client: Client, names: int, last: str

@@ -87,6 +87,7 @@ def python_names() -> Iterator[str]:
     for module_name, names in re.findall(imports, guides, re.MULTILINE):
         for name in re.findall(r"\w+", names):
             yield f"{module_name}.{name}"
+    yield "coordq.integrations.langchain.run_agent"  # its guide imports only the async form
 
 
 def error_codes(kind: type[errors.CoordqError]) -> Iterator[str]:

@@ -11,7 +11,7 @@ from coordq.base.wording import join_names, pluralize
 from coordq.engine import keys
 from coordq.engine.schema import read_time
 from coordq.interfaces.checks.finding import CheckFinding, Grade, finding
-from coordq.interfaces.text_format import format_number, one_line
+from coordq.interfaces.text_format import format_number, format_size, one_line
 from coordq.work.claims._sync.claim_next import active_claimants
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
 
@@ -101,10 +101,11 @@ def _unserved_names(inspection: Inspection, queues: list[Queue]) -> set[str]:
 def _full(queues: tuple[Queue, ...]) -> Iterator[CheckFinding]:
     for queue in queues:
         if queue.is_full:
-            message = (
-                f"the queue {queue.name} is full: {queue.backlog:,} of {queue.max_backlog:,} "
-                "tasks. Producers wait or are refused"
-            )
+            if 0 < queue.max_backlog <= queue.backlog:
+                used = f"{queue.backlog:,} of {queue.max_backlog:,} tasks"
+            else:
+                used = f"{format_size(queue.bytes)} of {format_size(queue.max_bytes)}"
+            message = f"the queue {queue.name} is full: {used}. Producers wait or are refused"
             found = finding("queues", "warn", message, queues=[queue.name])
             found = found.with_title("Full queues")
             yield found.with_link("See the full queues", "/queues", sort="backlog")

@@ -66,8 +66,10 @@ class Queue(JSONFields):
 
     @property
     def is_full(self) -> bool:
-        """Whether the backlog has reached `max_backlog`."""
-        return 0 < self.max_backlog <= self.backlog
+        """Whether one more task of average size would exceed `max_backlog` or `max_bytes`."""
+        average_bytes = self.bytes / max(self.backlog, 1)
+        lacks_bytes = 0 < self.max_bytes < self.bytes + average_bytes
+        return lacks_bytes or 0 < self.max_backlog <= self.backlog
 
 
 @dataclass(frozen=True, slots=True)
