@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, Final
 from coordq.base.durations import format_duration
 from coordq.base.wording import join_names, pluralize
 from coordq.engine import keys
+from coordq.engine.schema import read_time
 from coordq.interfaces.checks.finding import CheckFinding, Grade, finding
-from coordq.interfaces.text_format import format_number, one_line
+from coordq.interfaces.text_format import format_number, format_size, one_line
 from coordq.work.claims._sync.claim_next import active_claimants
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
 
@@ -29,9 +30,9 @@ def check_claims(inspection: Inspection) -> Iterator[CheckFinding]:
     held = expired = 0
     for shard in range(client.engine.shards):
         lease = keys.lease(keys.root(client.namespace, shard))
-        seconds, _ = client.engine.execute(shard, "TIME")
+        now_ms = read_time(client.engine.execute(shard, "TIME"))
         held += int(client.engine.execute(shard, "ZCARD", lease))
-        expired += int(client.engine.execute(shard, "ZCOUNT", lease, "-inf", int(seconds) * 1000))
+        expired += int(client.engine.execute(shard, "ZCOUNT", lease, "-inf", now_ms))
     if not expired:
         message = f"{pluralize(held, 'task')} claimed, no lease has expired"
         yield finding("claims", "ok", message, held=held)
@@ -100,10 +101,11 @@ def _unserved_names(inspection: Inspection, queues: list[Queue]) -> set[str]:
 def _full(queues: tuple[Queue, ...]) -> Iterator[CheckFinding]:
     for queue in queues:
         if queue.is_full:
-            message = (
-                f"the queue {queue.name} is full: {queue.backlog:,} of {queue.max_backlog:,} "
-                "tasks. Producers wait or are refused"
-            )
+            if 0 < queue.max_backlog <= queue.backlog:
+                used = f"{queue.backlog:,} of {queue.max_backlog:,} tasks"
+            else:
+                used = f"{format_size(queue.bytes)} of {format_size(queue.max_bytes)}"
+            message = f"the queue {queue.name} is full: {used}. Producers wait or are refused"
             found = finding("queues", "warn", message, queues=[queue.name])
             found = found.with_title("Full queues")
             yield found.with_link("See the full queues", "/queues", sort="backlog")
