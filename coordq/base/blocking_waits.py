@@ -41,6 +41,16 @@ def current_message_claim() -> Any:
     return next((claim for claim in current_claims.get() if hasattr(claim, "message")), None)
 
 
+def current_task_claim(namespace: str) -> Any:
+    """Returns the caller's claim; None outside the tasks of a namespace, and in a whole batch."""
+    own_namespace = refused_namespace.get()
+    served = {own_namespace} if own_namespace else served_namespaces
+    claims = current_claims.get()
+    if len(claims) != 1 or hasattr(claims[0], "message"):
+        return None
+    return claims[0] if not served or namespace in served else None
+
+
 def report_waits_to(observer: WaitObserver) -> None:
     """Reports the waits of handlers that start from this context to `observer`, on this loop."""
     from asyncio import get_running_loop

@@ -49,6 +49,7 @@ exist, it counts as cancelled.
 --- @include lib/read_only
 --- @include flows/lib/add_flow_tasks
 --- @include tasks/lib/needs
+--- @include tasks/lib/keep_budgets
 local flow = ARG.flow
 local mailbox = ARG.mailbox
 local staged = ARG.staged
@@ -508,6 +509,9 @@ local function store_addition(addition)
     end
   end
   keep_parents(addition.edges)
+  for _, node in ipairs(addition.nodes) do
+    keep_budgets(node.spec, { node.id })
+  end
   if ARG.succeeded ~= '' then fire_known_successes(addition.edges) end
   return { 'ok' }
 end

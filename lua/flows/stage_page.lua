@@ -33,6 +33,7 @@ flows/start takes it.
 ]]
 --- @include lib/layout
 --- @include lib/event
+--- @include tasks/lib/keep_budgets
 --- @include tasks/lib/ready_lists
 --- @include lib/read_only
 --- @include flows/lib/add_flow_tasks
@@ -106,6 +107,7 @@ if not write_nodes(nodes) then return 'taken' end
 local ids = {}
 for i, node in ipairs(nodes) do
   ids[i] = node.id
+  keep_budgets(node.spec, { node.id })
 end
 if #ids > 0 then redis.call('RPUSH', key .. ':ids', unpack(ids)) end
 add_callbacks(key, callbacks_among(nodes))

@@ -10,11 +10,13 @@ ARGV[1]  request   JSON with ticket, permit, fence and process (see limits/lib/s
          units         to take from its quota; false if its task has reserved them
          needs_slot    false if it uses the slot of its task, or of a step around it
          is_of_holder  whether its task, or a step around it, has passed this limit
+         is_reserved   whether its task has taken a cost of its own from this limit
 
 Returns  {"granted", slot, ...}  with the slots that have no limit; also if this permit exists
          {"wait", slot, wait_ms, should_stay}  wait_ms is an estimate, which may be 0;
                                  should_stay is 1 if the step should not be parked, else 0
-         {"too-large", slot, quota}, {"only-for-tasks", slot}, {"deadlock", slot}  it can never start
+         {"too-large", slot, quota}, {"only-for-tasks", slot}, {"reserved", slot},
+         {"deadlock", slot}      it can never start
 ]]
 --- @include tasks/lib/finalize_task
 --- @include tasks/lib/promote

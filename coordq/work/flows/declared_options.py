@@ -28,11 +28,14 @@ from coordq.work.tasks.spec import read_spec
 
 
 async def prepare_nodes(
-    engine: AsyncEngine, nodes: Sequence[CompiledNode]
+    engine: AsyncEngine, nodes: Sequence[CompiledNode], budgets: tuple[str, ...] = ()
 ) -> tuple[CompiledNode, ...]:
     """Returns nodes as they are sent: with declared options, and with large arguments stored.
 
     Their `before_enqueue` hooks run first. Inside a handler, nodes without a tenant get its own.
+
+    Args:
+        budgets: Those of the handler that adds the nodes, unless they become its children.
 
     Raises:
         InvalidFlow: A task declares a unique key.
@@ -54,7 +57,7 @@ async def prepare_nodes(
             if line not in by_spec_line:
                 by_spec_line[line] = await _declared(catalog, node.key, template)
             template, delay_ms = by_spec_line[line]
-        template = inherit_tenant(template, tenant)
+        template = inherit_tenant(template, tenant).under_budgets(budgets)
         if template.spec.limit_templates:
             template = _with_filled_limits(template, node.args)
         if template is node.template:

@@ -27,6 +27,8 @@ class StepNeed(NamedTuple):
     needs_slot: bool = True
     is_of_holder: bool = False
     """Whether its task, or a step around it, has passed this limit."""
+    is_reserved: bool = False
+    """Whether its task has taken a cost of its own from this limit."""
 
 
 @dataclass(slots=True)
@@ -80,6 +82,8 @@ def start_step(request: StepRequest, process: str) -> Call[Granted | StepWait]:
                 return StepWait(slot.decode(), wait_ms / 1000, should_stay == 1)
             case [b"too-large", slot, quota]:
                 raise _too_large(request, unquote(slot.decode()), float(quota))
+            case [b"reserved", slot]:
+                raise _reserved(request, unquote(slot.decode()))
             case [b"deadlock", slot]:
                 raise _deadlock(request, unquote(slot.decode()))
         raise _only_for_tasks(request, unquote(reply[1].decode()))
@@ -111,6 +115,17 @@ def _too_large(request: StepRequest, name: str, quota: float) -> InvalidInput:
         field="cost",
         limit=name,
         quota=quota,
+    )
+
+
+def _reserved(request: StepRequest, name: str) -> InvalidInput:
+    return InvalidInput(
+        f"Step {request.key!r} cannot use the cost that its task has taken from the limit "
+        f"{name!r}. That quota refills, so units that are spent later would exceed it. Leave out "
+        "the task's cost=, or name this limit only in the steps.",
+        code="invalid-limit",
+        field="limits",
+        limit=name,
     )
 
 

@@ -72,7 +72,6 @@ from coordq.work.tasks.task_builder import (
     Item,
     TaskBuilder,
     split_items,
-    warn_if_outside_budget,
 )
 
 if TYPE_CHECKING:
@@ -159,7 +158,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         engine = client.engine
         super().__init__(engine)
         self._client = client
-        self._builder = TaskBuilder(engine.shards)
+        self._builder = TaskBuilder(engine.shards, engine.namespace)
         self._catalog = AsyncCatalogCache(engine)
         # With asyncio these hold futures, so each event loop needs its own.
         self._batcher = per_loop(lambda: AsyncBatcher(engine, EnqueueCalls()))
@@ -275,7 +274,6 @@ class AsyncTasksAPI(AsyncAPIBase):
         if run := dry_run.current():  # handlers may enqueue in each run, and have to get past that
             run.skipped_tasks.add(request.id)
             return EnqueueResult(request.id)
-        warn_if_outside_budget([request])
         try:
             if len(request.args) > PAYLOAD_MAX:
                 request = await blobs.store_args(self._engine, request)
@@ -319,7 +317,6 @@ class AsyncTasksAPI(AsyncAPIBase):
             else:
                 hooks = HookedBulk(self._handle)
                 requests = await self._build_many(items, common, hooks)
-                warn_if_outside_budget(requests)
                 try:
                     results = await self._enqueue_in_batches(requests, hooks.on_reply)
                 except NotReplicated as error:

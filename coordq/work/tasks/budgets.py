@@ -95,8 +95,8 @@ async def _find_waiting_parent(engine: AsyncEngine, task: Task) -> str:
 async def _failed_descendants(engine: AsyncEngine, owner: Task) -> dict[str, Task]:
     """Reads the dead letters that count against a task's budget.
 
-    Every descendant that can run again needs the task with the budget, see lua/tasks/lib/spawn.lua.
-    Only the nodes that the flow of a plan's item has added itself are found through that flow.
+    Every descendant that can run again needs the task with the budget, see lua/tasks/lib/needs.lua.
+    Only the nodes that a flow has added itself are found through that flow.
     """
     shard = shard_of(owner.id)
     failed = {}

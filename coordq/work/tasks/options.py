@@ -11,7 +11,7 @@ from functools import cached_property
 from typing import Any, Final
 
 from coordq.base import tracing
-from coordq.base.blocking_waits import current_claims
+from coordq.base.blocking_waits import current_claims, current_task_claim
 from coordq.base.durations import Duration, as_seconds
 from coordq.base.ids import Id, as_id, is_id
 from coordq.base.names import check_name
@@ -119,6 +119,13 @@ def current_tenant() -> str:
     specs = [getattr(claim, "spec", None) for claim in claims]
     tenants: set[str] = {getattr(spec, "tenant", "") for spec in specs}
     return tenants.pop() if len(tenants) == 1 else ""  # a batch may have several
+
+
+def current_budgets(namespace: str) -> tuple[str, ...]:
+    """Returns the owners of the budgets that the running task of a namespace counts against."""
+    claim = current_task_claim(namespace)
+    spec = getattr(claim, "spec", None)
+    return spec.budget_owners(claim.id) if isinstance(spec, TaskSpec) else ()
 
 
 def with_tenant(options: Mapping[str, Any], inherited: str) -> Mapping[str, Any]:
@@ -246,12 +253,23 @@ class TaskTemplate:
         Args:
             inherits: The parent's spec.
         """
-        owners = inherits.budget_owners(parent)
-        spec = replace(self.spec, parent=parent, inherited_budgets=owners)
-        line = self.spec_line
-        line += f" {OPTION.INHERITED_BUDGETS}={','.join(owners)}" if owners else ""
-        child = replace(self, spec=spec, spec_line=f"{line} S={parent}")
+        child = self._with_budgets(inherits.budget_owners(parent))
+        spec = replace(child.spec, parent=parent)
+        child = replace(child, spec=spec, spec_line=f"{child.spec_line} S={parent}")
         return child.with_plan_runs(inherits.plan_runs) if inherits.plan_runs else child
+
+    def under_budgets(self, owners: tuple[str, ...]) -> TaskTemplate:
+        """Returns the template for a task that a handler with these budgets enqueues.
+
+        Unlike a child, it leaves them if it has its own, as a job does that enqueues its next run.
+        """
+        return self._with_budgets(owners) if self.spec.budget is None else self
+
+    def _with_budgets(self, owners: tuple[str, ...]) -> TaskTemplate:
+        if not owners or self.spec.inherited_budgets:
+            return self
+        line = f"{self.spec_line} {OPTION.INHERITED_BUDGETS}={','.join(owners)}"
+        return replace(self, spec=replace(self.spec, inherited_budgets=owners), spec_line=line)
 
     def for_plan_run(self, plan: str, run_id: str) -> TaskTemplate:
         """Returns a copy for a task whose spending counts for this run of a plan's item."""

@@ -75,7 +75,7 @@ class TaskSpec:
     budget: float | None = None
     """The budget that it was enqueued with; see `client.tasks.budgets` for the current one."""
     inherited_budgets: tuple[str, ...] = ()
-    """Ids of the ancestors whose budgets it counts against, the outermost first."""
+    """Ids of the other tasks whose budgets it counts against, the outermost first."""
     flow: str = ""
     """The id of its flow."""
     edges: tuple[str, ...] = ()

@@ -2,29 +2,31 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import zip_longest
-from typing import Any, Final
+from typing import Any
 
 from coordq.base import tracing
 from coordq.base.blocking_waits import current_claims
 from coordq.base.content_hash import digest
 from coordq.base.ids import Id, as_id, new_id, shard_of
 from coordq.base.json_fields import read_json
-from coordq.base.wording import warn_once
 from coordq.engine.call import PAGE_BYTES, BatchCalls, Call
 from coordq.errors import InvalidArguments, InvalidOption
 from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.calls import enqueue
 from coordq.work.tasks.calls.enqueue import BULK_MAX, EnqueueResult, TaskRequest
 from coordq.work.tasks.key_templates import fill_keys
-from coordq.work.tasks.options import TaskTemplate, TaskTemplateCache, current_tenant, with_tenant
+from coordq.work.tasks.options import (
+    TaskTemplate,
+    TaskTemplateCache,
+    current_budgets,
+    current_tenant,
+    with_tenant,
+)
 from coordq.work.tasks.payload import dump_args
 from coordq.work.tasks.shards.placement import check_given_id, shard_of_task
-
-_log: Final = logging.getLogger("coordq.tasks")
 
 Item = (
     tuple[str, Mapping[str, Any] | None] | tuple[str, Mapping[str, Any] | None, Mapping[str, Any]]
@@ -36,12 +38,17 @@ Batch = tuple[str, list[int]]
 
 
 class TaskBuilder:
-    """Builds requests for one namespace. Thread-safe."""
+    """Builds requests for one namespace. Thread-safe.
 
-    def __init__(self, shards: int) -> None:
+    Args:
+        namespace: Its name, if the tasks should count against the budgets of a running handler.
+    """
+
+    def __init__(self, shards: int, namespace: str = "") -> None:
         self.shards = shards
+        self._namespace = namespace
         self._templates = TaskTemplateCache()
-        self._last_traced: tuple[object, object, TaskTemplate | None] = None, None, None
+        self._last_inherited: tuple[object, object, TaskTemplate | None] = None, None, None
 
     def build(
         self, name: str, args: Any, options: Mapping[str, Any], *, mailbox: str = "", near: str = ""
@@ -78,7 +85,7 @@ class TaskBuilder:
         if not text:  # only now, so that tasks without secrets do not pay for the search
             template, text = _dump_with_secrets(template, args)
         if tracing.tracer is not None or current_claims.get():
-            template = self._with_trace(template)
+            template = self._inherit(template)
         # The client makes the id, so that Redis recognizes a call that is repeated after a lost
         # reply. The id also names the shard.
         if not task_id and self.shards == 1:
@@ -96,16 +103,17 @@ class TaskBuilder:
             task_id = new_id(shard)
         return TaskRequest(task_id, template, text, mailbox)
 
-    def _with_trace(self, template: TaskTemplate) -> TaskTemplate:
-        """Adds the current trace context. Tasks of a bulk get one object, to be sent as a group."""
-        context = tracing.current_context()
-        if not context:
+    def _inherit(self, template: TaskTemplate) -> TaskTemplate:
+        """Adds the caller's trace and budgets. Tasks of a bulk get one object, to form a group."""
+        budgets = current_budgets(self._namespace) if self._namespace else ()
+        inherited = tracing.current_context(), budgets
+        if not any(inherited):
             return template
-        last_template, last_context, traced = self._last_traced
-        if last_template is not template or last_context != context or traced is None:
-            traced = replace(template, spec_line=template.line_with_trace())
-            self._last_traced = template, context, traced
-        return traced
+        last_template, last_inherited, result = self._last_inherited
+        if last_template is not template or last_inherited != inherited or result is None:
+            result = replace(template, spec_line=template.line_with_trace()).under_budgets(budgets)
+            self._last_inherited = template, inherited, result
+        return result
 
 
 def _dump_with_secrets(template: TaskTemplate, args: Any) -> tuple[TaskTemplate, bytes]:
@@ -227,10 +235,10 @@ class EnqueueCalls(BatchCalls[TaskRequest, EnqueueResult]):
 
     @staticmethod
     def redis_cost(request: TaskRequest, previous: TaskRequest) -> int:
-        """Returns more for a task with timers, or with other options than the last."""
+        """Returns more for a task with timers or budgets, or with other options than the last."""
         template = request.template
         spec = request.template.spec
-        if template is not previous.template:
+        if template is not previous.template or spec.inherited_budgets:
             return 12
         return 4 if template.delay != "0" or spec.expires_ms or spec.total_timeout_ms else 2
 
@@ -257,22 +265,3 @@ def batch_calls(
     """Makes a call for each batch."""
     for mode, places in batches:
         yield enqueue.enqueue_many([requests[index] for index in places], on_full=mode)
-
-
-def warn_if_outside_budget(requests: Sequence[TaskRequest]) -> None:
-    """Warns if a handler with a budget enqueues a task that no budget will stop.
-
-    Such a task does not inherit the budget, because a clean-up may enqueue it when that is used up.
-    """
-    for claim in current_claims.get():
-        spec = getattr(claim, "spec", None)
-        if spec is None or not spec.budget_owners(claim.id):
-            continue
-        for request in requests:
-            if not request.template.spec.budget_owners(request.id):
-                warn_once(
-                    _log,
-                    f"task {spec.name!r} has a budget, but that does not limit the task "
-                    f"{request.template.spec.name!r} that it enqueues. Use ctx.spawn to share "
-                    "the budget, or give that task a budget= of its own",
-                )

@@ -278,6 +278,7 @@ local function make_step_limits(limits, internals)
       if limit and (limit.is_ordered or limit.policy ~= LIMIT_POLICY.QUEUE) then
         return { 'only-for-tasks', need.slot }
       end
+      if limit and limit.refills and need.is_reserved then return { 'reserved', need.slot } end
       if limit and limit.quota > 0 and request.cost > limit.quota then
         return { 'too-large', need.slot, tostring(limit.quota) }
       end

@@ -13,6 +13,7 @@ existing task, as in a call that is repeated, they are collected again without t
 --- @include tasks/lib/ready_lists
 --- @include tasks/lib/routes
 --- @include tasks/lib/given_id
+--- @include tasks/lib/keep_budgets
 --- @include tasks/lib/timers
 --- @include lib/clock
 --- @include tasks/lib/queue
@@ -296,6 +297,7 @@ local function write_groups(groups, mode, room_maker)
   if #large_args > 0 then redis.call('MSET', unpack(large_args)) end
   for _, group in ipairs(groups) do
     queue_group(group)
+    keep_budgets(group.stored_spec, group.ids)
   end
   write_admissions()
   write_counters()

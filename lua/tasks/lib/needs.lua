@@ -2,7 +2,7 @@
 tasks/lib/needs: notes which records a task needs, so that tasks/lib/retention keeps them.
 
 A task needs the tasks that it has spawned or waited for as long as it can run again, because each
-run asks for them again.
+run asks for them again. It also needs the tasks in its OPTION.INHERITED_BUDGETS.
 
   LIST needs:<id>      the tasks that it needs; it has FLAG.NEEDS_OTHERS
   ZSET needed-by:<id>  the tasks that need it, scored with NEEDED_AS; it has FLAG.NEEDED_BY_OTHERS
@@ -50,5 +50,12 @@ local function add_need(holder, id, needed_as, task)
     if has_ended(task) then persist_task(task.id) end
     local fallback_id = option(task, OPTION.FALLBACK)
     task = fallback_id and load_record(fallback_id)
+  end
+end
+
+-- Keeps the tasks whose budgets the record `task` counts against.
+local function keep_budget_owners(task)
+  for owner in string.gmatch(option(task, OPTION.INHERITED_BUDGETS) or '', '[^,]+') do
+    add_need(task, owner, NEEDED_AS.RECORD_ONLY)
   end
 end

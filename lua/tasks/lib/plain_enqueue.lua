@@ -38,6 +38,9 @@ local function has_obstacle(spec, queue, name, id)
   local has_options = #spec > #queue + 1 + #name
   if not has_options then return redis.call('EXISTS', read_only, gone) > 0 end
   if string.find(spec, ' ' .. OPTION.CONTENT_DIGEST .. '=', 1, true) then return true end
+  local must_keep_budgets = string.find(spec, ' ' .. OPTION.INHERITED_BUDGETS .. '=', 1, true)
+    and not string.find(spec, ' ' .. OPTION.SPAWNED_BY .. '=', 1, true)
+  if must_keep_budgets then return true end
   local has_limits = string.find(spec, ' ' .. OPTION.LIMITS .. '=', 1, true)
   if has_limits and redis.call('EXISTS', KEYS[1] .. 'ordered-limits') > 0 then return true end
   if string.find(spec, ' ' .. OPTION.UNDECLARED .. '=', 1, true) then

@@ -12,6 +12,7 @@ the key expires.
 --- @include lib/clock
 --- @include lib/event
 --- @include limits/lib/limit_state
+--- @include tasks/lib/keep_budgets
 --- @include tasks/lib/make_ready
 --- @include tasks/lib/queue
 --- @include tasks/lib/ready_index
@@ -143,4 +144,5 @@ local function replace_task(id, candidate, args)
     count_in_backlog(task, 1, task_bytes(task))
   end
   add_event(id, 'replaced', task)
+  keep_budgets(candidate.stored_spec, { id })
 end

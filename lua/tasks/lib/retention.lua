@@ -379,9 +379,8 @@ local function get_retention()
     local parents =
       redis.pcall('ZCOUNT', key('needed-by:', task.id), NEEDED_AS.CHILD, NEEDED_AS.CHILD)
     if parents == 1 then return true end
-    -- In the flow of a plan's item, it keeps the budgets for the nodes that are added later.
-    local has_budgets = option(task, OPTION.PLAN_RUNS) and option(task, OPTION.INHERITED_BUDGETS)
-    if has_budgets and flow_state(task) then return true end
+    -- In a flow, it keeps the budgets for the nodes that are added later.
+    if option(task, OPTION.INHERITED_BUDGETS) and flow_state(task) then return true end
     if releases_at_once(task) then return false end
     if flow_state(task) then return true end
     if is_needed_dead_letter(task) then return true end

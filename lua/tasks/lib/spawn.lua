@@ -12,10 +12,9 @@ Shared by tasks/spawn, tasks/spawn_many and flows/add_tasks. A request has these
   the child's key
 
 HASH spawned:<parent> has the field k:<key>, "<digest> <id>", for each child. It lives as long as
-the parent's record, whatever becomes of the children: see tasks/lib/retention. A child needs the
-tasks whose budgets it counts against (OPTION.INHERITED_BUDGETS), so these stay for as long as it
-can run. With the field rewound, the journal tells which of the children were dropped. The field
-outside_flow says that the node of a flow has children which are no part of it, such as plan items.
+the parent's record, whatever becomes of the children: see tasks/lib/retention. With the field
+rewound, the journal tells which of the children were dropped. The field outside_flow says that the
+node of a flow has children which are no part of it, such as plan items.
 
 A child whose unique key belongs to another shard takes the same call twice. On the parent's shard
 it checks the claim, notes the child, sends the entry `spawning` and returns {"elsewhere"}. On the
@@ -120,13 +119,6 @@ local function complete_child(child, is_attached)
   end
 end
 
--- Keeps the tasks whose budgets a child spends. A holder that the spawn has replaced has them too.
-local function keep_budget_owners(child)
-  for owner in string.gmatch(option(child, OPTION.INHERITED_BUDGETS) or '', '[^,]+') do
-    add_need(child, owner, NEEDED_AS.RECORD_ONLY)
-  end
-end
-
 -- A task that spawns itself continues in the child, which must not get its kept signals again.
 -- Other children start at the oldest one, since a signal is meant for all tasks.
 local function pass_on_signal_positions(parent, child)
@@ -154,7 +146,7 @@ local function connect_child(request, parent, child_id, is_created)
     pass_on_signal_positions(parent, child)
   end
   if child then
-    keep_budget_owners(child)
+    keep_budget_owners(child) -- a holder that the spawn has replaced has them too
     note_if_outside_flow(request, parent, child)
   end
   -- Before the parent is written it is read again, as it has a new flag if the child waits for it.

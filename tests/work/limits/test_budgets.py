@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import re
+import asyncio
 import threading
 from collections.abc import Iterator
 from typing import Any
@@ -12,10 +12,9 @@ import pytest
 import coordq
 from coordq import Agent, Backoff, Client, Context
 from coordq.base.ids import shard_of
-from coordq.base.wording import warn_once
 from coordq.engine import keys
 from coordq.engine.call import Call
-from coordq.errors import BudgetExceeded, InvalidOption, TaskFailed
+from coordq.errors import BudgetExceeded, FlowFailed, InvalidOption, TaskFailed
 from coordq.testing import InProcessWorker
 from coordq.work.tasks.calls.budgets import spend, update_budget
 from tests.waiting import wait_until
@@ -260,22 +259,68 @@ def test_a_purge_deletes_a_stopped_tree_and_its_budget(client: Client) -> None:
     wait_until(lambda: not left(), what="the deletion of all keys")
 
 
+@agent.task
+async def step_counts() -> list[int]:
+    """The input of a map."""
+    return [3]
+
+
+@agent.task
+async def delegate(ctx: Context, way: str, options: dict[str, Any]) -> str:
+    """Starts `work` without spawning it, and returns its id."""
+    tasks = ctx.client.tasks
+    if way == "bulk":
+        return (await tasks.enqueue_many([("work", {})], **options))[0].id
+    if way == "delay":
+        return (await asyncio.to_thread(work.delay)).id
+    if way == "depends_on":
+        options = {"depends_on": [ctx.task_id]}
+    if way == "replace":
+        await tasks.enqueue("work", unique="key", delay="1h", budget=1)
+        options = {"unique": "key", "on_duplicate": "replace"}
+    if way in {"flow", "map"}:
+        flow = coordq.Flow("delegated")
+        if way == "flow":
+            flow.task("work")
+        else:
+            flow.map("work", over=flow.task("step_counts"), into="steps")
+        return (await ctx.client.flows.run(flow)).id
+    return (await tasks.enqueue("work", **options)).id
+
+
+def is_kept(client: Client, task_id: str) -> bool:
+    """Returns whether the record of a task has no expiry."""
+    shard = shard_of(task_id)
+    key = keys.task(keys.root(client.engine.namespace, shard), task_id)
+    return bool(client.engine.execute(shard, "PTTL", key) == -1)
+
+
 @pytest.mark.integration
-def test_a_task_that_escapes_the_budget_is_reported(
-    client: Client, caplog: pytest.LogCaptureFixture
-) -> None:
+@pytest.mark.parametrize("way", ["single", "bulk", "delay", "depends_on", "replace", "flow", "map"])
+def test_what_a_handler_enqueues_shares_its_budget(client: Client, way: str) -> None:
     """Agents that pass work on to each other in this way would spend without an end."""
-    warn_once.cache_clear()
-    delegator = Agent("delegator")
+    owner = client.tasks.enqueue("delegate", {"way": way, "options": {}}, budget=150)
+    started = owner.result(60)
+    is_flow = way in {"flow", "map"}
+    api: Any = client.flows if is_flow else client.tasks
+    with pytest.raises((TaskFailed, FlowFailed), match=f"task {owner.id} and its descendants"):
+        api.result(started, timeout=60)
+    wait_until(lambda: is_kept(client, owner.id))
 
-    @delegator.task
-    async def delegate(ctx: Context) -> None:
-        await ctx.client.tasks.enqueue("single", queue="other")
-        await ctx.client.tasks.enqueue_many([("bulk", {})], queue="other")
-        await ctx.client.tasks.enqueue("capped", queue="other", budget=1)
-        await ctx.spawn("child", queue="other")
+    client.tasks.retry(owner.id, budget=1000)
 
-    with InProcessWorker(client, delegator):
-        client.tasks.enqueue("delegate", budget=5).result(60)
+    api.result(started, timeout=60)
+    assert client.tasks.budgets(owner.id)[0].spent == 300
+    if is_flow:
+        client.flows.delete(started)
+    wait_until(lambda: not is_kept(client, owner.id))
 
-    assert re.findall(r"does not limit the task '(\w+)'", caplog.text) == ["single", "bulk"]
+
+@pytest.mark.integration
+def test_an_enqueued_task_with_its_own_budget_shares_none(client: Client) -> None:
+    """A job that enqueues its next run would otherwise stop one day."""
+    arguments = {"way": "single", "options": {"budget": 300}}
+
+    started = client.tasks.enqueue("delegate", arguments, budget=1).result(60)
+
+    assert client.tasks.result(started, timeout=60) == 3

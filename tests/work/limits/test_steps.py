@@ -290,6 +290,17 @@ def test_steps_use_what_their_task_has_reserved(client: Client) -> None:
     expect(client, spent=200)
 
 
+def test_a_task_cannot_reserve_from_a_bucket_for_its_steps(client: Client) -> None:
+    """Many such tasks could spend several quotas at once, after the bucket has refilled."""
+    client.limits.set("api", quota=SLOW_BUCKET)
+
+    with pytest.raises(TaskFailed, match=r"invalid-limit.*That quota refills"):
+        client.tasks.enqueue("ask", {"name": "reserved"}, limits=["api"], cost=500).result(60)
+    client.tasks.enqueue("ask", {"name": "plain"}, limits=["api"]).result(60)
+
+    assert called == ["plain"]
+
+
 def test_the_cost_of_a_task_stays_reserved_until_it_ends(client: Client) -> None:
     """Its first report must not let the next task in."""
     client.limits.set("api", quota=YEARLY)

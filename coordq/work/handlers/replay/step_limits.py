@@ -176,7 +176,13 @@ class StepLimits:
         units: float | None = attempt.request.cost
         if is_of_task and attempt.from_task:
             units = attempt.request.cost - attempt.from_task or None
-        return StepNeed(slot, units, slot not in attempt.borrowed, is_of_task or holder is not None)
+        return StepNeed(
+            slot,
+            units,
+            needs_slot=slot not in attempt.borrowed,
+            is_of_holder=is_of_task or holder is not None,
+            is_reserved=is_of_task and self._run.claim.spec.cost > 1,  # 1 is the default
+        )
 
     def _holder_of(self, attempt: LimitedAttempt, slot: str) -> object:
         """Returns who holds a slot around an attempt, and could never free it for the attempt."""

@@ -72,7 +72,6 @@ from coordq.work.tasks.task_builder import (
     Item,
     TaskBuilder,
     split_items,
-    warn_if_outside_budget,
 )
 
 if TYPE_CHECKING:
@@ -157,7 +156,7 @@ class TasksAPI(APIBase):
         engine = client.engine
         super().__init__(engine)
         self._client = client
-        self._builder = TaskBuilder(engine.shards)
+        self._builder = TaskBuilder(engine.shards, engine.namespace)
         self._catalog = CatalogCache(engine)
         # With asyncio these hold futures, so each event loop needs its own.
         self._batcher = per_loop(lambda: Batcher(engine, EnqueueCalls()))
@@ -273,7 +272,6 @@ class TasksAPI(APIBase):
         if run := dry_run.current():  # handlers may enqueue in each run, and have to get past that
             run.skipped_tasks.add(request.id)
             return EnqueueResult(request.id)
-        warn_if_outside_budget([request])
         try:
             if len(request.args) > PAYLOAD_MAX:
                 request = blobs.store_args(self._engine, request)
@@ -317,7 +315,6 @@ class TasksAPI(APIBase):
             else:
                 hooks = HookedBulk(self._handle)
                 requests = self._build_many(items, common, hooks)
-                warn_if_outside_budget(requests)
                 try:
                     results = self._enqueue_in_batches(requests, hooks.on_reply)
                 except NotReplicated as error:

@@ -92,8 +92,8 @@ def _find_waiting_parent(engine: Engine, task: Task) -> str:
 def _failed_descendants(engine: Engine, owner: Task) -> dict[str, Task]:
     """Reads the dead letters that count against a task's budget.
 
-    Every descendant that can run again needs the task with the budget, see lua/tasks/lib/spawn.lua.
-    Only the nodes that the flow of a plan's item has added itself are found through that flow.
+    Every descendant that can run again needs the task with the budget, see lua/tasks/lib/needs.lua.
+    Only the nodes that a flow has added itself are found through that flow.
     """
     shard = shard_of(owner.id)
     failed = {}

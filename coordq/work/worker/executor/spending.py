@@ -19,10 +19,10 @@ from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.ids import shard_of
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import CoordqError, RedisUnreachable
+from coordq.errors import CoordqError, RedisUnreachable, TaskNotFound
+from coordq.work.handlers.replay.final_errors import mark_final
 from coordq.work.tasks.calls.budgets import Budget, check_budget, spend, update_budget
 from coordq.work.tasks.journal.model import WriteLabel
-from coordq.work.tasks.model import task_not_found
 
 if TYPE_CHECKING:
     from coordq.work.tasks.calls.claim import Claim
@@ -153,7 +153,7 @@ class SpendingRecorder:
         if budget is None or clock.monotonic() - read_at > FRESH_S:
             budget = await self._engine().run(update_budget(owner))
         if budget is None:
-            raise task_not_found(owner)
+            raise mark_final(_missing_budget(owner))
         return budget
 
     def _unbooked(self) -> list[_Account]:
@@ -171,3 +171,11 @@ class SpendingRecorder:
                     if account.total == account.booked and not self._is_running(key):
                         del self._accounts[key]
                 self._is_sending = bool(self._unbooked())
+
+
+def _missing_budget(owner: str) -> TaskNotFound:
+    return TaskNotFound(
+        f"This task counts against the budget of task {owner}, which has expired or is on another "
+        "Redis. Enqueue it again, with a budget= of its own.",
+        id=owner,
+    )

@@ -39,12 +39,8 @@ class ItemParent:
     @classmethod
     def find(cls, engine: Engine, shard: int) -> Self | None:
         """Returns None outside the tasks of this namespace, and in a batch of several."""
-        own_namespace = blocking_waits.refused_namespace.get()
-        served = {own_namespace} if own_namespace else blocking_waits.served_namespaces
-        match blocking_waits.current_claims.get():
-            case [Claim() as claim] if not served or engine.namespace in served:
-                return cls(engine, claim, shard)
-        return None
+        claim = blocking_waits.current_task_claim(engine.namespace)
+        return cls(engine, claim, shard) if isinstance(claim, Claim) else None
 
     def check_budgets(self, item: str) -> None:
         """Raises BudgetExceeded if one of its budgets is used up."""
