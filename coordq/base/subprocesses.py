@@ -25,6 +25,7 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakSet
 
 from coordq.base import clock, settings
+from coordq.base.import_hooks import when_imported
 from coordq.base.process_table import ProcessEntry, signal_each, with_descendants
 
 VARIABLE: Final = "_COORDQ_OWNER"
@@ -287,9 +288,7 @@ def track() -> None:
         _wrap(subprocess.Popen, "__init__", _start_process)
         _wrap(subprocess.Popen, "wait", _wait_for_process)
         _wrap(subprocess.Popen, "communicate", _wait_for_process)
-    if module := sys.modules.get("multiprocessing.process"):  # importing it would slow every start
-        _wrap(module.BaseProcess, "start", _start_multiprocessing)
-        _wrap(module.BaseProcess, "join", _wait_for_process)
+    when_imported("multiprocessing.process", _track_multiprocessing)
     _disown_forks()
     _wrap(threading.Thread, "start", _start_thread)
     _wrap(ThreadPoolExecutor, "submit", _submit)
@@ -299,6 +298,11 @@ def track() -> None:
     for loop in loops:
         _wrap(loop, "subprocess_exec", _start_transport)
         _wrap(loop, "subprocess_shell", _start_transport)
+
+
+def _track_multiprocessing(module: Any) -> None:
+    _wrap(module.BaseProcess, "start", _start_multiprocessing)
+    _wrap(module.BaseProcess, "join", _wait_for_process)
 
 
 @cache

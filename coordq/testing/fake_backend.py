@@ -89,6 +89,9 @@ class FakeBackend:
         entries = len(self._journal) if entries is None else entries
         self._saved = replace(read_saved_state({"state": body}), entries=entries)
 
+    def note_journal_read(self) -> None:
+        """Does nothing, since only an isolated process has to report that."""
+
     async def end_hold(self, claim: Any, /) -> None:
         pass
 

@@ -630,6 +630,20 @@ def test_a_change_of_deps_that_a_replay_would_lose_is_refused(
         handle.result(60)
 
 
+def test_an_output_function_may_not_change_deps(client: Client) -> None:
+    """It is a step too."""
+
+    def keep(run: RunContext[Any], text: str) -> str:
+        run.deps["answers"].append(text)
+        return text
+
+    agent = new_agent()
+    options = {"output_type": TextOutput(keep), "deps": {"answers": []}}
+
+    with pytest.raises(TaskFailed, match="Changing deps in the output function 'keep'"):
+        start(client, lambda _: output(agent, **options)).result(60)
+
+
 @pytest.mark.parametrize("kind", [FallbackModel, ModelFallback])
 def test_a_response_that_a_fallback_judges_is_not_streamed(client: Client, kind: Any) -> None:
     """Readers would get the very answer that the user wants to have replaced."""

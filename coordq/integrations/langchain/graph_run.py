@@ -136,6 +136,21 @@ class GraphRun(BaseCallbackHandler):
         """
         self._answers_to_repeat = {node: iter(got.copy()) for node, got in self._answers.items()}
 
+    @contextmanager
+    def explaining_repeated_steps(self) -> Iterator[None]:
+        """Names the likely cause if a key is used twice after an interrupt."""
+        is_resumed = bool(self.interrupt_keys)
+        try:
+            yield
+        except InvalidInput as error:
+            if is_resumed and error.code == "ambiguous-key" and error is not self.fatal_error:
+                error.message = (
+                    "LangGraph starts a node again after its interrupt(), so move any step that "
+                    f"comes before that into an earlier node. If there is none: {error.message}"
+                )
+                error.args = (error.message,)
+            raise
+
     def repeated_answer(self) -> Any:
         """Returns what the calling node has got at this point before its interrupt, or None."""
         answers = self._answers_to_repeat.get(current_namespace())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -9,6 +10,8 @@ from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import merge_configs
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.pregel import Pregel
+from langgraph.store.base import Op, PutOp, Result
+from langgraph.store.memory import InMemoryStore
 from langgraph.types import Command
 
 from coordq.base.durations import Duration
@@ -87,6 +90,8 @@ class _AgentRunner:
             agent_steps.warn_if_in_listener(agent.name)
             return await self._invoke(agent, state, config, version=self.version)
         _check(agent)
+        if type(agent.store) is InMemoryStore:
+            agent = agent.copy({"store": _GuardedStore(agent.store)})
         name = agent.name if self.run_id is None else f"{agent.name}[{self.run_id}]"
         outer = active_run.get()
         if outer is not None and outer.ctx.task_id == ctx.task_id:
@@ -104,7 +109,10 @@ class _AgentRunner:
         agent = agent.copy({"checkpointer": InMemorySaver(serde=_KeptObjects())})
         with set_temporarily(active_run, run), set_temporarily(run_name, name):
             while True:
-                output = await self._invoke(agent, state, config, durability="exit", version="v2")
+                with run.explaining_repeated_steps():
+                    output = await self._invoke(
+                        agent, state, config, durability="exit", version="v2"
+                    )
                 if run.fatal_error is not None:
                     raise run.fatal_error
                 if not output.interrupts:
@@ -176,6 +184,30 @@ def _check(agent: Any) -> None:
         raise unsupported("interrupt_before or interrupt_after", "Use HumanInTheLoopMiddleware")
     if agent.cache is not None:
         raise unsupported("A cache of nodes", "A replay would skip their steps, so leave it out")
+
+
+class _GuardedStore(InMemoryStore):
+    """Refuses writes inside steps, which a replay in another process or store would lack."""
+
+    def __init__(self, store: InMemoryStore) -> None:
+        super().__init__()
+        self._store = store
+
+    def batch(self, ops: Iterable[Op]) -> list[Result]:
+        return self._store.batch(_check_writes(list(ops)))
+
+    async def abatch(self, ops: Iterable[Op]) -> list[Result]:
+        return await self._store.abatch(_check_writes(list(ops)))
+
+
+def _check_writes(ops: list[Op]) -> list[Op]:
+    run = active_run.get()
+    if run is not None and run.step is not None and any(isinstance(op, PutOp) for op in ops):
+        raise unsupported(
+            f"Writing to an InMemoryStore in the step {run.step.key!r}",
+            "A replay would skip the write. Use a store with a database, such as PostgresStore",
+        )
+    return ops
 
 
 class _KeptObjects:

@@ -88,6 +88,9 @@ class ContextBackendProtocol(Protocol):
     ) -> None:
         """Saves a state that comes after so many entries of the journal, or with None after all."""
 
+    def note_journal_read(self) -> None:
+        """Notes that the handler of a held task has asked for all of its journal."""
+
     async def end_hold(self, claim: Any, /) -> None:
         """Notes that the code fits a task that was held."""
 

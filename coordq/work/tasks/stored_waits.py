@@ -33,6 +33,8 @@ def dump_wait(wait: Suspended, task_id: str, history: JournalHistory | None) -> 
         }
         if condition.kind == "approval":
             wait_id = history.after_rewinds(call.id) if history else call.id
+            if history and call.id in history.asked_again:  # a late click must not answer it
+                wait_id += f" after {history.asked_again[call.id]}"
             fields["request"] = digest(task_id, journal_round, wait_id, condition.key)
             fields["proposal"] = condition.proposal
         return fields

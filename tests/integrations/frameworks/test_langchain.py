@@ -36,6 +36,7 @@ from langchain_core.messages import AIMessage, RemoveMessage, ToolMessage
 from langchain_core.outputs import ChatGeneration, ChatResult
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.store.memory import InMemoryStore
 from langgraph.types import Command, Send, interrupt
 
 from coordq.integrations.langchain import CoordqMiddleware, arun_agent, run_agent
@@ -550,6 +551,41 @@ def collect(n: int, runtime: ToolRuntime[Any]) -> str:
     """Writes into a list of the handler."""
     (runtime.context or runtime.config["configurable"])["found"].append(n)
     return "noted"
+
+
+@tool
+def remember(n: int, runtime: ToolRuntime[Any]) -> str:
+    """Reads from the store, and writes what it lacks."""
+    assert runtime.store is not None
+    if runtime.store.get(("numbers",), str(n)) is None:
+        runtime.store.put(("numbers",), str(n), {})
+    return "known"
+
+
+def test_a_tool_may_only_read_a_store_in_memory(start: Start) -> None:
+    """The next run would miss what it has written."""
+    store = InMemoryStore()
+    store.put(("numbers",), "1", {})
+
+    with pytest.raises(TaskFailed, match="Writing to an InMemoryStore"):
+        start(new_agent(2, uses=remember, store=store)).result(60)
+
+    assert "known" in start(new_agent(1, uses=remember, store=store)).result(60)
+
+
+@only_async
+def test_a_step_before_an_interrupt_is_explained(start: Start, client: Client) -> None:
+    """Another key, which the usual message suggests, would not help."""
+
+    async def ask() -> None:
+        interrupt(await coordq.current_context().step("draft", int))
+
+    handle = start(in_node(ask))
+    wait_until(client.tasks.approvals)
+    client.tasks.approve(handle.id)
+
+    with pytest.raises(TaskFailed, match="starts a node again"):
+        handle.result(60)
 
 
 REFUSED: dict[str, Callable[[], Any]] = {

@@ -114,6 +114,31 @@ async def racing(ctx: Context) -> None:
 
 
 @agent.task
+async def beside_waits(ctx: Context) -> list[Any]:
+    """Makes a limited call while it waits for an approval and a signal."""
+    step = ctx.step.options(limits=["api"])("call", call, ctx, "late")
+    approval, *others = await asyncio.gather(ctx.wait_approval("ok"), ctx.wait_signal("go"), step)
+    return [approval.by, *others]
+
+
+@agent.task
+async def fickle(ctx: Context) -> None:
+    """Proposes something else in each run."""
+    step = ctx.step.options(limits=["api"])("call", call, ctx, "late")
+    await asyncio.gather(ctx.wait_approval("ok", proposal=ctx.fence), step)
+
+
+@agent.task
+def beside_waits_sync(ctx: Context[Client]) -> list[Any]:
+    """Does the same in threads."""
+    with ThreadPoolExecutor() as pool:
+        approval = pool.submit(ctx.wait_approval, "ok")
+        signal = pool.submit(ctx.wait_signal, "go")
+        answer = ctx.step.options(limits=["api"])("call", call, ctx, "late")
+        return [approval.result().by, signal.result(), answer]
+
+
+@agent.task
 def crossing(ctx: Context[Client], name: str, outer: list[str], inner: str) -> str:
     """Asks for a limit while it holds another."""
 
@@ -353,6 +378,30 @@ def test_a_wait_that_races_against_a_waiting_step_is_refused(client: Client) -> 
 
     with pytest.raises(TaskFailed, match="races against"):
         client.tasks.run("racing", wait_timeout=20)
+
+
+@pytest.mark.parametrize("task", ["beside_waits", "beside_waits_sync"])
+def test_waits_can_be_answered_while_a_step_is_parked(client: Client, task: str) -> None:
+    """With a daily quota, the person would only be asked the next day."""
+    client.limits.pause("api")
+    handle = client.tasks.enqueue(task)
+    wait_until(lambda: handle.get().state == "scheduled")
+
+    client.tasks.approve(handle.id, by="ann")
+    client.tasks.signal("go", 7)
+    client.limits.resume("api")
+
+    assert handle.result(50) == ["ann", 7, "late"]
+    assert called == ["late"]
+
+
+def test_a_changing_proposal_does_not_keep_a_step_from_being_parked(client: Client) -> None:
+    """The task would be replayed without a pause."""
+    client.limits.pause("api")
+
+    handle = client.tasks.enqueue("fickle")
+
+    wait_until(lambda: handle.get().state == "scheduled")
 
 
 def test_one_of_two_steps_that_wait_for_each_other_fails(client: Client) -> None:

@@ -28,13 +28,15 @@ pytestmark = pytest.mark.integration
 reads_proc = pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
 
 TASKS = """
-import asyncio, multiprocessing, os, pathlib, threading, time
+import asyncio, os, pathlib, threading, time
 import coordq
 
 os.chdir(pathlib.Path(__file__).parent)
 agent = coordq.Agent("tools", task_defaults={"max_attempts": 1})
 
 def start(file):
+    import multiprocessing
+
     process = multiprocessing.get_context("fork").Process(target=time.sleep, args=(600,))
     process.start()
     pathlib.Path(file).write_text(str(process.pid))
@@ -56,6 +58,29 @@ def isolated():
     while not os.path.exists("go"):
         time.sleep(0.02)
     return "done"
+
+@agent.task
+async def in_anyio():
+    from anyio.to_thread import run_sync
+
+    await run_sync(isolated)
+
+def catch_everything(ctx):
+    while True:
+        try:
+            return ctx.wait_signal("go")
+        except BaseException:
+            time.sleep(0.01)
+
+agent.task(name="stubborn")(catch_everything)
+agent.task(name="stubborn_isolated", isolation="process")(catch_everything)
+
+@agent.task(isolation="process")
+def garbles():
+    import sys
+
+    os.write(int(sys.argv[1]), b"no message")
+    time.sleep(600)
 
 @agent.task
 def mixed(
@@ -174,6 +199,43 @@ def test_an_isolated_task_finishes_when_every_process_gets_sigterm(
     (tmp_path / "go").touch()
 
     assert handle.result(timeout=60) == "done"
+
+
+@pytest.mark.long
+def test_anyio_is_watched_if_a_handler_imports_it(
+    new_worker: NewWorker, client: Client, tmp_path: Path, targets: tuple[str]
+) -> None:
+    """Libraries often import it on first use."""
+    worker = new_worker(targets=targets, lease_s=60)
+    handle = client.tasks.enqueue("in_anyio")
+    wait_until((tmp_path / "isolated").exists)
+
+    handle.cancel()
+
+    wait_until(lambda: "is stuck" in worker.log())
+
+
+@pytest.mark.parametrize(
+    "name", ["stubborn", pytest.param("stubborn_isolated", marks=pytest.mark.long)]
+)
+def test_a_sync_loop_that_catches_everything_is_suspended(
+    new_worker: NewWorker, client: Client, targets: tuple[str], name: str
+) -> None:
+    """Some retry decorators do that. The task would run for ever."""
+    new_worker(targets=targets, lease_s=60)
+    client.tasks.signal("go", 7, ttl=600)
+
+    assert client.tasks.enqueue(name).result(timeout=60) == 7
+
+
+def test_an_isolated_process_that_garbles_its_socket_is_killed(
+    new_worker: NewWorker, client: Client, targets: tuple[str]
+) -> None:
+    """Nothing that it sends afterwards could be read."""
+    new_worker(targets=targets, lease_s=60)
+
+    with pytest.raises(TaskFailed, match="signal 9"):
+        client.tasks.enqueue("garbles").result(timeout=60)
 
 
 class Score(BaseModel):

@@ -94,8 +94,9 @@ class CleanUp:
 class InnerCleanUps:
     """The clean-ups after errors that have occurred in a branch, or inside a step.
 
-    A replay cannot tell which of its branches is the one that had the error. So a missed error is
-    raised later: when the code around the branches starts a call of its own, or returns.
+    A replay knows the branch that had the error by the call which came before it there, and raises
+    the error from that branch's next one. Without such a call, the error is raised later: when the
+    code around the branches starts a call of its own, or returns.
     """
 
     def __init__(self, history: JournalHistory, writer: RunWriter) -> None:
@@ -122,8 +123,14 @@ class InnerCleanUps:
         is_own = error is not call.scope.handling and not _is_in_handler_itself(call)
         if not is_new or not is_own or not isinstance(error, Exception) or is_replayed(error):
             return False
-        body = dump_exception(error)
-        self._writer.add(Entry(INNER_CLEAN_UP, call.name, parent=call.scope.step_id, body=body))
+        entry = Entry(
+            INNER_CLEAN_UP,
+            call.name,
+            parent=call.scope.step_id,
+            after=call.previous,
+            body=dump_exception(error),
+        )
+        self._writer.add(entry)
         self._begin(call)
         return True
 
@@ -135,12 +142,13 @@ class InnerCleanUps:
         return None
 
     def raise_missed_error(self, call: DurableCall) -> None:
-        """Raises such an error from a new call, unless a branch may still come to it."""
-        is_ordinary = call.handling is None and call.name not in self._missed
-        if self._missed and is_ordinary and call.scope.is_alone(call):
-            error = self.missed_error(call.scope.step_id)
-            if error is not None:
-                raise error
+        """Raises such an error from a new call, unless another branch may still come to it."""
+        if call.handling is not None or call.name in self._missed:
+            return
+        for entry in self._missed.values():
+            is_same_branch = bool(entry.after) and entry.after == call.previous
+            if entry.parent == call.scope.step_id and (is_same_branch or call.scope.is_alone(call)):
+                raise _load_missed(entry)
 
     def end_all(self, scope: Scope) -> bool:
         """Notes that a scope has got over its errors. Returns whether that has added entries."""

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 BUSY_ROUNDS_MAX: Final = 20
 """How often the patience of a replay begins anew while a branch works outside steps."""
-_LOOK: Final = f"{WAIT} look#"
+LOOK: Final = f"{WAIT} look#"
 """Begins the waits that coordq makes by itself, see `Suspension.before_step`."""
 _APPROVAL: Final = f"{WAIT} approval "
 
@@ -81,7 +81,7 @@ class HandlerOrder(OutcomeOrder):
         return [
             entry
             for call, entry in expected.items()
-            if call not in left_out and not call.startswith(_LOOK)
+            if call not in left_out and not call.startswith(LOOK)
         ]
 
     def _outer_step_of(self, inner: Entry, own: dict[str, Entry]) -> Entry | None:
@@ -306,9 +306,15 @@ class HandlerOrder(OutcomeOrder):
     ) -> JournalMismatch:
         """Ends the run like a wait, so that no `except` or `finally` block starts a step."""
         run = self._run
+        way_out = "or keep the old path with ctx.patched"
+        if patches := run.false_patches():
+            way_out += (
+                f". But ctx.patched({patches[-1]!r}) is false in this task. If it ran that change "
+                "before the patch was added, it needs the release without the patch"
+            )
         error = Refused(
             f"{problem}. The task continues as soon as a worker's code fits: roll the deploy back, "
-            "or keep the old path with ctx.patched. If the code has not changed, it depends on "
+            f"{way_out}. If the code has not changed, it depends on "
             "something outside its steps, such as the time or the order of a set. To let the task "
             f"go on with this code instead, run `coordq resume {run.claim.id}`. The code then "
             "still gets each stored result and answer that it asks for.",
@@ -327,7 +333,7 @@ def _read_open_waits(run: DurableRun) -> dict[str, Entry]:
     number = run.history.length + 1
     wait_ids = run.checkpoints.saved.unanswered_waits
     waits = (Entry(WAIT, wait_id, parallel=True, number=number) for wait_id in wait_ids)
-    return {wait.call: wait for wait in waits if not wait.call.startswith(_LOOK)}
+    return {wait.call: wait for wait in waits if not wait.call.startswith(LOOK)}
 
 
 def _approval_key(call: str) -> str:

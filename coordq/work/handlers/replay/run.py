@@ -146,6 +146,13 @@ class DurableRun:
             step.mistake = error
             step = step.parent
 
+    def note_call(self, call: DurableCall) -> None:
+        """Notes that the handler has come to a call, whether it is replayed or new."""
+        self.clean_up.note_call(call)
+        self.inner_clean_ups.note_call(call)
+        if self._is_held and self.order.first_unread() is None:
+            self.backend.note_journal_read()
+
     async def before_new_call(self, call: DurableCall) -> None:
         """Completes the replay. It closes the run if the code does not fit the journal."""
         if self.dry_replay is not None:
@@ -182,6 +189,10 @@ class DurableRun:
                 self.writer.add(Entry(PATCH, name, body=to_json(is_new_place)))
         await self.writer.flush()
         return bool(self._patches[name])
+
+    def false_patches(self) -> list[str]:
+        """Returns the names for which `patched` is false."""
+        return [name for name, is_patched in self._patches.items() if not is_patched]
 
     def check_may_start(self, call: DurableCall) -> None:
         """Raises if the run must not start a new call."""
@@ -275,6 +286,12 @@ class DurableRun:
         )
         if running_task() is not None:
             asyncio.get_running_loop().call_soon(self.cancel_branches)
+        elif threading.current_thread() is self.main_thread:
+            self.backend.run_blocking(self._stop_sync_handler())
+
+    async def _stop_sync_handler(self) -> None:
+        """A thread cannot be interrupted. Once its run is stopped, the worker finds it stuck."""
+        self.backend.cancel_branches(self.claim)
 
     def release_data(self) -> None:
         """Drops the arguments, results and errors of a run that is over.

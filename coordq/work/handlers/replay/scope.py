@@ -17,6 +17,7 @@ import threading
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakKeyDictionary
 
 from pydantic_core import to_json
 
@@ -52,6 +53,8 @@ class DurableCall:
         """The error in whose `except` or `finally` block the call was made."""
         self.caller: object = running_task() or threading.current_thread()
         self.outer = self._find_outer_errors()
+        self.previous = scope.note_caller(self)
+        """In a branch: the call that the same asyncio task has made before, or ""."""
         self.is_in_branch = False
         """Whether a branch awaits it. With `asyncio.gather`, that is not its caller."""
         self.is_after_stop = False
@@ -129,6 +132,7 @@ class Scope:
         """The wait or retry for which it has to end, although its code may not have noticed."""
         self._branches: set[object] = set()
         self._has_had_branches = False
+        self._last_calls: WeakKeyDictionary[asyncio.Task[Any], str] = WeakKeyDictionary()
         self.last_received = ""
         self._unhandled: dict[str, str] = {}
         """The status of each failure that the handler has got, and has not gone on from yet."""
@@ -138,6 +142,14 @@ class Scope:
         self._repeated_key = ""
 
     # -- the way of a call -----------------------------------------------------------------------
+
+    def note_caller(self, call: DurableCall) -> str:
+        """Returns the call before this one in its branch. A pool's thread serves any branch."""
+        if not isinstance(call.caller, asyncio.Task) or call.caller is self.run.main_task:
+            return ""
+        previous = self._last_calls.get(call.caller, "")
+        self._last_calls[call.caller] = call.name
+        return previous
 
     def open(self, call: DurableCall) -> None:
         """Begins a call on the event loop. Call `close` in any case."""
@@ -152,8 +164,7 @@ class Scope:
                 task.add_done_callback(self._branches.discard)
         self.open_calls.add(call)
         self.order.note_call(call)
-        self.run.clean_up.note_call(call)
-        self.run.inner_clean_ups.note_call(call)
+        self.run.note_call(call)
         if self.order.given_up:
             self._refuse_swapped_steps(call)
 

@@ -14,6 +14,7 @@ from coordq.base.wording import join_names
 from coordq.errors import InvalidInput
 from coordq.work.handlers.replay import activity
 from coordq.work.handlers.replay.activity import Activity
+from coordq.work.handlers.replay.handler_order import LOOK
 from coordq.work.tasks.control_exceptions import Suspended, WaitRefused
 from coordq.work.tasks.journal.model import WAIT, Entry
 from coordq.work.tasks.stored_waits import CONDITIONS_MAX, PROPOSAL_MAX
@@ -35,6 +36,8 @@ LOOK_AFTER_S: Final = 2.0
 LOOK_LATE_AFTER_S: Final = 30.0
 """The same if that holds up parallel steps, or if the waits seem to have lost a race."""
 LOOK_AFTER_STEPS: Final = 3
+TIMED_LOOP_MAX_S: Final = 30.0
+"""How long a loop of steps under a timer may hold up a background wait, which it may poll."""
 WORK_PER_REPLAY: Final = 4
 """A run works at least so many times as long as its replay took, before it looks again."""
 
@@ -54,6 +57,10 @@ _IN_BACKGROUND: Final = (
     "runs in the background, where it cannot end while the handler is busy outside steps. Await "
     "the wait, move the other work into a step, or use ctx.wait_first"
 )
+_BESIDE_TIMED_LOOP: Final = (
+    "runs in the background, where it cannot begin while a loop of steps has a timeout of asyncio. "
+    "Use ctx.step.options(timeout=...) and the task's total_timeout, or ctx.wait_first"
+)
 _NAMES_MAX: Final = 3
 
 _log: Final = logging.getLogger("coordq.worker")
@@ -64,8 +71,8 @@ class Suspension:
 
     def __init__(self, run: DurableRun) -> None:
         self._run = run
-        self._blocked: dict[WaitCall, None] = {}
-        """An ordered set."""
+        self._blocked: dict[WaitCall, float] = {}
+        """In their order, with the monotonic time at which each was blocked."""
         self._deciding = asyncio.Lock()
         """One wait decides for all. If the handler cancels it, the next one takes over."""
         self._first_step_at: float | None = None
@@ -83,7 +90,6 @@ class Suspension:
 
         The steps may be a loop that goes on until one of the waits has ended.
         """
-        run = self._run
         if self._first_step_at is None:
             self._first_step_at = clock.monotonic()
         if not self._blocked or step.scope.step_id or step.handling or step.outer.errors:
@@ -92,12 +98,45 @@ class Suspension:
         if step.is_after_stop or not self._is_time_to_look(self._first_step_at):
             return
         self._steps_beside_waits = 0
-        handler = await self._activity(next(iter(self._blocked)))
+        call = next(iter(self._blocked))
+        handler = await self._activity(call)
+        if not self._blocked:
+            return
         # A timeout around the steps would begin anew in each run, and so never fire.
-        if self._blocked and not handler.has_timer and not handler.races_timer:
-            number = run.writer.last_number
-            moment = Suspended("time", "look", timeout=0, subject="look", occurrence=number)
-            raise await step.scope.end_with(self._wait_for_all(moment))
+        if not handler.has_timer and not handler.races_timer:
+            raise await step.scope.end_with(self._look())
+        if not handler.awaits_wait and self._may_be_polled(call, step):
+            raise self._refuse(call, _BESIDE_TIMED_LOOP)
+
+    def _may_be_polled(self, call: WaitCall, step: DurableCall) -> bool:
+        if call not in self._blocked or self._run.waits.was_overtaken(call):
+            return False
+        if step.scope.running or step.scope.is_closed:  # a refusal would cancel the running steps
+            return False
+        is_in_loop = int(step.id.rpartition("#")[2]) > LOOK_AFTER_STEPS
+        return is_in_loop and clock.monotonic() - self._blocked[call] >= TIMED_LOOP_MAX_S
+
+    def _look(self) -> Suspended:
+        """Returns a wait that ends at once, and leaves those of the handler open in Redis."""
+        number = self._run.writer.last_number
+        moment = Suspended("time", "look", timeout=0, subject="look", occurrence=number)
+        return self._wait_for_all(moment)
+
+    def open_before_parking(self) -> Suspended | None:
+        """Returns what has to end the run first, if Redis lacks one of its approvals or signals."""
+        # A proposal may differ in each run, so looking again could go on for ever.
+        if not self._blocked or self._has_just_looked():
+            return None
+        saved = self._run.checkpoints.saved
+        known = {*saved.unanswered_waits, *saved.answered_waits}
+        look = self._look()
+        needs_answer = {wait.id for wait in look.open_waits if wait.kind not in {"time", "tasks"}}
+        return look if needs_answer - known else None
+
+    def _has_just_looked(self) -> bool:
+        last = next(reversed(self._run.history.outcomes.values()), None)
+        is_look = last is not None and last.call.startswith(LOOK)
+        return is_look and self._run.writer.last_number == self._run.history.length
 
     def _is_time_to_look(self, first_step_at: float) -> bool:
         run = self._run
@@ -119,7 +158,7 @@ class Suspension:
         It returns if the run has waited in memory instead. Then this wait may have its outcome.
         """
         scope = call.scope
-        self._blocked[call] = None
+        self._blocked[call] = clock.monotonic()
         scope.stop_running(call)
         answer_count = self._answer_count
         try:

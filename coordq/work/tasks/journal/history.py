@@ -87,6 +87,8 @@ class JournalHistory:
         """What `ctx.patched` has answered, by name."""
         self.reopened: dict[str, Entry] = {}
         """The rejections that a requeue has dropped. The person has to be asked again."""
+        self.asked_again: dict[str, int] = {}
+        """By id: the waits whose failure a requeue has dropped, with the number of that entry."""
         self.passed_over: set[str] = set()
         """The calls that a replay may leave out, as an operator or a new proposal has decided."""
         self.resumes: list[Entry] = []
@@ -204,8 +206,11 @@ class JournalHistory:
     def _requeue(self) -> None:
         failed = {call for call, entry in self.outcomes.items() if entry.status == FAILED}
         for call in failed - self.handled:
-            if self.outcomes[call].is_rejection:
-                self.reopened[call] = self.outcomes[call]
+            failure = self.outcomes[call]
+            if failure.is_rejection:
+                self.reopened[call] = failure
+            if failure.kind == WAIT:
+                self.asked_again[failure.id] = failure.number
         self._forget(failed - self.handled)
         self._forget(self.retries.keys() - self.outcomes.keys())
         self.unconfirmed_spawns = {

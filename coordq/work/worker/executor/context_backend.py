@@ -97,6 +97,7 @@ class ContextBackend:
         may_cache: Returns whether the run of a claim may stay in memory for so many seconds.
         wait_in_cache: Keeps the run of a claim in memory, and returns whether it may go on.
         extend_timeout: Gives the run of a claim so many more seconds.
+        note_journal_read: Learns that the handler of a held task has asked for all of its journal.
     """
 
     buffers_chunks = True
@@ -112,7 +113,9 @@ class ContextBackend:
         may_cache: Callable[[Any, float], bool],
         wait_in_cache: Callable[[Any], Coroutine[Any, Any, bool]],
         extend_timeout: Callable[[Any, float], None],
+        note_journal_read: Callable[[], None],
     ) -> None:
+        self.note_journal_read = note_journal_read
         self.extend_timeout = extend_timeout
         self.may_cache = may_cache
         self.wait_in_cache = wait_in_cache

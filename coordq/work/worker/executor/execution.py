@@ -62,6 +62,7 @@ class Execution:
         "ctx",
         "ended",
         "handler",
+        "has_read_journal",
         "is_paused",
         "late_watch",
         "phase",
@@ -80,6 +81,8 @@ class Execution:
         self.is_paused = False
         """Whether it has set out to wait in memory, and has not resumed."""
         self.handler = handler
+        self.has_read_journal = False
+        """Whether the process of an isolated, held task has reported the end of its replay."""
         self.ctx: Context | None = None
         self.late_watch: LoopWatch | None = None
         """That of an async handler without `ctx`, once it has called `current_context`."""
@@ -288,8 +291,7 @@ class Execution:
     @property
     def is_trying_held_task(self) -> bool:
         """Whether the task is held, and its handler has yet to read some of the journal."""
-        # Of an isolated handler, only its own process knows that.
-        if self.handler.handles_messages or self.handler.isolation != "none":
+        if self.handler.handles_messages or self.has_read_journal:
             return False
         return self.claim.is_held and (self.ctx is None or run_control.has_unread(self.ctx))
 

@@ -171,6 +171,8 @@ class Executor:
         """Keeps waiting runs in memory; None: each wait ends its run."""
         self.on_failure: Callable[[Claim, TaskOutcome, BaseException], None] | None = None
         """Gets the exception of each failed attempt, for tests."""
+        self.on_journal_read: Callable[[], None] = lambda: None
+        """Lets an isolated process tell its worker that the replay of a held task is complete."""
         self.on_extended_timeout: Callable[[float], None] | None = None
         """Gets the seconds, in an isolated process, whose worker also watches the timeout."""
         self.draining = asyncio.Event()
@@ -197,6 +199,7 @@ class Executor:
                 may_cache=self.may_cache,
                 wait_in_cache=self.wait_in_cache,
                 extend_timeout=self.extend_timeout,
+                note_journal_read=lambda: self.on_journal_read(),  # noqa: PLW0108 - it is set later
             )
         self._batcher = TaskBatcher(
             self._middleware,

@@ -156,6 +156,7 @@ async def _run(
     executor.draining = pipe.draining
     executor.threads.waits_only_for_clean_up = True
     executor.on_extended_timeout = lambda seconds: pipe.send("extends-timeout", seconds)
+    executor.on_journal_read = lambda: pipe.send("journal-read")
     if job["has_journal"]:
         claim.history = await get_history(clients.get(True).engine, claim.id)
     await executor.boot()
@@ -260,6 +261,7 @@ def run_job(sock: socket.socket, preloaded: Sequence[Agent] = ()) -> None:
     forks.install((signal.SIGTERM,))
     try:
         _kind, job = _read_message(sock)
+        sock.sendall(frame(["started"]))
     except ConnectionError:  # the attempt was stopped while this process started
         return
     if preloaded:

@@ -17,7 +17,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import logging
 import os
+import signal
 import socket
 import struct
 import sys
@@ -59,6 +61,11 @@ _START: Final = (
     "runpy.run_module('coordq.work.worker.executor.isolated_main', None, '__main__', "
     "alter_sys=True)"
 )
+_log: Final = logging.getLogger("coordq.worker")
+
+
+class _TerminatedAtStart(Exception):
+    """The process has got SIGTERM before it could ignore that, and has run nothing of the task."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,6 +114,20 @@ async def run_isolated(
         Crashed: If the process has ended without an outcome.
         InvalidInput: With the code invalid-agent, if the process could not load the task.
     """
+    job = _job(run, isolation, remaining_s, result_max)
+    while True:
+        with contextlib.suppress(_TerminatedAtStart):
+            return await _run_process(run, isolation, job, reporter=reporter, draining=draining)
+
+
+async def _run_process(
+    run: Execution,
+    isolation: Isolation,
+    job: dict[str, Any],
+    *,
+    reporter: ReporterProtocol,
+    draining: asyncio.Event,
+) -> TaskOutcome | None:
     ours, theirs = socket.socketpair()
     forks.close_in_forks(ours)
     try:
@@ -120,7 +141,7 @@ async def run_isolated(
     try:
         isolation.tell_parent({"event": "isolated", "pid": process.pid})
         reader, writer = await asyncio.open_connection(sock=ours)
-        writer.write(frame(["job", _job(run, isolation, remaining_s, result_max)]))
+        writer.write(frame(["job", job]))
         listening = BackgroundTasks.start_awaited(
             _listen(reader, run, reporter, process, isolation=isolation)
         )
@@ -223,7 +244,7 @@ def _job(
     }
 
 
-async def _listen(  # noqa: C901 - one case for each message
+async def _listen(  # noqa: C901, PLR0912 - one case for each message
     reader: asyncio.StreamReader,
     run: Execution,
     reporter: ReporterProtocol,
@@ -232,8 +253,13 @@ async def _listen(  # noqa: C901 - one case for each message
     isolation: Isolation,
 ) -> TaskOutcome | None:
     """Passes on what the process reports, until it sends the outcome."""
-    while (message := await _receive(reader)) is not None:
+    has_started = False
+    while (message := await _receive(reader, process.pid)) is not None:
         match message:
+            case ["started"]:
+                has_started = True
+            case ["journal-read"]:
+                run.has_read_journal = True
             case ["progress", fields]:
                 progress = read_progress(fields)
                 if progress is not None:
@@ -256,15 +282,21 @@ async def _listen(  # noqa: C901 - one case for each message
                 return None
             case ["outcome", fields]:
                 return TaskOutcome(**fields | {"body": fields["body"].encode()})
-    raise Crashed(await process.wait())
+    exit_code = await process.wait()
+    if exit_code == -signal.SIGTERM and not has_started:
+        raise _TerminatedAtStart
+    raise Crashed(exit_code)
 
 
-async def _receive(reader: asyncio.StreamReader) -> Any:
-    """Returns the next message; None when the process has closed the socket."""
+async def _receive(reader: asyncio.StreamReader, pid: int) -> Any:
+    """Returns the next message; None when the process has closed the socket, or was killed."""
     try:
         (size,) = LENGTH.unpack(await reader.readexactly(LENGTH.size))
-        if size > FRAME_MAX:
-            return None
-        return json.loads(await reader.readexactly(size))
-    except (asyncio.IncompleteReadError, ConnectionError, ValueError):
+        if size <= FRAME_MAX:
+            with contextlib.suppress(ValueError):
+                return json.loads(await reader.readexactly(size))
+    except (asyncio.IncompleteReadError, ConnectionError):
         return None
+    _log.error("killing the isolated process %d: its message is garbled or too large", pid)
+    kill_group(pid)
+    return None

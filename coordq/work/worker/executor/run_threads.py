@@ -8,7 +8,6 @@ after `STUCK_AFTER_S` it is *stuck*. `child_main.py` ends the process of a stuck
 from __future__ import annotations
 
 import asyncio
-import importlib
 import inspect
 import logging
 import os
@@ -19,11 +18,12 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import ContextVar
-from functools import cache, partial, wraps
+from functools import partial, wraps
 from typing import Any, Final
 
 from coordq.base import clock
 from coordq.base.blocking_waits import current_claims
+from coordq.base.import_hooks import when_imported
 from coordq.work.worker.executor.containment.lock_waits import LockWaits
 from coordq.work.worker.executor.execution import Execution
 from coordq.work.worker.executor.thread_pool import PoolJob, ReservedThread, ThreadPool
@@ -181,8 +181,7 @@ class RunThreads:
 
         loop.run_in_executor = run_in_executor  # type: ignore[assignment]
         _current.set(self)
-        if "anyio" in sys.modules:
-            _watch_anyio()
+        when_imported("anyio.to_thread", _watch_anyio)
 
     async def call_with_anyio(
         self, run_sync: Callable[..., Awaitable[Any]], func: Any, *args: Any, **options: Any
@@ -307,10 +306,8 @@ class RunThreads:
                     self._pool.abandon(call.job)  # closing a dependency may need a thread
 
 
-@cache
-def _watch_anyio() -> None:
+def _watch_anyio(to_thread: Any) -> None:
     """AnyIO has threads of its own, which `run_in_threadpool` of Starlette uses too."""
-    to_thread: Any = importlib.import_module("anyio.to_thread")
     original = to_thread.run_sync
 
     @wraps(original)

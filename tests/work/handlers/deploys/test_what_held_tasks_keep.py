@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 import coordq
 from coordq import Agent, Client, Context
-from coordq.base.ids import shard_of
+from coordq.base.ids import new_id, shard_of
 from coordq.testing import InProcessWorker, run_burst
 from coordq.work.tasks.audit._sync.api import Audit
+from coordq.work.worker.executor.loader import load
 from tests.waiting import wait_until
 from tests.work.handlers.deploys.refunds import asking, held_refund, hold_all, paying
 from tests.work.handlers.deploys.releases import begin, release, run
@@ -172,3 +174,96 @@ def test_a_task_that_wakes_waits_for_a_slot(client: Client, on_conflict: Any) ->
 
         blocker.cancel()
         assert handle.result(60) == "paid"
+
+
+ISOLATED = """
+import asyncio, coordq
+agent = coordq.Agent("shop")
+
+@agent.task(isolation="process")
+async def job(ctx):
+    if {reads}:
+        await ctx.wait_approval("go")
+    await asyncio.Event().wait()
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("client", [1], indirect=True)
+@pytest.mark.parametrize(("reads", "state"), [(False, "held"), (True, "failed")])
+def test_the_timeout_of_an_isolated_try_counts_only_after_the_replay(
+    client: Client, tmp_path: Path, state: str, *, reads: bool
+) -> None:
+    """Only its process knows how far the handler has come."""
+
+    async def first(ctx: Context) -> None:
+        await ctx.wait_approval("go")
+
+    async def second() -> None:
+        pass
+
+    handle = begin(client, first, timeout=10, max_attempts=1)
+    client.tasks.approve(handle.id)
+    assert run(client, handle, second).held
+    file = tmp_path / f"isolated_{state}.py"
+    file.write_text(ISOLATED.format(reads=reads))
+
+    run_burst(client, *load([str(file)]))
+
+    assert handle.get().format_state() == state
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("client", [3], indirect=True)
+def test_a_task_of_another_shard_that_gives_way_cleans_up(client: Client) -> None:
+    """It is ready after a crash, and still has its slot when a newer task comes."""
+    client.limits.set("queue:default", concurrency=1, on_conflict="cancel-oldest")
+    deleted: list[str] = []
+
+    async def with_sandbox(ctx: Context) -> None:
+        await ctx.step("create", int)
+        try:
+            await ctx.wait_approval("go")
+        finally:
+            await ctx.step.options(cleanup=True)("delete", deleted.append, "sandbox")
+
+    other = Agent("other")
+
+    @other.task
+    async def newer() -> None:
+        pass
+
+    handle = begin(client, with_sandbox, id=new_id(1))
+    client.tasks.approve(handle.id)
+    shard = ShardClient(client.engine, 1)
+    with InProcessWorker(client, other):
+        shard.release(wait_until(lambda: shard.claim().claims)[0], reason="crash")
+        client.tasks.enqueue("newer", id=new_id(0))
+        wait_until(lambda: handle.get().cancel_requested or handle.get().state.ended)
+
+        with InProcessWorker(client, release(with_sandbox)):
+            wait_until(lambda: handle.get().state == "cancelled")
+
+    assert deleted == ["sandbox"]
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("client", [1], indirect=True)
+def test_a_patch_that_came_too_late_is_named(client: Client) -> None:
+    """The usual advice is to add one."""
+
+    async def changed(ctx: Context) -> None:
+        await ctx.step("check", int)
+        await ctx.wait_approval("go")
+
+    async def patched(ctx: Context) -> None:
+        if await ctx.patched("fraud"):
+            await ctx.step("check", int)
+        await ctx.wait_approval("go")
+
+    handle = begin(client, changed)
+    client.tasks.approve(handle.id)
+
+    assert run(client, handle, patched).held
+    assert "ctx.patched('fraud') is false" in client.tasks.why(handle.id)
+    assert run(client, handle, changed).state == "succeeded"

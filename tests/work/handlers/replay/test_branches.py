@@ -298,6 +298,7 @@ def test_steps_are_interrupted_to_look_for_answers_only_where_that_is_harmless(
     monkeypatch.setattr(suspension, "LOOK_AFTER_S", 0)
     monkeypatch.setattr(suspension, "LOOK_LATE_AFTER_S", late_s)
     monkeypatch.setattr(suspension, "WORK_PER_REPLAY", 0)
+    monkeypatch.setattr(suspension, "TIMED_LOOP_MAX_S", 3600)
 
     async def handler(ctx: Context) -> None:
         async def steps() -> None:
@@ -312,3 +313,46 @@ def test_steps_are_interrupted_to_look_for_answers_only_where_that_is_harmless(
     start(client, handler).result(60)
 
     assert (calls.count("run") > 1) is is_interrupted
+
+
+@pytest.mark.integration
+def test_a_loop_under_a_timeout_does_not_poll_a_wait_for_ever(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Nobody would be asked for the approval that ends it."""
+    monkeypatch.setattr(suspension, "LOOK_AFTER_S", 0)
+    monkeypatch.setattr(suspension, "TIMED_LOOP_MAX_S", 0)
+
+    async def handler(ctx: Context) -> None:
+        stop = asyncio.create_task(ctx.wait_approval("stop"))
+        while not stop.done():
+            await within(asyncio.timeout(60), helper(ctx, "work"))
+
+    assert failure(start(client, handler))[:2] == ("unsupported-wait", 1)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("place", ["handler", "step"])
+def test_a_branch_does_not_go_on_after_an_interrupted_clean_up(client: Client, place: str) -> None:
+    """Its error does not come again. It finishes the clean-up, and the other branch its work."""
+
+    async def use_sandbox(ctx: Context, name: str, failures: int) -> None:
+        await helper(ctx, f"create {name}")
+        try:
+            await flaky(f"settings {name}", failures)
+            await helper(ctx, f"use {name}")
+        finally:
+            await helper(ctx, f"delete {name}", failures)
+
+    async def use_both(ctx: Context) -> list[str]:
+        branches = use_sandbox(ctx, "a", 1), use_sandbox(ctx, "b", 0)
+        return [
+            type(end).__name__ for end in await asyncio.gather(*branches, return_exceptions=True)
+        ]
+
+    async def handler(ctx: Context) -> list[str]:
+        return await (ctx.step("outer", use_both, ctx) if place == "step" else use_both(ctx))
+
+    assert start(client, handler).result(30) == ["ConnectionError", "NoneType"]
+    assert [call for call in calls if call.startswith("use")] == ["use b"]
+    assert calls.count("delete a") == 2

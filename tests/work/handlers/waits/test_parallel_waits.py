@@ -12,7 +12,7 @@ import pytest
 
 import coordq
 from coordq import Agent, Client, Context, Middleware, SyncContext
-from coordq.errors import TaskFailed
+from coordq.errors import Conflict, TaskFailed
 from coordq.testing import InProcessWorker
 from coordq.work.handlers.replay import suspension
 from coordq.work.tasks.stored_waits import CONDITIONS_MAX, PROPOSAL_MAX
@@ -328,3 +328,18 @@ def test_too_many_waits_for_one_call_begin_later(
     task_id = reach(client, ask_many.enqueue(client, count, size).id)
 
     assert len(client.tasks.approvals(task_id)) == asked
+
+
+@pytest.mark.integration
+def test_a_late_click_does_not_answer_the_question_of_a_retry(client: Client) -> None:
+    """Somebody else has rejected the request that it was meant for."""
+    handle = ask_many.enqueue(client, 1, 1)
+    for _ in range(2):
+        (request,) = client.tasks.approvals(reach(client, handle.id))
+        client.tasks.reject(handle.id, request=request.id)
+        with pytest.raises(TaskFailed):
+            handle.result(60)
+        client.tasks.retry(handle.id)
+
+        with pytest.raises(Conflict):
+            client.tasks.approve(reach(client, handle.id), request=request.id)

@@ -15,7 +15,8 @@ from typing import Any
 
 import pytest
 
-from coordq import connect
+from coordq import Client, connect
+from coordq.testing import run_burst
 from coordq.work.handlers.agent import Agent
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.tasks.progress import Progress
@@ -368,3 +369,25 @@ def test_no_descriptor_or_thread_is_left_open(agent: Agent) -> None:
     before, after = executed(agent, steps)
     assert after <= before
     wait_until(lambda: _our_threads() <= there, what="the threads to end")
+
+
+TERMINATED_ONCE = """
+import os, signal
+os.remove(__file__)
+signal.raise_signal(signal.SIGTERM)
+"""
+
+
+def test_sigterm_while_python_starts_uses_no_attempt(
+    client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A platform may signal all processes before this one has set its handler."""
+    (tmp_path / "terminated.py").write_text(CODE)
+    (tmp_path / "sitecustomize.py").write_text(TERMINATED_ONCE)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    handle = client.tasks.enqueue("quick", max_attempts=1)
+
+    run_burst(client, *load([str(tmp_path / "terminated.py")]))
+
+    assert handle.result(60) == "connection"
+    assert not (tmp_path / "sitecustomize.py").exists()

@@ -1,0 +1,41 @@
+"""Wraps a module when the application imports it, since importing it would slow every start."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from copy import copy
+from dataclasses import dataclass
+from functools import cache
+from importlib.machinery import ModuleSpec, PathFinder
+from typing import Any
+
+
+@cache
+def when_imported(name: str, callback: Callable[[Any], None]) -> None:
+    """Calls a function with a module: now, or else at the end of its import."""
+    if name in sys.modules:
+        callback(sys.modules[name])
+    else:
+        sys.meta_path.insert(0, _ImportHook(name, callback))
+
+
+@dataclass(frozen=True)
+class _ImportHook:
+    name: str
+    callback: Callable[[Any], None]
+
+    def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        spec = PathFinder.find_spec(name, path, target) if name == self.name else None
+        if spec is None or spec.loader is None:
+            return None
+        original = spec.loader
+
+        def exec_module(module: Any) -> None:
+            original.exec_module(module)
+            self.callback(module)
+
+        loader: Any = copy(original)  # the modules of a zip file share theirs
+        loader.exec_module = exec_module
+        spec.loader = loader
+        return spec
