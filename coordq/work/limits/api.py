@@ -170,10 +170,10 @@ class AsyncLimitsAPI(AsyncAPIBase):
         """Deletes a limit. Tasks that waited for it start. Raises NotFound (limit-not-found)."""
         slot = encode_limit_name(name)
         known = False
-        was_ordered = await self._is_ordered(slot)
         for shard in range(self._shards):
             known |= await self._engine.run(calls.delete_limit(shard, slot))
-        if not was_ordered and await self._is_ordered(slot):  # the limit without a key applies now
+        # The limit without a key applies now. An interrupted call may have left this undone.
+        if await self._is_ordered(slot):
             await self._order_tasks(slot)
         await self._wake(slot)
         if not known:

@@ -11,9 +11,10 @@ import pytest
 import coordq
 from coordq import Agent, Backoff, Client, Context, Flow
 from coordq.base.ids import shard_of
-from coordq.errors import Conflict, TaskFailed
+from coordq.errors import Conflict, NotFound, TaskFailed
 from coordq.testing import InProcessWorker, run_burst
 from coordq.work.limits import calls
+from coordq.work.limits.calls import delete_limit
 from coordq.work.limits.model import make_limit
 from coordq.work.tasks.catalog import late_declarations
 from tests.fixtures.commands import Shell
@@ -170,6 +171,21 @@ def test_a_key_is_ordered_again_when_its_own_limit_is_deleted(
     enqueue(client, delay=600)
     enqueue(client)
     client.limits.delete("chat:7")
+
+    assert claimed(shard) == []
+
+
+@pytest.mark.integration
+def test_an_interrupted_delete_can_be_repeated(client: Client, shard: ShardClient) -> None:
+    """The first call has only removed the definition."""
+    client.limits.set("chat", ordered=True)
+    client.limits.set("chat:7", concurrency=5)
+    enqueue(client, delay=600)
+    enqueue(client)
+    shard.run(delete_limit(0, "chat:7"))
+
+    with pytest.raises(NotFound):
+        client.limits.delete("chat:7")
 
     assert claimed(shard) == []
 

@@ -44,7 +44,7 @@ from coordq.fleet.bus.calls.receive import (
     ReceivedEntry,
 )
 from coordq.fleet.bus.listeners.dispatcher import MessageDispatcher
-from coordq.fleet.bus.listeners.event_tenant import read_event_tenant
+from coordq.fleet.bus.listeners.event_tenant import read_flow_tenant, read_task_tenant
 from coordq.fleet.bus.listeners.listener_groups import GAP_TOPIC, ListenerGroups
 from coordq.fleet.bus.listeners.message_claim import MessageClaim, ReceivedEntryState, message_claim
 from coordq.fleet.bus.listeners.nonce_expiry import NonceExpiry
@@ -64,6 +64,7 @@ REASON_MAX: Final = 200
 DEFERRED_MS: Final = 10_000
 """After so long a deferred message goes to any consumer, in case its listener has gone."""
 TASK_EVENTS: Final = f"{EVENTS}task."
+FLOW_EVENTS: Final = f"{EVENTS}flow."
 RETRY_MS: Final = 1000
 
 _log = logging.getLogger("coordq.worker")
@@ -436,8 +437,8 @@ class MessageConsumer:
     async def _run(self, consumer: ShardConsumer, claim: MessageClaim) -> bool:
         """Runs a listener for a message, and settles it. Returns True if it succeeded."""
         try:
-            is_task_event = claim.entry.received.place.startswith(TASK_EVENTS)
-            if is_task_event and not await self._add_tenant(claim):
+            needs_tenant = claim.entry.received.place.startswith((TASK_EVENTS, FLOW_EVENTS))
+            if needs_tenant and not await self._add_tenant(claim):
                 self._end_message(consumer, claim.entry, SETTLEMENT.RETURN, delay_ms=RETRY_MS)
                 return False
             run = self._run_with_deadline if claim.listener.timeout_ms else self._executor.run
@@ -463,9 +464,11 @@ class MessageConsumer:
             return False
 
     async def _add_tenant(self, claim: MessageClaim) -> bool:
-        """Gives an event the tenant of its task. Returns whether its listener can run now."""
+        """Gives an event the tenant of its task or flow. Returns whether its listener can run."""
+        is_of_flow = claim.entry.received.place.startswith(FLOW_EVENTS)
+        read_tenant = read_flow_tenant if is_of_flow else read_task_tenant
         try:
-            tenant = await read_event_tenant(self._engine, claim.shard, claim.message.body["id"])
+            tenant = await read_tenant(self._engine, claim.shard, claim.message.body["id"])
         except RedisUnreachable:
             return False
         claim.message = claim.message._replace(tenant=tenant)

@@ -168,10 +168,10 @@ class LimitsAPI(APIBase):
         """Deletes a limit. Tasks that waited for it start. Raises NotFound (limit-not-found)."""
         slot = encode_limit_name(name)
         known = False
-        was_ordered = self._is_ordered(slot)
         for shard in range(self._shards):
             known |= self._engine.run(calls.delete_limit(shard, slot))
-        if not was_ordered and self._is_ordered(slot):  # the limit without a key applies now
+        # The limit without a key applies now. An interrupted call may have left this undone.
+        if self._is_ordered(slot):
             self._order_tasks(slot)
         self._wake(slot)
         if not known:

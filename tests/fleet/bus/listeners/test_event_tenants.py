@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from coordq import Agent, Client, Context
+from coordq import Agent, Client, Context, Flow
 from coordq.testing import InProcessWorker
 from tests.waiting import wait_until
 
@@ -43,3 +43,31 @@ def test_what_a_listener_enqueues_has_the_tenant_of_the_event(client: Client) ->
 
     tenants = [client.tasks.get(followers[one]).spec.tenant for one in ids]
     assert tenants == ["acme", "globex", "", "_unknown"]
+
+
+def test_the_event_of_a_flow_has_the_tenant_that_its_tasks_share(client: Client) -> None:
+    """What its listener remembers would otherwise be visible to every tenant."""
+    watcher = Agent("watcher")
+    seen: dict[str, str] = {}
+
+    @watcher.on("flow.started")
+    async def note(ctx: Context, body: dict[str, Any]) -> None:
+        seen[body["id"]] = ctx.tenant or ""
+
+    def start(tenant: str | None, of_last_task: str | None) -> str:
+        flow = Flow("report", tenant=tenant)
+        flow.timer(3600)
+        flow.map("work", over=flow.task("list"), into="item")
+        flow.task("work", tenant=of_last_task)
+        return client.flows.run(flow).id
+
+    with InProcessWorker(client, watcher):
+        pass
+    ids = [start("acme", "acme"), start("acme", "globex"), start(None, None), start("acme", "acme")]
+    client.flows.cancel(ids[-1])
+    client.flows.delete(ids[-1])
+
+    with InProcessWorker(client, watcher):
+        wait_until(lambda: len(seen) == len(ids))
+
+    assert [seen[one] for one in ids] == ["acme", "", "", "_unknown"]

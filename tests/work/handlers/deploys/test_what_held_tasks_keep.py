@@ -20,6 +20,7 @@ from tests.work.handlers.deploys.refunds import asking, held_refund, hold_all, p
 from tests.work.handlers.deploys.releases import begin, release, run
 from tests.work.manual_worker import claim_task, finish_task
 from tests.work.shard_client import ShardClient
+from tests.work.tasks.shards.sharded_namespace import ShardedNamespace
 
 
 @pytest.fixture(params=[1, pytest.param(3, marks=pytest.mark.integration)])
@@ -224,6 +225,7 @@ def test_a_task_of_another_shard_that_gives_way_cleans_up(client: Client) -> Non
         await ctx.step("create", int)
         try:
             await ctx.wait_approval("go")
+            await ctx.step("use", int)
         finally:
             await ctx.step.options(cleanup=True)("delete", deleted.append, "sandbox")
 
@@ -233,11 +235,13 @@ def test_a_task_of_another_shard_that_gives_way_cleans_up(client: Client) -> Non
     async def newer() -> None:
         pass
 
+    def claim() -> Any:
+        return ShardedNamespace(client).claim(1)
+
     handle = begin(client, with_sandbox, id=new_id(1))
     client.tasks.approve(handle.id)
-    shard = ShardClient(client.engine, 1)
     with InProcessWorker(client, other):
-        shard.release(wait_until(lambda: shard.claim().claims)[0], reason="crash")
+        ShardClient(client.engine, 1).release(wait_until(claim)[0], reason="crash")
         client.tasks.enqueue("newer", id=new_id(0))
         wait_until(lambda: handle.get().cancel_requested or handle.get().state.ended)
 
