@@ -113,7 +113,7 @@ class ContextBackend:
         may_cache: Callable[[Any, float], bool],
         wait_in_cache: Callable[[Any], Coroutine[Any, Any, bool]],
         extend_timeout: Callable[[Any, float], None],
-        note_journal_read: Callable[[], None],
+        note_journal_read: Callable[[], None] = lambda: None,
     ) -> None:
         self.note_journal_read = note_journal_read
         self.extend_timeout = extend_timeout
