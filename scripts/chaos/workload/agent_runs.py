@@ -6,7 +6,7 @@ and returns them. Some attempts fail halfway, and one step fails in all its atte
 run falls back to another. The run then asks for three approvals under one key: two have the same
 proposal, and that of the third changes once in some runs.
 
-Its `reviewer` stands for the user. It is not a child, so it has no part in the budget or the
+Its `reviewer` stands for the user. It has its own budget, and as it is no child, no part in the
 output. It reads for a moment, saves its cursor, and continues on whichever worker gets it next. It
 gives each answer a second time, too late, and raises the budget of some runs that have used it up.
 At the end it records what it has read, and what Redis has.
@@ -111,7 +111,7 @@ async def _enqueue_reviewer(ctx: Context, *, may_raise: bool) -> None:
     """A step, or each run would make it again once it is a dead letter that has been purged."""
     args = {"root": ctx.task_id, "may_raise": may_raise}
     task_id = child_id(ctx.task_id, "reviewer")
-    await ctx.client.tasks.enqueue("reviewer", args, id=task_id, **AGENT_RUN)
+    await ctx.client.tasks.enqueue("reviewer", args, id=task_id, budget=AMPLE_BUDGET, **AGENT_RUN)
 
 
 def add_agent_runs(agent: Agent, recorder: Recorder) -> None:
