@@ -178,14 +178,14 @@ def test_a_task_that_wakes_waits_for_a_slot(client: Client, on_conflict: Any) ->
 
 
 ISOLATED = """
-import asyncio, coordq
+import time, coordq
 agent = coordq.Agent("shop")
 
 @agent.task(isolation="process")
 async def job(ctx):
     if {reads}:
         await ctx.wait_approval("go")
-    await asyncio.Event().wait()
+    time.sleep(600)  # its own timeout cannot fire either
 """
 
 
