@@ -638,7 +638,7 @@ def test_an_output_function_may_not_change_deps(client: Client) -> None:
         return text
 
     agent = new_agent()
-    options = {"output_type": TextOutput(keep), "deps": {"answers": []}}
+    options: dict[str, Any] = {"output_type": TextOutput(keep), "deps": {"answers": []}}
 
     with pytest.raises(TaskFailed, match="Changing deps in the output function 'keep'"):
         start(client, lambda _: output(agent, **options)).result(60)
