@@ -218,8 +218,11 @@ class JournalHistory:
     def _requeue(self) -> None:
         failed = {call for call, entry in self.outcomes.items() if entry.status == FAILED}
         for call in failed - self.handled:
-            if self.outcomes[call].is_rejection:
-                self.reopened[call] = self.outcomes[call]
+            failure = self.outcomes[call]
+            if failure.is_rejection:
+                self.reopened[call] = failure
+            if failure.kind == WAIT:
+                self.asked_again[failure.id] = failure.number
         self._forget(failed - self.handled)
         self._forget(self.retries.keys() - self.outcomes.keys())
         self.unconfirmed_spawns = {
