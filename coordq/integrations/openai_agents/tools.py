@@ -76,6 +76,19 @@ def durable_tool(run: SdkRun, tool: agents.Tool) -> agents.Tool:
     return durable
 
 
+def missing_arguments(item: agents.ToolApprovalItem, args: object) -> list[str]:
+    """Returns the parameters without a default that a proposed call of a function leaves out."""
+    tools = [one for one in item.agent.tools if isinstance(one, agents.FunctionTool)]
+    named = [tool for tool in tools if tool.qualified_name == item.qualified_name]
+    function = getattr(named[0], "__wrapped__", None) if len(named) == 1 else None
+    if function is None or not isinstance(args, dict):
+        return []
+    absent = set(named[0].params_json_schema.get("required", ())) - set(args)
+    # A strict schema requires the optional parameters too, but the tool runs without them.
+    parameters = inspect.signature(function).parameters.values()
+    return [one.name for one in parameters if one.name in absent and one.default is one.empty]
+
+
 def coordq_cause(error: BaseException) -> BaseException | None:
     """Returns the error or control exception of coordq that an error is, or wraps."""
     wrapped = causes(error, only_wrapped=True)

@@ -579,6 +579,49 @@ def test_a_deploy_that_removes_a_called_tool_holds_the_task(client: Client, remo
     assert effects == ["search 1", "refund 2"]
 
 
+def test_an_approved_call_waits_for_a_release_that_accepts_its_arguments(client: Client) -> None:
+    """The task must not succeed without the refund. A new optional parameter does no harm."""
+
+    async def with_required(n: int, currency: str) -> None:
+        effects.append("required")
+
+    class WithOptional:
+        async def __call__(self, n: int, currency: str = "EUR") -> None:
+            effects.append(f"refund {n} {currency}")
+
+    releases = [refund]
+
+    def deploy(function: Any) -> None:
+        releases.append(function_tool(function, name_override="refund", needs_approval=True))
+
+    async def handler() -> Any:
+        clerk = new_agent()
+        clerk.tools = releases[-1:]
+        return await answer(clerk, [REFUND])
+
+    handle = start(client, handler)
+    wait_until(lambda: handle.get().state == "suspended")
+    deploy(with_required)
+    approve(client, handle)
+    wait_until(lambda: handle.get().format_state() in {"held", "succeeded"})
+    assert handle.get().held
+
+    deploy(WithOptional())
+    with InProcessWorker(client, tasks):
+        handle.result(60)
+    assert effects == ["refund 2 EUR"]
+
+
+def test_nobody_is_asked_to_approve_a_call_that_lacks_an_argument(
+    client: Client, provider: LocalProvider
+) -> None:
+    """The model is told, so that it can correct the call."""
+    result_of(start(client, lambda: answer(new_agent(), [("refund", {})])))
+
+    assert "are missing: n" in provider.calls[-1].request["messages"][-1]["content"]
+    assert effects == []
+
+
 @pytest.mark.parametrize("cause", ["hold", "wait", "retry"])
 def test_a_run_that_ends_in_a_tool_logs_no_fatal_exception(
     client: Client, caplog: pytest.LogCaptureFixture, cause: str

@@ -88,7 +88,7 @@ class JournalHistory:
         self.reopened: dict[str, Entry] = {}
         """The rejections that a requeue has dropped. The person has to be asked again."""
         self.asked_again: dict[str, int] = {}
-        """By id: the waits whose failure a requeue has dropped, with the number of that entry."""
+        """By id: the number of a wait's outcome that a requeue or a new proposal has dropped."""
         self.passed_over: set[str] = set()
         """The calls that a replay may leave out, as an operator or a new proposal has decided."""
         self.resumes: list[Entry] = []
