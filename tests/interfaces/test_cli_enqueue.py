@@ -237,6 +237,33 @@ def test_invalid_lines_stop_the_command(shell: Shell, stored: Stored) -> None:
     assert stored() == before
 
 
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("command", "lines", "advice"),
+    [
+        ("enqueue echo --text hi", "", "write text=VALUE"),
+        ("enqueue echo --wiat", "", "--wait"),
+        ("enqueue --file -", '{"text": "hi"}', "coordq enqueue NAME --file"),
+        ("enqueue echo --file -", "{}\n{oops", "line 2: it is not JSON at column 2: "),
+        ("enqueue echo --file -", "{oops", "1 of 1 line is invalid"),
+        ("enqueue echo --file -", "[{}, {}]", "is a JSON array"),
+        ("enqueue echo --file - --skip-invalid", "[\n{},\n{}\n]", "is a JSON array"),
+        ("retry --all", "", "coordq dead-letter requeue"),
+        ("retry --name echo", "", "coordq dead-letter requeue"),
+    ],
+)
+def test_common_mistakes_get_advice(
+    shell: Shell, stored: Stored, command: str, lines: str, advice: str
+) -> None:
+    """Nothing is enqueued, not even the last item of an array, which is a valid line."""
+    before = stored()
+    result = shell(*command.split(), input=lines)
+
+    assert result.exit_code == 2
+    assert advice in result.stderr
+    assert stored() == before
+
+
 def test_invalid_lines_are_skipped(shell: Shell, client: Client) -> None:
     """With --skip-invalid."""
     result = shell("enqueue", "echo", "--file", "-", "--skip-invalid", input=BAD)

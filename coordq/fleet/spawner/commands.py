@@ -292,9 +292,10 @@ class CommandHandler:
                 new.drain()
         if new.phase is not ProcessPhase.SERVING or new not in group.processes:
             why = "ended before it served" if new not in group.processes else "does not serve"
+            cause = f" Its last error: {new.last_error.rstrip('.'):.500}." if new.last_error else ""
             raise CoordqError(
                 f"The replacement of {group.name}.{number} {why}; the old one goes on, and so do "
-                f"the others. The output of `coordq fleet up` says why."
+                f"the others.{cause} The output of `coordq fleet up` has its log."
             )
         group.promote(new)
         return new

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -42,6 +43,8 @@ POLL_S: Final = 0.02
 READ_MAX: Final = 65_536
 LINE_MAX: Final = 65_536
 """A longer line is passed on in pieces."""
+_ERROR_LINE: Final = re.compile(r"[\d:]+ \w+ \S+ error: (.+)")
+"""An error as `TextFormatter` writes it, after the time, the role and the name of the process."""
 
 
 class ProcessPhase(StrEnum):
@@ -126,6 +129,11 @@ class ManagedProcess:
     def shown(self) -> str:
         """Its name in logs and events."""
         return self.worker or f"{self._spec.name}.{self.number}.{self.pid}"
+
+    @property
+    def last_error(self) -> str:
+        """The last error that it has logged, or an empty string."""
+        return self._log_relay.last_error
 
     def has_name(self, name: str) -> bool:
         """Returns whether `name` is its name among workers or supervisors."""
@@ -245,6 +253,7 @@ class LogRelay:
         self._mark = mark
         self._form = form
         self._incomplete = b""
+        self.last_error = ""
         os.set_blocking(fd, False)
         asyncio.get_running_loop().add_reader(fd, self._on_readable)
 
@@ -270,14 +279,22 @@ class LogRelay:
         return bool(chunk)
 
     def _marked(self, line: bytes) -> str:
-        """Returns the line as it is shown; among JSON objects a plain line becomes one as well."""
+        """Returns the line as it is shown, and remembers it if it is an error.
+
+        Among JSON objects a plain line becomes one as well.
+        """
         text = line.decode(errors="backslashreplace")
         if self._form == "text":
+            if error := _ERROR_LINE.match(text):
+                self.last_error = error[1]
             return f"{self._mark} | {text}"
         entry = {"worker": self._mark, "message": text}
         if text.startswith("{"):
             with suppress(ValueError, RecursionError):
-                return printable_json(json.dumps(read_json(text), ensure_ascii=False))
+                record = read_json(text)
+                if record.get("level") == "error":
+                    self.last_error = str(record.get("message", ""))
+                return printable_json(json.dumps(record, ensure_ascii=False))
         return printable_json(json.dumps(entry, ensure_ascii=False))
 
     def close(self) -> None:

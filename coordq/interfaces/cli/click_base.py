@@ -100,13 +100,30 @@ class CLICommand(click.Command):
         sections: Headings of the help, each with the long names of its options, as in
             `{"Logging": "--log-format --log-level"}`. Several commands can share one table, since
             names that a command lacks are skipped. A test finds those that no command has.
+        unknown_option_hint: Advice to add to the error for an unknown option. `{name}` stands for
+            the option without its dashes.
     """
 
     def __init__(
-        self, *args: Any, sections: Mapping[str, str] | None = None, **attributes: Any
+        self,
+        *args: Any,
+        sections: Mapping[str, str] | None = None,
+        unknown_option_hint: str = "",
+        **attributes: Any,
     ) -> None:
         super().__init__(*args, **_add_global_options(attributes))
         self.sections = sections or {}
+        self._unknown_option_hint = unknown_option_hint
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse the arguments. Raises UsageError."""
+        try:
+            return super().parse_args(ctx, args)
+        except click.NoSuchOption as error:
+            if not self._unknown_option_hint:
+                raise
+            hint = self._unknown_option_hint.format(name=error.option_name.lstrip("-"))
+            raise click.UsageError(f"{error.format_message()} {hint}", ctx) from error
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the options by section."""

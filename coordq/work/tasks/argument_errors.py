@@ -6,7 +6,6 @@ from collections.abc import Collection, Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from coordq.base.masking import ALL_NAMES, find_secrets, is_secret_name, mask_texts, secret_texts
-from coordq.base.wording import closest
 from coordq.errors import InvalidArguments
 from coordq.work.tasks.type_codec import short_repr
 
@@ -25,12 +24,7 @@ def explain_problems(
 ) -> InvalidArguments:
     """Returns the error for what pydantic has found. It describes one problem."""
     # A misspelled argument also counts as a missing one, but only the unknown name shows the typo.
-    typos = (
-        problem
-        for problem in problems
-        if _is_unknown_argument(problem) and closest(problem["loc"][0], parameters)
-    )
-    first = next(typos, problems[0])
+    first = next(filter(_is_unknown_argument, problems), problems[0])
     more = len(problems) - 1
     path = ".".join(str(part) for part in first["loc"])
     name = str(first["loc"][0]) if first["loc"] else ""

@@ -412,7 +412,10 @@ INSTEAD_OF: Final = {
 def _refuse_unknown(options: Mapping[str, Any]) -> None:
     for name in options:
         if name not in NAMES:
-            hint = did_you_mean(name, NAMES) or f"; use one of {', '.join(NAMES)}."
+            hint = did_you_mean(name, NAMES) or (
+                f"; use one of {', '.join(NAMES)}. "
+                "If it is an argument of the task, put it into `args`."
+            )
             if name in INSTEAD_OF:
                 hint = f": {INSTEAD_OF[name]}."
             raise InvalidOption(f"There is no option {name!r}{hint}", option=name)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 import os
 from typing import Literal
 
 import pytest
 
 from coordq.fleet.spawner.managed_process import LINE_MAX, LogRelay
+from coordq.work.process.logs import Format, JSONFormatter, TextFormatter
 
 Capture = pytest.CaptureFixture[str]
 
@@ -116,3 +118,22 @@ async def test_all_output_is_copied_when_a_process_has_ended(
     LogRelay(reader, mark="web.1", form="text").close()
 
     assert capfd.readouterr().err.splitlines()[-1] == "web.1 | three"
+
+
+@pytest.mark.parametrize("form", ["text", "json"])
+def test_the_last_error_is_remembered(form: Format) -> None:
+    """The lines come from the real formatters, so that a change of their format is noticed."""
+    formatter = TextFormatter("web.1") if form == "text" else JSONFormatter("web.1")
+    logged = [("ERROR", "first"), ("ERROR", "cannot load"), ("INFO", "no error: ended")]
+
+    async def relay_records() -> str:
+        reading, writing = os.pipe()
+        relay = LogRelay(reading, mark="web.1", form=form)
+        for level, message in logged:
+            record = logging.makeLogRecord({"name": "coordq", "levelname": level, "msg": message})
+            os.write(writing, f"{formatter.format(record)}\n".encode())
+        os.close(writing)
+        relay.close()
+        return relay.last_error
+
+    assert asyncio.run(relay_records()) == "cannot load"

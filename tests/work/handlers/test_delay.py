@@ -223,6 +223,7 @@ def test_falling_back_to_a_private_redis_is_logged_once(
     """A container that lacks the variable would return handles of tasks that never run."""
     enqueue()
     assert caplog.text.count("COORDQ_URL is not set") == 1
+    assert "`coordq catalog list`" in caplog.text  # the name may be misspelled instead
 
     uses_own_client.delay()
     assert caplog.text.count("COORDQ_URL is not set") == 1

@@ -24,7 +24,10 @@ REQUIRED = "argument 'user': it is required, but was not given"
         ([MISSING], REQUIRED),
         ([MISSING] * 2, f"{REQUIRED} (and 1 more problem)"),
         ([MISSING] * 3, f"{REQUIRED} (and 2 more problems)"),
-        ([MISSING, problem("extra_forbidden", "colour")], f"{REQUIRED} (and 1 more problem)"),
+        (
+            [MISSING, problem("extra_forbidden", "colour")],
+            "argument 'colour': there is no such parameter. It takes: user (and 1 more problem)",
+        ),
         (
             [MISSING, problem("extra_forbidden", "usr")],
             "argument 'usr': there is no such parameter. It takes: user (and 1 more problem)",

@@ -147,7 +147,7 @@ def scale_command(cli: GlobalOptions, *, sizes: tuple[str, ...], **fleet: Any) -
 def restart_command(cli: GlobalOptions, *, group: str, rolling: bool, **fleet: Any) -> None:
     """Restart the workers of one or all groups.
 
-    They finish their running tasks first.
+    They finish their running tasks first, and put back those that outlast the drain_timeout.
     """
     _send(cli, {"do": "restart", "group": group, "rolling": rolling}, **fleet)
 

@@ -89,8 +89,9 @@ class AsyncCatalogCache:
             warn_once(
                 _log,
                 "COORDQ_URL is not set, so tasks go to a private Redis in "
-                f"{self._engine.address.path}, where no worker has declared them yet. Set "
-                "COORDQ_URL to the Redis of your workers, or run `coordq worker` in this project.",
+                f"{self._engine.address.path}, where no worker has declared them yet. They wait "
+                "for a `coordq worker` of this project; `coordq catalog list` shows the known "
+                "names. If your workers use another Redis, set COORDQ_URL to it.",
             )
 
     async def _warn_if_ordered(self, name: str, entry: _CachedName) -> None:

@@ -115,6 +115,7 @@ ARGUMENTS = [
 ]
 
 OPTIONS = [
+    option("argument as option", "invalid-option", "put it into `args`", user=7),
     option("unknown", "invalid-option", "There is no option 'colour'", colour="red"),
     option("misspelt", "invalid-option", "did you mean 'priority'", prority="high"),
     option("queue name", "invalid-name", "queue name", queue="my queue"),

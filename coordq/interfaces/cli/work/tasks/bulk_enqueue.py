@@ -6,6 +6,8 @@ first.
 
 from __future__ import annotations
 
+import json
+import re
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -41,6 +43,7 @@ SHOWN_MAX: Final = 20
 """Invalid lines that are shown; the others are counted."""
 IN_MEMORY_MAX: Final = 16 * 1024 * 1024
 _KEYS: Final = {"name", "args", "options"}
+_ARRAY_START: Final = re.compile(rb"\s*\[\s*(\{|$)")
 
 
 @dataclass(slots=True)
@@ -70,7 +73,10 @@ class LineParser:
         """Returns the task in a line. Raises InvalidInput or click.BadParameter."""
         try:
             value = read_json(line)
-        except (ValueError, RecursionError) as error:
+        except json.JSONDecodeError as error:  # its own text counts the lines from 1 again
+            column = error.pos + 1
+            raise InvalidArguments(f"it is not JSON at column {column}: {error.msg}") from error
+        except ValueError as error:
             raise InvalidArguments(f"it is not JSON: {error}") from error
         if not isinstance(value, dict):
             raise InvalidArguments("it is not a JSON object")
@@ -91,9 +97,10 @@ class LineParser:
         unknown = sorted(value.keys() - _KEYS)
         if unknown or "name" not in value:
             problem = f"the key {unknown[0]!r} is unknown" if unknown else "it has no name"
-            raise InvalidArguments(
-                f'{problem}: write {{"name": ..., "args": {{...}}, "options": {{...}}}}'
-            )
+            advice = 'write {"name": ..., "args": {...}, "options": {...}}'
+            if "args" not in value:
+                advice += ", or use `coordq enqueue NAME --file` for lines of arguments"
+            raise InvalidArguments(f"{problem}: {advice}")
         own = value.get("options") or {}
         if not isinstance(own, dict):
             raise InvalidArguments("its options are not an object")
@@ -152,6 +159,12 @@ def _open(path: str) -> Iterator[IO[bytes]]:
 def _check(file: IO[bytes], parser: LineParser) -> CheckedFile:
     checked = CheckedFile()
     for number, line in _numbered(file):
+        # With --skip-invalid, only the last item would be enqueued, since it has no comma.
+        if number == 1 and _ARRAY_START.match(line):
+            raise InvalidInput(
+                "The file is a JSON array, but --file takes one object on each line. "
+                "Convert it with: jq -c '.[]' FILE"
+            )
         try:
             checked.names.add(parser.check(line))
         except (InvalidInput, click.BadParameter) as error:
@@ -184,9 +197,10 @@ def _report_invalid(checked: CheckedFile, *, cli: GlobalOptions, skip_invalid: b
         cli.print_note(f"... and {format_number(invalid - SHOWN_MAX)} more")
     if not skip_invalid:
         lines = pluralize(checked.valid + invalid, "line")
+        verb = "is" if invalid == 1 else "are"
         raise InvalidInput(
-            f"{format_number(invalid)} of {lines} are invalid; nothing was enqueued. Correct them, "
-            "or skip them with --skip-invalid.",
+            f"{format_number(invalid)} of {lines} {verb} invalid; nothing was enqueued. "
+            "Correct the file, or skip such lines with --skip-invalid.",
             invalid=checked.errors(),
         )
 

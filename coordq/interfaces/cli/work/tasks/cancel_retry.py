@@ -110,7 +110,10 @@ def cancel_command(
     _for_each(cli, ids, cancel)
 
 
-@click.command("retry", cls=CLICommand)
+_RETRY_MANY = "To retry many failed tasks, use `coordq dead-letter requeue`."
+
+
+@click.command("retry", cls=CLICommand, unknown_option_hint=_RETRY_MANY)
 @ids_argument
 @option("--state -s", "With --name, in place of ids: all held tasks.", choices=("held",))
 @option("--name -n NAME", "With --state held, the name of the tasks.")
@@ -147,7 +150,7 @@ def retry_command(
     if dry_run and from_step is None:
         raise click.UsageError("--dry-run needs --from.")
     if bool(state) != bool(name) or bool(ids) == bool(name):
-        raise click.UsageError("Give either IDs, or --state held and --name.")
+        raise click.UsageError(f"Give either IDs, or --state held and --name. {_RETRY_MANY}")
     changes: dict[str, Any] = {"budget": budget, "current_options": current_options}
     selected = ids or _held_ids(cli.client, str(name))
     with printing_warnings(cli):

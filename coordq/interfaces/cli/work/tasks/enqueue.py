@@ -37,7 +37,13 @@ _SECTIONS: Final = {
 }
 
 
-@click.command("enqueue", cls=CLICommand, sections=_SECTIONS, epilog=_EXAMPLES)
+@click.command(
+    "enqueue",
+    cls=CLICommand,
+    sections=_SECTIONS,
+    epilog=_EXAMPLES,
+    unknown_option_hint="For an argument of the task, write {name}=VALUE.",
+)
 @click.argument("name", required=False, shell_complete=complete_task_name)
 @arguments_options
 @option("--wait", "Wait for the result and print it.", is_flag=True)
