@@ -583,7 +583,7 @@ def test_an_approved_call_waits_for_a_release_that_accepts_its_arguments(client:
     """The task must not succeed without the refund. A new optional parameter does no harm."""
 
     async def with_required(n: int, currency: str) -> None:
-        effects.append("required")
+        effects.append(f"unapproved {n} {currency}")
 
     class WithOptional:
         async def __call__(self, n: int, currency: str = "EUR") -> None:
