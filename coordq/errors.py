@@ -468,6 +468,12 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
             "The server is older than Redis 7.0. Upgrade it, or use the embedded server."
         ),
     },
+    DuplicateTask: {
+        "own-unique-key": (
+            "A task has enqueued the unique key that it holds itself. Set `on_duplicate` to "
+            "`keep-last` to run the new task next, or to `return` to drop it."
+        ),
+    },
     Refused: {
         "dependency-cycle": (
             "Tasks would wait for each other for ever. Remove an edge of the path. Facts: path."

@@ -40,7 +40,8 @@ local function apply(id, ticket, what, detail)
   if what == 'ok' then
     get_limits().push_by_age(task, entry)
   elseif what == 'skipped' or what == 'gave-way' then
-    get_admission().cancel_waiting(task, detail, what)
+    local has_gone = get_admission().cancel_waiting(task, detail, what)
+    if not has_gone then get_limits().push_by_age(task, entry) end -- it asks again, to clean up
   else
     shared.wait(task, entry, detail, waited_for)
   end

@@ -29,7 +29,7 @@ local function create_task()
   --- @include tasks/lib/create_tasks
   local refused = read_only_error(ARG.on_full)
   if refused then return refused end
-  local groups = read_groups(ARGV, ARG_INDEX.groups)
+  local groups = read_groups(ARGV, ARG_INDEX.groups, true)
   if not string.find(ARG.on_full, '^shed') then return create_tasks(ARG.on_full, groups) end
 
   --- @include tasks/lib/finalize_task

@@ -24,7 +24,7 @@ for at = ARG_INDEX.spawns, #ARGV, SPAWN_FIELDS do
   -- pcall, because the caller has to learn of the children so far
   local _, _, child_id = pcall(spawn_child, request, function()
     if enqueue_plain(values, 1) then return { 'ok', ENQUEUED.CREATED } end
-    return read_only_error(mode) or create_tasks(mode, read_groups(values, 1))
+    return read_only_error(mode) or create_tasks(mode, read_groups(values, 1, true))
   end)
   if not child_id then break end
   ids[#ids + 1] = child_id

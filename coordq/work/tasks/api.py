@@ -193,7 +193,8 @@ class AsyncTasksAPI(AsyncAPIBase):
             InvalidInput: The name, the arguments or an option is not valid.
             QueueFull: The queue is at its `max_backlog` or `max_bytes`.
             DuplicateTask: Another task holds the unique key, and either `on_duplicate` is "reject"
-                or that task was cancelled and has not stopped yet.
+                or that task was cancelled and has not stopped yet. Also if the calling task holds
+                it, unless you have set `on_duplicate` to "return" (`own-unique-key`).
             TaskNotFound: A task in `depends_on` does not exist.
             ReadOnly: The fleet is in read-only mode.
             RedisFull: Redis has no memory left.
@@ -1172,6 +1173,7 @@ class AsyncTasksAPI(AsyncAPIBase):
             task_name, args, options = hooks.before()
         resolved = await self._catalog.resolve(task_name, options)
         calls.check_receiver_options(resolved)
+        resolved = {**resolved, "on_duplicate": "return"}  # a task may send a signal to itself
         with tracing.sending("enqueue", resolved.get("queue", "default"), task_name) as note:
             request = self._builder.build(task_name, args, resolved)
             make_call = partial(calls.signal_with_start, signal)

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from coordq.engine import dry_run
-from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
+from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, refusal_of
 from coordq.work.tasks.options import FunctionName
 
 # The hooks of a task function are not for its users to call.
@@ -101,9 +101,7 @@ class HookedBulk:
     def _after(self, position: int, request: TaskRequest, result: EnqueueResult) -> None:
         if position not in self._calls:
             return
-        if result.no_room or result.id_conflict or result.order_refusal or result.holder_cancelled:
-            return
-        if result.created or not request.template.reject_duplicate:
+        if not result.no_room and refusal_of(request, result) is None:
             self._calls[position].after(self._make_handle(result))
 
 

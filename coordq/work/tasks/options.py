@@ -235,6 +235,8 @@ class TaskTemplate:
     """What happens to a waiting task when another comes with its unique key."""
     may_be_ordered: bool = False
     """Whether a later declaration may give it an ordered key, which needs the limits' shard."""
+    may_return_caller: bool = False
+    """Whether the user has chosen to drop duplicates, so that a task may enqueue its own key."""
 
     def with_spec(self, spec: TaskSpec) -> TaskTemplate:
         """Returns this template with another spec."""
@@ -300,12 +302,16 @@ class TaskTemplate:
 def template_of_call(name: str, options: Mapping[str, Any]) -> TaskTemplate:
     """Checks options, which may have the mark `UNDECLARED`, and makes their template."""
     mark = options.get(UNDECLARED)
-    if not isinstance(mark, GivenOptions):
-        return make_template(name, DEFAULTS.merge(**options))
-    unmarked = {option: value for option, value in options.items() if option != UNDECLARED}
-    given = tuple(option for option in mark if option in NAMES)
-    template = make_template(name, DEFAULTS.merge(**unmarked), given_options=given)
-    return replace(template, may_be_ordered=isinstance(mark, GivenOptionsMaybeOrdered))
+    if isinstance(mark, GivenOptions):
+        unmarked = {option: value for option, value in options.items() if option != UNDECLARED}
+        given = tuple(option for option in mark if option in NAMES)
+        template = make_template(name, DEFAULTS.merge(**unmarked), given_options=given)
+        template = replace(template, may_be_ordered=isinstance(mark, GivenOptionsMaybeOrdered))
+    else:
+        template = make_template(name, DEFAULTS.merge(**options))
+    if options.get("on_duplicate") in {"return", "throttle"}:
+        return replace(template, may_return_caller=True)
+    return template
 
 
 def make_template(

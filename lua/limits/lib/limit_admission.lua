@@ -139,11 +139,21 @@ local function get_admission()
     if has_paid then add_flag(task, FLAG.PAID_LIMITS) end
   end
 
+  -- The ids of the tasks that this call has cancelled, and that stay ready for their clean-up.
+  local cleaning_up = {}
+
+  -- Cancels a ready task, and returns whether it has ended.
   local function cancel_waiting(task, slot, reason)
-    cancelled_ids[task.id], refused_until = true, {} -- what it held is free
     spend_checks(2)
+    if has_flag(task, FLAG.HAS_JOURNAL) and get_clean_up_run().is_needed(task) then
+      cancel_task(task, 'limit ' .. slot .. ' gave its slot to another task')
+      cleaning_up[task.id] = true
+      return false
+    end
+    cancelled_ids[task.id], refused_until = true, {} -- what it held is free
     remove_from_backlog(task)
     drop_task(task, STATE.CANCELLED, reason, 'limit ' .. slot .. ' had no slot for it')
+    return true
   end
 
   admission.cancel_waiting = cancel_waiting
@@ -179,9 +189,8 @@ local function get_admission()
     return left
   end
 
-  -- A task with stored progress is no new work, so it only waits for a slot. Dropping it would
-  -- leave its work half done, without a clean-up. But with CANCEL_OLDEST it must not finish after
-  -- the task that replaces it.
+  -- A task with stored progress is no new work, so it only waits for a slot. But with
+  -- CANCEL_OLDEST it must not finish after the task that replaces it.
   local function competes(task, slot)
     if has_any_flag(task, FLAG.HELD .. FLAG.CLEANS_UP) then return false end
     local has_progress = has_any_flag(task, FLAG.HAS_JOURNAL .. FLAG.HAS_CHECKPOINT)
@@ -253,7 +262,7 @@ local function get_admission()
       cancel_task(chosen, 'limit ' .. slot .. ' gave its slot to another task')
     elseif competes(chosen, slot) then
       local held_slots = has_flag(chosen, FLAG.HOLDS_SLOTS)
-      cancel_waiting(chosen, slot, 'gave-way')
+      if not cancel_waiting(chosen, slot, 'gave-way') then return nil end
       if chosen == task then return 'gone' end
       if held_slots then return 'free' end
     end
@@ -381,11 +390,17 @@ local function get_admission()
     return true
   end
 
+  -- The caller may have read the task before another one cancelled it, so this updates its flags.
+  local function has_ended_in_this_call(task)
+    if cleaning_up[task.id] then task.flags = load_record(task.id).flags end
+    return cancelled_ids[task.id]
+  end
+
   -- Decides about a task that has left its ready list as `entry`. Returns true when the task may
   -- start and was charged, or will ask for a permit; "parked" when it waits for a limit, and false
   -- when it has ended.
   function admission.admit(task, entry)
-    if cancelled_ids[task.id] then return false end
+    if has_ended_in_this_call(task) then return false end
     if has_ordered_key(task) then
       local decision = admit_by_order(task)
       if decision ~= true then return decision end

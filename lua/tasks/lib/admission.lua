@@ -23,7 +23,7 @@ A *candidate* describes tasks with equal options:
   unique       the digest of their unique key, or ""
   mode         a UNIQUE_MODE, or ""
   refusal      nil, or the ENQUEUED status by which they break one of the first two rules
-  is_enqueue   whether they may get ENQUEUED.HOLDER_CANCELLED. Spawns, schedules and signals
+  is_enqueue   whether they may get ENQUEUED.HOLDER_CANCELLED. Schedules and signals
                learn what becomes of the holder in their own ways
   ordered_key  nil, or their ordered key. prepare_candidate sets this
 

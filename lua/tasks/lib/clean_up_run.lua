@@ -18,7 +18,7 @@ This is a part of tasks/lib/finalize_task, and is made on first use.
 --- @include tasks/lib/record
 local clean_up_run = {}
 
-local function may_have_clean_up(task)
+function clean_up_run.is_needed(task)
   if task.state == STATE.WAITING or not has_flag(task, FLAG.HAS_JOURNAL) then return false end
   -- The steps of a task of django.tasks are only notes, and a replay would call its function.
   if string.find(option(task, OPTION.REQUIREMENT) or '', '^django%.task') then return false end
@@ -30,7 +30,7 @@ end
 
 -- Returns what the error of a task has to add, if it is ended without such a run.
 function clean_up_run.skipped_remark(task)
-  return may_have_clean_up(task) and '; it has not cleaned up' or ''
+  return clean_up_run.is_needed(task) and '; it has not cleaned up' or ''
 end
 
 -- Returns whether a task that has to stop gets another run. The caller writes the record.
@@ -38,7 +38,7 @@ function clean_up_run.grant(task)
   local LIMIT_MS = 300000
   local timer = DUE.TOTAL_TIMEOUT .. task.id
   if has_flag(task, FLAG.CLEANS_UP) then return redis.call('ZSCORE', KEYS[1] .. 'due', timer) end
-  if not may_have_clean_up(task) then return false end
+  if not clean_up_run.is_needed(task) then return false end
   add_flag(task, FLAG.CLEANS_UP)
   redis.call('SREM', KEYS[1] .. 'cancels', task.id) -- a heartbeat must not stop that run
   redis.call('ZADD', KEYS[1] .. 'due', string.format('%.0f', now + LIMIT_MS), timer)

@@ -173,9 +173,10 @@ local function create_child(request, parent, create, old)
   if not success then error(reply, 0) end
   local status = reply[2] or ''
   if reply[1] ~= 'ok' or status == ENQUEUED.NO_ROOM then return reply end
-  if string.sub(status, 1, 1) == ENQUEUED.CANNOT_ORDER then return reply end
+  local letter = string.sub(status, 1, 1)
+  if letter == ENQUEUED.CANNOT_ORDER or letter == ENQUEUED.HOLDER_CANCELLED then return reply end
   local holder = string.match(status, '^' .. ENQUEUED.DUPLICATE .. '(.+)$')
-  if holder and request.rejects_duplicate then return reply end
+  if holder and (request.rejects_duplicate or holder == parent.id) then return reply end
 
   local child_id = holder or request.id
   redis.call('HSET', request.hash, request.field, request.digest .. ' ' .. child_id)

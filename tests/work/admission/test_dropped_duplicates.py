@@ -6,9 +6,12 @@ from typing import Any
 
 import pytest
 
-from coordq import Agent, Client
+import coordq
+from coordq import Agent, Client, Context
+from coordq.base.ids import shard_of
 from coordq.errors import DuplicateTask
 from coordq.testing import run_burst
+from tests.work.shard_client import ShardClient
 
 pytestmark = pytest.mark.integration
 FOR_AN_HOUR: dict[str, Any] = {"unique": "key", "unique_for": "1h"}
@@ -61,17 +64,68 @@ def test_a_cancelled_task_that_still_runs_refuses_its_successor(
     assert [client.tasks.get(task_id).result for task_id in successors] == [3]
 
 
-def test_a_task_that_enqueues_its_own_key_gets_a_warning(
-    client: Client, caplog: pytest.LogCaptureFixture
-) -> None:
-    """Its chain of runs ends there."""
+@pytest.mark.parametrize("way", ["delay", "bulk", "spawn"])
+def test_a_task_that_enqueues_its_own_key_fails(client: Client, way: str) -> None:
+    """Otherwise its chain of runs would end with a success."""
     agent = Agent("jobs")
 
     @agent.task(unique="key")
-    def poll() -> None:
-        poll.options(delay=60).delay()
+    def poll(ctx: coordq.SyncContext) -> None:
+        if way == "delay":
+            poll.delay()
+        elif way == "bulk":
+            client.tasks.enqueue_many([poll.item()])
+        else:
+            ctx.spawn("poll")
 
     handle = poll.enqueue(client)
     run_burst(client, agent)
 
-    assert f"task {handle.id} has enqueued a task with its own unique key" in caplog.text
+    task = handle.get()
+    assert (task.state, task.reason, task.attempt) == ("failed", "own-unique-key", 1)
+    assert client.tasks.children(task.id) == {}
+
+
+def test_a_task_may_choose_to_get_its_own_handle(client: Client) -> None:
+    """A key also serves to keep a task from triggering itself, and as its address."""
+    agent = Agent("jobs")
+
+    @agent.task(unique="key")
+    async def save(ctx: Context) -> list[str]:
+        dropped = await save.options(on_duplicate="return").delay_async()
+        told = await ctx.client.tasks.signal_with_start(save.item(), "go", idempotency_key="1")
+        await ctx.wait_signal("go")
+        return [dropped.id, told.id]
+
+    handle = save.enqueue(client)
+    run_burst(client, agent)
+
+    assert handle.get().result == [handle.id, handle.id]
+
+
+def test_a_spawn_does_not_get_a_cancelled_holder_as_its_child(sharded_url: str) -> None:
+    """The parent would wait for work that nobody does. Its next attempt gets a new child."""
+    agent = Agent("jobs")
+    keys = [str(number) for number in range(4)]  # on the parent's shard and on others
+
+    @agent.task(backoff=coordq.Backoff.fixed(3600))
+    async def parent(ctx: Context, key: str) -> None:
+        await ctx.spawn("job", unique=key)
+
+    with coordq.connect(sharded_url) as client:
+        holders = [client.tasks.enqueue("job", unique=key) for key in keys]
+        for holder in holders:
+            shard = ShardClient(client.engine, shard_of(holder.id))
+            shard.claim_all(4, lease_ms=600_000)
+            holder.cancel()
+        near = shard_of(holders[0].id)
+        parents = [parent.options(id=coordq.new_id(near)).enqueue(client, key) for key in keys]
+        run_burst(client, agent)
+        for handle, holder in zip(parents, holders, strict=True):
+            assert "was cancelled" in str(handle.get().error)
+            holder.cancel(force=True)
+            client.tasks.retry(handle.id)
+        run_burst(client, agent)
+
+        assert [handle.get().state for handle in parents] == ["succeeded"] * 4
+        assert len(client.tasks.list(name="job", state="ready")) == 4

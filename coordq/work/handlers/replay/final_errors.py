@@ -24,6 +24,7 @@ FINAL_CODES: Final = (
     "no-blob-store",
     "no-durable-context",
     "not-awaited",
+    "own-unique-key",
     "question-cycle",
     "result-not-json",
     "session-closed",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -16,7 +15,6 @@ from coordq.work.tasks.options import TaskTemplate
 BULK_MAX: Final = 500
 RETRY_AFTER_S: Final = 1.0
 _CREATED: Final = ENQUEUED.CREATED.encode()
-_log: Final = logging.getLogger("coordq.task")
 
 
 class TaskRequest(NamedTuple):
@@ -185,36 +183,48 @@ def id_conflict_error(task_id: str) -> InvalidInput:
     )
 
 
-def _warn_if_caller_holds_key(holder_id: str) -> None:
-    """Only warns, since a key also serves to keep a task from triggering itself."""
-    if any(claim.id == holder_id for claim in current_claims.get()):
-        _log.warning(
-            "task %s has enqueued a task with its own unique key, which was dropped as a "
-            'duplicate. To let it run next, pass on_duplicate="keep-last"',
-            holder_id,
-        )
-
-
 def check_duplicate(request: TaskRequest, result: EnqueueResult) -> None:
     """Raises InvalidInput (id-conflict, cannot-order), or DuplicateTask."""
+    if not result.created and (error := refusal_of(request, result)):
+        raise error
+
+
+def refusal_of(request: TaskRequest, result: EnqueueResult) -> CoordqError | None:
+    """Returns the error that `check_duplicate` raises, if any."""
     if result.order_refusal:
-        raise InvalidInput(result.order_refusal, code="cannot-order")
+        return InvalidInput(result.order_refusal, code="cannot-order")
     if result.id_conflict:
-        raise id_conflict_error(result.id)
+        return id_conflict_error(result.id)
     if result.created or result.no_room:
-        return
+        return None
+    name = request.template.spec.name
     if result.holder_cancelled:
-        raise DuplicateTask(
+        return DuplicateTask(
             f"Task {result.id} was cancelled, but holds this unique key until it has stopped, so "
-            f"{request.template.spec.name!r} was not enqueued. Wait for its end, or enqueue with "
+            f"{name!r} was not enqueued. Wait for its end, or enqueue with "
             'on_duplicate="keep-last" to start the new task after it.',
             id=result.id,
         )
-    if not request.template.reject_duplicate:
-        _warn_if_caller_holds_key(result.id)
-        return
-    raise DuplicateTask(
-        f"Task {result.id} already holds this unique key for {request.template.spec.name!r}. "
-        'Wait for it, or enqueue with on_duplicate="return" to get its handle.',
-        id=result.id,
+    if request.template.reject_duplicate:
+        return DuplicateTask(
+            f"Task {result.id} already holds this unique key for {name!r}. "
+            'Wait for it, or enqueue with on_duplicate="return" to get its handle.',
+            id=result.id,
+        )
+    return _refusal_of_own_key(request.template, result.id)
+
+
+def _refusal_of_own_key(template: TaskTemplate, holder_id: str) -> DuplicateTask | None:
+    """Refuses to guess whether a task wants a next run, or must not trigger itself."""
+    advice = 'To run the new task after this one, pass on_duplicate="keep-last".'
+    if holder_id != template.spec.parent:  # no task can be its own child, whatever it asks for
+        is_caller = any(claim.id == holder_id for claim in current_claims.get())
+        if not is_caller or template.may_return_caller:
+            return None
+        advice += ' To drop the call, pass on_duplicate="return".'
+    return DuplicateTask(
+        f"Task {holder_id} cannot enqueue {template.spec.name!r} with the unique key that it holds "
+        f"itself. {advice}",
+        code="own-unique-key",
+        id=holder_id,
     )
