@@ -478,6 +478,10 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         "dependency-cycle": (
             "Tasks would wait for each other for ever. Remove an edge of the path. Facts: path."
         ),
+        "declared-too-late": (
+            "A task was enqueued before its declaration, and cannot get its unique key afterwards. "
+            "Enqueue it again, or retry it to run it as it is."
+        ),
         "flow-ended": (
             "A flow that has ended takes no more tasks. Submit a new one. Facts: id, state."
         ),

@@ -274,6 +274,8 @@ class OPTION:
     """The runs of plan items for which it spends, one in each plan: `<plan>@<run>,...`."""
     MAPPED_ROUTE: Final = "R"
     """For a map over a result: the route of the undeclared task whose queue it will follow."""
+    PARTLY_DECLARED: Final = "L"
+    """It has yet to get its declared unique key or delay. The value is as for `UNDECLARED`."""
     UNDECLARED: Final = "G"
     """It has yet to get its declared options. The value lists those that its caller gave, or is
     `-`."""
@@ -325,6 +327,8 @@ class OUTCOME:
     """The worker's code does not fit the task's journal, see `tasks/lib/hold`."""
     SET_LIMITS: Final = "m"
     """A release by which a task gets the limits that its `OPTION.LIMIT_TEMPLATES` stood for."""
+    SET_UNIQUE: Final = "u"
+    """A snooze by which a task with `OPTION.PARTLY_DECLARED` gets its unique key and delay."""
 
 
 class ENQUEUED:

@@ -306,7 +306,8 @@ class InlineWorker:
         agent = self._agents.find(claimed.spec.route)
         assert agent is not None
         executor = await self._executor_of(agent)
-        if claimed.spec.given_options is not None and executor.late_options is None:
+        marks = claimed.spec.given_options, claimed.spec.partly_declared
+        if marks != (None, None) and executor.late_options is None:
             executor.late_options = LateOptions(self._engine, declarations_of([agent]))
         if needs_inputs(claimed):
             claimed = await InputLoader(self._engine).load(claimed)

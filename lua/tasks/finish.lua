@@ -26,6 +26,7 @@ ARGV[8...] outcomes  of about 256 KiB with their records, each:
                    CONTINUE: the new arguments
                    RATE_LIMITED: the slot to pause, see limits/lib/limit_state
                    SET_LIMITS: the value for OPTION.LIMITS
+                   SET_UNIQUE: words of a spec line, or "" if the task only gets a delay
                    SNOOZE, PARK, RELEASE, INTERRUPTED: the reason as text, see tasks/lib/put_backs
 
 Returns  {{status, ...}, {id, record, ...}, next_due_ms, more, routes, waited_ms[, {request, ...}]}
@@ -227,6 +228,14 @@ local function finish()
     set_filled_limits(claimed, filled)
   end
 
+  local function finish_declaration(early, declared_delay_ms, key_words)
+    --- @include catalog/lib/take_declared_key
+    write_records() -- the holder of its key may be among them
+    local wait_ms = take_declared_key(early, key_words, declared_delay_ms)
+    local reason = 'it had yet to get its declared unique key or delay'
+    if wait_ms then snooze_or_release(early, wait_ms, OUTCOME.SNOOZE, reason) end
+  end
+
   -- Gives a task the state that follows from an outcome, and returns the status.
   local function change_state(task, kind, delay_ms, body)
     if kind == OUTCOME.SUCCEEDED then
@@ -246,6 +255,8 @@ local function finish()
       hold_task(task, delay_ms, body)
     elseif kind == OUTCOME.CONTINUE then
       start_next_round(task, body)
+    elseif kind == OUTCOME.SET_UNIQUE then
+      finish_declaration(task, delay_ms, body)
     elseif kind == OUTCOME.PARK then
       get_limits().steps().park_task(task, delay_ms)
       snooze_or_release(task, delay_ms, OUTCOME.SNOOZE, body)
@@ -308,6 +319,7 @@ local function finish()
   -- Ends the leases of all outcomes, applies the outcomes, and returns their statuses.
   local function commit_all()
     local FIELDS = 4
+    local CHANGES_OTHERS = '^[' .. OUTCOME.SUSPEND .. OUTCOME.SET_UNIQUE .. ']'
     local members, keys, statuses = {}, {}, {}
     for at = ARG_INDEX.outcomes, #ARGV, FIELDS do
       local member = ARGV[at + 1]
@@ -319,10 +331,10 @@ local function finish()
     redis.call('ZREM', KEYS[1] .. 'lease', unpack(members))
     local texts = redis.call('MGET', unpack(keys))
     local committed = {}
-    local has_waits = false
+    local may_be_stale = false
     for i, member in ipairs(members) do
-      -- A task that was just suspended has set a flag in the records of those that it waits for.
-      local text = has_waits and redis.call('MGET', keys[i])[1] or texts[i]
+      -- An earlier task may have set a flag in this record, by waiting for it or superseding it.
+      local text = may_be_stale and redis.call('MGET', keys[i])[1] or texts[i]
       local task = text and parse_record(text)
       if committed[member] then
         statuses[i] = 'duplicate'
@@ -336,7 +348,7 @@ local function finish()
         statuses[i] = commit(task, kind, delay_ms or 0, body)
         -- It waits or was put back. The end of an attempt has taken its run already.
         if task.run then get_task_runs().add(task) end
-        if string.sub(kind, 1, 1) == OUTCOME.SUSPEND then has_waits = true end
+        if string.find(kind, CHANGES_OTHERS) then may_be_stale = true end
       else
         statuses[i] = refuse_outcome(member, task, leased[i])
       end

@@ -101,6 +101,8 @@ class TaskSpec:
     """The id of the task that spawned it."""
     given_options: tuple[str, ...] | None = None
     """While it has yet to get its declared options: the names of those that its caller gave."""
+    partly_declared: tuple[str, ...] | None = None
+    """The same, while it has yet to get only its declared unique key or delay."""
     mapped_route: str = ""
     """For a map over a result: the route of the undeclared task whose queue it will follow."""
     assignee: str = ""
@@ -149,7 +151,6 @@ def route(name: str, role: str = "", capabilities: tuple[str, ...] = (), assigne
 
 def write_spec(spec: TaskSpec) -> str:
     """Writes `spec` as a line."""
-    given = spec.given_options
     options = {
         OPTION.PRIORITY: "" if spec.priority == "normal" else str(PRIORITIES.index(spec.priority)),
         OPTION.REQUIREMENT: requirement(spec.role, spec.capabilities, spec.assignee),
@@ -177,7 +178,8 @@ def write_spec(spec: TaskSpec) -> str:
         OPTION.SPAWNED_BY: spec.parent,
         OPTION.PLAN_RUNS: ",".join(spec.plan_runs),
         OPTION.MAPPED_ROUTE: spec.mapped_route,
-        OPTION.UNDECLARED: "" if given is None else ",".join(given) or "-",
+        OPTION.PARTLY_DECLARED: _write_names(spec.partly_declared),
+        OPTION.UNDECLARED: _write_names(spec.given_options),
     }
     for _name, spec_field, letter in STORED_DURATIONS:
         if duration_ms := getattr(spec, spec_field):
@@ -202,7 +204,6 @@ def _parse(line: bytes) -> TaskSpec:
     cost = options.get(OPTION.COST)
     budget = options.get(OPTION.BUDGET)
     conditions = options.get(OPTION.CONDITIONS)
-    given = options.get(OPTION.UNDECLARED)
     durations_ms: dict[str, Any] = {
         spec_field: read_ms(options[letter])
         for _name, spec_field, letter in STORED_DURATIONS
@@ -242,12 +243,21 @@ def _parse(line: bytes) -> TaskSpec:
         parent=options.get(OPTION.SPAWNED_BY, ""),
         plan_runs=tuple(filter(None, options.get(OPTION.PLAN_RUNS, "").split(","))),
         mapped_route=options.get(OPTION.MAPPED_ROUTE, ""),
-        given_options=None if given is None else tuple(filter(None, given.strip("-").split(","))),
+        given_options=_read_names(options.get(OPTION.UNDECLARED)),
+        partly_declared=_read_names(options.get(OPTION.PARTLY_DECLARED)),
         **durations_ms,
     )
 
 
 _parse_cached = lru_cache(maxsize=4096)(_parse)
+
+
+def _write_names(names: tuple[str, ...] | None) -> str:
+    return "" if names is None else ",".join(names) or "-"
+
+
+def _read_names(token: str | None) -> tuple[str, ...] | None:
+    return None if token is None else tuple(filter(None, token.strip("-").split(",")))
 
 
 def _headers(token: str) -> dict[str, str]:

@@ -52,7 +52,7 @@ local function declare_task(task, name, is_counted)
   end
   local declarations = declarations_by_name[name] or read_declarations(name)
   declarations_by_name[name] = declarations
-  local spec, detail = declared_spec(spec_of(task), declarations)
+  local spec = declared_spec(spec_of(task), declarations)
   if not spec then return false end
 
   if is_counted then count_in_queue(task, -1) end
@@ -67,6 +67,6 @@ local function declare_task(task, name, is_counted)
     register_route(task.queue, route_of(ready_list_of(task)))
   end
   start_timeouts(task)
-  add_event(task.id, 'declared', task, detail)
+  add_event(task.id, 'declared', task)
   return true
 end

@@ -7,7 +7,7 @@ value is "<stored_ms> <JSON>". The JSON has what the task declares:
 
   queue, role, capabilities  as in a spec line
   words     a list of {name of the option, its letter, its value in a spec line or "" for the default}
-  too_late  the names of the options that only work at the moment of enqueueing
+  too_late  the names of the options that act as a task enters its queue, such as unique
 
 coordq/work/tasks/catalog/late_declarations.py writes it.
 ]]
@@ -75,12 +75,16 @@ local function merge_value(options, letter, declared)
   return string.sub(declared, 1, -4) .. '%2C' .. string.sub(existing, 4)
 end
 
-local function describe_too_late(declared, is_given)
-  local names = {}
+-- Returns whether the declaration has a say in the unique key or the delay of a task. Only a worker
+-- can apply these, see catalog/lib/take_declared_key.
+local function needs_worker(declared, is_given, old_options, new_options)
+  if get_word(old_options, OPTION.SCHEDULE) then return false end -- its runs have neither
   for _, option_name in ipairs(declared.too_late or {}) do
-    if not is_given(option_name) then names[#names + 1] = option_name end
+    if not is_given(option_name) then return true end
   end
-  return #names > 0 and 'not applied: ' .. table.concat(names, ', ') or ''
+  local has_new_tenant = get_word(old_options, OPTION.TENANT)
+    ~= get_word(new_options, OPTION.TENANT)
+  return has_new_tenant and get_word(old_options, OPTION.UNIQUE) ~= nil
 end
 
 -- Returns the part of a declaration that also holds for the node which maps its task over a result.
@@ -102,38 +106,45 @@ local function declaration_for(options, declarations, given_queue)
   return mapped and part_for_map(mapped)
 end
 
+local function merge_requirement(requirement, declared, is_given)
+  local role, capabilities = split_requirement(requirement)
+  if not is_given('role') then role = declared.role or role end
+  if declared.capabilities and not is_given('capabilities') then
+    local assignee = string.match(capabilities, '%+only%-for:.*') or ''
+    capabilities = declared.capabilities .. assignee
+  end
+  return role .. capabilities
+end
+
 local function rewrite_spec(spec, declarations)
   local queue, name, options = string.match(spec, '^([^ ]+) ([^ ]+)(.*)$')
   local given_names = get_word(options, OPTION.UNDECLARED)
   local function is_given(option_name)
     return has_item(given_names, ',', option_name)
   end
-  local requirement = get_word(options, OPTION.REQUIREMENT)
   local declared = declaration_for(options, declarations, is_given('queue') and queue)
   if not declared then return nil end
 
-  local role, capabilities = split_requirement(requirement)
   if not is_given('queue') then queue = declared.queue or queue end
-  if not is_given('role') then role = declared.role or role end
-  if declared.capabilities and not is_given('capabilities') then
-    local assignee = string.match(capabilities, '%+only%-for:.*') or ''
-    capabilities = declared.capabilities .. assignee
-  end
+  local requirement = merge_requirement(get_word(options, OPTION.REQUIREMENT), declared, is_given)
   options = with_word(options, OPTION.UNDECLARED, '')
   options = with_word(options, OPTION.MAPPED_ROUTE, '')
-  options = with_word(options, OPTION.REQUIREMENT, role .. capabilities)
+  options = with_word(options, OPTION.REQUIREMENT, requirement)
   for _, word in ipairs(declared.words or {}) do
     local option_name, letter, value = unpack(word)
     if letter == OPTION.HEADERS or not is_given(option_name) then
       options = with_word(options, letter, merge_value(options, letter, value))
     end
   end
-  return queue .. ' ' .. name .. options, describe_too_late(declared, is_given)
+  if needs_worker(declared, is_given, spec, options) then
+    options = with_word(options, OPTION.PARTLY_DECLARED, given_names)
+  end
+  return queue .. ' ' .. name .. options
 end
 
--- Returns the new spec line, and the detail of the event "declared"; nil if no declaration fits.
+-- Returns the new spec line, or nil if no declaration fits.
 local function declared_spec(spec, declarations)
   -- A damaged declaration must not stop a script half-way, with the other tasks of its batch.
-  local is_readable, new_spec, detail = pcall(rewrite_spec, spec, declarations)
-  if is_readable then return new_spec, detail end
+  local is_readable, new_spec = pcall(rewrite_spec, spec, declarations)
+  if is_readable then return new_spec end
 end

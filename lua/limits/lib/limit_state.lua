@@ -662,6 +662,7 @@ local function get_limits()
       or kind == OUTCOME.PARK
       or kind == OUTCOME.REROUTE
       or kind == OUTCOME.HOLD
+      or kind == OUTCOME.SET_UNIQUE
     if keep_paid then limits.keep_paid(task) end
     limits.release(task, keep_paid)
   end

@@ -250,7 +250,7 @@ local function choose_stored_spec(group)
   --- @include catalog/lib/declared_spec
   --- @include tasks/lib/make_ready
   --- @include tasks/lib/record
-  local spec, detail = declared_spec(group.spec, read_declarations(task_name))
+  local spec = declared_spec(group.spec, read_declarations(task_name))
   if not spec then return end
   group.stored_spec = spec
 
@@ -261,7 +261,7 @@ local function choose_stored_spec(group)
     group.expires_ms = tonumber(option(task, OPTION.QUEUE_TIMEOUT) or 0)
     group.total_ms = tonumber(option(task, OPTION.TOTAL_TIMEOUT) or 0)
     for _, id in ipairs(group.ids) do
-      add_event(id, 'declared', task, detail)
+      add_event(id, 'declared', task)
     end
   end
 end

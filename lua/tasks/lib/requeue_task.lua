@@ -92,9 +92,10 @@ end
 
 -- `changes` is "" or has words of a spec line. One without a value removes its option.
 local function change_options(task, changes)
-  local spec = spec_of(task)
-  for letter, value in string.gmatch(changes, '(%a)=(%S*)') do
-    spec = with_word(spec, letter, value)
+  local spec = with_words(spec_of(task), changes)
+  -- A worker has found that it cannot have its unique key. Whoever retries it accepts that.
+  if has_ended(task) and has_flag(task, FLAG.BEGUN_BY_WORKER) then
+    spec = with_word(spec, OPTION.PARTLY_DECLARED, '')
   end
   replace_spec(task, spec)
 end

@@ -210,6 +210,13 @@ class Case:
         return f"{self.name} {unusual}"
 
     @property
+    def is_enqueued_first(self) -> bool:
+        """On several shards, a late unique key makes a dead letter, which has a test of its own."""
+        by_name = self["way"] not in (*WAYS_WITH_FUNCTION, *SPAWNING_WAYS)
+        has_late_key = by_name and self["unique"] and self["options_in"] != "call"
+        return bool(self["before_worker"]) and not (has_late_key and self["shards"] > 1)
+
+    @property
     def is_isolated(self) -> bool:
         return "isolated" in self["handler"]
 

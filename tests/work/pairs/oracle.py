@@ -24,7 +24,6 @@ from tests.work.pairs.factors import (
     RATE_PERIOD_S,
     REFUSED,
     RETRIED_BY_HAND,
-    SPAWNING_WAYS,
     STEP_COST,
     WAYS_WITH_FUNCTION,
     Case,
@@ -145,12 +144,6 @@ def check_helpers(trial: Trial) -> Complaints:
             yield f"Its {helper.name} is {helper.state}: {helper.error}"
 
 
-def is_declared_too_late(case: Case) -> bool:
-    """Whether the options that act during the enqueue, such as a unique key, cannot apply."""
-    needs_catalog = case["way"] not in (*WAYS_WITH_FUNCTION, *SPAWNING_WAYS)
-    return needs_catalog and case["before_worker"] and case["options_in"] != "call"
-
-
 def check_options(trial: Trial) -> Complaints:
     case = trial.case
     options = case.task_options()
@@ -175,7 +168,7 @@ def check_starts(trial: Trial) -> Complaints:
     case = trial.case
     options = case.task_options()
     wanted = make_template(case.name, DEFAULTS.merge(**options)).spec
-    delay = 0 if is_declared_too_late(case) else options.get("delay", 0)
+    delay = options.get("delay", 0)
     earliest = trial.own_options.get("at", trial.enqueued_at + delay)
     for start in trial.notes("started"):
         if start["time"] < earliest - CLOCK_STEP_S:
@@ -218,7 +211,7 @@ def check_limits(trial: Trial) -> Complaints:
     exclusive = {trial.task.id}
     if case["limits"] in {"concurrency", "key", "{tenant}", "ordered", "of its tenant"}:
         exclusive.add("limit")
-    if case["unique"] == "keep-last" and not is_declared_too_late(case):
+    if case["unique"] == "keep-last":
         exclusive.add("name")
     for what in exclusive.intersection(entry["what"] for entry in trial.notes("overlap")):
         yield f"Two runs with the same {'id' if what == trial.task.id else what} overlapped."
@@ -246,7 +239,7 @@ def check_duplicate(trial: Trial) -> Complaints:
     """The duplicate was sent after the task had started."""
     expected = {"reject": "rejected", "debounce": "created", "keep-last": "created"}
     wanted = expected.get(trial.case["unique"], "dropped")
-    if trial.duplicate not in {"", "late", wanted} and not is_declared_too_late(trial.case):
+    if trial.duplicate not in {"", "late", wanted}:
         yield f"Its duplicate was {trial.duplicate} instead of {wanted}."
     wanted_tasks = 1 + len(trial.duplicate_ids)
     if (tasks := len(trial.client.tasks.list(name=trial.case.name))) != wanted_tasks:

@@ -318,7 +318,7 @@ class Runner:
         trials = [Trial(case, self.producer, self.root) for case in cases]
         fillers = self._fill_queues()
         for trial in trials:
-            if trial.case["before_worker"] and not trial.has_ended:
+            if trial.case.is_enqueued_first and not trial.has_ended:
                 trial.enqueue()
         self._start_worker()
         stuck = self._drive([trial for trial in trials if not trial.case.crashes_worker])

@@ -189,15 +189,6 @@ def test_a_dead_letter_gets_its_options_when_it_is_retried(
     assert claimed_ids(shard, "mail") == [task_id]
 
 
-def test_an_event_names_the_options_that_came_too_late(client: Client, shard: ShardClient) -> None:
-    """Both callers have a handle already, so both tasks run."""
-    ids = enqueue_many(client, 2)
-    declare(shard, unique="daily", delay=60)
-    details = [event.detail for event in shard.events() if event.kind == "declared"]
-    assert details == ["not applied: unique, delay"] * 2
-    assert claimed_ids(shard, "default") == ids
-
-
 def test_a_task_for_another_role_waits_for_that_agent(client: Client, shard: ShardClient) -> None:
     """Several agents may have a task of one name."""
     task_id = client.tasks.enqueue("job", role="critic").id
@@ -395,18 +386,6 @@ def test_a_task_with_stored_steps_keeps_its_options(client: Client, shard: Shard
     declare(shard, queue="mail")
 
     assert shard.task(held.id).queue == "default"
-
-
-def test_an_option_that_the_call_gave_did_not_come_too_late(
-    client: Client, shard: ShardClient
-) -> None:
-    """So the event does not name it."""
-    client.tasks.enqueue("job", delay=60)
-
-    declare(shard, delay=90, unique="k")
-
-    (event,) = (one for one in shard.events() if one.kind == "declared")
-    assert event.detail == "not applied: unique"
 
 
 def test_a_sweep_passes_over_tasks_that_it_cannot_move(client: Client, shard: ShardClient) -> None:

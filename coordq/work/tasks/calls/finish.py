@@ -37,6 +37,7 @@ LETTERS: Final = {
     "reroute": OUTCOME.REROUTE,
     "hold": OUTCOME.HOLD,
     "set-limits": OUTCOME.SET_LIMITS,
+    "set-unique": OUTCOME.SET_UNIQUE,
 }
 
 
@@ -52,7 +53,8 @@ class TaskOutcome:
     `body` is an error that names it in "rerouted_to". continue starts the task again, with `body`
     as its arguments. set-limits is a release that gives the task the limits in `body`. hold keeps
     the task for a worker whose code fits its journal; `body` is an error. park is a snooze that
-    ends when a limit has room for one of the task's steps."""
+    ends when a limit has room for one of the task's steps. set-unique is a snooze that gives the
+    task a unique key; `body` has the words for its spec line."""
     id: str
     fence: int
     body: bytes = b""

@@ -25,8 +25,8 @@ from coordq.work.tasks.options import (
 )
 from coordq.work.tasks.spec import TaskSpec
 
-TOO_LATE: Final = ("unique", "unique_for", "on_duplicate", "delay", "on_full")
-"""The options that only work at the moment of enqueueing."""
+TOO_LATE: Final = ("unique", "unique_for", "on_duplicate", "delay")
+"""The options that act as a task enters its queue, so rewriting its spec is not enough."""
 ROUTING_OPTIONS: Final = ("queue", "role", "capabilities", "assignee")
 """The options that decide which agents get a task."""
 

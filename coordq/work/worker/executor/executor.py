@@ -29,7 +29,7 @@ from coordq.base.terminal import printable
 from coordq.base.tracebacks import drop_tracebacks
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import CoordqError, InvalidArguments, InvalidInput, UnrecognizedData
+from coordq.errors import CoordqError, InvalidArguments, InvalidInput, Refused, UnrecognizedData
 from coordq.work.handlers import current, run_control
 from coordq.work.handlers.batch import SIZE_MAX
 from coordq.work.handlers.context import (
@@ -349,7 +349,12 @@ class Executor:
         if self.late_options is not None and self.late_options.are_missing(claim):
             return await self.late_options.give_back(claim)
         if claim.spec.limit_templates:
-            return await self._fill_limits(claim)
+            return await self._fill_keys(claim, with_filled_limits)
+        # With a journal, a worker of 0.1.0 has begun it without them.
+        if claim.spec.partly_declared is not None and self.late_options and not claim.has_journal:
+            declared = mode.handler.declared_options
+            fill = partial(self.late_options.with_key_and_delay, declared=declared)
+            return await self._fill_keys(claim, fill)
         run = self._running[claim.key] = Execution(claim, mode.handler, grace_s=self.grace_s)
         token = current_claims.set(run.claims)
         memory_wait_observer.set(self._note_wait_for_memory)
@@ -389,11 +394,11 @@ class Executor:
         run.claims.release()
         return outcome
 
-    async def _fill_limits(self, claim: Claim) -> TaskOutcome:
-        """Gives back a task whose keys were unknown until now, so that its limits admit it."""
+    async def _fill_keys(self, claim: Claim, fill: Callable[[Claim], TaskOutcome]) -> TaskOutcome:
+        """Gives back a task whose keys were unknown until now, so that Redis checks them."""
         try:
-            return with_filled_limits(claim)
-        except InvalidArguments as error:
+            return fill(claim)
+        except (InvalidArguments, Refused) as error:
             return await self.refuse(claim, error)
         except (*READ_ERRORS, InvalidInput) as error:
             damaged = UnrecognizedData(f"its limits or arguments: {error!r:.200}", id=claim.id)

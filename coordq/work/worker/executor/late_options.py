@@ -5,6 +5,9 @@ them is new. From then on the scripts apply them by themselves; see `lua/catalog
 
 Only if Redis loses the declarations can the child still claim a task without its options. It then
 stores them again and gives the task back, which costs no attempt.
+
+Scripts cannot make a unique key from arguments. So a task whose declaration has one, or a delay, is
+also given back once; see `lua/catalog/lib/take_declared_key.lua`.
 """
 
 from __future__ import annotations
@@ -12,28 +15,35 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Iterable
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base.ids import shard_of
+from coordq.base.json_fields import read_json
 from coordq.engine import keys
 from coordq.engine.call import SMALL_PAGE, chunks
+from coordq.engine.codes import OPTION
 from coordq.engine.durability import skip_replica_wait
-from coordq.errors import CoordqError
+from coordq.errors import CoordqError, Refused
 from coordq.work.handlers.catalog_entry import published_options
+from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.tasks.catalog.declared_options import TOO_LATE
 from coordq.work.tasks.catalog.late_declarations import (
     ShardDeclaration,
     declare,
     make_declaration,
     sweep,
 )
+from coordq.work.tasks.key_templates import fill_keys
+from coordq.work.tasks.option_table import ON_DUPLICATE
+from coordq.work.tasks.options import DEFAULTS, TaskTemplate, make_template
 from coordq.work.worker.executor import outcomes
 
 if TYPE_CHECKING:
     from coordq.engine.async_engine import AsyncEngine
     from coordq.work.handlers.agent import Agent
     from coordq.work.tasks.calls.claim import Claim
-    from coordq.work.tasks.calls.finish import TaskOutcome
+    from coordq.work.tasks.spec import TaskSpec
 
 CHECK_S: Final = 60.0
 """How often a child checks that a shard still has its declarations."""
@@ -134,3 +144,59 @@ class LateOptions:
             return outcomes.snoozed(claim, RETRY_S, because=reason)
         self._given_back.append(claim.id)
         return outcomes.released(claim, because=reason)
+
+    def with_key_and_delay(self, claim: Claim, declared: Mapping[str, Any]) -> TaskOutcome:
+        """Returns an outcome by which a task gets its unique key and delay instead of running.
+
+        Raises:
+            Refused: It cannot have the key (`declared-too-late`).
+            InvalidArguments: The key cannot be made from its arguments.
+        """
+        spec = claim.spec
+        given = set(spec.partly_declared or ())
+        if obstacle := _find_key_obstacle(spec, declared, self._engine.shards):
+            raise Refused(
+                f"Task {spec.name!r} was enqueued before a worker had declared it, and cannot get "
+                f"its unique key as declared, because {obstacle}. It may be a duplicate. Enqueue "
+                "it again, or retry it to run it as it is.",
+                code="declared-too-late",
+            )
+        wanted = ("delay",) if "unique" in given else TOO_LATE
+        options = {option: declared[option] for option in wanted if option in declared}
+        options |= {"tenant": spec.tenant or None, "headers": spec.headers}
+        filled = fill_keys(spec.name, read_json(claim.args), options)
+        template = make_template(spec.name, DEFAULTS.merge(**{**filled, "headers": None}))
+        delay_ms = 0 if given & {"delay", "at"} else int(template.delay)
+        words = _words_of_key(spec, template, delay_ms) if template.spec.unique else ""
+        return TaskOutcome("set-unique", claim.id, claim.fence, words.encode(), delay_ms)
+
+
+def _find_key_obstacle(spec: TaskSpec, declared: Mapping[str, Any], shards: int) -> str:
+    """Returns why a task cannot have the key that a later call would get, or ""."""
+    given = spec.partly_declared or ()
+    missed = {option: value for option, value in declared.items() if option not in given}
+    if spec.unique:
+        # Its duplicates have been decided already, by other rules.
+        replaces = ON_DUPLICATE.get(missed.get("on_duplicate", ""))
+        differs = replaces or missed.get("unique_for") or missed.get("tenant")
+        return "its call lacked the tenant, unique_for or on_duplicate" if differs else ""
+    if missed.get("unique") is None:
+        return ""
+    if "on_duplicate" in given:
+        return "its call gave on_duplicate without the key"
+    if spec.flow or spec.depends_on:
+        return "a task in a flow or with parents has no such key"
+    # Even if it happens to be the right one, or the same code would work for some keys only.
+    return "the key would have chosen its shard" if shards > 1 else ""
+
+
+def _words_of_key(spec: TaskSpec, template: TaskTemplate, delay_ms: int) -> str:
+    """Returns what an enqueue would have added to the spec line for the key of a template."""
+    words = {
+        OPTION.UNIQUE: template.spec.unique,
+        OPTION.UNIQUE_FOR: template.spec.unique_ms,
+        OPTION.UNIQUE_MODE: template.on_duplicate,
+        OPTION.DELAY: delay_ms,
+        OPTION.LIMITS: ",".join(spec.limits + template.spec.limits),  # keep-last has one
+    }
+    return " ".join(f"{letter}={value}" for letter, value in words.items() if value)

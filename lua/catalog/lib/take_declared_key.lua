@@ -1,0 +1,67 @@
+--[[
+catalog/lib/take_declared_key: gives a task with OPTION.PARTLY_DECLARED its unique key and delay.
+
+The key may come from the arguments, so the worker that first claims the task makes it, and sends
+OUTCOME.SET_UNIQUE. The task is then treated as if it were enqueued now. Its caller has a handle
+already, so a duplicate is cancelled instead of being dropped or replaced.
+
+The task goes to the end of its queue. So it still holds the key when its duplicates are claimed.
+]]
+--- @include lib/clock
+--- @include tasks/lib/finalize_task
+--- @include tasks/lib/replace_spec
+--- @include tasks/lib/unique_keys
+local function cancel_duplicate(task, holder_id)
+  local message = 'it was enqueued before a worker had declared its unique key, which task '
+    .. holder_id
+    .. ' holds'
+  drop_task(task, STATE.CANCELLED, 'duplicate', message)
+end
+
+-- Gives a task the key in `spec`, or returns the holder that keeps it out.
+local function take_key(task, spec)
+  local keys = make_unique_keys()
+  local candidate = {
+    stored_spec = spec,
+    unique = get_word(spec, OPTION.UNIQUE),
+    mode = get_word(spec, OPTION.UNIQUE_MODE) or '',
+  }
+  local holder, effect = keys.find_holder(candidate, task.id)
+  local is_later_call = holder and holder.id > task.id
+  if effect == 'refuse' or is_later_call then return holder end
+  if effect == 'replace' then
+    local replaced = load_record(holder.id)
+    remove_from_backlog(replaced)
+    cancel_duplicate(replaced, task.id)
+  end
+  keys.take(candidate, task.id, 0, holder)
+  keys.write()
+  return nil
+end
+
+-- The claim has removed it, although the task has not started.
+local function restart_queue_timeout(task, delay_ms)
+  local expires_ms = option(task, OPTION.QUEUE_TIMEOUT)
+  if not expires_ms then return end
+  redis.call('ZADD', KEYS[1] .. 'due', now + delay_ms + expires_ms, DUE.QUEUE_TIMEOUT .. task.id)
+end
+
+-- Returns how long a claimed task has to wait, or nil if it has ended. `words` go into its spec
+-- line. The task must have released its slots, and the caller writes the record.
+local function take_declared_key(task, words, delay_ms)
+  local ASK_AGAIN_MS = 1000
+  -- A task that is about to end must not take the place of another.
+  if has_any_flag(task, FLAG.CANCEL_REQUESTED .. FLAG.TOTAL_TIMEOUT_PASSED) then return 0 end
+  local spec = with_words(with_word(spec_of(task), OPTION.PARTLY_DECLARED, ''), words)
+  local holder = words ~= '' and take_key(task, spec)
+  if holder and holder.is_leaving then return ASK_AGAIN_MS end
+  replace_spec(task, spec) -- also for a duplicate, since a retry by hand needs the key
+  if not holder then
+    restart_queue_timeout(task, delay_ms)
+    return delay_ms
+  end
+  task.attempt = math.max(0, task.attempt - 1)
+  if get_word(spec, OPTION.UNIQUE_MODE) then add_flag(task, FLAG.SUPERSEDED) end
+  cancel_duplicate(task, holder.id)
+  return nil
+end
