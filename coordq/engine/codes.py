@@ -274,6 +274,8 @@ class OPTION:
     """The runs of plan items for which it spends, one in each plan: `<plan>@<run>,...`."""
     MAPPED_ROUTE: Final = "R"
     """For a map over a result: the route of the undeclared task whose queue it will follow."""
+    OWN_HEADERS: Final = "H"
+    """With `UNDECLARED`: those of its headers that are not the defaults of its flow."""
     PARTLY_DECLARED: Final = "L"
     """It has yet to get its declared unique key or delay. The value is as for `UNDECLARED`."""
     UNDECLARED: Final = "G"

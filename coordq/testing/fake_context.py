@@ -30,8 +30,8 @@ from coordq.work.handlers.replay.waits import Approval, Winner
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.control_exceptions import ContinuedAsNew, StepRetry, Suspended, WaitRefused
 from coordq.work.tasks.journal.saved_state import SavedState
+from coordq.work.tasks.options import DEFAULTS, make_template
 from coordq.work.tasks.progress import Progress
-from coordq.work.tasks.spec import TaskSpec
 
 _claim_of_caller: Final[ContextVar[Claim | None]] = ContextVar("coordq_fake_claim", default=None)
 """Tells the runs of a handler apart, since they all get the same context."""
@@ -88,7 +88,7 @@ class FakeContext(Context[Any]):
             version=attempt,
             attempt=attempt,
             crashes=0,
-            spec=TaskSpec("default", "test", headers=dict(headers or {}), tenant=tenant or ""),
+            spec=make_template("test", DEFAULTS.merge(headers=headers, tenant=tenant)).spec,
             args=b"{}",
             key=f"{task_id}|{attempt}",
             saved_state=SavedState(state),

@@ -28,6 +28,7 @@ from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.agent_search import imported_agents
 from coordq.work.handlers.handler import Handler
 from coordq.work.tasks.blobs.model import VALUE_MAX
+from coordq.work.tasks.builtin_names import EXPAND
 from coordq.work.tasks.calls.claim import Claim, ClaimRequest, can_serve, claim, join_routes
 from coordq.work.tasks.calls.finish import DECODED_MAX, TaskOutcome, finish
 from coordq.work.tasks.calls.maintenance import promote_due
@@ -77,6 +78,8 @@ class KnownAgents:
 
     def find(self, route: str) -> Agent | None:
         """Returns the agent for a route. An imported one counts only if no other has its task."""
+        if route.startswith(EXPAND):  # its executor finds the hooks of all known agents
+            return _builtin_agent()
         for agent in (*self._agents, _builtin_agent()):
             if _serves(agent, route):
                 return agent

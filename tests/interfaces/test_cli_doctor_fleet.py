@@ -119,6 +119,8 @@ def test_a_run_that_blocks_its_schedule_is_a_warning(shell: Shell, client: Clien
     assert schedules.add("hung", replace=True).warning
     client.tasks.cancel(runs["hung"])
     assert not client.schedules.get("hung").warning
+    client.tasks.retry(runs["hung"])
+    assert [view.name for view in client.schedules.list() if view.warning] == ["hung"]
 
 
 def test_an_overdue_schedule_says_what_it_waits_for(client: Client) -> None:

@@ -51,6 +51,12 @@ def test_bad_options_are_refused(
     assert stored() == before
 
 
+@pytest.mark.integration
+def test_a_hidden_option_is_not_suggested(shell: Shell) -> None:
+    """It is for the spawner, and the help does not explain it."""
+    assert "--spawner-fds" not in shell("supervisor", "--spawner").stderr
+
+
 def test_used_port_is_refused(shell: Shell, stored: Stored) -> None:
     """The supervisor does not take part in the election."""
     before = stored()

@@ -14,7 +14,7 @@ from coordq.engine.scan import scan_pairs
 from coordq.fleet.demand import calls
 from coordq.fleet.demand.model import Demand, ReadyList, ServedAgent
 from coordq.fleet.demand.startable import StartableTasks
-from coordq.work.tasks.builtin_names import BUILTIN, DJANGO_TASK
+from coordq.work.tasks.builtin_names import BUILTIN, DJANGO_TASK, EXPAND, is_for_every_worker
 from coordq.work.tasks.catalog.declared_options import get_declarations
 from coordq.work.tasks.catalog.listener_groups import read_listener_groups
 from coordq.work.tasks.queues.calls import Queue, WorkerView
@@ -122,7 +122,7 @@ async def _by_tenant(engine: AsyncEngine, lists: Sequence[ReadyList]) -> list[Re
 
 
 def _has_handler(route: str, agents: Sequence[ServedAgent]) -> bool:
-    return route.partition("@")[0] in BUILTIN or any(agent.can_run(route) for agent in agents)
+    return is_for_every_worker(route) or any(agent.can_run(route) for agent in agents)
 
 
 async def _split_by_catalog(
@@ -151,6 +151,9 @@ async def _split_by_catalog(
 
 
 async def _is_in_catalog(engine: AsyncEngine, route: str, names: Collection[str]) -> bool:
+    route = route.removeprefix(
+        f"{EXPAND}@"
+    )  # such a map needs a worker with the task that it names
     name, _, requirement = route.partition("@")
     if not requirement:
         return name in names or name in BUILTIN

@@ -108,6 +108,16 @@ class CLICommand(click.Command):
         super().__init__(*args, **_add_global_options(attributes))
         self.sections = sections or {}
 
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Read the arguments. For a misspelt option, suggest only those that the help shows."""
+        try:
+            return super().parse_args(ctx, args)
+        except click.NoSuchOption as error:
+            hidden = [param for param in self.params if getattr(param, "hidden", False)]
+            names = {name for param in hidden for name in param.opts}
+            error.possibilities = [name for name in error.possibilities or () if name not in names]
+            raise
+
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the options by section."""
         for title, records in option_sections(self, ctx).items():

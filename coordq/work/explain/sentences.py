@@ -13,7 +13,7 @@ from coordq.work.claims.calls import Claimant
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
 from coordq.work.limits.calls import LimitWait, OrderedPlace
 from coordq.work.limits.model import UNIQUE_KEY_LIMIT
-from coordq.work.tasks.builtin_names import BUILTIN, PLAN, VERDICT
+from coordq.work.tasks.builtin_names import EXPAND, PLAN, VERDICT, is_for_every_worker
 from coordq.work.tasks.calls.claim import can_serve
 from coordq.work.tasks.calls.queries import RetentionStatus, TaskDetails, TenantPosition
 from coordq.work.tasks.calls.read_only import ReadOnlyMode
@@ -423,7 +423,7 @@ def _explain_unserved_task(queue: str, route: str, workers: Sequence[WorkerView]
 
 def _explain_no_agent(queue: str, route: str, serving: Sequence[WorkerView]) -> str:
     """Explains why no agent of the workers that serve a queue fits a route."""
-    task_name, _, requirement = route.partition("@")
+    task_name, _, requirement = route.removeprefix(f"{EXPAND}@").partition("@")
     agents = [agent for worker in serving for agent in _agents_of(worker)]
     known = {str(name) for agent in agents for name in _list_field(agent, "tasks")}
     if task_name not in known:
@@ -572,8 +572,7 @@ def can_claim(worker: WorkerView, task: Task) -> bool:
 
 
 def _serves_route(worker: WorkerView, route: str) -> bool:
-    task_name, _, _ = route.partition("@")
-    if task_name in BUILTIN:
+    if is_for_every_worker(route):
         return True
     for agent in _agents_of(worker):
         task_names = {str(name) for name in _list_field(agent, "tasks")}

@@ -1,8 +1,9 @@
 """The built-in task `coordq.expand`: a map over a result, with one task for each item of a list.
 
 The list exists only when the parent has ended, so a flow contains one such node for the whole map.
-Every worker can run it. Its arguments are filled in like those of other tasks
-(`result_refs.fill`):
+Every worker can run it. But if the mapped task has an `after_enqueue` hook, the node has that
+task's name as its role, and only workers with the task claim it. Its arguments are filled in like
+those of other tasks (`result_refs.fill`):
 
     over       the list, from the result of the parent
     key        the prefix of the keys: "audit" creates "audit.0", "audit.1", ...

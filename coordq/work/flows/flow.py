@@ -265,6 +265,8 @@ class Flow:
             "priority": item_task.template.spec.priority,
             "tenant": item_task.template.spec.tenant or None,
         }
+        if item_task.hooks and task.handler.hooks.overrides("after_enqueue"):
+            shared["role"] = task.name  # only a worker with the task has its hook; see `can_serve`
         template, _ = self._tasks.template(label, EXPAND, shared)
         template = inherit_on_full_force(template, item_task.template.on_full)
         inputs = {"over": over.result if isinstance(over, Node) else over}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 
@@ -120,6 +120,7 @@ class CheckedTaskBuilder:
         """
         name = self.name_of(task)
         values, inputs = self._split_args(key, args, error_of)
+        own_headers = options.get("headers") or {}
         on_full = None
         if isinstance(task, TaskFunction):
             name, values, own = task.flow_item(
@@ -137,12 +138,25 @@ class CheckedTaskBuilder:
         template, delay_ms, dumped = self._encode(
             key, name, values, options, not_final=not_final, on_full=on_full
         )
+        if is_by_name(name) and self._defaults.get("headers"):
+            template = self._with_own_headers(template, own_headers)
         hooks = None
         if type(name) is HookedName:
             encode = partial(self._encode_edited, key, not_final=not_final, on_full=on_full)
             hooks = NodeHooks(HookedCall(name, values, options), encode)
         placeholders = placeholders_in(args.values()) if args else ()
         return CheckedTask(name, template, delay_ms, dumped, inputs, placeholders, hooks)
+
+    def _with_own_headers(self, template: TaskTemplate, given: Mapping[str, str]) -> TaskTemplate:
+        """Notes which headers of a marked task are no defaults, and so beat the declared ones."""
+        spec = template.spec
+        defaults = self._defaults["headers"]
+        own = {
+            header: text
+            for header, text in spec.headers.items()
+            if header in given or defaults.get(header) != text
+        }
+        return template.with_spec(replace(spec, own_headers=own))
 
     def _encode_edited(
         self,

@@ -39,6 +39,8 @@ class OutageLog:
     def failed(self, error: BaseException) -> None:
         """Notes that a call had no answer. A denial is logged even if an outage was before it."""
         problem = "denies access" if isinstance(error, RedisAccessDenied) else "does not answer"
+        if "used memory > 'maxmemory'" in str(error):  # as redis-py reports it for RQ's own writes
+            problem = "is full"
         if self._logged not in (problem, "denies access"):
             self._logged = problem
             cause = str(error) or "no answer in time"

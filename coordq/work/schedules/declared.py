@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from coordq.base.durations import Duration, parse_duration
 from coordq.errors import InvalidInput, invalid_agent
 from coordq.work.schedules.model import Schedule, inherited_options, make_schedule
+from coordq.work.tasks.builtin_names import check_may_enqueue
 from coordq.work.tasks.key_templates import fill_keys
 from coordq.work.tasks.options import merge_options, with_tenant
 
@@ -46,6 +47,7 @@ def build_schedule(
         # The keys are filled again, since the schedule may give the task its tenant.
         options = dict(fill_keys(task_name, args, options))
     else:
+        check_may_enqueue(task)
         options = dict(with_tenant(options, inherited_tenant))
     return make_schedule(name, task_name, args, options=options, **timing)
 

@@ -117,6 +117,11 @@ async def list_schedules(engine: AsyncEngine) -> list[ScheduleView]:
     views: list[ScheduleView] = []
     for shard in range(engine.shards):
         views += await list_on_shard(engine, shard)
+    for index, view in enumerate(views):
+        # A list has the state in which each run has ended. It may have been requeued since.
+        if any(run.state is not None and run.id in view.note for run in view.runs):
+            with suppress(NotFound, UnrecognizedData):
+                views[index] = await get(engine, view.name)
     return sorted(views, key=lambda view: view.name)
 
 

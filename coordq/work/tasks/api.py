@@ -403,6 +403,10 @@ class AsyncTasksAPI(AsyncAPIBase):
         limit: float | None,
         hooks: HookedCall | None,
     ) -> Any:
+        resolved = await self._catalog.resolve(name, options)
+        if own_tenant := current_tenant():  # first, so that a refused wait enqueues nothing
+            tenant = with_tenant(resolved, own_tenant)["tenant"]
+            await check_tenant_slot(self._engine, f"task {name!r}", tenant)
         is_special = "depends_on" in options or options.get("id") or name in features.RESULT_READERS
         if is_special or inline.runner is not None:
             handle = await self._enqueue_call(name, args, options)
@@ -412,12 +416,9 @@ class AsyncTasksAPI(AsyncAPIBase):
                 await inline.runner.after_enqueue_async(self._engine)
             return await handle.result(limit)
         mailbox = self._completions.get().mailbox
-        resolved = await self._catalog.resolve(name, options)
         with ExitStack() as stack:
             with tracing.sending("enqueue", resolved.get("queue", "default"), name) as note:
                 request = self._builder.build(name, args, resolved, mailbox=mailbox)
-                if tenant := request.template.spec.tenant:
-                    await check_tenant_slot(self._engine, f"task {name!r}", tenant)
                 # The task may end before the enqueue returns, so the wait is registered first.
                 wait = stack.enter_context(self._completions.get().expect(request.id))
                 enqueued = await self._enqueue(request)

@@ -34,10 +34,23 @@ BUILTIN: Final = (EXPAND, SYNTHESIZE, VERDICT, PLAN)
 """Tasks that every worker can run, whatever handlers it has loaded."""
 
 
+def is_for_every_worker(route: str) -> bool:
+    """Returns whether a route is that of a built-in task which needs none of the user's agents."""
+    name, _, requirement = route.partition("@")
+    role, _, _ = requirement.partition("+")
+    return name in BUILTIN and not (name == EXPAND and role)
+
+
 def check_not_reserved(name: str) -> None:
     """Raises InvalidInput (invalid-name) for a name that only coordq's own tasks may have."""
     if name.startswith(RESERVED):
         raise invalid_name("task", name, f"names that begin with {RESERVED!r} are coordq's own")
+
+
+def check_may_enqueue(name: object) -> None:
+    """The same for a call. Users may start verdicts and plans as tasks, but no other built-in."""
+    if type(name) is str and name not in {PLAN, VERDICT}:
+        check_not_reserved(name)
 
 
 def run_suffix(task_id: str) -> str:

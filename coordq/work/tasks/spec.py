@@ -103,6 +103,8 @@ class TaskSpec:
     """While it has yet to get its declared options: the names of those that its caller gave."""
     partly_declared: tuple[str, ...] | None = None
     """The same, while it has yet to get only its declared unique key or delay."""
+    own_headers: dict[str, str] | None = None
+    """With `given_options`, if its flow has headers: those that beat the declared ones."""
     mapped_route: str = ""
     """For a map over a result: the route of the undeclared task whose queue it will follow."""
     assignee: str = ""
@@ -178,6 +180,7 @@ def write_spec(spec: TaskSpec) -> str:
         OPTION.SPAWNED_BY: spec.parent,
         OPTION.PLAN_RUNS: ",".join(spec.plan_runs),
         OPTION.MAPPED_ROUTE: spec.mapped_route,
+        OPTION.OWN_HEADERS: "" if spec.own_headers is None else write_headers(spec.own_headers),
         OPTION.PARTLY_DECLARED: _write_names(spec.partly_declared),
         OPTION.UNDECLARED: _write_names(spec.given_options),
     }
@@ -244,6 +247,9 @@ def _parse(line: bytes) -> TaskSpec:
         plan_runs=tuple(filter(None, options.get(OPTION.PLAN_RUNS, "").split(","))),
         mapped_route=options.get(OPTION.MAPPED_ROUTE, ""),
         given_options=_read_names(options.get(OPTION.UNDECLARED)),
+        own_headers=_headers(options[OPTION.OWN_HEADERS])
+        if OPTION.OWN_HEADERS in options
+        else None,
         partly_declared=_read_names(options.get(OPTION.PARTLY_DECLARED)),
         **durations_ms,
     )

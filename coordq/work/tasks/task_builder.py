@@ -17,6 +17,7 @@ from coordq.base.wording import warn_once
 from coordq.engine.call import PAGE_BYTES, BatchCalls, Call
 from coordq.errors import InvalidArguments, InvalidOption
 from coordq.work.tasks.blobs.model import VALUE_MAX
+from coordq.work.tasks.builtin_names import check_may_enqueue
 from coordq.work.tasks.calls import enqueue
 from coordq.work.tasks.calls.enqueue import BULK_MAX, EnqueueResult, TaskRequest
 from coordq.work.tasks.key_templates import fill_keys
@@ -59,6 +60,7 @@ class TaskBuilder:
 
     def template(self, name: str, options: Mapping[str, Any]) -> TaskTemplate:
         """Checks a name and options, and returns what all tasks with them share."""
+        check_may_enqueue(name)
         return self._templates.get(name, options) if options else self._templates.get_default(name)
 
     def request(

@@ -64,6 +64,12 @@ local function choose_declaration(declarations, requirement, given_queue)
   return latest
 end
 
+-- Both are percent-encoded JSON objects, so this replaces "}{" with a comma. Later keys win.
+local function join_headers(first, second)
+  if second == '%7B%7D' then return first end
+  return string.sub(first, 1, -4) .. '%2C' .. string.sub(second, 4)
+end
+
 -- Returns a declared value together with the headers, or the limit of a unique key, that a task has.
 local function merge_value(options, letter, declared)
   local existing = get_word(options, letter)
@@ -71,8 +77,9 @@ local function merge_value(options, letter, declared)
   if not existing or not (is_limit_of_key or letter == OPTION.HEADERS) then return declared end
   if declared == '' then return existing end
   if is_limit_of_key then return declared .. ',' .. existing end
-  -- Both are percent-encoded JSON objects, so this replaces "}{" with a comma. Later keys win.
-  return string.sub(declared, 1, -4) .. '%2C' .. string.sub(existing, 4)
+  local own = get_word(options, OPTION.OWN_HEADERS)
+  if own then return join_headers(join_headers(existing, declared), own) end
+  return join_headers(declared, existing)
 end
 
 -- Returns whether the declaration has a say in the unique key or the delay of a task. Only a worker
@@ -136,6 +143,7 @@ local function rewrite_spec(spec, declarations)
       options = with_word(options, letter, merge_value(options, letter, value))
     end
   end
+  options = with_word(options, OPTION.OWN_HEADERS, '')
   if needs_worker(declared, is_given, spec, options) then
     options = with_word(options, OPTION.PARTLY_DECLARED, given_names)
   end

@@ -382,6 +382,26 @@ def test_a_job_that_is_done_waits_while_redis_is_full(
 
 
 @pytest.mark.long
+def test_waiting_jobs_outlast_a_full_redis(
+    new_worker: NewWorker, queue: Queue, rq_server: Server
+) -> None:
+    """RQ cannot record their start. That must neither use up their attempts nor go unsaid."""
+    worker = new_worker("--attempts", "1")
+    result_of(queue.enqueue("jobs.add", 0, 0))
+
+    try:
+        with queue.connection.pipeline() as transaction:
+            jobs = [queue.enqueue("jobs.add", 1, 2, pipeline=transaction) for _ in range(3)]
+            transaction.config_set("maxmemory", 1)
+            transaction.execute()
+        worker.wait_for("Redis is full")
+    finally:
+        rq_server.config(maxmemory="0")
+
+    assert [result_of(job) for job in jobs] == [3, 3, 3]
+
+
+@pytest.mark.long
 def test_a_burst_runs_the_job_of_the_last_worker_that_died(
     new_worker: NewWorker, queue: Queue
 ) -> None:

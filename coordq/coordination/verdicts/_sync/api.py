@@ -108,6 +108,7 @@ class VerdictsAPI(APIBase):
         Args:
             task: The task that the judges run: its name, or its function. A function checks the
                 arguments, and brings its options, except `timeout`, `role` and `capabilities`.
+                Judges declare nothing, so a name brings them only if a worker has the task too.
             args: Its arguments, at most 200 KiB of JSON.
             quorum: Which judges decide, and how. By default, `Quorum()`.
             **options: Those of `client.tasks.enqueue`, except `role` and `capabilities`.

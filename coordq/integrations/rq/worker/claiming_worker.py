@@ -229,7 +229,8 @@ class ClaimingWorker(_RQWorker):
             return None
         except Exception as error:
             self.claims.release(crashed=not is_outage(error))
-            raise RedisError(f"job {args.job} cannot be loaded: {error!r}") from error
+            cause = f"{type(error).__name__}: {error}"
+            raise RedisError(f"job {args.job} cannot be loaded: {cause}") from error
         self.job_run = JobRun(job, queue, claim)
         horse.set_stage(horse.Stage.CLAIMED)
         self.reorder_queues(reference_queue=queue)

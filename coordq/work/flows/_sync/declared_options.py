@@ -82,10 +82,10 @@ def _declared(catalog: CatalogCache, key: str, template: TaskTemplate) -> tuple[
     if not declarations:
         return template, 0
     declared = choose(declarations, routing_of(spec)).options
-    if declared.get("unique") is not None:
+    if declared.get("unique") is not None and "unique" not in (spec.given_options or ()):
         raise InvalidFlow(
             f"node {key!r}: task {spec.name!r} declares unique=, which cannot be used in a flow. "
-            "Enqueue it from a task of the flow instead.",
+            "Enqueue it from a task of the flow instead, or pass unique=None.",
             node=key,
             option="unique",
         )

@@ -114,6 +114,11 @@ def list_schedules(engine: Engine) -> list[ScheduleView]:
     views: list[ScheduleView] = []
     for shard in range(engine.shards):
         views += list_on_shard(engine, shard)
+    for index, view in enumerate(views):
+        # A list has the state in which each run has ended. It may have been requeued since.
+        if any(run.state is not None and run.id in view.note for run in view.runs):
+            with suppress(NotFound, UnrecognizedData):
+                views[index] = get(engine, view.name)
     return sorted(views, key=lambda view: view.name)
 
 

@@ -13,7 +13,7 @@ from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.call import Argument, Call, NamedArguments, named_call
 from coordq.engine.codes import FLAG
 from coordq.errors import Conflict
-from coordq.work.tasks.builtin_names import DJANGO_TASK
+from coordq.work.tasks.builtin_names import DJANGO_TASK, EXPAND
 from coordq.work.tasks.model import BY_LETTER, task_not_found, unrecognized_record
 from coordq.work.tasks.record import StatusWord, status_words
 from coordq.work.tasks.spec import TaskSpec, read_requirement, read_spec
@@ -165,6 +165,8 @@ def can_serve(
     """Whether `agent`, with these task names, role and capabilities, may run tasks of `route`."""
     name, _, requirement = route.removesuffix(WORKERS_ONLY).partition("@")
     required_role, required, assignee = read_requirement(requirement)
+    if name == EXPAND and required_role:  # this names the task that it maps
+        return required_role in names
     handler_name = DJANGO_TASK if required_role == DJANGO_TASK else name
     if handler_name not in names or assignee not in {"", agent}:
         return False

@@ -141,5 +141,6 @@ def with_declared_options(spec: TaskSpec, declared: Mapping[str, Any]) -> TaskSp
         changes["limit_templates"] = source.limit_templates
     if "limits" in changes and spec.unique:
         changes["limits"] += spec.limits  # on_duplicate="keep-last" adds a limit of its own
-    changes["headers"] = merge_options(declared, {"headers": spec.headers})["headers"]
-    return replace(spec, **changes, given_options=None)
+    own_headers = spec.headers if spec.own_headers is None else spec.own_headers
+    changes["headers"] = {**spec.headers, **(declared.get("headers") or {}), **own_headers}
+    return replace(spec, **changes, given_options=None, own_headers=None)
