@@ -39,8 +39,10 @@ local function take_key(task, spec)
   return nil
 end
 
--- The claim has removed it, although the task has not started.
-local function restart_queue_timeout(task, delay_ms)
+-- This claim was no start. So the task can still expire, and a cancel frees its key at once.
+local function undo_start(task, delay_ms)
+  task.fence = '0'
+  remove_flag(task, FLAG.BEGUN_BY_WORKER)
   local expires_ms = option(task, OPTION.QUEUE_TIMEOUT)
   if not expires_ms then return end
   redis.call('ZADD', KEYS[1] .. 'due', now + delay_ms + expires_ms, DUE.QUEUE_TIMEOUT .. task.id)
@@ -57,7 +59,7 @@ local function take_declared_key(task, words, delay_ms)
   if holder and holder.is_leaving then return ASK_AGAIN_MS end
   replace_spec(task, spec) -- also for a duplicate, since a retry by hand needs the key
   if not holder then
-    restart_queue_timeout(task, delay_ms)
+    undo_start(task, delay_ms)
     return delay_ms
   end
   task.attempt = math.max(0, task.attempt - 1)

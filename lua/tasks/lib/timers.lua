@@ -6,10 +6,10 @@ tasks/lib/timers: starts the delay and the timeouts of tasks that enter a queue.
 -- `tasks` has the fields ids, queue, list, delay_ms, expires_ms and total_ms, where 0 means none.
 local function set_timers(tasks)
   if math.max(tasks.delay_ms, tasks.expires_ms, tasks.total_ms) <= 0 then return end
-  local due = {}
+  local scored = {}
   local function add_timer(ms, member)
-    due[#due + 1] = string.format('%d', now + ms)
-    due[#due + 1] = member
+    scored[#scored + 1] = string.format('%d', now + ms)
+    scored[#scored + 1] = member
   end
   for _, id in ipairs(tasks.ids) do
     if tasks.delay_ms > 0 then add_timer(tasks.delay_ms, id) end
@@ -18,7 +18,7 @@ local function set_timers(tasks)
     end
     if tasks.total_ms > 0 then add_timer(tasks.total_ms, DUE.TOTAL_TIMEOUT .. id) end
   end
-  redis.call('ZADD', KEYS[1] .. 'due', unpack(due))
+  redis.call('ZADD', KEYS[1] .. 'due', unpack(scored))
   if tasks.delay_ms <= 0 then return end
   -- a worker must learn that something is due earlier now
   local first = redis.call('ZRANGE', KEYS[1] .. 'due', 0, 0)[1]

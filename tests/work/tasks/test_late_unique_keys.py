@@ -100,6 +100,8 @@ def test_the_declared_delay_applies_unless_the_call_has_its_own(client: Client) 
     run_burst(client, declaring(delay="1h", unique=KEY, unique_for="1d"))
 
     assert endings(client, ids) == ["scheduled", "succeeded", "succeeded"]
+    client.tasks.cancel(ids[0])  # it has not started, so that frees its key
+    assert enqueue(client, 1) != ids[:1]
 
 
 def test_the_task_can_still_expire(client: Client, shard: ShardClient) -> None:
