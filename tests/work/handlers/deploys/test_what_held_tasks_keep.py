@@ -165,7 +165,10 @@ def test_a_task_that_wakes_waits_for_a_slot(client: Client, on_conflict: Any) ->
         wait_until(lambda: blocker.get().state == "running")
         client.tasks.approve(handle.id)
         if on_conflict == "cancel-oldest":  # or its result would overwrite the newer one
+            wait_until(lambda: handle.get().cancel_requested)
+            blocker.cancel()  # the clean-up needs its slot
             wait_until(lambda: handle.get().state == "cancelled")
+            assert "not cleaned up" not in str(handle.get().error)
             return
         wait_until(lambda: client.limits.get("queue:default").waiting)
         assert blocker.get().state == "running"
