@@ -302,12 +302,18 @@ local function finish()
     return change_state(task, kind, delay_ms, body)
   end
 
+  local function is_repeat(task, fence, kind)
+    -- This outcome resets the fence, see catalog/lib/take_declared_key.
+    if kind == OUTCOME.SET_UNIQUE and not option(task, OPTION.PARTLY_DECLARED) then return true end
+    -- Each claim has a new fence, so no later claim has come: the caller repeats its call.
+    return task.fence == fence and task.state ~= STATE.RUNNING
+  end
+
   -- Returns the status of an outcome whose claim is not held, or whose record cannot be read.
-  local function refuse_outcome(member, task, was_leased)
+  local function refuse_outcome(member, task, was_leased, kind)
     local id = string.sub(member, 1, LENGTH.ID)
     local fence = string.sub(member, LENGTH.ID + 2)
-    -- Each claim has a new fence, so no later claim has come: the caller repeats its call.
-    if task and task.fence == fence and task.state ~= STATE.RUNNING then return 'duplicate' end
+    if task and is_repeat(task, fence, kind) then return 'duplicate' end
     local has_gone = not task and redis.call('GET', KEYS[1] .. 'gone:' .. id) == fence
     if has_gone then return 'duplicate' end -- see tasks/lib/mark_gone
     if was_leased then add_unreadable_dead_letter(id) end
@@ -336,10 +342,10 @@ local function finish()
       -- An earlier task may have set a flag in this record, by waiting for it or superseding it.
       local text = may_be_stale and redis.call('MGET', keys[i])[1] or texts[i]
       local task = text and parse_record(text)
+      local at = ARG_INDEX.outcomes + FIELDS * (i - 1)
       if committed[member] then
         statuses[i] = 'duplicate'
       elseif leased[i] and task then
-        local at = ARG_INDEX.outcomes + FIELDS * (i - 1)
         local kind, _, delay_or_conditions, body = unpack(ARGV, at, at + FIELDS - 1)
         local delay_ms = tonumber(delay_or_conditions)
         if not delay_ms then task.condition_values = delay_or_conditions end
@@ -350,7 +356,7 @@ local function finish()
         if task.run then get_task_runs().add(task) end
         if string.find(kind, CHANGES_OTHERS) then may_be_stale = true end
       else
-        statuses[i] = refuse_outcome(member, task, leased[i])
+        statuses[i] = refuse_outcome(member, task, leased[i], ARGV[at])
       end
     end
     return statuses

@@ -55,7 +55,8 @@ local function take_declared_key(task, words, delay_ms)
   -- A task that is about to end must not take the place of another.
   if has_any_flag(task, FLAG.CANCEL_REQUESTED .. FLAG.TOTAL_TIMEOUT_PASSED) then return 0 end
   local spec = with_words(with_word(spec_of(task), OPTION.PARTLY_DECLARED, ''), words)
-  local holder = words ~= '' and take_key(task, spec)
+  local has_key = get_word(' ' .. words, OPTION.UNIQUE)
+  local holder = has_key and take_key(task, spec)
   if holder and holder.is_leaving then return ASK_AGAIN_MS end
   replace_spec(task, spec) -- also for a duplicate, since a retry by hand needs the key
   if not holder then
