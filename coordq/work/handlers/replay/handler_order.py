@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 BUSY_ROUNDS_MAX: Final = 20
 """How often the patience of a replay begins anew while a branch works outside steps."""
-_LOOK: Final = f"{WAIT} look#"
+LOOK: Final = f"{WAIT} look#"
 """Begins the waits that coordq makes by itself, see `Suspension.before_step`."""
 _APPROVAL: Final = f"{WAIT} approval "
 
@@ -81,7 +81,7 @@ class HandlerOrder(OutcomeOrder):
         return [
             entry
             for call, entry in expected.items()
-            if call not in left_out and not call.startswith(_LOOK)
+            if call not in left_out and not call.startswith(LOOK)
         ]
 
     def _outer_step_of(self, inner: Entry, own: dict[str, Entry]) -> Entry | None:
@@ -224,7 +224,10 @@ class HandlerOrder(OutcomeOrder):
         elif turn.call is None:
             self._stop_at(missing, "returned")
         else:
-            self._stop_at(missing, f"asked for {describe_call(turn.call.name)}", turn.call)
+            instead = f"asked for {describe_call(turn.call.name)}"
+            if turn.call.name in self.replaced:
+                instead += " again, with another proposal"
+            self._stop_at(missing, instead, turn.call)
 
     def _may_branch_be_late(self) -> bool:
         """Returns whether a branch may come to further calls, although the event loop is idle."""
@@ -273,8 +276,6 @@ class HandlerOrder(OutcomeOrder):
         error = call.outside_error if call else None
         if error is not None:
             problem += f" while it handled {type(error).__name__}"
-        elif unread.parallel:
-            problem += ", and no branch came to it"
         if dry_replay is not None:
             dry_replay.note_mismatch(problem, is_of_open_wait=is_open_wait)
         self._stop(problem, self._all_unread(), may_pass=error is not None)
@@ -306,9 +307,15 @@ class HandlerOrder(OutcomeOrder):
     ) -> JournalMismatch:
         """Ends the run like a wait, so that no `except` or `finally` block starts a step."""
         run = self._run
+        way_out = "or keep the old path with ctx.patched"
+        if patches := run.false_patches():
+            way_out += (
+                f". But ctx.patched({patches[-1]!r}) is false in this task. If it ran that change "
+                "before the patch was added, it needs the release without the patch"
+            )
         error = Refused(
             f"{problem}. The task continues as soon as a worker's code fits: roll the deploy back, "
-            "or keep the old path with ctx.patched. If the code has not changed, it depends on "
+            f"{way_out}. If the code has not changed, it depends on "
             "something outside its steps, such as the time or the order of a set. To let the task "
             f"go on with this code instead, run `coordq resume {run.claim.id}`. The code then "
             "still gets each stored result and answer that it asks for.",
@@ -327,7 +334,7 @@ def _read_open_waits(run: DurableRun) -> dict[str, Entry]:
     number = run.history.length + 1
     wait_ids = run.checkpoints.saved.unanswered_waits
     waits = (Entry(WAIT, wait_id, parallel=True, number=number) for wait_id in wait_ids)
-    return {wait.call: wait for wait in waits if not wait.call.startswith(_LOOK)}
+    return {wait.call: wait for wait in waits if not wait.call.startswith(LOOK)}
 
 
 def _approval_key(call: str) -> str:
