@@ -304,7 +304,9 @@ local function finish()
 
   local function is_repeat(task, fence, kind)
     -- This outcome resets the fence, see catalog/lib/take_declared_key.
-    if kind == OUTCOME.SET_UNIQUE and not option(task, OPTION.PARTLY_DECLARED) then return true end
+    if kind == OUTCOME.SET_UNIQUE and task.fence == '0' then
+      return task.state == STATE.SCHEDULED
+    end
     -- Each claim has a new fence, so no later claim has come: the caller repeats its call.
     return task.fence == fence and task.state ~= STATE.RUNNING
   end
