@@ -115,8 +115,8 @@ class CLICommand(click.Command):
         except click.NoSuchOption as error:
             hidden = [param for param in self.params if getattr(param, "hidden", False)]
             names = {name for param in hidden for name in param.opts}
-            error.possibilities = [name for name in error.possibilities or () if name not in names]
-            raise
+            shown = [name for name in error.possibilities or () if name not in names]
+            raise click.NoSuchOption(error.option_name, possibilities=shown, ctx=ctx) from None
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the options by section."""

@@ -50,6 +50,8 @@ BODIES = {
     "set-limits": b"account:7",
 }
 """Of runs that end by waiting, for an answer and for a limit; others end with an error."""
+# No task of the model is declared late, which set-unique is for; see test_late_unique_keys.py.
+OUTCOMES = tuple(kind for kind in LETTERS if kind != "set-unique")
 any_of = st.integers(0, 10_000)
 """Which one, of however many there are."""
 
@@ -153,7 +155,7 @@ class QueueMachine(ModelMachine):
         assert (caught.value.state, caught.value.version) == (model.state.value, model.version)
 
     @precondition(lambda self: self.held)
-    @rule(number=any_of, kind=st.sampled_from(tuple(LETTERS)), want=st.integers(0, 2))
+    @rule(number=any_of, kind=st.sampled_from(OUTCOMES), want=st.integers(0, 2))
     def finish(self, number: int, kind: str, want: int) -> None:
         """Send an outcome for any claim: a held, a committed or a lost one."""
         claim = self.held[number % len(self.held)]
@@ -424,7 +426,7 @@ def random_operations(queues: QueueMachine, dice: random.Random, steps: int) -> 
         ("enqueue_again", {"number": numbers, "together": (True, False)}),
         ("claim", {"want": range(1, 6), "queues": ("a", "b", "a b", "b a")}),
         ("claim_one", {"number": numbers, "stale": (False, False, True)}),
-        ("finish", {"number": numbers, "kind": tuple(LETTERS), "want": range(3)}),
+        ("finish", {"number": numbers, "kind": OUTCOMES, "want": range(3)}),
         ("beat", {}),
         ("lose", {"number": numbers, "crash": ("reclaim", "crash", "shutdown")}),
         ("cancel", {"number": numbers}),
