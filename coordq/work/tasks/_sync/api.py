@@ -190,7 +190,8 @@ class TasksAPI(APIBase):
             InvalidInput: The name, the arguments or an option is not valid.
             QueueFull: The queue is at its `max_backlog` or `max_bytes`.
             DuplicateTask: Another task holds the unique key, and either `on_duplicate` is "reject"
-                or that task was cancelled and has not stopped yet.
+                or that task was cancelled and has not stopped yet. Also if the calling task holds
+                it, unless you have set `on_duplicate` to "return" (`own-unique-key`).
             TaskNotFound: A task in `depends_on` does not exist.
             ReadOnly: The fleet is in read-only mode.
             RedisFull: Redis has no memory left.
@@ -397,6 +398,10 @@ class TasksAPI(APIBase):
         limit: float | None,
         hooks: HookedCall | None,
     ) -> Any:
+        resolved = self._catalog.resolve(name, options)
+        if own_tenant := current_tenant():  # first, so that a refused wait enqueues nothing
+            tenant = with_tenant(resolved, own_tenant)["tenant"]
+            check_tenant_slot(self._engine, f"task {name!r}", tenant)
         is_special = "depends_on" in options or options.get("id") or name in features.RESULT_READERS
         if is_special or inline.runner is not None:
             handle = self._enqueue_call(name, args, options)
@@ -406,12 +411,9 @@ class TasksAPI(APIBase):
                 inline.runner.after_enqueue(self._engine)
             return handle.result(limit)
         mailbox = self._completions.get().mailbox
-        resolved = self._catalog.resolve(name, options)
         with ExitStack() as stack:
             with tracing.sending("enqueue", resolved.get("queue", "default"), name) as note:
                 request = self._builder.build(name, args, resolved, mailbox=mailbox)
-                if tenant := request.template.spec.tenant:
-                    check_tenant_slot(self._engine, f"task {name!r}", tenant)
                 # The task may end before the enqueue returns, so the wait is registered first.
                 wait = stack.enter_context(self._completions.get().expect(request.id))
                 enqueued = self._enqueue(request)
@@ -1161,6 +1163,7 @@ class TasksAPI(APIBase):
             task_name, args, options = hooks.before()
         resolved = self._catalog.resolve(task_name, options)
         calls.check_receiver_options(resolved)
+        resolved = {**resolved, "on_duplicate": "return"}  # a task may send a signal to itself
         with tracing.sending("enqueue", resolved.get("queue", "default"), task_name) as note:
             request = self._builder.build(task_name, args, resolved)
             make_call = partial(calls.signal_with_start, signal)
