@@ -151,9 +151,8 @@ async def _split_by_catalog(
 
 
 async def _is_in_catalog(engine: AsyncEngine, route: str, names: Collection[str]) -> bool:
-    route = route.removeprefix(
-        f"{EXPAND}@"
-    )  # such a map needs a worker with the task that it names
+    # Such a map needs a worker with the task that it names.
+    route = route.removeprefix(f"{EXPAND}@")
     name, _, requirement = route.partition("@")
     if not requirement:
         return name in names or name in BUILTIN

@@ -207,6 +207,7 @@ def _parse(line: bytes) -> TaskSpec:
     cost = options.get(OPTION.COST)
     budget = options.get(OPTION.BUDGET)
     conditions = options.get(OPTION.CONDITIONS)
+    own_headers = options.get(OPTION.OWN_HEADERS)
     durations_ms: dict[str, Any] = {
         spec_field: read_ms(options[letter])
         for _name, spec_field, letter in STORED_DURATIONS
@@ -247,9 +248,7 @@ def _parse(line: bytes) -> TaskSpec:
         plan_runs=tuple(filter(None, options.get(OPTION.PLAN_RUNS, "").split(","))),
         mapped_route=options.get(OPTION.MAPPED_ROUTE, ""),
         given_options=_read_names(options.get(OPTION.UNDECLARED)),
-        own_headers=_headers(options[OPTION.OWN_HEADERS])
-        if OPTION.OWN_HEADERS in options
-        else None,
+        own_headers=None if own_headers is None else _headers(own_headers),
         partly_declared=_read_names(options.get(OPTION.PARTLY_DECLARED)),
         **durations_ms,
     )

@@ -211,9 +211,9 @@ def refusal_of(request: TaskRequest, result: EnqueueResult) -> CoordqError | Non
             'Wait for it, or enqueue with on_duplicate="return" to get its handle.',
             id=result.id,
         )
-    return (
-        _refusal_of_own_key(request.template, result.id) if request.template.spec.unique else None
-    )
+    if request.template.spec.unique:
+        return _refusal_of_own_key(request.template, result.id)
+    return None
 
 
 def _refusal_of_own_key(template: TaskTemplate, holder_id: str) -> DuplicateTask | None:
