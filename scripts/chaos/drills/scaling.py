@@ -311,15 +311,16 @@ def main() -> int:
         if options.plant_bug:
             processes.env = copy_code(DRAIN_DEADLINE, processes.folder / "planted")
         drill = Drill(client, server.url, processes)
+        has_timed_out = False
         try:
             drill.run()
         except TimeoutError as error:
             print(f"FAILED: {error}")
             for log in sorted(processes.folder.glob("*.log")):
                 print(f"{log.name}:\n{log.read_text()[-2000:]}")
-            return 1
+            has_timed_out = True  # the figures may show why, such as a task that has moved
         figures = drill.figures()
     for figure in figures:
         verdict = {None: "", True: "ok", False: "FAILED"}[figure.meets_goal]
         print(f"{figure.name:<46} {figure.value:>4} {verdict}".rstrip())
-    return 1 if any(figure.meets_goal is False for figure in figures) else 0
+    return 1 if has_timed_out or any(figure.meets_goal is False for figure in figures) else 0

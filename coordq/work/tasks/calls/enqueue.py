@@ -211,13 +211,13 @@ def refusal_of(request: TaskRequest, result: EnqueueResult) -> CoordqError | Non
             'Wait for it, or enqueue with on_duplicate="return" to get its handle.',
             id=result.id,
         )
-    if request.template.spec.unique:
-        return _refusal_of_own_key(request.template, result.id)
-    return None
+    return _refusal_of_own_key(request.template, result.id)
 
 
 def _refusal_of_own_key(template: TaskTemplate, holder_id: str) -> DuplicateTask | None:
     """Refuses to guess whether a task wants a next run, or must not trigger itself."""
+    if not template.spec.unique:  # it is a duplicate by its id
+        return None
     advice = 'To run the new task after this one, pass on_duplicate="keep-last".'
     if holder_id != template.spec.parent:  # no task can be its own child, whatever it asks for
         is_caller = any(claim.id == holder_id for claim in current_claims.get())
