@@ -26,6 +26,7 @@ ARGV[8...] outcomes  of about 256 KiB with their records, each:
                    CONTINUE: the new arguments
                    RATE_LIMITED: the slot to pause, see limits/lib/limit_state
                    SET_LIMITS: the value for OPTION.LIMITS
+                   SET_UNIQUE: words of a spec line, or "" if the task only gets a delay
                    SNOOZE, PARK, RELEASE, INTERRUPTED: the reason as text, see tasks/lib/put_backs
 
 Returns  {{status, ...}, {id, record, ...}, next_due_ms, more, routes, waited_ms[, {request, ...}]}
@@ -227,6 +228,14 @@ local function finish()
     set_filled_limits(claimed, filled)
   end
 
+  local function finish_declaration(early, declared_delay_ms, key_words)
+    --- @include catalog/lib/take_declared_key
+    write_records() -- the holder of its key may be among them
+    local wait_ms = take_declared_key(early, key_words, declared_delay_ms)
+    local reason = 'it had yet to get its declared unique key or delay'
+    if wait_ms then snooze_or_release(early, wait_ms, OUTCOME.SNOOZE, reason) end
+  end
+
   -- Gives a task the state that follows from an outcome, and returns the status.
   local function change_state(task, kind, delay_ms, body)
     if kind == OUTCOME.SUCCEEDED then
@@ -246,6 +255,8 @@ local function finish()
       hold_task(task, delay_ms, body)
     elseif kind == OUTCOME.CONTINUE then
       start_next_round(task, body)
+    elseif kind == OUTCOME.SET_UNIQUE then
+      finish_declaration(task, delay_ms, body)
     elseif kind == OUTCOME.PARK then
       get_limits().steps().park_task(task, delay_ms)
       snooze_or_release(task, delay_ms, OUTCOME.SNOOZE, body)
@@ -291,12 +302,20 @@ local function finish()
     return change_state(task, kind, delay_ms, body)
   end
 
+  local function is_repeat(task, fence, kind)
+    -- This outcome resets the fence, see catalog/lib/take_declared_key.
+    if kind == OUTCOME.SET_UNIQUE and task.fence == '0' then
+      return task.state == STATE.SCHEDULED
+    end
+    -- Each claim has a new fence, so no later claim has come: the caller repeats its call.
+    return task.fence == fence and task.state ~= STATE.RUNNING
+  end
+
   -- Returns the status of an outcome whose claim is not held, or whose record cannot be read.
-  local function refuse_outcome(member, task, was_leased)
+  local function refuse_outcome(member, task, was_leased, kind)
     local id = string.sub(member, 1, LENGTH.ID)
     local fence = string.sub(member, LENGTH.ID + 2)
-    -- Each claim has a new fence, so no later claim has come: the caller repeats its call.
-    if task and task.fence == fence and task.state ~= STATE.RUNNING then return 'duplicate' end
+    if task and is_repeat(task, fence, kind) then return 'duplicate' end
     local has_gone = not task and redis.call('GET', KEYS[1] .. 'gone:' .. id) == fence
     if has_gone then return 'duplicate' end -- see tasks/lib/mark_gone
     if was_leased then add_unreadable_dead_letter(id) end
@@ -308,6 +327,7 @@ local function finish()
   -- Ends the leases of all outcomes, applies the outcomes, and returns their statuses.
   local function commit_all()
     local FIELDS = 4
+    local CHANGES_OTHERS = '^[' .. OUTCOME.SUSPEND .. OUTCOME.SET_UNIQUE .. ']'
     local members, keys, statuses = {}, {}, {}
     for at = ARG_INDEX.outcomes, #ARGV, FIELDS do
       local member = ARGV[at + 1]
@@ -319,15 +339,15 @@ local function finish()
     redis.call('ZREM', KEYS[1] .. 'lease', unpack(members))
     local texts = redis.call('MGET', unpack(keys))
     local committed = {}
-    local has_waits = false
+    local may_be_stale = false
     for i, member in ipairs(members) do
-      -- A task that was just suspended has set a flag in the records of those that it waits for.
-      local text = has_waits and redis.call('MGET', keys[i])[1] or texts[i]
+      -- An earlier task may have set a flag in this record, by waiting for it or superseding it.
+      local text = may_be_stale and redis.call('MGET', keys[i])[1] or texts[i]
       local task = text and parse_record(text)
+      local at = ARG_INDEX.outcomes + FIELDS * (i - 1)
       if committed[member] then
         statuses[i] = 'duplicate'
       elseif leased[i] and task then
-        local at = ARG_INDEX.outcomes + FIELDS * (i - 1)
         local kind, _, delay_or_conditions, body = unpack(ARGV, at, at + FIELDS - 1)
         local delay_ms = tonumber(delay_or_conditions)
         if not delay_ms then task.condition_values = delay_or_conditions end
@@ -336,9 +356,9 @@ local function finish()
         statuses[i] = commit(task, kind, delay_ms or 0, body)
         -- It waits or was put back. The end of an attempt has taken its run already.
         if task.run then get_task_runs().add(task) end
-        if string.sub(kind, 1, 1) == OUTCOME.SUSPEND then has_waits = true end
+        if string.find(kind, CHANGES_OTHERS) then may_be_stale = true end
       else
-        statuses[i] = refuse_outcome(member, task, leased[i])
+        statuses[i] = refuse_outcome(member, task, leased[i], ARGV[at])
       end
     end
     return statuses

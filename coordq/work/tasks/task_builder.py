@@ -15,6 +15,7 @@ from coordq.base.json_fields import read_json
 from coordq.engine.call import PAGE_BYTES, BatchCalls, Call
 from coordq.errors import InvalidArguments, InvalidOption
 from coordq.work.tasks.blobs.model import VALUE_MAX
+from coordq.work.tasks.builtin_names import check_may_enqueue
 from coordq.work.tasks.calls import enqueue
 from coordq.work.tasks.calls.enqueue import BULK_MAX, EnqueueResult, TaskRequest
 from coordq.work.tasks.key_templates import fill_keys
@@ -66,6 +67,7 @@ class TaskBuilder:
 
     def template(self, name: str, options: Mapping[str, Any]) -> TaskTemplate:
         """Checks a name and options, and returns what all tasks with them share."""
+        check_may_enqueue(name)
         return self._templates.get(name, options) if options else self._templates.get_default(name)
 
     def request(
