@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import sqlite3
+import sys
 import threading
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
@@ -56,8 +57,10 @@ def runner() -> Iterator[InlineRunner]:
 
 
 @pytest.mark.usefixtures("runner")
-def test_all_kinds_of_code_run_in_the_callers_thread() -> None:
+def test_all_kinds_of_code_run_in_the_callers_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     """SQLite refuses other threads, and only this connection sees its open transaction."""
+    # An earlier test may have imported it. With Django, async code runs where asgiref puts it.
+    monkeypatch.delitem(sys.modules, "django.db", raising=False)
     database = sqlite3.connect(":memory:")
     database.execute("create table rows (text)")
     local = Agent("local")
