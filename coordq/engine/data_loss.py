@@ -27,7 +27,10 @@ RECENT_MS: Final = 24 * 3600 * 1000
 """For how long `doctor` and the dashboard ask for attention."""
 SENDING_MS: Final = 1000
 """An id is made before its task is stored, so it may be older than the period by this much."""
-ADVICE: Final = "Enqueue again what is missing, and expect tasks of that time to run again."
+ADVICE: Final = (
+    "Enqueue again what is missing, repeat your approvals, signals and cancellations of that time, "
+    "and expect its tasks to run again."
+)
 
 _log = logging.getLogger("coordq")
 

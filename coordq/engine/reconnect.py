@@ -94,9 +94,12 @@ def raise_unreachable(error: ConnectionLost, where: str, redis_timeout_s: float 
     """Raises the error of a call that gives up after `error`."""
     if error.refusal is not None:
         raise error.refusal from error
+    advice = "Check that it runs and that the address is right."
+    if where.partition("://")[0].endswith(("+sentinel", "+cluster")):
+        advice += " If a failover is under way, try again."
     raise RedisUnreachable(
         f"Redis at {where} did not answer within {redis_timeout_s:g} s: {str(error).rstrip('.')}. "
-        "Check that it runs and that the address is right.",
+        f"{advice}",
         url=where,
     ) from error
 

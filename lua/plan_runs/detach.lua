@@ -24,6 +24,9 @@ if id == ARG.run then
   redis.call('ZREM', starts_key(ARG.plan), ARG.item)
   if ARG.removed == '1' then
     redis.call('SET', removed_key(ARG.item, entry), '1', 'EX', REMEMBERED_S)
+    redis.call('HDEL', runs_key(ARG.plan), 'detached:' .. ARG.item)
+  else
+    redis.call('HSET', runs_key(ARG.plan), 'detached:' .. ARG.item, '1')
   end
 end
 return 1

@@ -322,6 +322,11 @@ class AsyncPlan(PlanView, AsyncAPIBase):
         await self._call(self._replicator.sync)
         await self._runs.requeue_due()
         runs = await self._follow()
+        with self._replica.lock:
+            unconfirmed = self._replicator.follower.unconfirmed_runs()
+            maybe_lost = [item for item in unconfirmed if self[item].status not in ENDED_STATUSES]
+        if maybe_lost:
+            runs |= await self._follow(maybe_lost)
         return self._in_claim_order(
             item
             for item in self

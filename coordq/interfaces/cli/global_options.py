@@ -33,6 +33,8 @@ REDIS_TIMEOUT_S: Final = 3.0
 """Shorter than for programs, because a person waits."""
 DURABLE_TIMEOUT_S: Final = 10.0
 """With `durability=replicas`, a call has to outlast the pause after one replica has failed."""
+FAILOVER_TIMEOUT_S: Final = 60.0
+"""By default, Sentinel begins to replace a primary after 30 seconds."""
 
 
 @dataclass(slots=True)
@@ -64,6 +66,12 @@ class GlobalOptions:
         """Gives calls that wait for replicas more time, unless the user has chosen a timeout."""
         if self.redis_timeout is None and engine.durability.is_on:
             engine.redis_timeout_s = DURABLE_TIMEOUT_S
+
+    def outlast_failovers(self) -> None:
+        """Lets a long wait go on with the next primary, unless the user has chosen a timeout."""
+        engine = self.client.engine
+        if self.redis_timeout is None and engine.address.kind in {"sentinel", "cluster"}:
+            engine.redis_timeout_s = FAILOVER_TIMEOUT_S
 
     def connect(self) -> Client:
         """Connect to Redis. Raises the errors of `coordq.connect`."""
@@ -175,7 +183,7 @@ OPTIONS: Final = (
         metavar="SECONDS",
         envvar="COORDQ_REDIS_TIMEOUT",
         help="How long to retry while Redis is unreachable, also COORDQ_REDIS_TIMEOUT. "
-        "Default: 3, or 10 with durability.",
+        "Default: 3, or 10 with durability. Waits for a result allow 60 for a failover.",
     ),
     _option("--json", is_flag=True, envvar="COORDQ_JSON", help="Print JSON, also COORDQ_JSON."),
 )

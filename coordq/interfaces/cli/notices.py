@@ -29,13 +29,18 @@ Explain = Callable[["Client", str], str]
 
 
 @contextmanager
-def explaining_wait(cli: GlobalOptions, explain: Explain, subject: str) -> Iterator[None]:
+def explaining_wait(
+    cli: GlobalOptions, explain: Explain, subject: str, timeout: float | None
+) -> Iterator[None]:
     """Prints why a task or flow is not running while the block waits; each new reason once.
 
-    It prints nothing with --json, where programs read stderr as the error.
+    It prints nothing with --json, where programs read stderr as the error. A wait without a
+    `timeout` outlasts a failover.
     """
     from coordq.base.background_tasks import BackgroundTasks  # it imports asyncio, which is slow
 
+    if timeout is None:
+        cli.outlast_failovers()
     client = cli.client
     done = Event()
 

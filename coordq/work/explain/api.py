@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
@@ -49,6 +50,8 @@ from coordq.work.tasks.rewind.api import read_advice
 
 CHILDREN_MAX: Final = 200
 """How many children of a task an explanation reads."""
+_NAMED_RUN: Final = re.compile(r"\(run ([0-9a-v]{22})\)")
+"""As `PlanOutlook.describe_wait` writes it."""
 
 
 async def explain_task(engine: AsyncEngine, task_id: str) -> str:
@@ -66,18 +69,40 @@ async def explain_task(engine: AsyncEngine, task_id: str) -> str:
         return deadlock
     sentence = await _explain_state_and_place(engine, details)
     sentence += explain_unread_signals(details.task)
-    sentence += await _explain_absent_assignees(engine, details.task)
+    sentence += await _explain_stalled_children(engine, details.task)
     return sentence + await _explain_awaited_held_tasks(engine, details.task)
 
 
-async def _explain_absent_assignees(engine: AsyncEngine, task: Task) -> str:
-    """Returns a further sentence if a child or item waits for an agent that no worker has."""
+async def _explain_stalled_children(engine: AsyncEngine, task: Task) -> str:
+    """Returns further sentences about children and items that may need somebody to act."""
     runs_plan = task.name == PLAN and not task.state.ended
     if task.state is not TaskState.SUSPENDED and not runs_plan:
         return ""
     children = await _read_queued_children(engine, task.id)
+    items = await _read_named_items(engine, task.id) if runs_plan else []
     for driver in [child for child in children if child.name == PLAN]:
         children += await _read_queued_children(engine, driver.id)
+        items += await _read_named_items(engine, driver.id)
+    text = await _explain_absent_assignees(engine, children + items)
+    for item in items:
+        if item.state is TaskState.SUSPENDED:
+            with suppress(TaskNotFound, UnrecognizedData):
+                details = await engine.run(queries.get_task(item.id))
+                text += f" Run {item.id}: {await _explain_state(engine, details)}"
+    return text
+
+
+async def _read_named_items(engine: AsyncEngine, driver_id: str) -> list[Task]:
+    """Reads the few runs that the task of a plan names in its progress."""
+    with suppress(TaskNotFound, UnrecognizedData):
+        progress = (await engine.run(queries.get_task(driver_id))).task.progress or {}
+        ids = _NAMED_RUN.findall(progress.get("message") or "")
+        return list((await read_specs(engine, ids)).values())
+    return []
+
+
+async def _explain_absent_assignees(engine: AsyncEngine, children: list[Task]) -> str:
+    """Returns a sentence if one of the tasks waits for an agent that no worker has."""
     assigned = [one for one in children if one.spec.assignee and one.state is TaskState.READY]
     workers = await read_workers(engine) if assigned else []
     for child in assigned:

@@ -5,6 +5,7 @@ plan_runs/lib/plan_runs: which task or flow, its run, was started for an item of
                            <id>        -> "" until it has ended, see store_plan_outcome of
                                        tasks/lib/finalize_task
                            cost:<id>   -> the units that it has spent, see plan_runs/lib/run_cost
+                           detached:<item> -> "1", which tells a detached run from a lost one
   ZSET plan-starts:<plan>  items, by a number that grows with each start
   STRING plan-item-removed:<incarnation>:<item>   refuses a start that was under way while its item
     was removed; expires

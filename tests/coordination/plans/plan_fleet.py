@@ -49,14 +49,14 @@ class PlanFleet(ExitStack):
     def events(self, kind: str) -> list[Any]:
         return [one for one in self.client.events() if one.kind == kind]
 
-    def save(self) -> Callable[[], object]:
+    def save(self, pattern: str = "plan*") -> Callable[[], object]:
         """Returns a function that takes Redis back to now, as a failover to a late replica does."""
         each = "for _, key in ipairs(redis.call('KEYS', ARGV[1])) do {} end "
         dump = each.format("all[#all + 1] = key all[#all + 1] = redis.call('DUMP', key)")
-        saved = self.redis.eval(f"local all = {{}} {dump} return all", 0, self.root + "plan*")
+        saved = self.redis.eval(f"local all = {{}} {dump} return all", 0, self.root + pattern)
         restore = each.format("redis.call('DEL', key)")
         restore += "for at = 2, #ARGV, 2 do redis.call('RESTORE', ARGV[at], 0, ARGV[at + 1]) end"
-        return lambda: self.redis.eval(restore, 0, self.root + "plan*", *saved)
+        return lambda: self.redis.eval(restore, 0, self.root + pattern, *saved)
 
 
 def settle(*plans: coordq.Plan) -> coordq.Plan:

@@ -377,6 +377,14 @@ def test_the_results_of_early_items_outlive_a_long_plan(client: Client) -> None:
     assert client.tasks.result(client.flows.get(runs["c"]).nodes[0].id) == "acme"
 
 
+def test_why_says_what_a_suspended_item_waits_for(client: Client) -> None:
+    """Nobody would answer an item that is only called "under way"."""
+    edit(client, a=item("held"))
+    handle = client.tasks.enqueue("lead")
+
+    wait_until(lambda: "signal" in client.tasks.why(handle.id), within=WITHOUT_POLLING_S)
+
+
 def test_a_damaged_run_fails_the_plan_until_it_is_detached(client: Client) -> None:
     """Its item looks ready, but no start has an effect."""
     edit(client, a=item("a"), b=item("b"))

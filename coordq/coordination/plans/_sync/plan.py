@@ -319,6 +319,11 @@ class Plan(PlanView, APIBase):
         self._call(self._replicator.sync)
         self._runs.requeue_due()
         runs = self._follow()
+        with self._replica.lock:
+            unconfirmed = self._replicator.follower.unconfirmed_runs()
+            maybe_lost = [item for item in unconfirmed if self[item].status not in ENDED_STATUSES]
+        if maybe_lost:
+            runs |= self._follow(maybe_lost)
         return self._in_claim_order(
             item
             for item in self

@@ -44,6 +44,8 @@ class ReplicaSync:
         self.cursor = stored.cursor
         self.replica = new_replica(me, stored.snapshot, options.window_ms)
         self.is_deleted = False
+        self.losses = 0
+        """How often it has found that Redis had lost edits."""
         self._own_conflicts: dict[str, PlanConflict] = {}
         self._other_conflicts: dict[str, PlanConflict] = {}
         self._reported: set[str] = set()
@@ -177,6 +179,7 @@ class ReplicaSync:
     async def _reload(self, page: DeltaPage) -> None:
         in_redis = page.cursor
         if page.status == "lost" or in_redis.generation <= self.cursor.generation:
+            self.losses += 1
             _log.warning("Redis has lost edits of plan %s; they are sent again", in_redis.name)
         # If Redis has lost the whole plan, this replica restores it from its own state.
         if self.cursor.snapshot_id and not in_redis.snapshot_id and in_redis.last == START:

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import clock, inline
 from coordq.base.blocking_waits import waiting
+from coordq.base.ids import created_ms, is_id
 from coordq.coordination.plans.runs.model import ItemRun, ItemStart
 from coordq.coordination.plans.runs.outlook import PlanOutlook, classify_items
 from coordq.errors import (
@@ -98,6 +99,7 @@ class _PlanDriver:
                 changes = await self._runs.count_changes(self._ctx.task_id)
             await self._plan.refresh()
             await self._plan.sync()  # afterwards, for the items that a task has added at its end
+            await self._free_lost_items()
             outlook = await self._start_ready()
             if outlook is None or await self._repeat_unsuccessful(outlook):
                 continue
@@ -109,6 +111,20 @@ class _PlanDriver:
             self._refused.clear()
             self._without_room.clear()
         raise Snooze(0)
+
+    async def _free_lost_items(self) -> None:
+        """Makes the items ready again whose runs a failover has lost."""
+        plan = self._plan
+        began_ms = created_ms(self._ctx.task_id)
+        # Earlier work stays done, or a plan that was restored to an empty Redis would start over.
+        with plan._replica.lock:
+            items = [
+                item
+                for item, run_id in plan._replicator.follower.unconfirmed_runs().items()
+                if plan[item].status != "done" or (is_id(run_id) and created_ms(run_id) >= began_ms)
+            ]
+        if items:
+            await plan._follow(items)
 
     async def _repeat_unsuccessful(self, outlook: PlanOutlook) -> bool:
         """Repeats what was cancelled with this task, and with `again` what others have started.
@@ -178,7 +194,8 @@ class _PlanDriver:
 
     async def _start(self, fields: dict[str, Any], start: ItemStart) -> None:
         run = await self._plan._start_item(fields, None, _WITHOUT_WAITING, start)
-        if run.id in self._started:  # the item does not show it, and would stay ready for ever
+        if run.id in self._started and not run.created:
+            # The item does not show it, and would stay ready for ever.
             advice = f"Forget it with `plan.detach({start.item!r})`."
             self._refused[start.item] = f"It has a run that cannot be read. {advice}"
         self._started.add(run.id)

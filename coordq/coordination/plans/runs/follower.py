@@ -32,6 +32,7 @@ class RunFollower:
         self._replica = replicator.replica
         self._lock = asyncio.Lock()
         self._cursor = 0.0
+        self._losses_seen = 0
         self._started: set[str] = set()
         self._due: set[str] = set()
         """Started items whose run can still change, or that were edited since the last round."""
@@ -55,9 +56,23 @@ class RunFollower:
                 runs |= await self._follow_page(list(page))
         return runs
 
+    def unconfirmed_runs(self) -> dict[str, str]:
+        """By item, the runs that the plan names, but whose start was not found in Redis.
+
+        A failover leaves these behind, since replicas restore the edits and not the runs.
+        """
+        with self._replica.lock:
+            unstarted = (item for item in self._replica.plan if item.id not in self._started)
+            return {item.id: item.run for item in unstarted if item.run}
+
     async def _find_due(self) -> None:
         async with self._lock:
             self._replicator.check_online()
+            if self._losses_seen != self._replicator.exchange.losses:
+                # Starts and outcomes may be lost too, so all runs are read again.
+                self._losses_seen = self._replicator.exchange.losses
+                self._cursor = 0.0
+                self._started = set()
             items, self._cursor = await self.runs.started_after(self._cursor)
             self._started.update(items)
             self._due.update(items)
@@ -85,6 +100,8 @@ class RunFollower:
                         await self.runs.forget(run)
             runs = await self.runs.get(items)
             for item in items:
+                if item not in runs:
+                    await self._reopen_if_lost(item)
                 copy_run(self._replica, item, runs.get(item))
         own = {item: run for item, run in runs.items() if self._has_item(run)}
         self._due -= {
@@ -92,6 +109,18 @@ class RunFollower:
         }
         self._started -= {item for item in items if item not in runs and item not in plan}
         return own
+
+    async def _reopen_if_lost(self, name: str) -> None:
+        """Lets an item without a run be done again, since its result and its messages are gone."""
+        item = self._replica.plan.get(name)
+        if item is None or item.status != "done" or not (run_id := item.run):
+            return
+        if item.task is None and item.flow is None:
+            return  # an agent has done it by hand
+        if await self.runs.is_lost(name):
+            with self._replica.acting_as(f"task:{run_id}"):
+                if name in self._replica.plan and item.run == run_id:
+                    item.update(status="todo")
 
     def _has_item(self, run: ItemRun) -> bool:
         return has_item(self._replica, run)

@@ -67,13 +67,10 @@ class ItemParent:
 
     async def new_child_id(self, start: str) -> str:
         """Returns the id of a new child. `start` tells it from those for other items and runs."""
-        if shard_of(self._claim.id) == self._shard:
-            return new_id(self._shard)
-        # A start that is refused and repeated must not announce another child each time.
         task_id = child_id(self._claim.id, start, self._shard)
         key = keys.task(keys.root(self._engine.namespace, self._shard), task_id)
-        was_detached = await self._engine.execute(self._shard, "EXISTS", key)
-        return new_id(self._shard) if was_detached else task_id
+        is_taken = await self._engine.execute(self._shard, "EXISTS", key)
+        return new_id(self._shard) if is_taken else task_id
 
     async def announce(self, name: str, task_id: str) -> None:
         """Tells the parent's shard of a child, before the plan's shard creates it."""

@@ -110,7 +110,7 @@ class ItemRuns:
         if parent is not None:
             await parent.check_budgets(start.item)
             template = parent.for_child(request.template)
-            task_id = await parent.new_child_id(f"{self.plan} {start}")
+            task_id = await self._new_child_id(parent, start)
             await parent.announce(start.item, task_id)
             request = request._replace(id=task_id, template=template)
         request = request._replace(template=request.template.for_plan_run(self.plan, request.id))
@@ -119,6 +119,16 @@ class ItemRuns:
         if parent is not None:
             await parent.keep_budgets()
         return result
+
+    async def _new_child_id(self, parent: ItemParent, start: ItemStart) -> str:
+        """Returns the same id when a start is repeated because Redis has refused or lost it.
+
+        So no second child is announced, and the task keeps its idempotency key.
+        """
+        key = plan_keys.plan_runs(self.root, self.plan)
+        if await self._engine.execute(self.shard, "HEXISTS", key, f"detached:{start.item}"):
+            return new_id(self.shard)  # the detached run may have expired, but has used its key
+        return await parent.new_child_id(f"{self.plan} {start}")
 
     def start_task_call(
         self,
@@ -296,6 +306,12 @@ class ItemRuns:
         if entry is not None:
             await self._engine.run(self.detach_call(item, entry[:22]))
         return entry is not None
+
+    async def is_lost(self, item: str) -> bool:
+        """Returns whether Redis knows nothing of the run that an item names."""
+        key = plan_keys.plan_runs(self.root, self.plan)
+        words = ("HMGET", key, f"item:{item}", f"detached:{item}")
+        return not any(await self._engine.execute(self.shard, *words))
 
     def detach_call(self, item: str, run_id: str | bytes, *, removed: bool = False) -> Call[int]:
         """Forgets the run of an item, unless another run has replaced it.

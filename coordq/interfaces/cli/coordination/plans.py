@@ -110,6 +110,6 @@ def plan_run(cli: GlobalOptions, *, name: str, again: bool, wait: bool, **option
     if not wait:
         cli.print({"id": handle.id}, handle.id)
         return
-    with explaining_wait(cli, why_task_waits, handle.id):
+    with explaining_wait(cli, why_task_waits, handle.id, timeout=None):
         runs = handle.result(timeout=None)
     cli.print({"id": handle.id, "runs": runs}, f"plan {name} is done")

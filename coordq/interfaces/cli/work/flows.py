@@ -215,7 +215,7 @@ def flow_delete(cli: GlobalOptions, *, flow_id: str, yes: bool) -> None:
 
 
 def _print_results(cli: GlobalOptions, flow_id: str, timeout: float | None) -> None:
-    with explaining_wait(cli, why_flow_waits, flow_id):
+    with explaining_wait(cli, why_flow_waits, flow_id, timeout):
         results = cli.client.flows.result(flow_id, timeout=timeout)
     cli.print({"id": flow_id, "results": results}, *value_text(results).split("\n"))
 

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
@@ -48,6 +49,8 @@ from coordq.work.tasks.rewind._sync.api import read_advice
 
 CHILDREN_MAX: Final = 200
 """How many children of a task an explanation reads."""
+_NAMED_RUN: Final = re.compile(r"\(run ([0-9a-v]{22})\)")
+"""As `PlanOutlook.describe_wait` writes it."""
 
 
 def explain_task(engine: Engine, task_id: str) -> str:
@@ -65,18 +68,40 @@ def explain_task(engine: Engine, task_id: str) -> str:
         return deadlock
     sentence = _explain_state_and_place(engine, details)
     sentence += explain_unread_signals(details.task)
-    sentence += _explain_absent_assignees(engine, details.task)
+    sentence += _explain_stalled_children(engine, details.task)
     return sentence + _explain_awaited_held_tasks(engine, details.task)
 
 
-def _explain_absent_assignees(engine: Engine, task: Task) -> str:
-    """Returns a further sentence if a child or item waits for an agent that no worker has."""
+def _explain_stalled_children(engine: Engine, task: Task) -> str:
+    """Returns further sentences about children and items that may need somebody to act."""
     runs_plan = task.name == PLAN and not task.state.ended
     if task.state is not TaskState.SUSPENDED and not runs_plan:
         return ""
     children = _read_queued_children(engine, task.id)
+    items = _read_named_items(engine, task.id) if runs_plan else []
     for driver in [child for child in children if child.name == PLAN]:
         children += _read_queued_children(engine, driver.id)
+        items += _read_named_items(engine, driver.id)
+    text = _explain_absent_assignees(engine, children + items)
+    for item in items:
+        if item.state is TaskState.SUSPENDED:
+            with suppress(TaskNotFound, UnrecognizedData):
+                details = engine.run(queries.get_task(item.id))
+                text += f" Run {item.id}: {_explain_state(engine, details)}"
+    return text
+
+
+def _read_named_items(engine: Engine, driver_id: str) -> list[Task]:
+    """Reads the few runs that the task of a plan names in its progress."""
+    with suppress(TaskNotFound, UnrecognizedData):
+        progress = (engine.run(queries.get_task(driver_id))).task.progress or {}
+        ids = _NAMED_RUN.findall(progress.get("message") or "")
+        return list((read_specs(engine, ids)).values())
+    return []
+
+
+def _explain_absent_assignees(engine: Engine, children: list[Task]) -> str:
+    """Returns a sentence if one of the tasks waits for an agent that no worker has."""
     assigned = [one for one in children if one.spec.assignee and one.state is TaskState.READY]
     workers = read_workers(engine) if assigned else []
     for child in assigned:

@@ -109,7 +109,7 @@ class ItemRuns:
         if parent is not None:
             parent.check_budgets(start.item)
             template = parent.for_child(request.template)
-            task_id = parent.new_child_id(f"{self.plan} {start}")
+            task_id = self._new_child_id(parent, start)
             parent.announce(start.item, task_id)
             request = request._replace(id=task_id, template=template)
         request = request._replace(template=request.template.for_plan_run(self.plan, request.id))
@@ -118,6 +118,16 @@ class ItemRuns:
         if parent is not None:
             parent.keep_budgets()
         return result
+
+    def _new_child_id(self, parent: ItemParent, start: ItemStart) -> str:
+        """Returns the same id when a start is repeated because Redis has refused or lost it.
+
+        So no second child is announced, and the task keeps its idempotency key.
+        """
+        key = plan_keys.plan_runs(self.root, self.plan)
+        if self._engine.execute(self.shard, "HEXISTS", key, f"detached:{start.item}"):
+            return new_id(self.shard)  # the detached run may have expired, but has used its key
+        return parent.new_child_id(f"{self.plan} {start}")
 
     def start_task_call(
         self,
@@ -295,6 +305,12 @@ class ItemRuns:
         if entry is not None:
             self._engine.run(self.detach_call(item, entry[:22]))
         return entry is not None
+
+    def is_lost(self, item: str) -> bool:
+        """Returns whether Redis knows nothing of the run that an item names."""
+        key = plan_keys.plan_runs(self.root, self.plan)
+        words = ("HMGET", key, f"item:{item}", f"detached:{item}")
+        return not any(self._engine.execute(self.shard, *words))
 
     def detach_call(self, item: str, run_id: str | bytes, *, removed: bool = False) -> Call[int]:
         """Forgets the run of an item, unless another run has replaced it.

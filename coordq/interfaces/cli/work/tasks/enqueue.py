@@ -99,7 +99,7 @@ def enqueue_command(
         note_number_as_text(cli, text, key)
     answer: dict[str, Any] = {"id": handle.id, "created": handle.created}
     if wait or wait_timeout is not None:
-        with explaining_wait(cli, why_task_waits, handle.id):
+        with explaining_wait(cli, why_task_waits, handle.id, wait_timeout):
             result = handle.result(wait_timeout)
         cli.print({**answer, "result": result}, *result_lines(result))
         return

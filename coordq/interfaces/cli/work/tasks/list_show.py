@@ -270,7 +270,7 @@ def result_command(cli: GlobalOptions, *, task_id: str, timeout: float | None) -
     """
     with (
         explaining_missing_task(cli.client, task_id, "show"),
-        explaining_wait(cli, why_task_waits, task_id),
+        explaining_wait(cli, why_task_waits, task_id, timeout),
     ):
         result = cli.client.tasks.result(task_id, timeout=timeout)
     cli.print({"id": task_id, "result": result}, *result_lines(result))
