@@ -14,7 +14,7 @@ SETTINGS = {
     "NAMESPACE": "Separates applications that share a Redis. Defaults to `main`.",
     "PROJECT": "The folder whose embedded server is used. Defaults to the current project.",
     "REDIS_BINARY": "The `redis-server` to embed. Defaults to the system's, else the bundled one.",
-    "REDIS_TIMEOUT": "Seconds for which a command retries an unreachable Redis. Defaults to 3.",
+    "REDIS_TIMEOUT": "Seconds for which a command retries an unreachable Redis. Usually 3.",
     "JSON": "Makes commands print JSON.",
     "DEBUG": "Makes commands print the traceback of an error.",
     "WORKER_TARGETS": "The files or modules that `coordq worker` loads. Defaults to `./workers`.",

@@ -106,6 +106,10 @@ def test_retries_end_in_unreachable() -> None:
         retry_until_connected(attempt, deadline=NO_DEADLINE, where="redis://h", redis_timeout_s=0.7)
 
     assert len(tries) > 1
+    with pytest.raises(RedisUnreachable, match="If a failover is under way"):
+        retry_until_connected(
+            attempt, deadline=NO_DEADLINE, where="redis+sentinel://h/main", redis_timeout_s=0
+        )
 
 
 def test_retries_end_in_the_refusal_when_there_is_one() -> None:

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from coordq import Agent, Client, Context, Flow, Reject
+from coordq import Agent, Client, Context, Flow, Reject, connect
 from coordq.engine import keys
 from coordq.errors import FlowFailed
 from coordq.interfaces.cli import notices
@@ -21,6 +21,7 @@ from coordq.work.tasks.calls.heartbeat import HeartbeatRequest, heartbeat
 from tests.fixtures.commands import Shell, end
 from tests.forms import by_form
 from tests.interfaces.test_cli_init_worker_dev_top import running
+from tests.replicas import SentinelGroup
 from tests.work.manual_worker import claim_task, report_output, succeed
 
 PRINTING = """
@@ -323,6 +324,24 @@ def test_a_flow_is_explained_by_the_node_that_is_next(client: Client) -> None:
     assert client.tasks.why(handle.id) == "Flow 'f' has succeeded."
 
 
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("chosen", "timeout", "expected"), [(None, None, 60), (30, None, 30), (None, 5, 30)]
+)
+def test_a_wait_without_a_limit_outlasts_a_failover(
+    sentinel_group: SentinelGroup,
+    namespace: str,
+    chosen: int | None,
+    timeout: int | None,
+    expected: int,
+) -> None:
+    """Sentinel needs longer than other commands wait for Redis."""
+    with connect(sentinel_group.url, namespace=namespace, redis_timeout=30) as client:
+        cli = GlobalOptions(redis_timeout=chosen, _client=client)
+        with notices.explaining_wait(cli, lambda *_: "", "it", timeout):
+            assert client.engine.redis_timeout_s == expected
+
+
 def test_a_wait_prints_each_new_reason_once(
     client: Client, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -336,7 +355,7 @@ def test_a_wait_prints_each_new_reason_once(
         all_given.set()
         return ""
 
-    with notices.explaining_wait(GlobalOptions(_client=client), explain, "it"):
+    with notices.explaining_wait(GlobalOptions(_client=client), explain, "it", None):
         assert all_given.wait(60)
 
     assert capsys.readouterr().err.splitlines() == [

@@ -84,6 +84,7 @@ class LeaderService:
             try:
                 pause_s = until_tick(await work())
                 failures = 0
+                term.waiting_for_redis.discard(work)
             except StaleEpoch as error:
                 term.end(str(error))
                 return
@@ -94,15 +95,21 @@ class LeaderService:
                 )
                 doublings = min(failures - 1, 10)
                 pause_s = min(longest_s, RETRY_S * 2**doublings) * random.uniform(0.95, 1.05)
-                self._record_failure(error, failures)
+                is_news = failures == 1
+                if isinstance(error, RedisUnreachable):
+                    is_news = is_news and not term.waiting_for_redis
+                    term.waiting_for_redis.add(work)
+                else:
+                    term.waiting_for_redis.discard(work)
+                self._record_failure(error, is_news=is_news)
             self._busy_s += clock.monotonic() - began
             self.counts["rounds"] += 1
             await asyncio.sleep(pause_s)
 
-    def _record_failure(self, error: Exception, failures: int) -> None:
+    def _record_failure(self, error: Exception, *, is_news: bool) -> None:
         self.counts["errors"] += 1
         self._last_error = f"{type(error).__name__}: {error}"
-        level = logging.WARNING if failures == 1 else logging.DEBUG
+        level = logging.WARNING if is_news else logging.DEBUG
         _log.log(level, "%s: %s", self.name, self._last_error)
 
 
@@ -129,6 +136,8 @@ class LeadershipTerm:
         """The store that elected the leader; None in lease mode."""
         self.name = name
         """The supervisor that leads."""
+        self.waiting_for_redis: set[Work] = set()
+        """The loops that Redis did not answer. Only the first of them logs the outage."""
         self.epoch = epoch
         """Part of every write; scripts refuse an older one and raise StaleEpoch.
         0: a spawner or a worker runs a service without leading."""

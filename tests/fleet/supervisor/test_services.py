@@ -9,7 +9,7 @@ import pytest
 
 from coordq import Client, connect_async
 from coordq.engine.call import SMALL_PAGE
-from coordq.errors import StaleEpoch
+from coordq.errors import RedisUnreachable, StaleEpoch
 from coordq.fleet.spawner.leader_fallback import LeaderFallback
 from coordq.fleet.supervisor.leader_service import LeaderService, LeadershipTerm, ShardService
 from coordq.fleet.supervisor.services.due_tasks import IDLE_S, Promoter, Reclaimer
@@ -157,6 +157,29 @@ async def test_a_service_warns_only_of_the_first_of_its_failures(
         service.start(LeadershipTerm(client.engine, name="a", epoch=1))
         await wait_until_async(lambda: service.counts["errors"] > 1)
         await service.stop()
+
+    assert [record.levelname for record in caplog.records].count("WARNING") == 1
+
+
+async def test_only_one_service_warns_of_an_outage(
+    url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A dozen equal lines would hide what else happens in a failover."""
+
+    class FailingService(LeaderService):
+        name = "failing"
+
+        async def run_once(self, term: LeadershipTerm) -> float:
+            raise RedisUnreachable(term.name)
+
+    failing = [FailingService(), FailingService()]
+    async with connect_async(url) as client:
+        term = LeadershipTerm(client.engine, name="a", epoch=1)
+        for service in failing:
+            service.start(term)
+        await wait_until_async(lambda: all(service.counts["errors"] for service in failing))
+        for service in failing:
+            await service.stop()
 
     assert [record.levelname for record in caplog.records].count("WARNING") == 1
 

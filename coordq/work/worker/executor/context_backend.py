@@ -79,8 +79,11 @@ GrownEdge = tuple[str, "Edge"]
 SPAWNED_TTL_S: Final = 86_400
 """How long the result of a spawned task without a flow is kept at least, by default."""
 OUTAGE_PAUSE_S: Final = 0.5
-STOPPED_S: Final = 5.0
-"""How long a run that is being stopped is kept from going on."""
+STOPPED_S: Final = 0.5
+"""How long a run that is being stopped is kept from going on.
+
+The thread of a sync handler waits all of it, so it must be well below `STUCK_AFTER_S`.
+"""
 
 _log: Final = logging.getLogger("coordq.worker")
 
