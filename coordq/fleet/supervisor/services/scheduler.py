@@ -91,7 +91,7 @@ class Scheduler(ShardService):
             return _BLOCKED
         except CoordqError as error:  # one schedule must not stop the others
             self._failures[view.name] += 1
-            self._record_failure(error, self._failures[view.name])
+            self._record_failure(error, is_news=self._failures[view.name] == 1)
             return _BLOCKED
 
     async def _catch_up(
