@@ -72,7 +72,6 @@ from coordq.work.tasks.task_builder import (
     Item,
     TaskBuilder,
     split_items,
-    warn_if_outside_budget,
 )
 
 if TYPE_CHECKING:
@@ -159,7 +158,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         engine = client.engine
         super().__init__(engine)
         self._client = client
-        self._builder = TaskBuilder(engine.shards)
+        self._builder = TaskBuilder(engine.shards, engine.namespace)
         self._catalog = AsyncCatalogCache(engine)
         # With asyncio these hold futures, so each event loop needs its own.
         self._batcher = per_loop(lambda: AsyncBatcher(engine, EnqueueCalls()))
@@ -193,7 +192,8 @@ class AsyncTasksAPI(AsyncAPIBase):
             InvalidInput: The name, the arguments or an option is not valid.
             QueueFull: The queue is at its `max_backlog` or `max_bytes`.
             DuplicateTask: Another task holds the unique key, and either `on_duplicate` is "reject"
-                or that task was cancelled and has not stopped yet.
+                or that task was cancelled and has not stopped yet. Also if the calling task holds
+                it, unless you have set `on_duplicate` to "return" (`own-unique-key`).
             TaskNotFound: A task in `depends_on` does not exist.
             ReadOnly: The fleet is in read-only mode.
             RedisFull: Redis has no memory left.
@@ -275,7 +275,6 @@ class AsyncTasksAPI(AsyncAPIBase):
         if run := dry_run.current():  # handlers may enqueue in each run, and have to get past that
             run.skipped_tasks.add(request.id)
             return EnqueueResult(request.id)
-        warn_if_outside_budget([request])
         try:
             if len(request.args) > PAYLOAD_MAX:
                 request = await blobs.store_args(self._engine, request)
@@ -319,7 +318,6 @@ class AsyncTasksAPI(AsyncAPIBase):
             else:
                 hooks = HookedBulk(self._handle)
                 requests = await self._build_many(items, common, hooks)
-                warn_if_outside_budget(requests)
                 try:
                     results = await self._enqueue_in_batches(requests, hooks.on_reply)
                 except NotReplicated as error:
@@ -402,6 +400,10 @@ class AsyncTasksAPI(AsyncAPIBase):
         limit: float | None,
         hooks: HookedCall | None,
     ) -> Any:
+        resolved = await self._catalog.resolve(name, options)
+        if own_tenant := current_tenant():  # first, so that a refused wait enqueues nothing
+            tenant = with_tenant(resolved, own_tenant)["tenant"]
+            await check_tenant_slot(self._engine, f"task {name!r}", tenant)
         is_special = "depends_on" in options or options.get("id") or name in features.RESULT_READERS
         if is_special or inline.runner is not None:
             handle = await self._enqueue_call(name, args, options)
@@ -411,12 +413,9 @@ class AsyncTasksAPI(AsyncAPIBase):
                 await inline.runner.after_enqueue_async(self._engine)
             return await handle.result(limit)
         mailbox = self._completions.get().mailbox
-        resolved = await self._catalog.resolve(name, options)
         with ExitStack() as stack:
             with tracing.sending("enqueue", resolved.get("queue", "default"), name) as note:
                 request = self._builder.build(name, args, resolved, mailbox=mailbox)
-                if tenant := request.template.spec.tenant:
-                    await check_tenant_slot(self._engine, f"task {name!r}", tenant)
                 # The task may end before the enqueue returns, so the wait is registered first.
                 wait = stack.enter_context(self._completions.get().expect(request.id))
                 enqueued = await self._enqueue(request)
@@ -1169,6 +1168,7 @@ class AsyncTasksAPI(AsyncAPIBase):
             task_name, args, options = hooks.before()
         resolved = await self._catalog.resolve(task_name, options)
         calls.check_receiver_options(resolved)
+        resolved = {**resolved, "on_duplicate": "return"}  # a task may send a signal to itself
         with tracing.sending("enqueue", resolved.get("queue", "default"), task_name) as note:
             request = self._builder.build(task_name, args, resolved)
             make_call = partial(calls.signal_with_start, signal)

@@ -13,6 +13,7 @@ existing task, as in a call that is repeated, they are collected again without t
 --- @include tasks/lib/ready_lists
 --- @include tasks/lib/routes
 --- @include tasks/lib/given_id
+--- @include tasks/lib/keep_budgets
 --- @include tasks/lib/timers
 --- @include lib/clock
 --- @include tasks/lib/queue
@@ -250,7 +251,7 @@ local function choose_stored_spec(group)
   --- @include catalog/lib/declared_spec
   --- @include tasks/lib/make_ready
   --- @include tasks/lib/record
-  local spec, detail = declared_spec(group.spec, read_declarations(task_name))
+  local spec = declared_spec(group.spec, read_declarations(task_name))
   if not spec then return end
   group.stored_spec = spec
 
@@ -261,7 +262,7 @@ local function choose_stored_spec(group)
     group.expires_ms = tonumber(option(task, OPTION.QUEUE_TIMEOUT) or 0)
     group.total_ms = tonumber(option(task, OPTION.TOTAL_TIMEOUT) or 0)
     for _, id in ipairs(group.ids) do
-      add_event(id, 'declared', task, detail)
+      add_event(id, 'declared', task)
     end
   end
 end
@@ -296,6 +297,7 @@ local function write_groups(groups, mode, room_maker)
   if #large_args > 0 then redis.call('MSET', unpack(large_args)) end
   for _, group in ipairs(groups) do
     queue_group(group)
+    keep_budgets(group.stored_spec, group.ids)
   end
   write_admissions()
   write_counters()

@@ -29,7 +29,7 @@ from coordq.base.terminal import printable
 from coordq.base.tracebacks import drop_tracebacks
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import CoordqError, InvalidArguments, InvalidInput, UnrecognizedData
+from coordq.errors import CoordqError, InvalidArguments, InvalidInput, Refused, UnrecognizedData
 from coordq.work.handlers import current, run_control
 from coordq.work.handlers.batch import SIZE_MAX
 from coordq.work.handlers.context import (
@@ -171,6 +171,8 @@ class Executor:
         """Keeps waiting runs in memory; None: each wait ends its run."""
         self.on_failure: Callable[[Claim, TaskOutcome, BaseException], None] | None = None
         """Gets the exception of each failed attempt, for tests."""
+        self.on_journal_read: Callable[[], None] = lambda: None
+        """Lets an isolated process tell its worker that the replay of a held task is complete."""
         self.on_extended_timeout: Callable[[float], None] | None = None
         """Gets the seconds, in an isolated process, whose worker also watches the timeout."""
         self.draining = asyncio.Event()
@@ -197,6 +199,7 @@ class Executor:
                 may_cache=self.may_cache,
                 wait_in_cache=self.wait_in_cache,
                 extend_timeout=self.extend_timeout,
+                note_journal_read=lambda: self.on_journal_read(),  # noqa: PLW0108 - it is set later
             )
         self._batcher = TaskBatcher(
             self._middleware,
@@ -349,7 +352,12 @@ class Executor:
         if self.late_options is not None and self.late_options.are_missing(claim):
             return await self.late_options.give_back(claim)
         if claim.spec.limit_templates:
-            return await self._fill_limits(claim)
+            return await self._fill_keys(claim, with_filled_limits)
+        # With a journal, a worker of 0.1.0 has begun it without them.
+        if claim.spec.partly_declared is not None and self.late_options and not claim.has_journal:
+            declared = mode.handler.declared_options
+            fill = partial(self.late_options.with_key_and_delay, declared=declared)
+            return await self._fill_keys(claim, fill)
         run = self._running[claim.key] = Execution(claim, mode.handler, grace_s=self.grace_s)
         token = current_claims.set(run.claims)
         memory_wait_observer.set(self._note_wait_for_memory)
@@ -389,11 +397,11 @@ class Executor:
         run.claims.release()
         return outcome
 
-    async def _fill_limits(self, claim: Claim) -> TaskOutcome:
-        """Gives back a task whose keys were unknown until now, so that its limits admit it."""
+    async def _fill_keys(self, claim: Claim, fill: Callable[[Claim], TaskOutcome]) -> TaskOutcome:
+        """Gives back a task whose keys were unknown until now, so that Redis checks them."""
         try:
-            return with_filled_limits(claim)
-        except InvalidArguments as error:
+            return fill(claim)
+        except (InvalidArguments, Refused) as error:
             return await self.refuse(claim, error)
         except (*READ_ERRORS, InvalidInput) as error:
             damaged = UnrecognizedData(f"its limits or arguments: {error!r:.200}", id=claim.id)
