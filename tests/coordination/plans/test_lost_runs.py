@@ -106,6 +106,21 @@ def test_detached_items_and_earlier_work_stay_done(fleet: PlanFleet) -> None:
     assert fleet.client.tasks.children(handle.id) == {}
 
 
+def test_starting_an_item_does_not_reopen_the_earlier_work_before_it(fleet: PlanFleet) -> None:
+    """A plan that was restored to an empty Redis would start over, one item after the other."""
+    plan = fleet.open("ada")
+    plan.update({"earlier": {"task": "build"}, "next": {"task": "build", "after": ["earlier"]}})
+    plan.sync()
+    roll_back = fleet.save("*")
+    finish(fleet, plan, "earlier")
+    fail_over(plan, roll_back)
+    plan = fleet.open("bob")
+
+    plan.start("next")
+
+    assert (plan["earlier"].status, plan["next"].status) == ("done", "queued")
+
+
 def test_a_repeated_start_has_the_same_idempotency_key(fleet: PlanFleet) -> None:
     """Other systems can then refuse the second effect."""
     with fleet.open("ada") as plan:

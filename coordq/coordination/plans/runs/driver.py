@@ -124,6 +124,7 @@ class _PlanDriver:
                 if plan[item].status != "done" or (is_id(run_id) and created_ms(run_id) >= began_ms)
             ]
         if items:
+            await plan._call(lambda: plan._replicator.follower.reopen_lost(items))
             await plan._follow(items)
 
     async def _repeat_unsuccessful(self, outlook: PlanOutlook) -> bool:

@@ -100,9 +100,9 @@ class RunFollower:
                         await self.runs.forget(run)
             runs = await self.runs.get(items)
             for item in items:
-                if item not in runs:
-                    await self._reopen_if_lost(item)
-                copy_run(self._replica, item, runs.get(item))
+                # Only the task that runs the plan can tell whether such an item is needed again.
+                if item in runs or not await self._lost_run_of_done(item):
+                    copy_run(self._replica, item, runs.get(item))
         own = {item: run for item, run in runs.items() if self._has_item(run)}
         self._due -= {
             item for item in items if item not in runs or (item in own and own[item].is_final)
@@ -110,17 +110,23 @@ class RunFollower:
         self._started -= {item for item in items if item not in runs and item not in plan}
         return own
 
-    async def _reopen_if_lost(self, name: str) -> None:
-        """Lets an item without a run be done again, since its result and its messages are gone."""
+    async def reopen_lost(self, items: Collection[str]) -> None:
+        """Lets those items be done again whose runs are lost, with their results and messages."""
+        plan = self._replica.plan
+        for name in items:
+            if run_id := await self._lost_run_of_done(name):
+                with self._replica.acting_as(f"task:{run_id}"):
+                    if name in plan and plan[name].run == run_id:
+                        plan[name].update(status="todo")
+
+    async def _lost_run_of_done(self, name: str) -> str | None:
+        """Returns the run that has done an item, if Redis knows nothing of it."""
         item = self._replica.plan.get(name)
         if item is None or item.status != "done" or not (run_id := item.run):
-            return
+            return None
         if item.task is None and item.flow is None:
-            return  # an agent has done it by hand
-        if await self.runs.is_lost(name):
-            with self._replica.acting_as(f"task:{run_id}"):
-                if name in self._replica.plan and item.run == run_id:
-                    item.update(status="todo")
+            return None  # an agent has done it by hand
+        return run_id if await self.runs.is_lost(name) else None
 
     def _has_item(self, run: ItemRun) -> bool:
         return has_item(self._replica, run)
