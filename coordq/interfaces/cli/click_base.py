@@ -116,16 +116,6 @@ class CLICommand(click.Command):
         self._unknown_option_hint = unknown_option_hint
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parse the arguments. Raises UsageError."""
-        try:
-            return super().parse_args(ctx, args)
-        except click.NoSuchOption as error:
-            if not self._unknown_option_hint:
-                raise
-            hint = self._unknown_option_hint.format(name=error.option_name.lstrip("-"))
-            raise click.UsageError(f"{error.format_message()} {hint}", ctx) from error
-
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Read the arguments. For a misspelt option, suggest only those that the help shows."""
         try:
             return super().parse_args(ctx, args)
@@ -133,7 +123,9 @@ class CLICommand(click.Command):
             hidden = [param for param in self.params if getattr(param, "hidden", False)]
             names = {name for param in hidden for name in param.opts}
             shown = [name for name in error.possibilities or () if name not in names]
-            raise click.NoSuchOption(error.option_name, possibilities=shown, ctx=ctx) from None
+            unknown = click.NoSuchOption(error.option_name, possibilities=shown)
+            hint = self._unknown_option_hint.format(name=error.option_name.lstrip("-"))
+            raise click.UsageError(f"{unknown.format_message()} {hint}".strip(), ctx) from None
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the options by section."""
