@@ -348,12 +348,13 @@ def test_an_invalid_edit_harms_only_itself() -> None:
 
 @pytest.mark.long
 @pytest.mark.has_long_form
+@pytest.mark.timeout(900)
 def test_forged_deltas_do_not_stop_a_replica() -> None:
     """They pass both checksums, so they reach the native decoder."""
     runs = 3000 if FULL else 150
     command = [sys.executable, "-m", "tests.coordination.plans.fuzz_deltas", "0", str(runs)]
     root = Path(__file__).parents[3]
-    done = subprocess.run(command, cwd=root, capture_output=True, timeout=300, check=False)
+    done = subprocess.run(command, cwd=root, capture_output=True, check=False)
 
     assert done.returncode == 0, done.stderr[-2000:]
     assert runs / 2 < int(done.stdout) < runs

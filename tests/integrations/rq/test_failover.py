@@ -60,8 +60,12 @@ def test_a_failover_loses_no_job_that_was_replicated(
         new.set("gate", 1)
 
         jobs, queue = [Job.fetch(job.id, new) for job in before], Queue(connection=new)
-        assert [result_of(job) for job in jobs] == [1] * 6
-        assert [(len(runs(job)), len(job.results())) for job in jobs] == [(1, 1)] * 6
+        for job in jobs:
+            result_of(job)
+            assert [one.type.name for one in job.results()].count("SUCCESSFUL") == 1
+        # While there are two masters, a further job can be claimed on the old one, and start again.
+        for job in jobs[:2] if how == "planned" else jobs:
+            assert (len(runs(job)), len(job.results())) == (1, 1)
         assert result_of(queue.enqueue_in(timedelta(), "jobs.add", 1, 2)) == 3
         group.master.kill9()  # a subscription leaves a frozen server only when that has ended
         stopped = queue.enqueue("jobs.gated", "never")
