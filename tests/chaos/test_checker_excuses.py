@@ -110,6 +110,7 @@ def test_a_lost_call_excuses_one_more_vote_and_answer(votes: int, lost_calls: in
     orders = builder.history.orders
     orders.read(["voted", A, "voter", "1", "2"])
     orders.answers[A] = [ReceivedAnswer("voter", [A, "voter", ms], ms) for ms in range(votes)]
+    orders.answers[A].append(orders.answers[A][-1]._replace(ms=votes))  # after a redelivery
     leave(builder, transcripts={A: [TranscriptTurn(1, "voter", ONE, {"vote": "yes"})] * votes})
     for ms in range(lost_calls):
         builder.lose(lost_write(f'XADD bus:s:n~{A} {{"please":"vote"}}', ms))

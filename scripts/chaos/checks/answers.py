@@ -43,9 +43,14 @@ def _answer_after_lost_call(
 ) -> LostWrite | None:
     """A lost call for votes, if the voter has got another answer since."""
     answers = history.orders.answers[asker]
-    later = sum(other.question == answer.question and other.ms > answer.ms for other in answers)
+    # A redelivered call gets the same answer again, so only different ones count.
+    later = {
+        as_stored(other.value)
+        for other in answers
+        if other.question == answer.question and other.ms > answer.ms
+    } - {as_stored(answer.value)}
     calls = _lost_calls(history.lost, asker)
-    return calls[0] if 0 < later <= len(calls) else None
+    return calls[0] if 0 < len(later) <= len(calls) else None
 
 
 def _lost_answer(lost: FailoverLosses, asker: str, answer: ReceivedAnswer) -> LostWrite | None:
