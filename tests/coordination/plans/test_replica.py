@@ -348,7 +348,6 @@ def test_an_invalid_edit_harms_only_itself() -> None:
 
 @pytest.mark.long
 @pytest.mark.has_long_form
-@pytest.mark.timeout(900)
 def test_forged_deltas_do_not_stop_a_replica() -> None:
     """They pass both checksums, so they reach the native decoder."""
     runs = 3000 if FULL else 150

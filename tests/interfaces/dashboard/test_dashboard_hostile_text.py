@@ -147,7 +147,6 @@ def hostile_queries() -> list[str]:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(900)  # thousands of requests
 def test_no_parameter_breaks_a_page(client: Client, dashboard: DashboardProcess) -> None:
     """Each page answers with its content or with a refusal, and logs no exception."""
     from coordq.interfaces.dashboard.pages import PAGES

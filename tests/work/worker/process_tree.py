@@ -98,7 +98,8 @@ class ProcessTree:
         try:
             return self.start()
         except BaseException:  # also after Ctrl-C: nothing else would end the tree
-            self.__exit__()
+            if hasattr(self, "_process"):  # not if the test is skipped for want of its program
+                self.__exit__()
             raise
 
     def __exit__(self, *_: object) -> None:
