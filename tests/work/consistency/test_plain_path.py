@@ -100,6 +100,12 @@ class BothPaths:
             getattr(self, name)(*arguments)
         assert self._dump(self._roots[0]) == self._dump(self._roots[1])
 
+    def delete_keys(self) -> None:
+        """Otherwise each example would have to search the keys of all earlier ones."""
+        for root in self._roots:
+            if names := self.redis.keys(f"{root}*"):
+                self.redis.unlink(*names)
+
     def _load(self, name: str, *, short: bool) -> str:
         if (name, short) not in self._shas:
             source = scripts.load(name).source
@@ -219,6 +225,7 @@ def test_both_paths_leave_the_same_data(connection: redis.Redis) -> None:
     @given(steps)
     def check(chosen: list[tuple[Any, ...]]) -> None:
         both.play(*chosen)
+        both.delete_keys()
 
     check()
     assert min(both.short_calls[name] for name in SWITCHES) >= 5
