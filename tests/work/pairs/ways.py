@@ -14,6 +14,7 @@ from typing import Any
 import coordq
 from coordq import Flow
 from tests.fixtures.commands import Shell
+from tests.waiting import wait_until
 from tests.work.pairs.handlers import arguments, call_options, declare, read_case
 
 
@@ -186,6 +187,10 @@ class Ways:
 
     def a2a(self) -> None:
         from tests.interfaces.a2a import test_a2a_app as app
+
+        # A worker registers its agents just after it is ready.
+        if not read_case(self._folder).is_enqueued_first:
+            wait_until(lambda: self._name in {agent.name for agent in self._client.agents.list()})
 
         async def send() -> str:
             message = app.sending({"data": self._args}, metadata={"skill": self._name})
