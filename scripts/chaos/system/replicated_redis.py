@@ -103,7 +103,18 @@ def _is_complete(group: list[Server]) -> bool:
     has_files = all(
         "aof_rewrite_in_progress:0" in info and "aof_rewrite_scheduled:0" in info for info in infos
     )
-    return followers == [REPLICAS] and has_files and all(server.is_ready for server in group)
+    is_connected = followers == [REPLICAS] and all(server.is_ready for server in group)
+    return is_connected and has_files and _has_caught_up(group, max(map(_offset_in, infos)))
+
+
+def _has_caught_up(group: list[Server], offset: int) -> bool:
+    """A replica is online once it has the snapshot, and still lacks what was written since."""
+    infos = (execute(server.port, "INFO", "replication") for server in group)
+    return all(_offset_in(info) >= offset for info in infos)
+
+
+def _offset_in(info: str) -> int:
+    return int(info.partition("master_repl_offset:")[2].split()[0])
 
 
 def _follow_primary(group: list[Server]) -> None:

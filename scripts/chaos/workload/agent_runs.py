@@ -34,6 +34,8 @@ STEP_COST: Final = 10
 SOMETIMES: Final = 1 / 3
 WORD_S: Final = 0.04
 """The time between two words, in which a fault may hit a step."""
+LAST_READ_S: Final = 5.0
+"""Seeing the end of all descendants takes several round trips, which a busy machine makes slow."""
 READ_S: Final = 0.5
 APPROVAL_TIMEOUT_S: Final = 30.0
 """Ends a run whose reviewer has been in too many crashes."""
@@ -209,9 +211,11 @@ class _Review:
     async def _read(self) -> str:
         """Reads on from the cursor for a moment. Returns how the run has ended, or ""."""
         state = self._state
+        has_ended = (await self._tasks.get(self._root)).state.ended
+        timeout = LAST_READ_S if has_ended else READ_S
         with allow_blocking_waits(), suppress(WaitTimeout):
             items = self._tasks.stream(
-                self._root, after=state["cursor"], children=True, timeout=READ_S
+                self._root, after=state["cursor"], children=True, timeout=timeout
             )
             async for item in items:
                 state["cursor"] = item.cursor
