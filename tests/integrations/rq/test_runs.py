@@ -9,7 +9,6 @@ from collections.abc import Callable
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from importlib import import_module
-from importlib.metadata import version
 from typing import Any
 
 import pytest
@@ -34,7 +33,7 @@ from tests.waiting import wait_until
 
 pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
 
-needs_rq_3 = pytest.mark.skipif(version("rq").startswith("2."), reason="rq 2 has no rate limits")
+needs_rq_3 = pytest.mark.skipif(rq.__version__.startswith("2."), reason="rq 2 has no rate limits")
 
 Stepped = Callable[..., SteppedWorker]
 CALLBACKS: dict[str, Any] = {
