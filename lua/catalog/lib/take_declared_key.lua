@@ -10,6 +10,7 @@ The task goes to the end of its queue. So it still holds the key when its duplic
 --- @include lib/clock
 --- @include tasks/lib/finalize_task
 --- @include tasks/lib/replace_spec
+--- @include tasks/lib/with_words
 --- @include tasks/lib/unique_keys
 local function cancel_duplicate(task, holder_id)
   local message = 'it was enqueued before a worker had declared its unique key, which task '

@@ -13,14 +13,6 @@ local function with_word(options, letter, value)
   return value == '' and others or others .. ' ' .. letter .. '=' .. value
 end
 
--- Applies with_word for each word in `changes`, which may be "".
-local function with_words(options, changes)
-  for letter, value in string.gmatch(changes, '(%a)=(%S*)') do
-    options = with_word(options, letter, value)
-  end
-  return options
-end
-
 local function spec_of(task)
   return task.queue .. ' ' .. task.name .. task.options
 end

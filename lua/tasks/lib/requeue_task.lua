@@ -8,6 +8,7 @@ The caller asks admit_again, prepares the journal, calls requeue_task, and ends 
 --- @include tasks/lib/finalize_task
 --- @include tasks/lib/restart_timers
 --- @include tasks/lib/replace_spec
+--- @include tasks/lib/with_words
 -- Whether a node would run although its flow has not let it. A callback may, after the matching end.
 local function is_ahead_of_its_flow(task)
   if not has_flag(task, FLAG.ENDED_WAITING) then return false end

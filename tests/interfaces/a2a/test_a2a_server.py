@@ -286,7 +286,7 @@ async def test_outcomes_arrive_unchanged_and_without_tracebacks(fleet: Fleet) ->
         large, failed = await asyncio.gather(
             *(send(agent, request(one, skill="power")) for one in sent)
         )
-        with pytest.raises(errors.InvalidParamsError, match="argument 'exponent'"):
+        with pytest.raises(errors.InvalidParamsError, match="It takes: exponent"):
             await send(agent, request("text", skill="power"))
 
     assert get_artifact_text(large.artifacts[0]) == f'{{"value": {2**60 + 1}}}'
