@@ -13,10 +13,10 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path
+from functools import cached_property
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class ProcessEntry:
     """A process that has not exited."""
 
@@ -26,12 +26,15 @@ class ProcessEntry:
 
     def variable(self, name: str) -> str:
         """Returns an environment variable with which it was started; empty if that is unknown."""
-        try:
-            variables = b"\0" + Path(f"/proc/{self.pid}/environ").read_bytes()
-        except OSError:
-            return ""
-        from_value = variables.partition(f"\0{name}=".encode())[2]
+        from_value = self._environment.partition(f"\0{name}=".encode())[2]
         return from_value.partition(b"\0")[0].decode(errors="replace")
+
+    @cached_property
+    def _environment(self) -> bytes:
+        try:
+            return b"\0" + _read_file(f"/proc/{self.pid}/environ")
+        except OSError:
+            return b""
 
 
 def in_session(session: int) -> list[ProcessEntry]:
@@ -40,9 +43,10 @@ def in_session(session: int) -> list[ProcessEntry]:
     return list(read(session))
 
 
-def with_descendants(session: int, matches: Callable[[ProcessEntry], bool]) -> list[int]:
-    """Returns the pids of the matching processes of a session, and of all below them."""
-    processes = in_session(session)
+def with_descendants(
+    processes: list[ProcessEntry], matches: Callable[[ProcessEntry], bool]
+) -> list[int]:
+    """Returns the pids of the matching processes, and of all below them."""
     pids = [process.pid for process in processes if matches(process)]
     for ancestor in pids:  # the loop also visits what it appends
         pids += [one.pid for one in processes if one.parent == ancestor and one.pid not in pids]
@@ -71,12 +75,17 @@ def _read_proc(session: int) -> Iterator[ProcessEntry]:
         if not name.isdigit() or not _is_in_session(int(name), session):
             continue
         try:
-            after_name = Path(f"/proc/{name}/stat").read_bytes().rpartition(b")")[2]
+            after_name = _read_file(f"/proc/{name}/stat").rpartition(b")")[2]
         except (FileNotFoundError, ProcessLookupError, PermissionError):
             continue
         state, parent, group = after_name.split()[:3]
         if state not in {b"Z", b"X"}:
             yield ProcessEntry(int(name), int(parent), int(group))
+
+
+def _read_file(path: str) -> bytes:
+    with open(path, "rb", buffering=0) as file:  # noqa: PTH123 - a path costs as much as the read
+        return file.readall()
 
 
 def _read_ps(session: int) -> Iterator[ProcessEntry]:

@@ -22,11 +22,11 @@ from contextlib import suppress
 from contextvars import ContextVar
 from functools import cache, cached_property, wraps
 from typing import Any, Final
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
 
 from coordq.base import clock, settings
 from coordq.base.import_hooks import when_imported
-from coordq.base.process_table import ProcessEntry, signal_each, with_descendants
+from coordq.base.process_table import ProcessEntry, in_session, signal_each, with_descendants
 
 VARIABLE: Final = "_COORDQ_OWNER"
 TERM_S: Final = 1.0
@@ -44,6 +44,8 @@ _thread_owners: Final[WeakKeyDictionary[threading.Thread, SubprocessOwner]] = We
 """For threads that do not inherit context variables."""
 _ended: Final[WeakSet[object]] = WeakSet()
 """The processes that their owner has ended."""
+_pollers: Final[WeakValueDictionary[int, _SessionPoller]] = WeakValueDictionary()
+"""By session, while somebody waits."""
 _numbers: Final = itertools.count(1)
 _log: Final = logging.getLogger("coordq.worker")
 
@@ -190,7 +192,7 @@ class SubprocessOwner:
             return path.startswith(self.label) and number.isdecimal() and int(number) < first_spared
 
         try:
-            if running := with_descendants(os.getsid(0), matches):
+            if running := with_descendants(in_session(os.getsid(0)), matches):
                 _log.info(
                     "ending the subprocesses of an interrupted attempt (pids %s). If other tasks "
                     'need one, start it in a dependency with scope="worker"',
@@ -249,14 +251,36 @@ async def kill_session(leader: int) -> None:
 
 async def _kill(session: int, matches: Callable[[ProcessEntry], bool]) -> None:
     try:
-        await _end_processes(session, with_descendants(session, matches), matches, grace_s=0)
+        pids = with_descendants(in_session(session), matches)
+        await _end_processes(session, pids, matches, grace_s=0)
     except OSError as error:  # as when no file descriptor is left; the claims must still be freed
         _log.error("the subprocesses of tasks could not be listed, and may go on: %s", error)
+
+
+class _SessionPoller:
+    """Lists a session for all who wait for its processes.
+
+    When a hundred attempts time out together, a listing for each would block the event loop.
+    """
+
+    def __init__(self, session: int) -> None:
+        self._session = session
+        self._listing: list[ProcessEntry] = []
+
+    async def next_listing(self) -> list[ProcessEntry]:
+        """Pauses, and returns a listing that is newer than this call."""
+        previous = self._listing
+        await asyncio.sleep(POLL_S)
+        if self._listing is previous:
+            self._listing = in_session(self._session)
+        return self._listing
 
 
 async def _end_processes(
     session: int, pids: list[int], matches: Callable[[ProcessEntry], bool], *, grace_s: float
 ) -> None:
+    poller = _pollers.setdefault(session, _SessionPoller(session))
+
     def remains(process: ProcessEntry) -> bool:
         return process.pid in pids or matches(process)  # it may have lost its parent meanwhile
 
@@ -264,8 +288,7 @@ async def _end_processes(
         deadline = clock.monotonic() + seconds
         while pids and clock.monotonic() < deadline:
             signal_each(pids, number)
-            await asyncio.sleep(POLL_S)
-            pids[:] = with_descendants(session, remains)
+            pids[:] = with_descendants(await poller.next_listing(), remains)
 
     try:
         if grace_s:

@@ -83,7 +83,7 @@ def start_step(request: StepRequest, process: str) -> Call[Granted | StepWait]:
             case [b"too-large", slot, quota]:
                 raise _too_large(request, unquote(slot.decode()), float(quota))
             case [b"reserved", slot]:
-                raise _reserved(request, unquote(slot.decode()))
+                raise _reserved_limit_error(request, unquote(slot.decode()))
             case [b"deadlock", slot]:
                 raise _deadlock(request, unquote(slot.decode()))
         raise _only_for_tasks(request, unquote(reply[1].decode()))
@@ -118,7 +118,7 @@ def _too_large(request: StepRequest, name: str, quota: float) -> InvalidInput:
     )
 
 
-def _reserved(request: StepRequest, name: str) -> InvalidInput:
+def _reserved_limit_error(request: StepRequest, name: str) -> InvalidInput:
     return InvalidInput(
         f"Step {request.key!r} cannot use the cost that its task has taken from the limit "
         f"{name!r}. That quota refills, so units that are spent later would exceed it. Leave out "

@@ -72,11 +72,11 @@ class HeldTasks:
     async def run(self) -> None:
         """Looks for held tasks, for ever."""
         while True:
-            await asyncio.gather(*map(self._look, range(self._engine.shards)))
+            await asyncio.gather(*map(self._check_shard, range(self._engine.shards)))
             is_busy = self.is_behind or any(one.offers for one in self._positions)
             await asyncio.sleep(BUSY_PAUSE_S if is_busy else until_tick(self._pause_s))
 
-    async def _look(self, shard: int) -> None:
+    async def _check_shard(self, shard: int) -> None:
         position = self._positions[shard]
         was_behind = position.is_behind
         try:

@@ -101,7 +101,7 @@ class RunFollower:
             runs = await self.runs.get(items)
             for item in items:
                 # Only the task that runs the plan can tell whether such an item is needed again.
-                if item in runs or not await self._lost_run_of_done(item):
+                if item in runs or not await self._lost_run_that_finished(item):
                     copy_run(self._replica, item, runs.get(item))
         own = {item: run for item, run in runs.items() if self._has_item(run)}
         self._due -= {
@@ -114,12 +114,12 @@ class RunFollower:
         """Lets those items be done again whose runs are lost, with their results and messages."""
         plan = self._replica.plan
         for name in items:
-            if run_id := await self._lost_run_of_done(name):
+            if run_id := await self._lost_run_that_finished(name):
                 with self._replica.acting_as(f"task:{run_id}"):
                     if name in plan and plan[name].run == run_id:
                         plan[name].update(status="todo")
 
-    async def _lost_run_of_done(self, name: str) -> str | None:
+    async def _lost_run_that_finished(self, name: str) -> str | None:
         """Returns the run that has done an item, if Redis knows nothing of it."""
         item = self._replica.plan.get(name)
         if item is None or item.status != "done" or not (run_id := item.run):

@@ -308,7 +308,7 @@ class HandlerOrder(OutcomeOrder):
         """Ends the run like a wait, so that no `except` or `finally` block starts a step."""
         run = self._run
         way_out = "or keep the old path with ctx.patched"
-        if patches := run.false_patches():
+        if patches := run.inactive_patches():
             way_out += (
                 f". But ctx.patched({patches[-1]!r}) is false in this task. If it ran that change "
                 "before the patch was added, it needs the release without the patch"

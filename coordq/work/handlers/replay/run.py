@@ -190,7 +190,7 @@ class DurableRun:
         await self.writer.flush()
         return bool(self._patches[name])
 
-    def false_patches(self) -> list[str]:
+    def inactive_patches(self) -> list[str]:
         """Returns the names for which `patched` is false."""
         return [name for name, is_patched in self._patches.items() if not is_patched]
 

@@ -104,7 +104,7 @@ class Suspension:
             return
         # A timeout around the steps would begin anew in each run, and so never fire.
         if not handler.has_timer and not handler.races_timer:
-            raise await step.scope.end_with(self._look())
+            raise await step.scope.end_with(self._wait_that_ends_at_once())
         if not handler.awaits_wait and self._may_be_polled(call, step):
             raise self._refuse(call, _BESIDE_TIMED_LOOP)
 
@@ -116,7 +116,7 @@ class Suspension:
         is_in_loop = int(step.id.rpartition("#")[2]) > LOOK_AFTER_STEPS
         return is_in_loop and clock.monotonic() - self._blocked[call] >= TIMED_LOOP_MAX_S
 
-    def _look(self) -> Suspended:
+    def _wait_that_ends_at_once(self) -> Suspended:
         """Returns a wait that ends at once, and leaves those of the handler open in Redis."""
         number = self._run.writer.last_number
         moment = Suspended("time", "look", timeout=0, subject="look", occurrence=number)
@@ -129,7 +129,7 @@ class Suspension:
             return None
         saved = self._run.checkpoints.saved
         known = {*saved.unanswered_waits, *saved.answered_waits}
-        look = self._look()
+        look = self._wait_that_ends_at_once()
         needs_answer = {wait.id for wait in look.open_waits if wait.kind not in {"time", "tasks"}}
         return look if needs_answer - known else None
 

@@ -167,7 +167,7 @@ class LateOptions:
         filled = fill_keys(spec.name, read_json(claim.args), options)
         template = make_template(spec.name, DEFAULTS.merge(**{**filled, "headers": None}))
         delay_ms = 0 if given & {"delay", "at"} else int(template.delay)
-        words = _words_of_key(spec, template, delay_ms) if template.spec.unique else ""
+        words = _unique_key_options(spec, template, delay_ms) if template.spec.unique else ""
         return TaskOutcome("set-unique", claim.id, claim.fence, words.encode(), delay_ms)
 
 
@@ -190,7 +190,7 @@ def _find_key_obstacle(spec: TaskSpec, declared: Mapping[str, Any], shards: int)
     return "the key would have chosen its shard" if shards > 1 else ""
 
 
-def _words_of_key(spec: TaskSpec, template: TaskTemplate, delay_ms: int) -> str:
+def _unique_key_options(spec: TaskSpec, template: TaskTemplate, delay_ms: int) -> str:
     """Returns what an enqueue would have added to the spec line for the key of a template."""
     words = {
         OPTION.UNIQUE: template.spec.unique,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -158,3 +159,29 @@ def test_tasks_use_the_terminal_and_outlast_ctrl_c(
 
         assert handle.result(timeout=60) == "finished\n"
         assert worker.wait() == 0
+
+
+END_TOGETHER = """
+import asyncio, subprocess, sys, time
+from coordq.base import subprocesses
+
+async def main():
+    subprocesses.track()
+    owners = [subprocesses.SubprocessOwner() for _ in range(8)]
+    for owner in owners:
+        subprocesses.current_owner.set(owner)
+        command = "trap '' TERM; echo; exec sleep 600"
+        subprocess.Popen(command, shell=True, stdout=subprocess.PIPE).stdout.readline()
+    listings = []
+    sys.addaudithook(lambda event, args: event == "os.listdir" and listings.append(args))
+    began = time.monotonic()
+    await asyncio.gather(*(owner.end() for owner in owners))
+    polls = (time.monotonic() - began) / subprocesses.POLL_S
+    assert len(listings) <= len(owners) + polls, (len(listings), polls)
+
+asyncio.run(main())
+"""
+
+
+def test_attempts_that_end_together_share_their_listings_of_processes() -> None:
+    subprocess.run([sys.executable, "-c", END_TOGETHER], check=True, start_new_session=True)
