@@ -16,13 +16,13 @@ from coordq.base.durations import Duration
 from coordq.base.json_fields import read_json
 from coordq.integrations import agent_steps
 from coordq.integrations.agent_steps import unsupported
+from coordq.integrations.openai_agents.arguments import argument_problem
 from coordq.integrations.openai_agents.models import DurableProvider, durable_model
 from coordq.integrations.openai_agents.run import SdkRun, current_run, tracing_to
 from coordq.integrations.openai_agents.sessions import DurableSession
 from coordq.integrations.openai_agents.tools import (
     coordq_cause,
     durable_tool,
-    missing_arguments,
     without_step,
 )
 from coordq.work.handlers.context import Context
@@ -197,9 +197,9 @@ class DurableRunner:
         args: Any = item.arguments
         with suppress(TypeError, ValueError):
             args = read_json(args)
-        # If a deploy has added the parameter, the unread answer holds the task for the old code.
-        if missing := missing_arguments(item, args):
-            return f"The call did not run. These arguments are missing: {', '.join(missing)}"
+        # If a deploy has changed a parameter, the unread answer holds the task for the old code.
+        if problem := argument_problem(item, args):
+            return f"The call did not run. {problem}"
         key = f"{run.name}/{run.turn}/{item.name}[{item.call_id}]"
         decision = await agent_steps.ask_approval(
             run.ctx, key, tool=str(item.name), args=args, timeout=self._approval_timeout

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import copy
 import inspect
-import json
 from contextlib import AbstractContextManager, suppress
 from functools import partial
 from typing import Any, Final
@@ -19,6 +18,7 @@ from pydantic_core import to_jsonable_python
 from coordq.base.json_fields import read_json
 from coordq.errors import CoordqError, InvalidInput
 from coordq.integrations.agent_steps import explaining_waits, unsupported
+from coordq.integrations.openai_agents.arguments import prepare_arguments
 from coordq.integrations.openai_agents.run import SdkRun, current_run, tracing_to
 from coordq.integrations.tool_state import allowing_changes, refusing_changes
 from coordq.work.handlers.context import Context
@@ -76,19 +76,6 @@ def durable_tool(run: SdkRun, tool: agents.Tool) -> agents.Tool:
     return durable
 
 
-def missing_arguments(item: agents.ToolApprovalItem, args: object) -> list[str]:
-    """Returns the parameters without a default that a proposed call of a function leaves out."""
-    tools = [one for one in item.agent.tools if isinstance(one, agents.FunctionTool)]
-    named = [tool for tool in tools if tool.qualified_name == item.qualified_name]
-    function = getattr(named[0], "__wrapped__", None) if len(named) == 1 else None
-    if function is None or not isinstance(args, dict):
-        return []
-    absent = set(named[0].params_json_schema.get("required", ())) - set(args)
-    # A strict schema requires the optional parameters too, but the tool runs without them.
-    parameters = inspect.signature(function).parameters.values()
-    return [one.name for one in parameters if one.name in absent and one.default is one.empty]
-
-
 def coordq_cause(error: BaseException) -> BaseException | None:
     """Returns the error or control exception of coordq that an error is, or wraps."""
     wrapped = causes(error, only_wrapped=True)
@@ -113,8 +100,7 @@ async def _ask(predicate: Any, *args: Any) -> bool:
 async def _needs_approval(tool: agents.FunctionTool, context: Any, args: Any, call_id: str) -> bool:
     # The SDK does not trust the predicate if validation would change the arguments that it sees,
     # such as "7" to 7. But it checks that only for tools that nobody has wrapped.
-    prepare = getattr(tool.on_invoke_tool, "prepare_arguments", None)
-    prepared = prepare(json.dumps(args), tool.name) if prepare else None
+    prepared = prepare_arguments(tool, args)
     if prepared is not None and not prepared.unchanged:
         return True
     return await _ask(tool.needs_approval, context, args, call_id)

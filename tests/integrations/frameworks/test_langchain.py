@@ -649,3 +649,21 @@ async def test_an_agent_also_runs_outside_tasks_and_with_a_fake_context() -> Non
     assert ctx.emitted == ["<paid -1>"]
     assert (await arun_agent(new_agent(1), prompt()))["messages"][-1].text == "<paid 1>"
     assert run_agent(new_agent(1), prompt())["messages"][-1].text == "<paid 1>"
+
+
+def test_the_model_is_told_if_an_approved_call_no_longer_fits(start: Start, client: Client) -> None:
+    """The task is not held, since other middleware may complete a call after its approval."""
+
+    @tool("pay")
+    def with_currency(n: int, currency: str) -> None:
+        """Has a new parameter."""
+        paid.append(currency)
+
+    review = middleware.HumanInTheLoopMiddleware[Any, Any, Any]({"pay": True})
+    handle = start(new_agent(1, before=review))
+    wait_until(lambda: handle.get().state == "suspended")
+    deployed[:] = [new_agent(1, uses=with_currency, before=review)]
+    client.tasks.approve(handle.id)
+
+    assert "currency: Field required" in handle.result(60)[-2]
+    assert paid == ["model", "model", "replay"]

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
+from pydantic import BaseModel, Field
 
 import coordq
 from benchmarks.provider import HttpRefusal, LocalProvider, script
@@ -579,11 +580,42 @@ def test_a_deploy_that_removes_a_called_tool_holds_the_task(client: Client, remo
     assert effects == ["search 1", "refund 2"]
 
 
-def test_an_approved_call_waits_for_a_release_that_accepts_its_arguments(client: Client) -> None:
+class Amount(BaseModel):
+    """The SDK cannot check a model without running its validators."""
+
+    cents: int
+    currency: str = Field("EUR", pattern=r"^\p{Lu}+$")
+
+
+@pytest.mark.parametrize("amount", [{"cents": 2}, {"cents": 2, "currency": "EUR"}])
+def test_a_call_with_a_valid_model_is_proposed(client: Client, amount: Any) -> None:
+    """Its schema requires the optional field, and has a pattern that `re` cannot read."""
+
+    @function_tool(needs_approval=True)
+    def pay(n: Amount | None) -> None:
+        effects.append(str(n))
+
+    handle = start(client, lambda: answer(new_agent(pay), [("pay", {"n": amount})]))
+    approve(client, handle)
+
+    result_of(handle)
+    assert effects == ["cents=2 currency='EUR'"]
+
+
+@pytest.mark.parametrize("change", ["required", "text", "model"])
+def test_an_approved_call_waits_for_a_release_that_accepts_its_arguments(
+    client: Client, change: str
+) -> None:
     """The task must not succeed without the refund. A new optional parameter does no harm."""
 
     async def with_required(n: int, currency: str) -> None:
         effects.append(f"unapproved {n} {currency}")
+
+    async def with_text(n: str) -> None:
+        effects.append(n)
+
+    async def with_model(n: Amount) -> None:
+        effects.append(str(n))
 
     class WithOptional:
         async def __call__(self, n: int, currency: str = "EUR") -> None:
@@ -601,7 +633,7 @@ def test_an_approved_call_waits_for_a_release_that_accepts_its_arguments(client:
 
     handle = start(client, handler)
     wait_until(lambda: handle.get().state == "suspended")
-    deploy(with_required)
+    deploy({"required": with_required, "text": with_text, "model": with_model}[change])
     approve(client, handle)
     wait_until(lambda: handle.get().format_state() in {"held", "succeeded"})
     assert handle.get().held
