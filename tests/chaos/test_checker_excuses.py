@@ -121,6 +121,29 @@ def test_a_lost_call_excuses_one_more_vote_and_answer(votes: int, lost_calls: in
 
 
 @pytest.mark.parametrize(
+    ("lost_turn", "lost_speaker", "meant_for", "excused"),
+    [
+        (3, "ann", "ann", True),
+        (2, "ann", "ann", False),
+        (3, "bob", "ann", False),
+        (3, "bob", "bob", False),
+    ],
+)
+def test_a_lost_question_excuses_only_its_own_answer(
+    *, lost_turn: int, lost_speaker: str, meant_for: str, excused: bool
+) -> None:
+    """Two deliveries of one call have each asked, before and after the failover."""
+    builder = HistoryBuilder()
+    builder.history.orders.answers[A] = [
+        ReceivedAnswer("ann", [A, "ann", 4, "how?"], 1),
+        ReceivedAnswer("ann", [A, meant_for, 3, "how?"], 2),
+    ]
+    builder.lose(lost_write(f'XADD bus:s:n~{A} {lost_turn}-0 h {{"k":"ask"}} f {lost_speaker}', 0))
+
+    assert {one.excused for one in check_answers(builder.history, {})} == {excused}
+
+
+@pytest.mark.parametrize(
     ("replaced_ms", "process", "added_ms", "excused"),
     [(5, 2, 30, True), (15, 2, 30, False), (5, 3, 30, False), (5, 2, 50, False)],
 )

@@ -18,6 +18,7 @@ def check_answers(history: History, _: dict[str, TaskTimeline]) -> Iterator[Viol
     for asker, answers in history.orders.answers.items():
         records = LostRecords()
         rest = records.remove(answers, partial(_lost_answer, history.lost, asker))
+        rest = records.remove(rest, partial(_lost_question, history.lost, asker))
         rest = records.remove(rest, partial(_answer_after_lost_call, history, asker))
         yield from records.judge(
             asker, of_all=_check_asker(asker, answers), of_rest=_check_asker(asker, rest)
@@ -57,6 +58,14 @@ def _lost_answer(lost: FailoverLosses, asker: str, answer: ReceivedAnswer) -> Lo
     """A task has its answers in its journal, and a session in its stream."""
     value = as_stored(answer.value)
     return lost.journal_entry(asker, value) or lost.to_key(f"bus:s:n~{asker}", value)
+
+
+def _lost_question(lost: FailoverLosses, asker: str, answer: ReceivedAnswer) -> LostWrite | None:
+    """The adviser may answer a turn that is lost, while another delivery asks again."""
+    match answer.value:
+        case [session_id, voter, turn, _] if (session_id, voter) == (asker, answer.question):
+            return lost.to_key(f"bus:s:n~{asker}", f" {turn}-0 ", '"k":"ask"', f" f {voter}")
+    return None
 
 
 def _check_asker(asker: str, answers: Sequence[ReceivedAnswer]) -> Findings:
