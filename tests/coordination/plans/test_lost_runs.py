@@ -9,6 +9,7 @@ import pytest
 from coordq import Agent, Context, Plan
 from coordq.testing import InProcessWorker
 from tests.coordination.plans.plan_fleet import PlanFleet
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -136,3 +137,24 @@ def test_a_repeated_start_has_the_same_idempotency_key(fleet: PlanFleet) -> None
         roll_back()
 
     assert len(keys) == 1
+
+
+def test_an_item_waits_for_the_run_before_it_whatever_an_edit_says(fleet: PlanFleet) -> None:
+    """After a failover, replicas restore "done" for a run that has to be repeated."""
+    plan = fleet.open("ada")
+    plan.update({"first": {"task": "unserved"}, "next": {"task": "build", "after": ["first"]}})
+    plan.start("first")
+    handle = fleet.client.plans.run("p")
+
+    with InProcessWorker(fleet.client, agent):
+        wait_until(lambda: handle.get().progress)
+        for _ in range(500):
+            plan["first"].update(status="running")
+            plan["first"].update(status="done")
+            plan.sync()
+        assert fleet.client.tasks.children(handle.id) == {}
+
+        claim = fleet.client.tasks.claim(me="ada", names=["unserved"])
+        assert claim is not None
+        claim.finish(None)
+        assert set(handle.result(50)) == {"first", "next"}

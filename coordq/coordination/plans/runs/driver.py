@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 from coordq.base import clock, inline
 from coordq.base.blocking_waits import waiting
 from coordq.base.ids import created_ms, is_id
+from coordq.coordination.plans.runs.item_updates import is_ended_by_hand
 from coordq.coordination.plans.runs.model import ItemRun, ItemStart
 from coordq.coordination.plans.runs.outlook import PlanOutlook, classify_items
 from coordq.errors import (
@@ -183,7 +184,11 @@ class _PlanDriver:
                 (plan[name].to_dict(), ItemStart(name, min(plan._added_by(name))))
                 for name in ready[:STARTS_PER_ROUND]
             ]
+            after = {start.item: plan[start.item].after for _, start in starts}
+        unfinished = await self._find_unfinished({one for names in after.values() for one in names})
         for fields, start in starts:
+            if not unfinished.isdisjoint(after[start.item]):
+                continue
             try:
                 with suppress_errors("plan-item-not-found"):
                     await self._start(fields, start)
@@ -192,6 +197,21 @@ class _PlanDriver:
             except InvalidInput as error:
                 self._refused[start.item] = error.message
         return None if starts else outlook
+
+    async def _find_unfinished(self, done_items: set[str]) -> set[str]:
+        """Returns those items that are done only in the plan, while their runs are not.
+
+        After a failover, a replica restores the status of a run whose outcome was lost.
+        """
+        if not done_items:
+            return set()
+        plan = self._plan
+        runs = await plan._call(lambda: plan._replicator.follower.follow(done_items))
+        return {
+            item
+            for item, run in runs.items()
+            if run.status != "done" and not is_ended_by_hand(plan._replica, run)
+        }
 
     async def _start(self, fields: dict[str, Any], start: ItemStart) -> None:
         run = await self._plan._start_item(fields, None, _WITHOUT_WAITING, start)

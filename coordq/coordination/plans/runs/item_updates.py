@@ -18,6 +18,18 @@ def has_item(replica: Replica, run: ItemRun) -> bool:
         return run.incarnation in replica.generation.item(run.item).added_by
 
 
+def is_ended_by_hand(replica: Replica, run: ItemRun) -> bool:
+    """Whether an agent has ended the item of a claim, as it may while nobody holds that."""
+    if not run.is_claim or run.status != "queued":
+        return False
+    with replica.lock:
+        item = replica.plan.get(run.item)
+        if item is None or item.status not in ENDED_STATUSES:
+            return False
+        ended_by = replica.generation.item(run.item).last_writer("status")
+        return bool(ended_by) and not ended_by.startswith("task:")
+
+
 def fields_to_change(replica: Replica, item: str, run: ItemRun | None) -> dict[str, Any]:
     """Returns the new values of the fields in which an item differs from its run."""
     current = replica.plan.get(item)
@@ -26,10 +38,8 @@ def fields_to_change(replica: Replica, item: str, run: ItemRun | None) -> dict[s
     if run is None:  # it was detached, or a failover has lost it
         has_ended = current.status in ENDED_STATUSES
         return {"run": None} if has_ended else {"run": None, "status": "todo", "progress": 0}
-    is_free = run.is_claim and run.status == "queued"
-    ended_by = replica.generation.item(item).last_writer("status") if is_free else ""
-    if ended_by and current.status in ENDED_STATUSES and not ended_by.startswith("task:"):
-        return {}  # nobody holds the claim, so an agent may end the item
+    if is_ended_by_hand(replica, run):
+        return {}
     wanted = run.item_fields(is_assigned=current.is_assigned)
     return {name: value for name, value in wanted.items() if getattr(current, name) != value}
 
