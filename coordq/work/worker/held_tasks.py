@@ -35,6 +35,8 @@ class _ShardPosition:
     is_behind: bool = True
     """Whether more may follow."""
     offers: int = 0
+    rollback_ms: int = 0
+    """The last loss of writes for which it has started over."""
 
 
 class HeldTasks:
@@ -88,6 +90,10 @@ class HeldTasks:
             self._on_offers()
 
     async def _offer_page(self, shard: int, position: _ShardPosition) -> None:
+        rollback_ms = self._engine.loss_detector.last_rollback_ms(shard)
+        if rollback_ms > position.rollback_ms:  # its offers or its tries may be lost
+            position.rollback_ms = rollback_ms
+            position.after = b"0"
         key = keys.held(keys.root(self._engine.namespace, shard))
         page = ("LIMIT", 0, PAGE, "WITHSCORES")
         reply = await self._engine.execute(

@@ -14,6 +14,7 @@ from coordq import Agent, Client, Context
 from coordq.errors import Refused
 from coordq.testing import InlineRunner, InProcessWorker, run_burst
 from coordq.work.worker import held_tasks
+from tests.servers import Server
 from tests.waiting import wait_until
 from tests.work.handlers.deploys.refunds import asking, held_refund
 from tests.work.handlers.deploys.releases import begin, problem_of, release, run
@@ -79,6 +80,21 @@ def test_a_burst_tries_all_pages_of_held_tasks(
         run_burst(client, release(old))
 
         assert [handle.get().result for handle in handles] == ["paid"] * 7
+
+
+@pytest.mark.integration
+def test_a_worker_tries_again_if_redis_has_lost_its_try(new_server: Callable[..., Server]) -> None:
+    """After a failover, a task once stayed held beside a worker whose code fitted."""
+    server = new_server()
+    with coordq.connect(server.url) as client:
+        handle = hold_one(client)
+        server.ask("SAVE")
+        with InProcessWorker(client, release(old)):
+            handle.result(30)
+            server.kill9()
+            server.start()
+
+            wait_until(lambda: client.tasks.get(handle.id).state == "succeeded")
 
 
 def test_a_worker_leaves_alone_the_held_tasks_that_it_does_not_serve(client: Client) -> None:
