@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable
 from contextlib import chdir
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from statistics import median
 
@@ -34,6 +35,8 @@ _PROCESS_PER_TASK = ("--concurrency", "1", "--max-tasks-per-child", "1")
 
 def preload(server: BenchmarkServer) -> Figures:
     """Returns the CPU time of a process per task, the start of isolated attempts, and memory."""
+    if find_spec("celery") is None:
+        sys.exit("The benchmark preload needs Celery: run `.venv/bin/pip install celery`.")
     with ProcessGroup() as processes, chdir(processes.folder):
         write_project(processes.folder, server.url)
         processes.env["DJANGO_SETTINGS_MODULE"] = "project_settings"
