@@ -20,21 +20,26 @@ _Validator: Final = validators.extend(
 )
 
 
-def argument_problem(item: agents.ToolApprovalItem, args: object) -> str | None:
-    """Returns why a function would not accept a proposed call, in words for the model."""
-    tools = [one for one in item.agent.tools if isinstance(one, agents.FunctionTool)]
-    named = [tool for tool in tools if tool.qualified_name == item.qualified_name]
-    function = getattr(named[0], "__wrapped__", None) if len(named) == 1 else None
-    if function is None or not isinstance(args, dict) or _is_converted(named[0], args):
-        return None
-    schema = named[0].params_json_schema
-    absent = set(schema.get("required", ())) - set(args)
+def missing_arguments(item: agents.ToolApprovalItem, args: object) -> list[str]:
+    """Returns the parameters without a default that a proposed call of a function leaves out."""
+    tool = _find_tool(item)
+    function = getattr(tool, "__wrapped__", None)
+    if tool is None or function is None or not isinstance(args, dict):
+        return []
+    absent = set(tool.params_json_schema.get("required", ())) - set(args)
     parameters = inspect.signature(function).parameters.values()
-    missing = [one.name for one in parameters if one.name in absent and one.default is one.empty]
-    if missing:
-        return f"These arguments are missing: {', '.join(missing)}"
-    error = next(_Validator(schema).iter_errors(args), None)
-    return f"The arguments are invalid at {error.json_path}: {error.message}" if error else None
+    return [one.name for one in parameters if one.name in absent and one.default is one.empty]
+
+
+def may_be_invalid(item: agents.ToolApprovalItem, args: object) -> bool:
+    """Returns whether a call breaks its function's schema. Pydantic may still convert it."""
+    tool = _find_tool(item)
+    if tool is None or not hasattr(tool, "__wrapped__"):
+        return False
+    prepared = prepare_arguments(tool, args)
+    if prepared is not None and (prepared.args or prepared.kwargs):
+        return False  # the SDK has accepted them
+    return not _Validator(tool.params_json_schema).is_valid(args)
 
 
 def prepare_arguments(tool: agents.FunctionTool, args: object) -> Any:
@@ -43,7 +48,7 @@ def prepare_arguments(tool: agents.FunctionTool, args: object) -> Any:
     return prepare(json.dumps(args), tool.name) if prepare else None
 
 
-def _is_converted(tool: agents.FunctionTool, args: object) -> bool:
-    """The SDK accepts more than the schema does, such as "7" for an integer."""
-    prepared = prepare_arguments(tool, args)
-    return prepared is not None and bool(prepared.args or prepared.kwargs)
+def _find_tool(item: agents.ToolApprovalItem) -> agents.FunctionTool | None:
+    tools = [one for one in item.agent.tools if isinstance(one, agents.FunctionTool)]
+    named = [tool for tool in tools if tool.qualified_name == item.qualified_name]
+    return named[0] if len(named) == 1 else None

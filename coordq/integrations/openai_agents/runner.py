@@ -16,7 +16,7 @@ from coordq.base.durations import Duration
 from coordq.base.json_fields import read_json
 from coordq.integrations import agent_steps
 from coordq.integrations.agent_steps import unsupported
-from coordq.integrations.openai_agents.arguments import argument_problem
+from coordq.integrations.openai_agents.arguments import may_be_invalid, missing_arguments
 from coordq.integrations.openai_agents.models import DurableProvider, durable_model
 from coordq.integrations.openai_agents.run import SdkRun, current_run, tracing_to
 from coordq.integrations.openai_agents.sessions import DurableSession
@@ -197,10 +197,14 @@ class DurableRunner:
         args: Any = item.arguments
         with suppress(TypeError, ValueError):
             args = read_json(args)
-        # If a deploy has changed a parameter, the unread answer holds the task for the old code.
-        if problem := argument_problem(item, args):
-            return f"The call did not run. {problem}"
+        # If a deploy has added the parameter, the unread answer holds the task for the old code.
+        if missing := missing_arguments(item, args):
+            return f"The call did not run. These arguments are missing: {', '.join(missing)}"
         key = f"{run.name}/{run.turn}/{item.name}[{item.call_id}]"
+        # Such a call may yet run, so it is proposed. With its own key, it cannot use the answer
+        # from before a deploy that has changed a type, and that answer holds the task too.
+        if may_be_invalid(item, args):
+            key += " with unexpected arguments"
         decision = await agent_steps.ask_approval(
             run.ctx, key, tool=str(item.name), args=args, timeout=self._approval_timeout
         )

@@ -587,9 +587,9 @@ class Amount(BaseModel):
     currency: str = Field("EUR", pattern=r"^\p{Lu}+$")
 
 
-@pytest.mark.parametrize("amount", [{"cents": 2}, {"cents": 2, "currency": "EUR"}])
+@pytest.mark.parametrize("amount", [{"cents": 2}, {"cents": "2"}, {"cents": 2, "currency": "EUR"}])
 def test_a_call_with_a_valid_model_is_proposed(client: Client, amount: Any) -> None:
-    """Its schema requires the optional field, and has a pattern that `re` cannot read."""
+    """Its schema is stricter than pydantic, and has a pattern that `re` cannot read."""
 
     @function_tool(needs_approval=True)
     def pay(n: Amount | None) -> None:
