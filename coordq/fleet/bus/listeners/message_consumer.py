@@ -485,7 +485,7 @@ class MessageConsumer:
         Returns why the question must be delivered again, if Redis cannot store the result now.
         """
         token = current_claims.set((claim,))  # on a full Redis, it counts as the handler's write
-        memory_wait_observer.set(self._may_wait_for_memory)
+        observer_token = memory_wait_observer.set(self._may_wait_for_memory)
         try:
             if outcome.kind == "succeeded":
                 await self._engine.run(claim.reply(read_json(outcome.body), "last"))
@@ -502,6 +502,7 @@ class MessageConsumer:
                 return f"{error.code}: its answer could not be stored"
         finally:
             current_claims.reset(token)
+            memory_wait_observer.reset(observer_token)
         return ""
 
     def _may_wait_for_memory(self, _claim: MessageClaim, _seconds: float) -> bool:

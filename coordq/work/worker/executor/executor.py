@@ -360,7 +360,7 @@ class Executor:
             return await self._fill_keys(claim, fill)
         run = self._running[claim.key] = Execution(claim, mode.handler, grace_s=self.grace_s)
         token = current_claims.set(run.claims)
-        memory_wait_observer.set(self._note_wait_for_memory)
+        observer_token = memory_wait_observer.set(self._note_wait_for_memory)
         owner_token = subprocesses.current_owner.set(run.subprocesses)
         try:
             try:
@@ -385,8 +385,10 @@ class Executor:
             run.close()
             if working_directory.changed_by:
                 working_directory.release(claim.key)
+            # Messages share an asyncio task only while its context variables stay as they were.
             try:
                 current_claims.reset(token)
+                memory_wait_observer.reset(observer_token)
                 subprocesses.current_owner.reset(owner_token)
             except ValueError:  # the garbage collector closes an abandoned run in another context
                 pass

@@ -9,7 +9,9 @@ from contextvars import ContextVar
 from itertools import combinations
 from typing import Any, cast
 
-from coordq import Agent
+import pytest
+
+from coordq import Agent, Client
 from coordq.base.ids import new_id
 from coordq.engine.codes import SETTLEMENT
 from coordq.fleet.bus.calls.receive import SUSPECT, ReceivedEntry
@@ -17,8 +19,9 @@ from coordq.fleet.bus.listeners.dispatcher import BLOCKED_MAX, MessageDispatcher
 from coordq.fleet.bus.listeners.message_claim import MessageClaim, ReceivedEntryState, message_claim
 from coordq.fleet.bus.listeners.shard_consumer import ShardConsumer
 from coordq.fleet.bus.model import Message, dump
+from coordq.testing import InProcessWorker
 from coordq.work.tasks.calls.question_cycle import turn_resource
-from tests.waiting import wait_until_async
+from tests.waiting import wait_until, wait_until_async
 
 NO_CONSUMER = cast("ShardConsumer", None)
 """Stands for the consumer that received a message."""
@@ -85,6 +88,28 @@ def test_quick_handlers_share_an_asyncio_task() -> None:
 
     assert len(begun) == 50
     assert len(tasks) < 50
+
+
+def test_a_worker_leaves_the_asyncio_task_fit_for_the_next_message(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """One context variable that the worker had not reset once made its batches tiny."""
+    monkeypatch.setattr("coordq.fleet.bus.listeners.dispatcher.TURN_S", math.inf)
+    reader = Agent("reader")
+    tasks: list[object] = []
+
+    @reader.on("news")
+    async def read() -> None:
+        tasks.append(asyncio.current_task())
+
+    with InProcessWorker(client, reader):
+        pass  # its group stays subscribed
+    for _ in range(20):
+        client.bus.publish("news", {})
+    with InProcessWorker(client, reader):
+        wait_until(lambda: len(tasks) == 20)
+
+    assert len(set(tasks)) < 20
 
 
 def test_context_variables_of_a_message_are_separate() -> None:
