@@ -44,7 +44,7 @@ _thread_owners: Final[WeakKeyDictionary[threading.Thread, SubprocessOwner]] = We
 """For threads that do not inherit context variables."""
 _ended: Final[WeakSet[object]] = WeakSet()
 """The processes that their owner has ended."""
-_pollers: Final[WeakValueDictionary[int, _SessionPoller]] = WeakValueDictionary()
+_pollers: Final[WeakValueDictionary[int, _ProcessPoller]] = WeakValueDictionary()
 """By session, while somebody waits."""
 _numbers: Final = itertools.count(1)
 _log: Final = logging.getLogger("coordq.worker")
@@ -257,8 +257,8 @@ async def _kill(session: int, matches: Callable[[ProcessEntry], bool]) -> None:
         _log.error("the subprocesses of tasks could not be listed, and may go on: %s", error)
 
 
-class _SessionPoller:
-    """Lists a session for all who wait for its processes.
+class _ProcessPoller:
+    """Lists the processes of a POSIX session for all who wait for them.
 
     When a hundred attempts time out together, a listing for each would block the event loop.
     """
@@ -279,7 +279,7 @@ class _SessionPoller:
 async def _end_processes(
     session: int, pids: list[int], matches: Callable[[ProcessEntry], bool], *, grace_s: float
 ) -> None:
-    poller = _pollers.setdefault(session, _SessionPoller(session))
+    poller = _pollers.setdefault(session, _ProcessPoller(session))
 
     def remains(process: ProcessEntry) -> bool:
         return process.pid in pids or matches(process)  # it may have lost its parent meanwhile

@@ -168,7 +168,7 @@ class LossDetector:
         """Returns the losses of a shard as of its last check, oldest first."""
         return self._losses.get(shard, ())
 
-    def last_rollback_ms(self, shard: int) -> int:
+    def last_lost_writes_ms(self, shard: int) -> int:
         """Returns when a shard may last have gone back to an earlier state, or 0."""
         reports = self.losses(shard) + self._restarts.get(shard, ())
         return max((report.until_ms for report in reports if not report.eviction), default=0)

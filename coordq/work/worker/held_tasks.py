@@ -35,7 +35,7 @@ class _ShardPosition:
     is_behind: bool = True
     """Whether more may follow."""
     offers: int = 0
-    rollback_ms: int = 0
+    lost_writes_ms: int = 0
     """The last loss of writes for which it has started over."""
 
 
@@ -90,9 +90,9 @@ class HeldTasks:
             self._on_offers()
 
     async def _offer_page(self, shard: int, position: _ShardPosition) -> None:
-        rollback_ms = self._engine.loss_detector.last_rollback_ms(shard)
-        if rollback_ms > position.rollback_ms:  # its offers or its tries may be lost
-            position.rollback_ms = rollback_ms
+        lost_writes_ms = self._engine.loss_detector.last_lost_writes_ms(shard)
+        if lost_writes_ms > position.lost_writes_ms:  # its offers or its tries may be lost
+            position.lost_writes_ms = lost_writes_ms
             position.after = b"0"
         key = keys.held(keys.root(self._engine.namespace, shard))
         page = ("LIMIT", 0, PAGE, "WITHSCORES")

@@ -184,10 +184,11 @@ class _PlanDriver:
                 (plan[name].to_dict(), ItemStart(name, min(plan._added_by(name))))
                 for name in ready[:STARTS_PER_ROUND]
             ]
-            after = {start.item: plan[start.item].after for _, start in starts}
-        unfinished = await self._find_unfinished({one for names in after.values() for one in names})
+            predecessors = {start.item: set(plan[start.item].after) for _, start in starts}
+        all_predecessors = set[str]().union(*predecessors.values())
+        unfinished = await self._find_unfinished(all_predecessors)
         for fields, start in starts:
-            if not unfinished.isdisjoint(after[start.item]):
+            if predecessors[start.item] & unfinished:
                 continue
             try:
                 with suppress_errors("plan-item-not-found"):

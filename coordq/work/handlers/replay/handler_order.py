@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 BUSY_ROUNDS_MAX: Final = 20
 """How often the patience of a replay begins anew while a branch works outside steps."""
-LOOK: Final = f"{WAIT} look#"
+ANSWER_CHECK: Final = f"{WAIT} look#"
 """Begins the waits that coordq makes by itself, see `Suspension.before_step`."""
 _APPROVAL: Final = f"{WAIT} approval "
 
@@ -81,7 +81,7 @@ class HandlerOrder(OutcomeOrder):
         return [
             entry
             for call, entry in expected.items()
-            if call not in left_out and not call.startswith(LOOK)
+            if call not in left_out and not call.startswith(ANSWER_CHECK)
         ]
 
     def _outer_step_of(self, inner: Entry, own: dict[str, Entry]) -> Entry | None:
@@ -334,7 +334,7 @@ def _read_open_waits(run: DurableRun) -> dict[str, Entry]:
     number = run.history.length + 1
     wait_ids = run.checkpoints.saved.unanswered_waits
     waits = (Entry(WAIT, wait_id, parallel=True, number=number) for wait_id in wait_ids)
-    return {wait.call: wait for wait in waits if not wait.call.startswith(LOOK)}
+    return {wait.call: wait for wait in waits if not wait.call.startswith(ANSWER_CHECK)}
 
 
 def _approval_key(call: str) -> str:

@@ -14,7 +14,7 @@ from coordq.base.wording import join_names
 from coordq.errors import InvalidInput
 from coordq.work.handlers.replay import activity
 from coordq.work.handlers.replay.activity import Activity
-from coordq.work.handlers.replay.handler_order import LOOK
+from coordq.work.handlers.replay.handler_order import ANSWER_CHECK
 from coordq.work.tasks.control_exceptions import Suspended, WaitRefused
 from coordq.work.tasks.journal.model import WAIT, Entry
 from coordq.work.tasks.stored_waits import CONDITIONS_MAX, PROPOSAL_MAX
@@ -31,15 +31,15 @@ TIMER_MAX_S: Final = 10.0
 POLL_S: Final = 0.05
 RACE_CHECK_S: Final = 1.0
 """How often a wait looks whether it races against one of the running steps."""
-LOOK_AFTER_S: Final = 2.0
+ANSWER_CHECK_AFTER_S: Final = 2.0
 """How long steps may follow each other beside a wait, before the run ends to look for answers."""
-LOOK_LATE_AFTER_S: Final = 30.0
+LATE_ANSWER_CHECK_AFTER_S: Final = 30.0
 """The same if that holds up parallel steps, or if the waits seem to have lost a race."""
-LOOK_AFTER_STEPS: Final = 3
+ANSWER_CHECK_AFTER_STEPS: Final = 3
 TIMED_LOOP_MAX_S: Final = 30.0
 """How long a loop of steps under a timer may hold up a background wait, which it may poll."""
 WORK_PER_REPLAY: Final = 4
-"""A run works at least so many times as long as its replay took, before it looks again."""
+"""A run works at least so many times as long as its replay took, before it checks again."""
 
 _AFTER_CONTINUE: Final = (
     "would keep the task from continuing, since the exception of ctx.continue_as_new has not "
@@ -95,7 +95,7 @@ class Suspension:
         if not self._blocked or step.scope.step_id or step.handling or step.outer.errors:
             return
         self._steps_beside_waits += 1
-        if step.is_after_stop or not self._is_time_to_look(self._first_step_at):
+        if step.is_after_stop or not self._is_time_to_check_answers(self._first_step_at):
             return
         self._steps_beside_waits = 0
         call = next(iter(self._blocked))
@@ -113,7 +113,7 @@ class Suspension:
             return False
         if step.scope.running or step.scope.is_closed:  # a refusal would cancel the running steps
             return False
-        is_in_loop = int(step.id.rpartition("#")[2]) > LOOK_AFTER_STEPS
+        is_in_loop = int(step.id.rpartition("#")[2]) > ANSWER_CHECK_AFTER_STEPS
         return is_in_loop and clock.monotonic() - self._blocked[call] >= TIMED_LOOP_MAX_S
 
     def _wait_that_ends_at_once(self) -> Suspended:
@@ -124,26 +124,26 @@ class Suspension:
 
     def open_before_parking(self) -> Suspended | None:
         """Returns what has to end the run first, if Redis lacks one of its approvals or signals."""
-        # A proposal may differ in each run, so looking again could go on for ever.
-        if not self._blocked or self._has_just_looked():
+        # A proposal may differ in each run, so checking again could go on for ever.
+        if not self._blocked or self._has_just_checked_answers():
             return None
         saved = self._run.checkpoints.saved
         known = {*saved.unanswered_waits, *saved.answered_waits}
-        look = self._wait_that_ends_at_once()
-        needs_answer = {wait.id for wait in look.open_waits if wait.kind not in {"time", "tasks"}}
-        return look if needs_answer - known else None
+        check = self._wait_that_ends_at_once()
+        needs_answer = {wait.id for wait in check.open_waits if wait.kind not in {"time", "tasks"}}
+        return check if needs_answer - known else None
 
-    def _has_just_looked(self) -> bool:
+    def _has_just_checked_answers(self) -> bool:
         last = next(reversed(self._run.history.outcomes.values()), None)
-        is_look = last is not None and last.call.startswith(LOOK)
-        return is_look and self._run.writer.last_number == self._run.history.length
+        is_check = last is not None and last.call.startswith(ANSWER_CHECK)
+        return is_check and self._run.writer.last_number == self._run.history.length
 
-    def _is_time_to_look(self, first_step_at: float) -> bool:
+    def _is_time_to_check_answers(self, first_step_at: float) -> bool:
         run = self._run
-        if self._steps_beside_waits <= LOOK_AFTER_STEPS:
+        if self._steps_beside_waits <= ANSWER_CHECK_AFTER_STEPS:
             return False
         is_costly = run.scope.running or all(map(run.waits.was_overtaken, self._blocked))
-        interval_s = LOOK_LATE_AFTER_S if is_costly else LOOK_AFTER_S
+        interval_s = LATE_ANSWER_CHECK_AFTER_S if is_costly else ANSWER_CHECK_AFTER_S
         replay_s = first_step_at - run.began_at
         return clock.monotonic() - first_step_at > max(interval_s, WORK_PER_REPLAY * replay_s)
 

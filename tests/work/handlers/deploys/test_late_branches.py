@@ -75,7 +75,7 @@ def test_a_look_for_answers_is_no_wait_of_older_code(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It stays open if an answer is there already, and no handler ever asks for it."""
-    monkeypatch.setattr(suspension, "LOOK_AFTER_S", 0)
+    monkeypatch.setattr(suspension, "ANSWER_CHECK_AFTER_S", 0)
     monkeypatch.setattr(suspension, "WORK_PER_REPLAY", 0)
 
     async def handler(ctx: Context) -> bool:

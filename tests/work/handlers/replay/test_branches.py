@@ -124,7 +124,7 @@ def test_a_wait_ends_beside_a_loop_of_steps(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """No step runs twice, and a replay leaves the loop in the same round."""
-    monkeypatch.setattr(suspension, "LOOK_AFTER_S", 0)
+    monkeypatch.setattr(suspension, "ANSWER_CHECK_AFTER_S", 0)
 
     async def handler(ctx: Context) -> int:
         stop = asyncio.create_task(ctx.wait_approval("stop"))
@@ -295,14 +295,14 @@ def test_steps_are_interrupted_to_look_for_answers_only_where_that_is_harmless(
     client: Client, monkeypatch: pytest.MonkeyPatch, way: Any, late_s: int, *, is_interrupted: bool
 ) -> None:
     """A clean-up must go on, and a timeout would begin anew in each run."""
-    monkeypatch.setattr(suspension, "LOOK_AFTER_S", 0)
-    monkeypatch.setattr(suspension, "LOOK_LATE_AFTER_S", late_s)
+    monkeypatch.setattr(suspension, "ANSWER_CHECK_AFTER_S", 0)
+    monkeypatch.setattr(suspension, "LATE_ANSWER_CHECK_AFTER_S", late_s)
     monkeypatch.setattr(suspension, "WORK_PER_REPLAY", 0)
     monkeypatch.setattr(suspension, "TIMED_LOOP_MAX_S", 3600)
 
     async def handler(ctx: Context) -> None:
         async def steps() -> None:
-            for _ in range(suspension.LOOK_AFTER_STEPS + 3):
+            for _ in range(suspension.ANSWER_CHECK_AFTER_STEPS + 3):
                 await helper(ctx, "work")
 
         calls.append("run")
@@ -320,7 +320,7 @@ def test_a_loop_under_a_timeout_does_not_poll_a_wait_for_ever(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nobody would be asked for the approval that ends it."""
-    monkeypatch.setattr(suspension, "LOOK_AFTER_S", 0)
+    monkeypatch.setattr(suspension, "ANSWER_CHECK_AFTER_S", 0)
     monkeypatch.setattr(suspension, "TIMED_LOOP_MAX_S", 0)
 
     async def handler(ctx: Context) -> None:
