@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 
@@ -12,6 +14,8 @@ from tests.coordination.plans.plan_fleet import PlanFleet
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration
+
+FLOW = {"name": "one", "tasks": {"build": {}}}
 
 agent = Agent("team")
 
@@ -122,21 +126,42 @@ def test_starting_an_item_does_not_reopen_the_earlier_work_before_it(fleet: Plan
     assert (plan["earlier"].status, plan["next"].status) == ("done", "queued")
 
 
-def test_a_repeated_start_has_the_same_idempotency_key(fleet: PlanFleet) -> None:
+@pytest.mark.parametrize("work", [{"task": "build"}, {"flow": FLOW}])
+def test_a_repeated_start_has_the_same_idempotency_key(fleet: PlanFleet, work: Any) -> None:
     """Other systems can then refuse the second effect."""
     with fleet.open("ada") as plan:
-        plan.add("a", task="build")
+        plan.add("a", **work)
     handle = fleet.client.plans.run("p")
     roll_back = fleet.save("*")
     keys = set()
 
     for _ in range(2):
         with InProcessWorker(fleet.client, agent):
-            runs = fleet.client.tasks.result(handle.id, timeout=50)
-        keys.add(fleet.client.tasks.result(runs["a"]))
+            fleet.client.tasks.result(handle.id, timeout=50)
+        (child,) = fleet.client.tasks.children(handle.id).values()
+        keys.add(fleet.client.tasks.result(child))
         roll_back()
 
     assert len(keys) == 1
+
+
+@agent.task(max_attempts=1)
+async def start_together(ctx: Context) -> list[str]:
+    """Starts one item from several branches."""
+    async with await ctx.client.plans.open("p", me="ada") as plan:
+        runs = await asyncio.gather(*(plan.start("a") for _ in range(4)))
+    return [run.id for run in runs]
+
+
+def test_starts_that_race_with_the_same_ids_make_one_flow(fleet: PlanFleet) -> None:
+    """Neither may delete or add to what the other has staged."""
+    with fleet.open("ada") as plan:
+        plan.add("a", flow=FLOW)
+
+    with InProcessWorker(fleet.client, agent):
+        (flow_id,) = set(start_together.enqueue(fleet.client).result(50))
+
+        assert list(fleet.client.flows.result(flow_id, timeout=50)) == ["build"]
 
 
 def test_an_item_waits_for_the_run_before_it_whatever_an_edit_says(fleet: PlanFleet) -> None:

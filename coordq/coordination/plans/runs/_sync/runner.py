@@ -39,6 +39,7 @@ from coordq.work.flows import calls
 from coordq.work.flows._sync.declared_options import prepare_nodes
 from coordq.work.flows._sync.lookup import delete_flow
 from coordq.work.flows._sync.submission import submit_flow
+from coordq.work.flows.flow import Flow
 from coordq.work.flows.model import CompiledFlow
 from coordq.work.flows.status.calls import FlowGraphPage, get_graph_page
 from coordq.work.limits.model import check_units
@@ -145,6 +146,21 @@ class ItemRuns:
         else:
             inner = parent.with_spawn_request(inner, start.item, request.id)
         return self._once("plan_runs/start_task", inner, start, entry)
+
+    def compile_flow(self, start: ItemStart, flow: Flow) -> CompiledFlow:
+        """Compiles an item's flow. If a handler repeats a lost start, its tasks keep their ids."""
+        parent = ItemParent.find(self._engine, self.shard)
+        if parent is None:
+            return flow.compile(self.shard)
+        flow_id = self._new_child_id(parent, start)
+        compiled = flow._compile(self.shard, flow_id)  # noqa: SLF001 - it is ours
+        # An interrupted start may have staged another version of the flow under these ids.
+        flow_key = keys.flow(self.root, flow_id)
+        task_keys = [keys.task(self.root, node.id) for node in compiled.nodes]
+        for page in chunks([flow_key, *task_keys], PAGE):
+            if self._engine.execute(self.shard, "EXISTS", *page):
+                return flow.compile(self.shard)
+        return compiled
 
     def start_flow(
         self, start: ItemStart, flow: CompiledFlow, options: TaskOptions
