@@ -13,7 +13,15 @@ from coordq.engine.scan import scan_pairs
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.journal.calls import read_page, reading_journal
 from coordq.work.tasks.journal.history import REWIND_MARK, JournalHistory
-from coordq.work.tasks.journal.model import FAILED, SUCCEEDED, WAIT, Entry, StepRecord
+from coordq.work.tasks.journal.model import (
+    FAILED,
+    SUCCEEDED,
+    WAIT,
+    Entry,
+    StepRecord,
+    describe_answer,
+    describe_call,
+)
 from coordq.work.tasks.journal.saved_state import read_saved_state
 from coordq.work.tasks.model import task_not_found
 
@@ -45,6 +53,17 @@ async def get_steps(engine: AsyncEngine, task_id: str, *, load_blobs: bool) -> l
         with reading_journal(task_id):
             steps.append(history.step_record(entry))
     return steps
+
+
+async def describe_answers(engine: AsyncEngine, task_id: str) -> list[str]:
+    """Returns a line such as "the approval 'refund' (approved by ann)" for each answered wait."""
+    history = await get_history(engine, task_id)
+    with reading_journal(task_id):
+        return [
+            describe_call(entry.call) + answer
+            for entry in history.outcomes.values()
+            if (answer := describe_answer(entry))
+        ]
 
 
 async def get_open_waits(engine: AsyncEngine, task_id: str) -> list[Entry]:

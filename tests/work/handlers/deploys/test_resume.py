@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -9,11 +10,12 @@ from typing import Any
 
 import pytest
 
-from coordq import Client, Context
+from coordq import Agent, Client, Context
 from coordq.errors import Conflict
-from coordq.testing import run_burst
+from coordq.testing import InProcessWorker, run_burst
 from coordq.work.tasks.resume._sync import api as resume_api
 from tests.fixtures.commands import Shell
+from tests.waiting import wait_until
 from tests.work.handlers.deploys.refunds import (
     PROBLEM,
     asking,
@@ -49,6 +51,32 @@ def test_a_resume_shows_what_it_passes_over_and_is_recorded(client: Client, shel
     events = ShardClient(client.engine).events()
     assert [event.detail for event in events if event.kind == "passed-over"] == ["eve"]
     assert shell("resume", handle.id, "--yes").exit_code == 5
+
+
+def test_show_lists_the_answers_among_all_kinds_of_waits(client: Client, shell: Shell) -> None:
+    """An operator can see who has agreed, also after the task has ended."""
+
+    async def handler(ctx: Context) -> None:
+        await ctx.wait_approval("refund")
+        await ctx.sleep(0)
+        await ctx.wait_signal("paid")
+        await ctx.wait_for(await ctx.spawn("helper"))
+
+    def helper() -> list[int]:
+        return [1]
+
+    agent = Agent("clerk")
+    agent.task(helper)
+    handle = agent.task(handler).enqueue(client)
+    with InProcessWorker(client, agent):
+        wait_until(lambda: client.tasks.approvals(handle.id))
+        client.tasks.approve(handle.id, by="ann")
+        client.tasks.signal("paid", {"by": "card"}, ttl=60)
+        handle.result(20)
+
+    answers = ["the approval 'refund' (approved by ann)", "the signal 'paid' (received)"]
+    assert json.loads(shell("show", handle.id, "--json").stdout)["answers"] == answers
+    assert answers[0] in shell("show", handle.id).stdout
 
 
 def test_code_that_asks_still_gets_the_rejection(client: Client) -> None:

@@ -57,6 +57,17 @@ def test_a_definition_outlives_its_worker(client: Client) -> None:
         client.catalog.get("sned")
 
 
+def test_a_misspelt_name_is_logged_once(client: Client, caplog: pytest.LogCaptureFixture) -> None:
+    """Its tasks would wait for ever without a word. Any other new name is no cause for alarm."""
+    run_burst(client, mailer())
+
+    for name in ("send", "sennd", "sennd", "resize"):
+        client.tasks.enqueue(name)
+
+    assert caplog.text.count("No worker has declared") == 1
+    assert "'sennd'; did you mean 'send'?" in caplog.text
+
+
 def test_options_of_the_call_win(client: Client) -> None:
     """Also those that have their default values, or that contradict a declared one."""
     declared: dict[str, Any] = {

@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     from coordq.work.tasks.journal.model import StepRecord
     from coordq.work.tasks.listing.model import TaskPage
     from coordq.work.tasks.model import Task
+    from coordq.work.tasks.resume.model import ResumeRecord
 
 UNFINISHED: Final = ("waiting", "scheduled", "ready", "running", "suspended")
 STATES: Final = (*UNFINISHED, "held", "succeeded", "failed", "cancelled")
@@ -159,6 +160,7 @@ def show_command(cli: GlobalOptions, *, task_id: str) -> None:
 def _print_task(cli: GlobalOptions, task: Task) -> None:
     from coordq.interfaces.masking import TaskMask
     from coordq.interfaces.rq_jobs import is_job
+    from coordq.work.tasks.journal._sync.api import describe_answers
 
     task_id = task.id
     needs_reason = task.state in WAITING or task.held or is_job(task)
@@ -169,11 +171,12 @@ def _print_task(cli: GlobalOptions, task: Task) -> None:
     children = with_plan_items(cli.client, cli.client.tasks.children(task_id))
     budgets = cli.client.tasks.budgets(task_id)
     resumes = cli.client.tasks.resumes(task_id)
+    answers = mask.value(describe_answers(cli.client.engine, task_id))
     asked = cli.client.tasks.approvals(task_id) if task.state == "suspended" or task.held else []
     summary, errors = read_summary_and_errors(cli.client, task, mask)
     if cli.json:
         more = {"why": reason, "steps": steps, "children": children, "budgets": budgets}
-        more |= {"approvals": asked, "errors": errors, "resumes": resumes}
+        more |= {"approvals": asked, "answers": answers, "errors": errors, "resumes": resumes}
         known = summary.to_json() if summary else {}
         print_json(task.to_json() | known | {name: value for name, value in more.items() if value})
         return
@@ -187,11 +190,7 @@ def _print_task(cli: GlobalOptions, task: Task) -> None:
     print_block(
         "args", "deleted to free memory" if task.args_deleted else value_text(task.args or {})
     )
-    if steps:
-        print_block("steps", "\n".join(line for step in steps for line in step_lines(step)))
-    for resume in resumes:
-        title = f"resumed by {printable(resume.by)} at {format_time(resume.at_ms)}"
-        print_block(title, resume.summary)
+    _print_journal(steps, answers, resumes)
     if children:
         lines = [
             f"{child}  {printable(child_label(key, child))}" for key, child in children.items()
@@ -204,6 +203,18 @@ def _print_task(cli: GlobalOptions, task: Task) -> None:
     if restarts or len(own_errors) > (1 if task.error else 0):
         print_block("attempts", "\n".join(map(attempt_line, own_errors)))
     _print_outcome(task, steps)
+
+
+def _print_journal(
+    steps: list[StepRecord], answers: list[str], resumes: list[ResumeRecord]
+) -> None:
+    if steps:
+        print_block("steps", "\n".join(line for step in steps for line in step_lines(step)))
+    if answers:
+        print_block("answers", "\n".join(map(printable, answers)))
+    for resume in resumes:
+        title = f"resumed by {printable(resume.by)} at {format_time(resume.at_ms)}"
+        print_block(title, resume.summary)
 
 
 def _print_expired(cli: GlobalOptions, summary: TaskSummary) -> None:

@@ -12,8 +12,9 @@ from weakref import WeakKeyDictionary
 
 from coordq.base.clock import monotonic
 from coordq.base.names import check_name
-from coordq.base.wording import warn_once
+from coordq.base.wording import closest, warn_once
 from coordq.engine import dry_run, keys
+from coordq.engine._sync.scan import scan_pairs
 from coordq.engine.deadline import Deadline
 from coordq.engine.durability import skip_replica_wait
 from coordq.engine.sync_concurrency import SingleFlight
@@ -36,6 +37,8 @@ REFRESH_TIMEOUT_S: Final = 1.0
 NAMES_MAX: Final = 10_000
 _REORDERING: Final = frozenset({"delay", "at", "queue", "priority", "tenant"})
 """The options with which workers may pick up tasks in another order than they were enqueued."""
+_MISSPELLING_CUTOFF: Final = 0.85
+"""How alike two names must be, from 0 to 1, for one to count as a misspelling."""
 _log: Final = logging.getLogger("coordq.tasks")
 
 
@@ -71,7 +74,7 @@ class CatalogCache:
             self.warn_if_undeclared(name)
             if not is_by_name(name):
                 return options
-            entry = self._get(name)
+            entry = self._get(name, is_first_enqueue=entry is None)
         if not options:
             return entry.default_options
         if "limits" in options and entry.declarations:
@@ -119,13 +122,14 @@ class CatalogCache:
         """Makes the next call for this name ask Redis."""
         self._entries.pop(name, None)
 
-    def _get(self, name: str) -> _CachedName:
+    def _get(self, name: str, *, is_first_enqueue: bool = False) -> _CachedName:
         entry = self._entries.get(check_name("task", name))
         if entry is not None and entry.fresh_until >= monotonic():
             return entry
-        return self._requests.run(name, partial(self._read, name, entry))
+        read = partial(self._read, name, entry, is_first_enqueue=is_first_enqueue)
+        return self._requests.run(name, read)
 
-    def _read(self, name: str, old: _CachedName | None) -> _CachedName:
+    def _read(self, name: str, old: _CachedName | None, *, is_first_enqueue: bool) -> _CachedName:
         fallback = old if self._engine.shards > 1 else None
         deadline = Deadline(REFRESH_TIMEOUT_S) if fallback else None
         try:
@@ -138,12 +142,26 @@ class CatalogCache:
             declarations = fallback.declarations
             fresh_s = FRESH_S
             may_be_ordered = fallback.may_be_ordered
+        if is_first_enqueue and not declarations:
+            self._warn_if_misspelt(name)
         if len(self._entries) >= NAMES_MAX:
             self._entries.clear()
         default_options = resolve(declarations, {}, may_be_ordered=may_be_ordered)
         entry = _CachedName(declarations, default_options, monotonic() + fresh_s, may_be_ordered)
         self._entries[name] = entry
         return entry
+
+    def _warn_if_misspelt(self, name: str) -> None:
+        """An unknown name is no error, since its worker may be deployed later."""
+        key = keys.catalog(keys.root(self._engine.namespace, 0))
+        with skip_replica_wait():
+            known = scan_pairs(self._engine, 0, "HSCAN", key)
+        if known and (meant := closest(name, known.keys() - {name}, cutoff=_MISSPELLING_CUTOFF)):
+            warn_once(
+                _log,
+                f"No worker has declared a task {name!r}; did you mean {meant!r}? A task with an "
+                "unknown name waits until a worker declares it.",
+            )
 
     def _needs_shard_for_order(self) -> bool:
         """Returns whether some limit is ordered, and a task on another shard could not have it."""

@@ -12,7 +12,15 @@ from coordq.engine.sync_engine import Engine
 from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.journal.calls import read_page, reading_journal
 from coordq.work.tasks.journal.history import REWIND_MARK, JournalHistory
-from coordq.work.tasks.journal.model import FAILED, SUCCEEDED, WAIT, Entry, StepRecord
+from coordq.work.tasks.journal.model import (
+    FAILED,
+    SUCCEEDED,
+    WAIT,
+    Entry,
+    StepRecord,
+    describe_answer,
+    describe_call,
+)
 from coordq.work.tasks.journal.saved_state import read_saved_state
 from coordq.work.tasks.model import task_not_found
 
@@ -44,6 +52,17 @@ def get_steps(engine: Engine, task_id: str, *, load_blobs: bool) -> list[StepRec
         with reading_journal(task_id):
             steps.append(history.step_record(entry))
     return steps
+
+
+def describe_answers(engine: Engine, task_id: str) -> list[str]:
+    """Returns a line such as "the approval 'refund' (approved by ann)" for each answered wait."""
+    history = get_history(engine, task_id)
+    with reading_journal(task_id):
+        return [
+            describe_call(entry.call) + answer
+            for entry in history.outcomes.values()
+            if (answer := describe_answer(entry))
+        ]
 
 
 def get_open_waits(engine: Engine, task_id: str) -> list[Entry]:
