@@ -6,15 +6,17 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  first     a bound of ZRANGEBYLEX: "-", "[<id>", or "(<id>" to continue after it
 ARGV[2]  last      likewise: "+" or "[<id>"
 
-Returns  {after, {id, spec, since_ms, until_ms, wait}, ...}
+Returns  {after, {id, spec, since_ms, until_ms, wait, request}, ...}
          after     the id after which the next page begins; "" on the last page
          spec      the second line of its record
          until_ms  when the wait times out; 0: never
          wait      JSON, see tasks/lib/suspend; for a node of a flow, its arguments
+         request   the id of the request, unless the wait has its own
 
 ZSET approvals has these tasks, all with score 0. A page ends after 100 of them, or when it has 256
 KiB.
 ]]
+--- @include tasks/lib/node_request
 --- @include tasks/lib/record
 local TASKS_MAX = 100
 local reply = { '' }
@@ -27,14 +29,16 @@ for at, id in ipairs(ids) do
   -- Parallel waits stay open while their task runs, see tasks/lib/wait_conditions.
   if task and not has_ended(task) then
     local wait = redis.pcall('HGET', KEYS[1] .. 'checkpoint:' .. id, 'wait')
+    local request = id
     if option(task, OPTION.WAITS_FOR) then
+      request = node_request(task)
       wait = redis.call('MGET', KEYS[1] .. 'p:' .. id)[1]
         or string.sub(task.text, task.args_start, args_end(task))
     end
     wait = type(wait) == 'string' and wait or ''
     local until_ms = redis.call('ZSCORE', KEYS[1] .. 'due', DUE.WAIT_TIMEOUT .. id) or 0
     local spec = task.queue .. ' ' .. task.name .. task.options
-    reply[#reply + 1] = { id, spec, tonumber(task.since), tonumber(until_ms), wait }
+    reply[#reply + 1] = { id, spec, tonumber(task.since), tonumber(until_ms), wait, request }
     bytes = bytes + #wait + #task.text
   end
   if at == TASKS_MAX or bytes >= LENGTH.PAGE then

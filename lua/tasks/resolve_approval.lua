@@ -23,6 +23,7 @@ Returns  {"ok"}                 the task continues; a node has ended
 --- @include lib/event
 --- @include tasks/lib/make_ready
 --- @include tasks/lib/finalize_task
+--- @include tasks/lib/node_request
 local KEPT_MS = 86400000
 local who_and_why = '"by":' .. cjson.encode(ARG.by) .. ',"note":' .. cjson.encode(ARG.note)
 local waits = get_waits()
@@ -58,7 +59,8 @@ local function key_if_not_meant(task, wait)
   local occurrence = type(wait.occurrence) == 'number' and wait.occurrence or 1
   local numbered = wait.key .. '#' .. string.format('%.0f', occurrence)
   local is_other_key = ARG.key ~= '' and ARG.key ~= wait.key and ARG.key ~= numbered
-  local is_other_request = ARG.request ~= '' and ARG.request ~= (wait.request or task.id)
+  local request = wait.is_node and node_request(task) or wait.request or task.id
+  local is_other_request = ARG.request ~= '' and ARG.request ~= request
   if not is_other_key and not is_other_request then return nil end
   return occurrence > 1 and numbered or wait.key
 end

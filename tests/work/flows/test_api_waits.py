@@ -194,3 +194,21 @@ def test_the_approvals_of_a_flow_are_those_of_its_nodes(client: Client) -> None:
     (request,) = client.tasks.approvals(handle.id)
 
     assert request.task_id == handle.get().node("ship").id
+
+
+def test_a_late_answer_does_not_decide_the_request_of_a_retried_flow(client: Client) -> None:
+    """The person has seen the request from before the retry."""
+    flow = Flow("ask")
+    flow.approval("ship")
+    handle = client.flows.run(flow)
+    (first,) = client.tasks.approvals(handle.id)
+    client.tasks.reject(first.task_id, request=first.id)
+    client.flows.retry(handle.id)
+
+    with pytest.raises(Conflict, match="waits for another request now"):
+        client.tasks.approve(first.task_id, request=first.id)
+
+    (second,) = client.tasks.approvals(handle.id)
+    client.tasks.approve(second.task_id, request=second.id, value="go")
+    assert handle.result(timeout=5) == {"ship": "go"}
+    assert first.id == first.task_id  # as in the links that were sent with 0.1.0

@@ -54,7 +54,7 @@ def list_approvals(shard: int, first: str, last: str) -> Call[tuple[str, list[Ap
 
     def read(reply: Any) -> tuple[str, list[ApprovalRequest]]:
         requests = []
-        for task, line, since_ms, until_ms, text in reply[1:]:
+        for task, line, since_ms, until_ms, text, request_id in reply[1:]:
             with suppress(*READ_ERRORS):  # the audit reports a damaged record
                 task_id = task.decode()
                 spec = read_spec(line)
@@ -65,7 +65,7 @@ def list_approvals(shard: int, first: str, last: str) -> Call[tuple[str, list[Ap
                     proposal = read_json(wait.get("proposal", "null").encode())
                     deadline_ms = until_ms if wait is stored else int(wait.get("until_ms", 0))
                     request = ApprovalRequest(
-                        id=wait.get("request", task_id),
+                        id=wait.get("request", request_id.decode()),
                         task_id=task_id,
                         task_name=spec.name,
                         key=wait.get("key", ""),
@@ -131,11 +131,13 @@ def resolve_approval(
             case b"other":
                 meant = f"the request {request!r}" if request else repr(key)
                 hint = " A request is the `id` of an approval." if request else ""
+                pending_key = reply[1].decode()  # the node of a flow has none
+                pending = f"the approval {pending_key!r}" if pending_key else "another request"
                 raise Conflict(
-                    f"Task {task_id} waits for the approval {reply[1].decode()!r} now, not for "
-                    f"{meant}: read it again with `coordq task approvals`.{hint}",
+                    f"Task {task_id} waits for {pending} now, not for {meant}: read it again with "
+                    f"`coordq task approvals`.{hint}",
                     id=task_id,
-                    key=reply[1].decode(),
+                    key=pending_key,
                 )
             case b"several":
                 raise Conflict(
