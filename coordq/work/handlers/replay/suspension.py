@@ -38,6 +38,8 @@ LATE_ANSWER_CHECK_AFTER_S: Final = 30.0
 ANSWER_CHECK_AFTER_STEPS: Final = 3
 TIMED_LOOP_MAX_S: Final = 30.0
 """How long a loop of steps under a timer may hold up a background wait, which it may poll."""
+LOOP_MIN_STEPS: Final = 100
+"""So many steps beside a wait count as a loop, even if each has a key of its own."""
 WORK_PER_REPLAY: Final = 4
 """A run works at least so many times as long as its replay took, before it checks again."""
 
@@ -76,7 +78,9 @@ class Suspension:
         self._deciding = asyncio.Lock()
         """One wait decides for all. If the handler cancels it, the next one takes over."""
         self._first_step_at: float | None = None
-        self._steps_beside_waits = 0
+        self._steps_since_check = 0
+        self._steps_while_blocked = 0
+        """How many have started since the last step that had no wait beside it."""
         self._timers_fired_at: float | None = None
         self._interrupted = ""
         """The work outside steps over which the run is suspended."""
@@ -92,12 +96,16 @@ class Suspension:
         """
         if self._first_step_at is None:
             self._first_step_at = clock.monotonic()
-        if not self._blocked or step.scope.step_id or step.handling or step.outer.errors:
+        if not self._blocked:
+            self._steps_while_blocked = 0
             return
-        self._steps_beside_waits += 1
+        if step.scope.step_id or step.handling or step.outer.errors:
+            return
+        self._steps_while_blocked += 1
+        self._steps_since_check += 1
         if step.is_after_stop or not self._is_time_to_check_answers(self._first_step_at):
             return
-        self._steps_beside_waits = 0
+        self._steps_since_check = 0
         call = next(iter(self._blocked))
         handler = await self._activity(call)
         if not self._blocked:
@@ -113,7 +121,8 @@ class Suspension:
             return False
         if step.scope.running or step.scope.is_closed:  # a refusal would cancel the running steps
             return False
-        is_in_loop = int(step.id.rpartition("#")[2]) > ANSWER_CHECK_AFTER_STEPS
+        repeats_key = int(step.id.rpartition("#")[2]) > ANSWER_CHECK_AFTER_STEPS
+        is_in_loop = repeats_key or self._steps_while_blocked >= LOOP_MIN_STEPS
         return is_in_loop and clock.monotonic() - self._blocked[call] >= TIMED_LOOP_MAX_S
 
     def _wait_that_ends_at_once(self) -> Suspended:
@@ -140,7 +149,7 @@ class Suspension:
 
     def _is_time_to_check_answers(self, first_step_at: float) -> bool:
         run = self._run
-        if self._steps_beside_waits <= ANSWER_CHECK_AFTER_STEPS:
+        if self._steps_since_check <= ANSWER_CHECK_AFTER_STEPS:
             return False
         is_costly = run.scope.running or all(map(run.waits.was_overtaken, self._blocked))
         interval_s = LATE_ANSWER_CHECK_AFTER_S if is_costly else ANSWER_CHECK_AFTER_S
@@ -202,7 +211,7 @@ class Suspension:
             call.wait.open_waits = []
         self._answer_count += 1
         self._first_step_at = None
-        self._steps_beside_waits = 0
+        self._steps_since_check = 0
         self._timers_fired_at = None
         return True
 

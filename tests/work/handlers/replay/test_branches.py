@@ -316,17 +316,21 @@ def test_steps_are_interrupted_to_look_for_answers_only_where_that_is_harmless(
 
 
 @pytest.mark.integration
+@pytest.mark.parametrize("key", ["work", "work {}"])
 def test_a_loop_under_a_timeout_does_not_poll_a_wait_for_ever(
-    client: Client, monkeypatch: pytest.MonkeyPatch
+    client: Client, monkeypatch: pytest.MonkeyPatch, key: str
 ) -> None:
     """Nobody would be asked for the approval that ends it."""
     monkeypatch.setattr(suspension, "ANSWER_CHECK_AFTER_S", 0)
+    monkeypatch.setattr(suspension, "WORK_PER_REPLAY", 0)
     monkeypatch.setattr(suspension, "TIMED_LOOP_MAX_S", 0)
 
     async def handler(ctx: Context) -> None:
         stop = asyncio.create_task(ctx.wait_approval("stop"))
-        while not stop.done():
-            await within(asyncio.timeout(60), helper(ctx, "work"))
+        for number in range(500):
+            if stop.done():
+                break
+            await within(asyncio.timeout(60), helper(ctx, key.format(number)))
 
     assert failure(start(client, handler))[:2] == ("unsupported-wait", 1)
 
