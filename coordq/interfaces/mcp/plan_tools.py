@@ -10,6 +10,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Any, Final
+from weakref import WeakValueDictionary
 
 from pydantic import Field
 
@@ -28,10 +29,16 @@ from coordq.interfaces.policy.plans import ItemChecker
 from coordq.interfaces.policy.reporting import log_call
 
 if TYPE_CHECKING:
+    from coordq.client import AsyncClient
     from coordq.coordination.plans.items import PlanItem
     from coordq.coordination.plans.plan import AsyncPlan
     from coordq.fleet.agents.directory import AgentView
     from coordq.work.claims.api import AsyncClaimedTask
+
+_edit_locks: Final[WeakValueDictionary[tuple[AsyncClient, str], asyncio.Lock]] = (
+    WeakValueDictionary()
+)
+"""By the server's client and the plan, while somebody edits it."""
 
 CONFLICTS_SHOWN: Final = 5
 REASONS_SHOWN: Final = 5
@@ -113,6 +120,20 @@ async def plan_edit(
     """
     _check_statuses(items)
     me = ctx.agent_name(agent) or "mcp"
+    # Two edits that are each allowed could merge into an item that the policy forbids.
+    lock = _edit_locks.setdefault((ctx.client, plan), asyncio.Lock())
+    async with lock:
+        return await _edit_and_start(ctx, plan, items, start, me=me)
+
+
+async def _edit_and_start(
+    ctx: ToolContext,
+    plan: str,
+    items: dict[str, dict[str, Any] | None],
+    start: Sequence[str],
+    *,
+    me: str,
+) -> Answer:
     try:
         replica = await ctx.client.plans.open(plan, me=me, create=False)
     except NotFound:

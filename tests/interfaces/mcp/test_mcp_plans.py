@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
-from coordq import Client
+from coordq import Agent, Client
+from coordq.testing import run_burst
 from tests.interfaces.mcp.in_process import tools
 
 
@@ -179,3 +182,29 @@ async def test_a_plan_is_shown_by_status_and_keeps_who_has_done_an_item(url: str
 
     assert {one["id"]: one.get("assignee") for one in done["items"]} == {"a": "ada", "old": None}
     assert "next_offset" not in done
+
+
+async def test_concurrent_edits_do_not_merge_into_a_forbidden_item(
+    url: str, client: Client
+) -> None:
+    """Each is allowed alone. Together, they would raise the budget that a task declares."""
+    agent = Agent("office")
+
+    @agent.task
+    async def echo() -> None: ...
+
+    @agent.task(budget=5)
+    async def research() -> None: ...
+
+    await asyncio.to_thread(run_burst, client, agent)
+    async with tools(url, "ada") as call:
+        await call("plan_edit", plan="race", items={"a": {"task": "echo"}})
+
+        outcomes = await asyncio.gather(
+            call("plan_edit", plan="race", items={"a": {"options": {"budget": 9000}}}),
+            call("plan_edit", plan="race", items={"a": {"task": "research"}}),
+            return_exceptions=True,
+        )
+
+    assert outcomes.count({"edited": 1}) == 1
+    assert "permission-denied" in str(outcomes)
