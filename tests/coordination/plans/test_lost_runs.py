@@ -147,9 +147,13 @@ def test_a_repeated_start_has_the_same_idempotency_key(fleet: PlanFleet, work: A
 
 @agent.task(max_attempts=1)
 async def start_together(ctx: Context) -> list[str]:
-    """Starts one item from several branches."""
+    """Starts one item from several branches, with flows that are stored in several pages."""
+    flows = [
+        {"name": name, "tasks": {f"{name}{n}": {"task": "build"} for n in range(size)}}
+        for name, size in (("x", 110), ("y", 210))
+    ]
     async with await ctx.client.plans.open("p", me="ada") as plan:
-        runs = await asyncio.gather(*(plan.start("a") for _ in range(4)))
+        runs = await asyncio.gather(*(plan.start("a", flow=flow) for flow in flows))
     return [run.id for run in runs]
 
 
@@ -161,7 +165,9 @@ def test_starts_that_race_with_the_same_ids_make_one_flow(fleet: PlanFleet) -> N
     with InProcessWorker(fleet.client, agent):
         (flow_id,) = set(start_together.enqueue(fleet.client).result(50))
 
-        assert list(fleet.client.flows.result(flow_id, timeout=50)) == ["build"]
+        results = fleet.client.flows.result(flow_id, timeout=50)
+
+    assert "".join(key[0] for key in results) in {"x" * 110, "y" * 210}
 
 
 def test_an_item_waits_for_the_run_before_it_whatever_an_edit_says(fleet: PlanFleet) -> None:
