@@ -276,7 +276,7 @@ BUGS: Final = {
     ),
     "approval-of-any-request": PlantedBug(
         "lua/tasks/resolve_approval.lua",
-        "ARG.request ~= (wait.request or task.id)",
+        "ARG.request ~= request",
         "false",
         frozenset({"approval"}),
     ),

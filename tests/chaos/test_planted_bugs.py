@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 from functools import partial
@@ -79,8 +80,8 @@ from chaos.settings import ChaosSettings
 run_chaos(ChaosSettings(folder=Path(sys.argv[1]), **json.loads(sys.argv[2])))
 """
 CLEAN = "none"
-PARALLEL_RUNS = 6
-"""Runs at a time: a run mostly waits, but not when a dozen of them share two cores."""
+PARALLEL_RUNS = min(6, (os.cpu_count() or 1) + 1)
+"""Runs at a time. With six on two cores, a Redis once did not answer for two seconds."""
 RETRIES = 3
 """How often a run that missed its bug is repeated."""
 RUN_MAX_S = 150
@@ -166,7 +167,7 @@ def report_in(folder: Path) -> dict[str, Any]:
     return report
 
 
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(2400)
 @pytest.mark.parametrize("bug", BUGS)
 def test_a_planted_bug_is_found(bug: str, folders: dict[str, Path]) -> None:
     """The right rule is reported: "something is wrong" would not help anybody."""
@@ -176,7 +177,7 @@ def test_a_planted_bug_is_found(bug: str, folders: dict[str, Path]) -> None:
     assert report["violations"][0]["subject"] in report["timelines"]
 
 
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(2400)
 def test_the_same_run_without_a_bug_is_clean(folders: dict[str, Path]) -> None:
     """The tests above find the bug, and not the effects of the faults.
 

@@ -36,3 +36,8 @@ def plan_starts(root: str, name: str) -> str:
 def plan_refreshed(root: str, name: str) -> str:
     """Says that a replica has just followed the runs of a plan: STRING, expires."""
     return f"{root}plan-refreshed:{name}"
+
+
+def plan_edit_lock(root: str, name: str) -> str:
+    """Held while a server checks and makes a caller's edit of a plan: STRING, expires."""
+    return f"{root}plan-edit-lock:{name}"

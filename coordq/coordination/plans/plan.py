@@ -436,8 +436,8 @@ class AsyncPlan(PlanView, AsyncAPIBase):
             check_not_reserved(item["task"])
             return await self._runs.start_task(start, request)
         checked = DEFAULTS.merge(**given)
-        async with self._runs.compile_flow(start, flow_of(item, flow, overrides)) as compiled:
-            result = await self._runs.start_flow(start, compiled, checked)
+        compiled = await self._runs.compile_flow(start, flow_of(item, flow, overrides))
+        result = await self._runs.start_flow(start, compiled, checked)
         if result.created:
             node_hooks.after_enqueue(self._client, compiled.nodes)
         return result

@@ -10,7 +10,6 @@ import asyncio
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Any, Final
-from weakref import WeakValueDictionary
 
 from pydantic import Field
 
@@ -25,20 +24,14 @@ from coordq.interfaces.masking import ItemMask, mask_edits
 from coordq.interfaces.mcp.context import ToolContext
 from coordq.interfaces.mcp.task_tools import task_result
 from coordq.interfaces.mcp.tool import AgentName, Answer, Tool, without_empty
-from coordq.interfaces.policy.plans import ItemChecker
+from coordq.interfaces.policy.plans import ItemChecker, edit_lock
 from coordq.interfaces.policy.reporting import log_call
 
 if TYPE_CHECKING:
-    from coordq.client import AsyncClient
     from coordq.coordination.plans.items import PlanItem
     from coordq.coordination.plans.plan import AsyncPlan
     from coordq.fleet.agents.directory import AgentView
     from coordq.work.claims.api import AsyncClaimedTask
-
-_edit_locks: Final[WeakValueDictionary[tuple[AsyncClient, str], asyncio.Lock]] = (
-    WeakValueDictionary()
-)
-"""By the server's client and the plan, while somebody edits it."""
 
 CONFLICTS_SHOWN: Final = 5
 REASONS_SHOWN: Final = 5
@@ -120,9 +113,7 @@ async def plan_edit(
     """
     _check_statuses(items)
     me = ctx.agent_name(agent) or "mcp"
-    # Two edits that are each allowed could merge into an item that the policy forbids.
-    lock = _edit_locks.setdefault((ctx.client, plan), asyncio.Lock())
-    async with lock:
+    async with edit_lock(ctx.client.engine, plan):
         return await _edit_and_start(ctx, plan, items, start, me=me)
 
 

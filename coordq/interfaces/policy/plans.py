@@ -6,14 +6,21 @@ access to Redis may start it later.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from contextlib import suppress
+import asyncio
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager, suppress
 from typing import Any, Final
+from uuid import uuid4
 
+from coordq.base.names import check_name
+from coordq.coordination.plans.calls import shard_of_plan
 from coordq.coordination.plans.crdt.replica import Replica
+from coordq.coordination.plans.keys import plan_edit_lock
 from coordq.coordination.plans.plan_view import PlanView
 from coordq.coordination.plans.runs.item_tasks import options_of
-from coordq.errors import InvalidInput, PayloadTooLarge
+from coordq.engine import keys
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import CoordqError, InvalidInput, PayloadTooLarge
 from coordq.interfaces.policy.api import CallerPolicy
 from coordq.interfaces.policy.flow_tasks import EXPANDED_BYTES_MAX, find_entries
 from coordq.interfaces.policy.flows import QueueDemand, check_flow, flow_data
@@ -23,6 +30,34 @@ from coordq.work.claims.model import PLAN_ITEM_KEPT_S
 
 _RUN_FIELDS: Final = ("task", "flow", "args", "options", "role", "capabilities", "assignee")
 """The fields that decide what an item runs."""
+LOCK_MS: Final = 10_000
+"""How long a server that has died during an edit holds up the others."""
+LOCK_POLL_S: Final = 0.02
+
+
+@asynccontextmanager
+async def edit_lock(engine: AsyncEngine, plan: str) -> AsyncIterator[None]:
+    """Lets the callers of all servers edit a plan one after another.
+
+    Otherwise two edits that are each allowed could merge into an item that is not.
+    """
+    shard = shard_of_plan(check_name("plan", plan), engine.shards)
+    key = plan_edit_lock(keys.root(engine.namespace, shard), plan)
+    token = uuid4().hex.encode()
+
+    async def is_ours() -> bool:
+        return bool(await engine.execute(shard, "GET", key) == token)
+
+    while not await engine.execute(shard, "SET", key, token, "NX", "PX", LOCK_MS):
+        if await is_ours():  # the command was repeated after a lost reply
+            break
+        await asyncio.sleep(LOCK_POLL_S)
+    try:
+        yield
+    finally:
+        with suppress(CoordqError):  # it expires
+            if await is_ours():
+                await engine.execute(shard, "DEL", key)
 
 
 class ItemChecker:

@@ -148,7 +148,7 @@ def test_a_repeated_start_has_the_same_idempotency_key(fleet: PlanFleet, work: A
 @agent.task(max_attempts=1)
 async def start_together(ctx: Context) -> list[str]:
     """Starts one item from several branches, with flows that are stored in several pages."""
-    flows = [
+    flows: list[Any] = [
         {"name": name, "tasks": {f"{name}{n}": {"task": "build"} for n in range(size)}}
         for name, size in (("x", 110), ("y", 210))
     ]

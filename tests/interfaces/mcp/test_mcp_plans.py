@@ -197,12 +197,12 @@ async def test_concurrent_edits_do_not_merge_into_a_forbidden_item(
     async def research() -> None: ...
 
     await asyncio.to_thread(run_burst, client, agent)
-    async with tools(url, "ada") as call:
+    async with tools(url, "ada") as call, tools(url, "bob") as call_other_server:
         await call("plan_edit", plan="race", items={"a": {"task": "echo"}})
 
         outcomes = await asyncio.gather(
             call("plan_edit", plan="race", items={"a": {"options": {"budget": 9000}}}),
-            call("plan_edit", plan="race", items={"a": {"task": "research"}}),
+            call_other_server("plan_edit", plan="race", items={"a": {"task": "research"}}),
             return_exceptions=True,
         )
 

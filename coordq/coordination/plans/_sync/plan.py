@@ -431,8 +431,8 @@ class Plan(PlanView, APIBase):
             check_not_reserved(item["task"])
             return self._runs.start_task(start, request)
         checked = DEFAULTS.merge(**given)
-        with self._runs.compile_flow(start, flow_of(item, flow, overrides)) as compiled:
-            result = self._runs.start_flow(start, compiled, checked)
+        compiled = self._runs.compile_flow(start, flow_of(item, flow, overrides))
+        result = self._runs.start_flow(start, compiled, checked)
         if result.created:
             node_hooks.after_enqueue(self._client, compiled.nodes)
         return result

@@ -4,15 +4,15 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 from uuid import uuid4
 
 from coordq.base import clock
-from coordq.base.ids import is_id, new_id, shard_of
+from coordq.base.ids import child_id, is_id, new_id, shard_of
 from coordq.base.untrusted_data import read_each, read_int, read_ms
 from coordq.coordination.plans import keys as plan_keys
 from coordq.coordination.plans.runs.model import CLAIM_TASK, ENDED_STATUSES, ItemRun, ItemStart
@@ -73,8 +73,6 @@ _STATUS_BY_LETTER: Final = {
     "c": "cancelled",
 }
 """By the letter of a task's state, or the first one of a flow's."""
-_starting_flows: Final[dict[str, CompiledFlow]] = {}
-"""By id, the flows of items that the handlers of this process are starting."""
 
 
 class ItemRuns:
@@ -150,34 +148,26 @@ class ItemRuns:
             inner = parent.with_spawn_request(inner, start.item, request.id)
         return self._once("plan_runs/start_task", inner, start, entry)
 
-    @asynccontextmanager
-    async def compile_flow(self, start: ItemStart, flow: Flow) -> AsyncIterator[CompiledFlow]:
-        """Compiles an item's flow, to be started inside the block.
-
-        If a handler repeats a lost start, the tasks keep their ids.
-        """
+    async def compile_flow(self, start: ItemStart, flow: Flow) -> CompiledFlow:
+        """Compiles an item's flow. If a handler repeats a lost start, its tasks keep their ids."""
         parent = ItemParent.find(self._engine, self.shard)
         if parent is None:
-            yield flow.compile(self.shard)
-            return
-        flow_id = await self._new_child_id(parent, start)
-        compiled = flow._compile(self.shard, flow_id)  # noqa: SLF001 - it is ours
-        # A parallel or an interrupted start may stage another version of the flow under these ids.
-        is_first = _starting_flows.setdefault(flow_id, compiled) is compiled
-        try:
-            has_free_ids = is_first and not await self._is_any_id_used(compiled)
-            yield compiled if has_free_ids else flow.compile(self.shard)
-        finally:
-            if is_first:
-                del _starting_flows[flow_id]
-
-    async def _is_any_id_used(self, flow: CompiledFlow) -> bool:
-        flow_key = keys.flow(self.root, flow.id)
-        task_keys = [keys.task(self.root, node.id) for node in flow.nodes]
+            return flow.compile(self.shard)
+        start_id = await self._new_child_id(parent, start)
+        # The ids depend on the content too, or parallel starts could mix the pages of two flows.
+        draft = flow._compile(self.shard, start_id)  # noqa: SLF001 - it is ours
+        content = [
+            (node.key, node.template.spec.name, node.args, node.parents) for node in draft.nodes
+        ]
+        flow_id = child_id(start_id, repr(content))
+        compiled = flow._compile(self.shard, flow_id)  # noqa: SLF001
+        # A start that was refused or interrupted may have left tasks with these ids.
+        flow_key = keys.flow(self.root, flow_id)
+        task_keys = [keys.task(self.root, node.id) for node in compiled.nodes]
         for page in chunks([flow_key, *task_keys], PAGE):
             if await self._engine.execute(self.shard, "EXISTS", *page):
-                return True
-        return False
+                return flow.compile(self.shard)
+        return compiled
 
     async def start_flow(
         self, start: ItemStart, flow: CompiledFlow, options: TaskOptions
