@@ -185,12 +185,16 @@ BUGS: Final = {
         "  if epoch then return nil end",
         frozenset({"leader"}),
     ),
-    "forgotten-child": PlantedBug(
-        "lua/tasks/lib/spawn.lua",
-        "  if not success then error(reply, 0) end\n",
-        # The write still counts. Otherwise the run would notice the hole, and never get further.
-        "  count_write(read_write(request.member, request.label))\n"
-        "  if success then return reply else error(reply, 0) end\n",
+    # A child that is merely forgotten no longer runs twice, because the replay holds its parent.
+    "second-child": PlantedBug(
+        "lua/tasks/spawn.lua",
+        "return answer\n",
+        "local id = read_spawn_request(ARG.request).id\n"
+        "for at = ARG_INDEX.groups, #ARGV do\n"
+        "  if ARGV[at] == id then ARGV[at] = string.sub(id, 1, -4) .. '000' end\n"
+        "end\n"
+        "if answer[1] == 'ok' then create_task() end\n"
+        "return answer\n",
         frozenset({"side-effect"}),
     ),
     "cancel-parent-only": PlantedBug(
