@@ -19,7 +19,6 @@ from coordq.engine.async_concurrency import AsyncSingleFlight
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.deadline import Deadline
 from coordq.engine.durability import skip_replica_wait
-from coordq.engine.scan import scan_pairs
 from coordq.errors import RedisUnreachable
 from coordq.work.tasks.builtin_names import RESERVED
 from coordq.work.tasks.catalog.declared_options import (
@@ -38,6 +37,7 @@ REFRESH_TIMEOUT_S: Final = 1.0
 NAMES_MAX: Final = 10_000
 _REORDERING: Final = frozenset({"delay", "at", "queue", "priority", "tenant"})
 """The options with which workers may pick up tasks in another order than they were enqueued."""
+_COMPARED_MAX: Final = 200
 _MISSPELLING_CUTOFF: Final = 0.85
 """How alike two names must be, from 0 to 1, for one to count as a misspelling."""
 _log: Final = logging.getLogger("coordq.tasks")
@@ -158,8 +158,10 @@ class AsyncCatalogCache:
         """An unknown name is no error, since its worker may be deployed later."""
         key = keys.catalog(keys.root(self._engine.namespace, 0))
         with skip_replica_wait():
-            known = await scan_pairs(self._engine, 0, "HSCAN", key)
-        if known and (meant := closest(name, known.keys() - {name}, cutoff=_MISSPELLING_CUTOFF)):
+            # One page is enough for a hint, and bounds what this costs an enqueue.
+            _, page = await self._engine.execute(0, "HSCAN", key, 0, "COUNT", _COMPARED_MAX)
+        known = {field.decode(errors="replace") for field in page[::2]} - {name}
+        if known and (meant := closest(name, known, cutoff=_MISSPELLING_CUTOFF)):
             warn_once(
                 _log,
                 f"No worker has declared a task {name!r}; did you mean {meant!r}? A task with an "

@@ -14,7 +14,6 @@ from coordq.base.clock import monotonic
 from coordq.base.names import check_name
 from coordq.base.wording import closest, warn_once
 from coordq.engine import dry_run, keys
-from coordq.engine._sync.scan import scan_pairs
 from coordq.engine.deadline import Deadline
 from coordq.engine.durability import skip_replica_wait
 from coordq.engine.sync_concurrency import SingleFlight
@@ -37,6 +36,7 @@ REFRESH_TIMEOUT_S: Final = 1.0
 NAMES_MAX: Final = 10_000
 _REORDERING: Final = frozenset({"delay", "at", "queue", "priority", "tenant"})
 """The options with which workers may pick up tasks in another order than they were enqueued."""
+_COMPARED_MAX: Final = 200
 _MISSPELLING_CUTOFF: Final = 0.85
 """How alike two names must be, from 0 to 1, for one to count as a misspelling."""
 _log: Final = logging.getLogger("coordq.tasks")
@@ -155,8 +155,10 @@ class CatalogCache:
         """An unknown name is no error, since its worker may be deployed later."""
         key = keys.catalog(keys.root(self._engine.namespace, 0))
         with skip_replica_wait():
-            known = scan_pairs(self._engine, 0, "HSCAN", key)
-        if known and (meant := closest(name, known.keys() - {name}, cutoff=_MISSPELLING_CUTOFF)):
+            # One page is enough for a hint, and bounds what this costs an enqueue.
+            _, page = self._engine.execute(0, "HSCAN", key, 0, "COUNT", _COMPARED_MAX)
+        known = {field.decode(errors="replace") for field in page[::2]} - {name}
+        if known and (meant := closest(name, known, cutoff=_MISSPELLING_CUTOFF)):
             warn_once(
                 _log,
                 f"No worker has declared a task {name!r}; did you mean {meant!r}? A task with an "
