@@ -88,6 +88,7 @@ if TYPE_CHECKING:
     from coordq.fleet.routing.model import RouteDecision as RouteDecision
     from coordq.fleet.routing.router import SemanticRouter as SemanticRouter
     from coordq.fleet.topology.model import Topology as Topology
+    from coordq.interfaces.cli.work.run_worker import run_worker as run_worker
     from coordq.interfaces.metrics.collector import MetricsCollector as MetricsCollector
     from coordq.work.claims._sync.api import ClaimedTask as ClaimedTask
     from coordq.work.claims.api import AsyncClaimedTask as AsyncClaimedTask
@@ -102,6 +103,7 @@ if TYPE_CHECKING:
     from coordq.work.handlers.context import Context as Context
     from coordq.work.handlers.context import SyncContext as SyncContext
     from coordq.work.handlers.current import current_context as current_context
+    from coordq.work.handlers.default_client import configure as configure
     from coordq.work.handlers.default_client import get_async_client as get_async_client
     from coordq.work.handlers.default_client import get_client as get_client
     from coordq.work.handlers.injection import INJECTED as INJECTED
@@ -250,6 +252,7 @@ _MODULE_OF = {
     "Winner": "coordq.work.handlers.replay.waits",
     "advise_consensus": "coordq.coordination.advice.advice",
     "allow_blocking_waits": "coordq.base.blocking_waits",
+    "configure": "coordq.work.handlers.default_client",
     "connect": "coordq.connection",
     "connect_async": "coordq.connection",
     "connect_consensus": "coordq.coordination.consensus._sync.api",
@@ -262,6 +265,7 @@ _MODULE_OF = {
     "id_to_uuid": "coordq.base.ids",
     "new_id": "coordq.base.ids",
     "new_uuid": "coordq.base.ids",
+    "run_worker": "coordq.interfaces.cli.work.run_worker",
     "uuid_to_id": "coordq.base.ids",
     "synthesize": "coordq.work.flows.synthesis",
     "task_log_fields": "coordq.work.process.logs",

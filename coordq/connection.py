@@ -36,8 +36,8 @@ def connect(
     Args:
         url: embedded://[path], redis://, rediss://, unix://, redis+sentinel://h1,h2/name,
             redis+cluster://h1,h2 or fake://. By default the worker's Redis in a worker, or the one
-            in Django's setting `COORDQ`, each with its namespace and consensus; else COORDQ_URL, or
-            the project's embedded server.
+            of `coordq.configure` or Django's setting `COORDQ`, each with its namespace; else
+            COORDQ_URL, or the project's embedded server.
         namespace: The part of the Redis to use. By default `?ns=` in the URL, COORDQ_NAMESPACE or
             "main".
         redis_timeout: Seconds after which a call to Redis raises RedisUnreachable, with all its
@@ -134,7 +134,7 @@ def connect_async(
 def _with_defaults(
     url: str | None, namespace: str | None, consensus: str | None
 ) -> tuple[str | None, str | None, str | None]:
-    """Lets a call without a URL reach the Redis of its worker, or of its Django project."""
+    """Lets a call without a URL reach the Redis of its worker or its application."""
     may_have_defaults = "django.conf" in sys.modules or _DEFAULT_CLIENT in sys.modules
     if url is not None or not may_have_defaults:
         return url, namespace, consensus

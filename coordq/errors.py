@@ -369,7 +369,17 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         "invalid-value": (
             "A value or result to be stored is not JSON, or would read back changed. Convert it."
         ),
-        "not-awaited": "An async handler called a method of `ctx` without `await`. Add it.",
+        "name-conflict": (
+            "A running worker uses a task or schedule name for another function. Rename one. "
+            "Facts: name, agents."
+        ),
+        "url-conflict": (
+            "An application sets another Redis or namespace than its worker was given. Use the "
+            "same one for both."
+        ),
+        "not-awaited": (
+            "An async handler called a method of `ctx` without `await`, or awaited a sync client."
+        ),
         "unsupported-wait": (
             "A wait has a timeout of asyncio around it, or races against other work. Use "
             "`ctx.wait_first`. Facts: key."

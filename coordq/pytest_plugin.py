@@ -56,7 +56,9 @@ def coordq_client(coordq_url: str, request: pytest.FixtureRequest) -> Iterator[c
 def _redirect_clients(monkeypatch: pytest.MonkeyPatch, url: str) -> None:
     """Makes new clients use an empty namespace at this URL, and no other servers."""
     from coordq.base import inline, settings
+    from coordq.work.handlers import default_client
 
+    monkeypatch.setattr(default_client, "ignores_configure", True)
     _set_django_settings_aside(monkeypatch)
     monkeypatch.setattr(inline, "runner", None)  # one for the whole session would take the tasks
     address, _, query = url.partition("?")

@@ -132,6 +132,8 @@ LUA_KEYS = {
     "log-nonce:<task_id>": "The last call that has added to a task's log: STRING, expires.",
     "receipt:<nonce>": "The reply of a call, for its repeats: STRING, expires.",
     "catalog-agent:<name>": "The versions of an agent in the catalog: SET on shard 0.",
+    "catalog-applications": "The running applications, in the order of starting: ZSET on shard 0.",
+    "catalog-sequence": "How many applications have been registered: STRING on shard 0.",
     "catalog-versions": "The versions of all agents, by when they were started: ZSET on shard 0.",
     "catalog-workers:<version>": "The workers that run a version of an agent: SET on shard 0.",
     "claim-passed:<name>": (

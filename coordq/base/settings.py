@@ -47,6 +47,11 @@ def get(name: str, default: str | None = None) -> str | None:
     return os.environ.get(PREFIX + name) or default
 
 
+def current_values() -> dict[str, str]:
+    """Returns the values of all SETTINGS that are set."""
+    return {name: value for name in SETTINGS if (value := get(name))}
+
+
 def is_unset(name: str) -> bool:
     """Returns whether there is no `COORDQ_<name>`, not even an empty one."""
     return PREFIX + name not in os.environ

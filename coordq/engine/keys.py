@@ -248,6 +248,11 @@ def catalog_tasks(root: str, version: str) -> str:
     return f"{root}catalog-tasks:{version}"
 
 
+def catalog_manifests(root: str) -> str:
+    """The task and schedule names of each running application, by its digest: HASH on shard 0."""
+    return f"{root}catalog-manifests"
+
+
 def catalog_listeners(root: str) -> str:
     """The consumer groups of each agent's listeners, and its workers' queues: HASH on shard 0."""
     return f"{root}catalog-listeners"

@@ -107,7 +107,7 @@ class RedisURL:
         """Returns the values of `URL` and `NAMESPACE` that lead another process to this address.
 
         A setting that is unset stays so if its default is right. Otherwise `load_dotenv` would skip
-        it, and a worker could not warn that the application expects another Redis.
+        it, and a worker could not notice that the application expects another Redis.
         """
         values = {}
         if not settings.is_unset("URL") or not self._is_default_server():
@@ -115,6 +115,16 @@ class RedisURL:
         if not settings.is_unset("NAMESPACE") or self.namespace != DEFAULT_NAMESPACE:
             values["NAMESPACE"] = self.namespace
         return values
+
+    @property
+    def database(self) -> tuple[object, ...]:
+        """A value that is equal for all URLs of one database, whatever their credentials are."""
+        host = self.options.get("host", "localhost")
+        if host in {"127.0.0.1", "::1"}:
+            host = "localhost"
+        server = (host, self.options.get("port", 6379), self.options.get("path"))
+        servers = (frozenset(self.hosts), self.service)
+        return self.kind, self.path, server, servers, self.options.get("db", 0)
 
     def _is_default_server(self) -> bool:
         return self.kind == "embedded" and self.url == parse(DEFAULT_URL).url

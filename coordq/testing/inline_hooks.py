@@ -26,6 +26,7 @@ from coordq.testing.inline_threads import InlinePool, run_in_this_thread, run_on
 from coordq.testing.inline_timers import Timers
 from coordq.testing.inline_worker import InlineWorker, KnownAgents, WorkerActivity
 from coordq.work.handlers.agent import Agent
+from coordq.work.handlers.default_client import configured_options
 from coordq.work.handlers.handler import Handler
 from coordq.work.tasks.enqueue_hooks import OutgoingTask
 from coordq.work.tasks.results.completion import CompletionKind
@@ -62,7 +63,7 @@ def _keep_server_running() -> None:
 
 def _real_urls() -> set[str]:
     """Returns the addresses of the application's own Redis."""
-    urls = [None]  # stands for COORDQ_URL
+    urls = [None, configured_options.get("url")]  # None stands for COORDQ_URL
     django_conf = sys.modules.get("django.conf")
     if django_conf is not None and django_conf.settings.configured:
         urls.append(getattr(django_conf.settings, "COORDQ", {}).get("URL"))

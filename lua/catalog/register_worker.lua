@@ -14,19 +14,11 @@ Returns  {stored, {stopped version, ...}}
 --- @include lib/clock
 --- @include catalog/lib/versions
 local SAMPLE_SIZE = 50
-local workers_key = KEYS[1] .. 'catalog-workers:' .. ARG.version
 local agent_key = KEYS[1] .. 'catalog-agent:' .. ARG.agent
 
 -- The restart of one old worker during a deploy must not make its version the newest.
 local is_new = not catalog.is_live(ARG.version)
--- A deletion comes first, as Redis then allows the other writes at maxmemory.
-redis.call('SREM', workers_key, ARG.worker)
-for _, worker in ipairs(redis.call('SRANDMEMBER', workers_key, SAMPLE_SIZE)) do
-  if redis.call('EXISTS', KEYS[1] .. 'worker:' .. worker) == 0 then
-    redis.call('SREM', workers_key, worker)
-  end
-end
-redis.call('SADD', workers_key, ARG.worker)
+catalog.add_worker(ARG.version, ARG.worker)
 redis.call('SADD', agent_key, ARG.version)
 if is_new then
   local versions_key = KEYS[1] .. 'catalog-versions'

@@ -83,8 +83,8 @@ class Spawner:
         for spec in self._specs:
             if engine.address.kind == "embedded":
                 # A relative path would name another server in the folder of the next release.
-                spec.environment["COORDQ_URL"] = engine.address.url
-                spec.environment["COORDQ_NAMESPACE"] = engine.namespace
+                for setting, value in engine.address.as_settings().items():
+                    spec.environment[f"COORDQ_{setting}"] = value
             form = self._shared.log_format
             group = WorkerGroup(spec, redis=self._redis, changes=self._changes, form=form)
             self._groups[group.name] = group

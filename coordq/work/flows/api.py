@@ -8,7 +8,7 @@ import builtins
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Literal, Self
+from typing import TYPE_CHECKING, Any, Final, Literal, Never, Self
 from uuid import UUID
 
 from coordq.base import inline, tracing
@@ -98,8 +98,9 @@ class AsyncFlowHandle:
         """Yields the progress after each change until the end, as `client.flows.follow` does."""
         return self._flows.follow(self.id, timeout=timeout)
 
-    async def get(self) -> FlowView:
+    async def get(self, *args: Never, **kwargs: Never) -> FlowView:
         """Returns the flow as it is now, with its tasks. Raises FlowNotFound."""
+        arguments.reject_for_get(args, kwargs)
         return await self._flows.get(self.id)
 
     async def summary(self) -> FlowView:

@@ -9,8 +9,11 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import coordq
 from coordq.base import features, inline, settings
 from coordq.engine.redis_url import parse
+from coordq.errors import InvalidInput
 
 if TYPE_CHECKING:
+    from pydantic import AnyUrl
+
     from coordq._sync.client import Client
     from coordq.client import AsyncClient
     from coordq.work.handlers.context import ClientProvider
@@ -22,18 +25,80 @@ worker_clients: Final[ContextVar[ClientProvider | None]] = ContextVar(
 worker_options: Final[dict[str, Any]] = {}
 """In a worker's process, the arguments of `connect` for its Redis. They are for code that has no
 `worker_clients`: modules while they are imported, and threads that a handler has started."""
+configured_options: Final[dict[str, str]] = {}
+"""The arguments of the last call of `configure`."""
+conflicting_options: Final[dict[str, str]] = {}
+"""In a worker's process, the `url` or `namespace` that the application wants instead."""
+ignores_configure = False
+"""Set by the fixture `coordq_client`, so that a test never reaches the application's Redis."""
 
 _sync_clients: Final[dict[None, Client]] = {}
 _async_clients: Final[dict[None, AsyncClient]] = {}
 """Each holds at most one client. If several callers connect at once, `setdefault` keeps one."""
 
 
+def configure(url: str | AnyUrl | None = None, *, namespace: str | None = None) -> None:
+    """Sets the Redis that `delay`, `get_client` and `connect` without a URL use.
+
+        coordq.configure(url=settings.redis_url, namespace="shop")
+
+    Call it in a module that both your service and your worker import. It does not connect. It
+    takes precedence over the environment and Django's settings, but not over the test fixtures. A
+    second call replaces the first.
+
+    A worker that was started without a URL or namespace uses the ones that are set here.
+
+    Args:
+        url: As for `coordq.connect`. Defaults to COORDQ_URL, or else the embedded server.
+        namespace: Defaults to `?ns=` in the URL, COORDQ_NAMESPACE or "main".
+
+    Raises:
+        InvalidInput: The URL or namespace is not valid (`invalid-url`, `invalid-name`), or this
+            process belongs to a worker that was given another one (`url-conflict`).
+    """
+    url = None if url is None else str(url)
+    parse(url, namespace=namespace)  # reports a mistake now, and not at the first `delay`
+    check_worker_address(url, namespace)
+    given = {"url": url, "namespace": namespace}
+    options = {name: value for name, value in given.items() if value is not None}
+    if options != configured_options and not worker_options:
+        configured_options.clear()
+        configured_options.update(options)
+        forget_clients()
+
+
+def check_worker_address(url: str | None, namespace: str | None) -> None:
+    """Raises InvalidInput (url-conflict) in a worker that uses another Redis or namespace.
+
+    Args:
+        url: The URL that the application has set, or None.
+        namespace: The namespace that the application has set, or None.
+    """
+    if not worker_options or (url is None and namespace is None):
+        return
+    actual = parse(worker_options["url"], namespace=worker_options["namespace"])
+    wanted = parse(url or actual.url, namespace=namespace)
+    conflicts = {}
+    if url and wanted.database != actual.database:
+        conflicts["url"] = url
+    if wanted.namespace != actual.namespace:
+        conflicts["namespace"] = wanted.namespace
+    if conflicts:
+        conflicting_options.update(conflicts)
+        raise InvalidInput(
+            f"The application sets Redis to {wanted}, but this command was started with {actual}. "
+            "Give the command the application's values with --url and --namespace, or with "
+            "COORDQ_URL and COORDQ_NAMESPACE.",
+            code="url-conflict",
+        )
+
+
 def get_client() -> Client:
     """Returns the default client, which `delay` uses too. The process shares it: do not close it.
 
-    It connects when it is first needed, to the Redis of Django's setting `COORDQ` or else to that
-    of `COORDQ_URL`. In a worker it is the worker's client, and in a test with an `InlineRunner` it
-    is the runner's. Threads and forked processes may use it.
+    It connects when it is first needed. The URL comes from `coordq.configure`, from Django's
+    setting `COORDQ`, or else from `COORDQ_URL`. In a worker it is the worker's client, and in a
+    test with an `InlineRunner` it is the runner's. Threads and forked processes may use it.
 
     Raises:
         InvalidOption: Django's setting `COORDQ` is not valid.
@@ -75,7 +140,7 @@ async def get_async_client() -> AsyncClient:
 
 
 def forget_clients() -> None:
-    """Makes the next use connect anew, after a test has changed the settings."""
+    """Makes the next use connect anew, after the settings have changed."""
     _async_clients.clear()  # their connections are closed with their event loops
     if client := _sync_clients.pop(None, None):
         client.close()
@@ -93,18 +158,17 @@ def export_worker_address() -> None:
 
 
 def connect_defaults() -> dict[str, Any]:
-    """Returns the arguments for a `connect` without a URL: a worker's, or those of Django."""
+    """Returns the arguments for a `connect` without a URL: a worker's or the application's."""
     if worker_options:
         return worker_options
     if provider := worker_clients.get():  # of a worker that runs in a test's process
         client = provider(True)  # noqa: FBT003 - as ClientProvider takes it
         url = client.engine.address.url
         return {"url": url, "namespace": client.namespace, "consensus": client.consensus_url}
-    if not _follows_django_settings():
-        return {}
-    is_configured = sys.modules["django.conf"].settings.configured
-    if not is_configured and settings.django_settings_module() in sys.modules:
-        return {}  # the caller is the settings module, or something that it imports
+    if _follows_django_settings():
+        is_configured = sys.modules["django.conf"].settings.configured
+        if not is_configured and settings.django_settings_module() in sys.modules:
+            return _options_of_configure()  # the caller is the settings module, or imported by it
     if _inline_runner():
         return {}  # it has redirected COORDQ_URL
     return _connect_options()
@@ -128,10 +192,14 @@ def _inline_runner() -> inline.RunnerHooks | None:
 
 def _connect_options() -> dict[str, Any]:
     if not _follows_django_settings():
-        return worker_options
+        return worker_options or _options_of_configure()
     with features.loading:
         from coordq.integrations.django.conf import connect_options
-    return connect_options()
+    return connect_options() | _options_of_configure()
+
+
+def _options_of_configure() -> dict[str, str]:
+    return {} if ignores_configure else configured_options
 
 
 def _follows_django_settings() -> bool:

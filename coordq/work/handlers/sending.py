@@ -58,6 +58,14 @@ async def send_async(handler: Handler, task: OutgoingTask, after_enqueue: AfterE
     return handle
 
 
+async def as_async_handle(handle: Any) -> Any:
+    """Returns the async counterpart of a handle that `send` has returned."""
+    from coordq.work.tasks.calls.enqueue import EnqueueResult
+
+    tasks = (await get_async_client()).tasks
+    return tasks._handle(EnqueueResult(handle.id, handle.created))
+
+
 async def call_hooks(handler: Handler, call: Callable[..., T], *args: Any) -> T:
     """Makes a call that runs enqueue hooks. Django's ORM would refuse them on an event loop."""
     if not handler.hooks.has_enqueue_hooks or "django.db" not in sys.modules:

@@ -18,16 +18,17 @@ from collections.abc import (
     Callable,
     Collection,
     Coroutine,
+    Generator,
     Iterator,
     Mapping,
 )
-from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, Never, ParamSpec, TypeVar, Unpack, overload
 from uuid import UUID
 
 from coordq.base import inline
 from coordq.base.durations import Duration
 from coordq.base.ids import id_to_uuid
-from coordq.errors import CoordqError, InvalidArguments
+from coordq.errors import CoordqError, InvalidArguments, InvalidInput
 from coordq.work.handlers import sending
 from coordq.work.handlers.context import Context
 from coordq.work.tasks.enqueue_hooks import HookedCall, HookedName, OutgoingTask
@@ -74,9 +75,10 @@ H = TypeVar("H", bound="TaskHandle[Any] | AsyncTaskHandle[Any]")
 class _Typed(Generic[H]):
     """What both handles know without asking Redis."""
 
-    __slots__ = ("_handler", "_raw")
+    __slots__ = ("_handler", "_has_default_client", "_raw")
 
-    def __init__(self, handler: Handler, raw: H) -> None:
+    def __init__(self, handler: Handler, raw: H, *, has_default_client: bool = False) -> None:
+        self._has_default_client = has_default_client
         self._handler = handler
         self._raw = raw
 
@@ -131,13 +133,29 @@ class TypedHandle(_Typed["TaskHandle[Any]"], Generic[R]):
         """Yields the task after each change until it has ended, as `client.tasks.follow` does."""
         return self._raw.follow(timeout)
 
-    def get(self) -> Task:
-        """Reads the task. Raises TaskNotFound."""
-        return self._raw.get()
+    def get(self, *args: Never, **kwargs: Never) -> Task:
+        """Reads the task as it is now; `result` waits for its end. Raises TaskNotFound."""
+        return self._raw.get(*args, **kwargs)
 
     def cancel(self, reason: str = "cancelled by request", *, force: bool = False) -> Cancellation:
         """Cancels the task, or asks its worker to stop it. `force` ends it without its clean-up."""
         return self._raw.cancel(reason, force=force)
+
+    def __await__(self) -> Generator[Any, None, AsyncTypedHandle[R]]:
+        """Lets `await task.delay()` return an async handle, as `await task.delay_async()` does.
+
+        A TypeError would come after the task was stored, so each retry would store it again.
+        """
+        if not self._has_default_client:
+            raise InvalidInput(
+                f"Task {self._handler.name!r} was enqueued with a sync client, so its handle "
+                "cannot be awaited. Remove the `await`, or use an async client or `delay_async`.",
+                code="not-awaited",
+            )
+        return self._as_async().__await__()
+
+    async def _as_async(self) -> AsyncTypedHandle[R]:
+        return AsyncTypedHandle(self._handler, await sending.as_async_handle(self._raw))
 
 
 class AsyncTypedHandle(_Typed["AsyncTaskHandle[Any]"], Generic[R]):
@@ -163,9 +181,9 @@ class AsyncTypedHandle(_Typed["AsyncTaskHandle[Any]"], Generic[R]):
         """Yields the task after each change until it has ended, as `client.tasks.follow` does."""
         return self._raw.follow(timeout)
 
-    async def get(self) -> Task:
-        """Reads the task. Raises TaskNotFound."""
-        return await self._raw.get()
+    async def get(self, *args: Never, **kwargs: Never) -> Task:
+        """Reads the task as it is now; `result` waits for its end. Raises TaskNotFound."""
+        return await self._raw.get(*args, **kwargs)
 
     async def cancel(
         self, reason: str = "cancelled by request", *, force: bool = False
@@ -256,12 +274,16 @@ class TaskFunction(Generic[P, R]):
         Inside a transaction of Django, the task is enqueued when that commits. Until then the
         handle has only its `id`, and with a unique key not even that.
 
+        The call blocks until Redis has answered, even if you await it. Async code should use
+        `delay_async`.
+
         Raises:
             InvalidArguments: The arguments do not fit the handler. Nothing was sent.
             CoordqError: Any error of `coordq.get_client` and `client.tasks.enqueue`.
         """
         task, after_enqueue = self._begin_enqueue(args, kwargs)
-        return TypedHandle(self.handler, sending.send(self.handler, task, after_enqueue))
+        raw_handle = sending.send(self.handler, task, after_enqueue)
+        return TypedHandle(self.handler, raw_handle, has_default_client=True)
 
     async def delay_async(self, /, *args: P.args, **kwargs: P.kwargs) -> AsyncTypedHandle[R]:
         """Does the same as `delay` without blocking the event loop. The handle is async too."""

@@ -7,6 +7,7 @@ docs/production/logging.md says how an application uses the filter itself.
 
 from __future__ import annotations
 
+import io
 import json
 import logging
 import os
@@ -408,6 +409,8 @@ def configure(
         if type(protected) is logging.Logger:
             protected.__class__ = _ProtectedLogger
     if everything:
+        if isinstance(sys.stdout, io.TextIOWrapper):
+            sys.stdout.reconfigure(line_buffering=True)  # or a file would get print() only later
         logging.captureWarnings(capture=True)
         logging.basicConfig = _basic_config
         make_record = logging.getLogRecordFactory()

@@ -73,7 +73,7 @@ class DeclaredSchedule:
             self._options = {"cron": declaration}
         else:
             self._options = {"every": declaration}
-        self._task = task
+        self.task = task
         self.name: str = self._options.pop("name", task.name)
         self._args = self._options.pop("args", None)
         # Only to report mistakes early. The arguments have to wait for `build`.
@@ -89,13 +89,13 @@ class DeclaredSchedule:
             InvalidInput: If the arguments do not fit the task (`invalid-agent`).
         """
         try:
-            schedule = build_schedule(self.name, self._task, self._args, self._options)
+            schedule = build_schedule(self.name, self.task, self._args, self._options)
         except InvalidInput as error:
             raise invalid_agent(
                 f'schedule {self.name!r}: {error} Give arguments as schedule={{"args": ...}}.',
-                task=self._task.name,
+                task=self.task.name,
             ) from error
-        return replace(schedule, declared_by=self._task.handler.agent.name)
+        return replace(schedule, declared_by=self.task.handler.agent.name)
 
 
 def declare(task: TaskFunction[..., Any], declaration: object) -> dict[str, DeclaredSchedule]:

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mappi
 from contextlib import ExitStack, suppress
 from functools import partial
 from types import EllipsisType
-from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, Never, Self, TypeVar, Unpack, overload
 from uuid import UUID, uuid4
 
 from coordq.base import features, inline, tracing
@@ -137,8 +137,9 @@ class AsyncTaskHandle(Generic[R]):
         """Yields what the task emits until it has ended, as `client.tasks.stream` does."""
         return self._tasks.stream(self.id, after=after, children=children, timeout=timeout)
 
-    async def get(self) -> Task:
-        """Returns the task as it is now. Raises TaskNotFound."""
+    async def get(self, *args: Never, **kwargs: Never) -> Task:
+        """Returns the task as it is now; `result` waits for its end. Raises TaskNotFound."""
+        arguments.reject_for_get(args, kwargs)
         return await self._tasks.get(self.id)
 
     async def cancel(

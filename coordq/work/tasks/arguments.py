@@ -68,3 +68,12 @@ def chosen(ids: tuple[object, ...], *, any_filter: bool, everything: bool) -> No
         )
     if ids and any_filter:
         raise InvalidOption("Select dead letters by ids or by filters, not by both.", option="ids")
+
+
+def reject_for_get(args: tuple[object, ...], kwargs: dict[str, object]) -> None:
+    """Raises InvalidOption if `get` of a handle is called as in Celery or Huey, where it waits."""
+    if args or kwargs:
+        raise InvalidOption(
+            "handle.get() takes no arguments, and returns the current state without waiting. To "
+            "wait for the result, write handle.result(timeout=...)."
+        )

@@ -23,6 +23,7 @@ end has lost its parent: it gives its claims back and exits.
 | --- | --- |
 | `{"event": "ready", "agents": [...], ...}` | targets are loaded: profiles, queues, schedules |
 | `{"event": "broken", "message": ...}` | they cannot be loaded; it exits |
+| the same with `"address"` and `"settings"` | they set another Redis or namespace |
 | `{"event": "imported", "seconds": s}` | it, or an isolated attempt, has imported the targets |
 | `{"event": "isolated", "pid": n}` | an isolated attempt starts: kill it if this child dies |
 | `{"event": "isolated-ended", "pid": n}` | that process has ended or was killed |

@@ -19,11 +19,13 @@ import coordq
 from coordq.base import clock, features, metrics
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.durations import format_duration
+from coordq.base.settings import export as export_setting
 from coordq.base.settings import get as get_setting
 from coordq.base.wording import closest, pluralize
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call
 from coordq.engine.durability import skip_replica_wait
+from coordq.engine.redis_url import DEFAULT_NAMESPACE
 from coordq.engine.tick import open_tick_engine
 from coordq.errors import BlobStoreUnavailable, CoordqError, SchemaMismatch
 from coordq.work.process import logs, redis_monitor, script_log
@@ -102,6 +104,9 @@ class Worker:
             drain_timeout_s=settings.drain_timeout_s, on_stage=self._enter_stage
         )
         self._is_surplus = False
+        self._has_url_conflict = False
+        self.next_settings: WorkerSettings | None = None
+        """Set if the worker has ended only to start again on the Redis of its application."""
         self._burst = Burst(done=self._end_burst)
         self._health: HealthServer | None = None
         self._children_cpu_s = 0.0
@@ -284,6 +289,8 @@ class Worker:
         never_started = self._child_pool.failure and not self._child_pool.ever_served
         was_killed = self._shutdown.stage is ShutdownStage.KILLED
         code = 1 if never_started or was_killed or self._failed else 0
+        if was_killed:
+            self.next_settings = None
         totals = self._child_pool.totals()
         _log.info("ended: %d succeeded, %d with errors", totals.succeeded, totals.failed)
         return code
@@ -344,13 +351,49 @@ class Worker:
         if self._is_surplus and not pool.children:
             self._shutdown.advance(ShutdownStage.DRAINING, "no longer needed")
         if self._shutdown.stage is ShutdownStage.RUNNING and not pool.ever_served and pool.failure:
-            if not self._settings.reload:  # with reload, the next edit may repair the code
-                self._shutdown.advance(ShutdownStage.STOPPING, pool.failure)
+            self._on_failed_start()
             return
         if self._shutdown.stage is not ShutdownStage.RUNNING and not pool.children:
             self._ended.set()
         elif self._settings.burst:
             self._burst.restart(pool.children)
+
+    def _on_failed_start(self) -> None:
+        pool = self._child_pool
+        if self.next_settings is not None:
+            if not pool.children:
+                reason = "the application sets its own Redis or namespace, so the worker restarts"
+                self._shutdown.advance(ShutdownStage.STOPPING, reason)
+        # With reload, the next edit may repair the code.
+        elif not self._settings.reload or self._has_url_conflict:
+            self._shutdown.advance(ShutdownStage.STOPPING, pool.failure)
+
+    def _on_broken(self, child: ChildProcess, message: Message) -> None:
+        """Handles a child that cannot load the application."""
+        self._templates.retire_template_of(child)  # the next import may succeed
+        address = message.get("address")
+        self._has_url_conflict = address is not None
+        if address is None or not self._may_change(address):
+            _log.error("child %d: %s", child.index, message["message"])
+            return
+        self.next_settings = replace(self._settings, **address)
+        for name, value in message["settings"].items():
+            if name not in ("URL", "NAMESPACE"):
+                export_setting(name, value)
+
+    def _may_change(self, address: dict[str, str]) -> bool:
+        """Returns whether the `url` and `namespace` in `address` would replace only defaults."""
+        settings = self._settings
+        # A spawner would lose sight of a worker that moved to another Redis.
+        if self._child_pool.ever_served or settings.spawner_fds:
+            return False
+        was_given = {
+            "url": settings.url or get_setting("URL"),
+            "namespace": settings.namespace
+            or get_setting("NAMESPACE")
+            or self._engine.namespace != DEFAULT_NAMESPACE,
+        }
+        return not any(was_given[name] for name in address)
 
     def _on_message(self, child: ChildProcess, message: Message) -> None:
         match message.get("event"):
@@ -364,8 +407,7 @@ class Worker:
                 names = [agent["name"] for agent in child.agents]
                 self._reply(message["id"], {"child": child.index, "agents": names})
             case "broken":
-                _log.error("child %d: %s", child.index, message["message"])
-                self._templates.retire_template_of(child)  # the next import may succeed
+                self._on_broken(child, message)
             case "imported" if not self._settings.reload and not self._settings.preload:
                 self._import_cost.add(message["seconds"])
             case "shutdown":
@@ -639,4 +681,9 @@ def run_worker(settings: WorkerSettings) -> int:
         check_settings(settings)
     name = unique_name(settings.name, default="worker")
     logs.configure(name, form=settings.log_format, level=settings.log_level, everything=False)
-    return run_main(Worker(settings, name=name).run())
+    while True:
+        worker = Worker(settings, name=name)
+        code = run_main(worker.run())
+        if worker.next_settings is None:
+            return code
+        settings = worker.next_settings

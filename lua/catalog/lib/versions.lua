@@ -35,6 +35,20 @@ function catalog.is_live(version)
   return false
 end
 
+-- Records that a worker runs a version, and forgets some of the workers that have stopped.
+function catalog.add_worker(version, worker)
+  local SAMPLE_SIZE = 50
+  local workers_key = KEYS[1] .. 'catalog-workers:' .. version
+  -- A deletion comes first, as Redis then allows the other writes at maxmemory.
+  redis.call('SREM', workers_key, worker)
+  for _, other in ipairs(redis.call('SRANDMEMBER', workers_key, SAMPLE_SIZE)) do
+    if redis.call('EXISTS', KEYS[1] .. 'worker:' .. other) == 0 then
+      redis.call('SREM', workers_key, other)
+    end
+  end
+  redis.call('SADD', workers_key, worker)
+end
+
 -- Removes one version of a task. With its last task, the version itself is removed.
 function catalog.remove(version, name)
   local tasks_key = KEYS[1] .. 'catalog-tasks:' .. version

@@ -17,7 +17,7 @@ import pytest
 
 import coordq
 from coordq import Agent, Client, Context, Middleware, OutgoingTask, SyncContext
-from coordq.errors import InvalidArguments
+from coordq.errors import InvalidArguments, InvalidOption, TaskFailed
 from coordq.testing import InProcessWorker
 from coordq.work.handlers.default_client import connect_defaults, forget_clients, worker_options
 
@@ -263,3 +263,39 @@ def test_connect_without_an_address_means_the_redis_of_the_worker(
     monkeypatch.setitem(worker_options, "namespace", namespace)
 
     assert connect_defaults() == {"url": redis_url, "namespace": namespace}
+
+
+def test_an_awaited_delay_enqueues_once(client: Client) -> None:
+    """It returns an async handle. With an explicit sync client, the attempt is not repeated."""
+    signups = Agent("signups")
+
+    @signups.task
+    async def sign_up() -> str:
+        handle = await send_mail.delay(1)
+        return (await handle.get()).name
+
+    @signups.task(backoff=coordq.Backoff.fixed(0))
+    async def sign_up_with_client() -> None:
+        await send_mail.enqueue(client, 2)
+
+    with InProcessWorker(client, signups):
+        assert sign_up.delay().result(60) == "send_mail"
+        with pytest.raises(TaskFailed, match="delay_async"):
+            sign_up_with_client.delay().result(60)
+
+    mails = [client.tasks.get(task.id) for task in client.tasks.list(name="send_mail")]
+    assert sorted(mail.args["user"] for mail in mails) == [1, 2]
+
+
+async def test_get_with_a_timeout_names_the_method_that_waits(client: Client) -> None:
+    """In Celery and Huey, `get` waits for the result."""
+    flow = coordq.Flow("mails")
+    flow.task(send_mail, {"user": 1})
+    handles: list[Any] = [send_mail.delay(1), client.tasks.enqueue("other"), client.flows.run(flow)]
+    async_handle: Any = await send_mail.delay_async(1)
+
+    for handle in handles:
+        with pytest.raises(InvalidOption, match=r"handle\.result\(timeout="):
+            handle.get(timeout=1)
+    with pytest.raises(InvalidOption, match=r"handle\.result\(timeout="):
+        await async_handle.get(1)

@@ -49,6 +49,7 @@ LASTING_KEYS = {
     *("tenants", "tenant-starts", "workers", "worker-agents", "deploys", "releases"),
     *("agents", "agent-totals", "agent-workers", "external-agents", "offline-agents"),
     *("catalog", "catalog-agent", "catalog-schemas", "catalog-tasks", "catalog-versions"),
+    *("catalog-applications", "catalog-manifests", "catalog-sequence"),
     *("catalog-workers", "blobs", "blob-counts", "blob-holds", "blobs-purged"),
 }
 """The kinds of key that belong to the namespace. All others have to expire or to be deleted."""

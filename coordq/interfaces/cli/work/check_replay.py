@@ -95,6 +95,7 @@ def check_replay_command(
 @contextmanager
 def _as_dry_worker(cli: GlobalOptions) -> Iterator[None]:
     """Gives the whole process the Redis of the command, but only to read."""
+    from coordq.base import settings
     from coordq.engine import dry_run
     from coordq.work.handlers.default_client import forget_clients, worker_options
     from coordq.work.process.logs import set_last_resort
@@ -102,7 +103,7 @@ def _as_dry_worker(cli: GlobalOptions) -> Iterator[None]:
     set_last_resort()
     worker_options.update(url=cli.address.url, namespace=cli.address.namespace, consensus=None)
     try:
-        with dry_run.in_process():
+        with dry_run.in_process(), settings.overridden(cli.address.as_settings()):
             yield
     finally:  # Django's `call_command` goes on afterwards
         worker_options.clear()

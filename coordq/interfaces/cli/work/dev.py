@@ -60,9 +60,13 @@ def dev_command(
     export_consensus_url(cli)
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, _interrupt)
-    environment = _environment(cli, cli.client)
+    environment = _environment(cli)
     command = ["worker", *resolved, "--reload"]
     command += ["--processes", str(processes), "--drain-timeout", f"{DRAIN_S:g}s"]
+    # The worker must not move to the application's Redis without the supervisor and dashboard.
+    command += ["--namespace", cli.client.namespace]
+    if "COORDQ_URL" not in environment:
+        command += ["--url", cli.client.engine.address.url]
     if queues:
         command += ["--queues", format_queues(queues)]
     with (
@@ -102,12 +106,10 @@ def _interrupt(number: int, _frame: object) -> None:
     raise KeyboardInterrupt
 
 
-def _environment(cli: GlobalOptions, client: Client) -> dict[str, str]:
+def _environment(cli: GlobalOptions) -> dict[str, str]:
     """Returns the environment for processes that use the same Redis and namespace."""
-    chosen = {"COORDQ_NAMESPACE": client.namespace, "PYTHONUNBUFFERED": "1"}
-    if cli.url:
-        chosen["COORDQ_URL"] = cli.url
-    return settings.environment(**chosen)
+    chosen = {"COORDQ_URL": cli.url, "COORDQ_NAMESPACE": cli.namespace, "PYTHONUNBUFFERED": "1"}
+    return settings.environment(**{name: value for name, value in chosen.items() if value})
 
 
 def _watch(worker: Process, others: list[Process], client: Client) -> int:

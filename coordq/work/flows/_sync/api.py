@@ -7,7 +7,7 @@ import builtins
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Literal, Self
+from typing import TYPE_CHECKING, Any, Final, Literal, Never, Self
 from uuid import UUID
 
 from coordq.base import inline, tracing
@@ -97,8 +97,9 @@ class FlowHandle:
         """Yields the progress after each change until the end, as `client.flows.follow` does."""
         return self._flows.follow(self.id, timeout=timeout)
 
-    def get(self) -> FlowView:
+    def get(self, *args: Never, **kwargs: Never) -> FlowView:
         """Returns the flow as it is now, with its tasks. Raises FlowNotFound."""
+        arguments.reject_for_get(args, kwargs)
         return self._flows.get(self.id)
 
     def summary(self) -> FlowView:

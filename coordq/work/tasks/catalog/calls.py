@@ -38,6 +38,16 @@ def register_worker(version: str, agent: str, worker: str) -> Call[VersionState]
     return Call("catalog/register_worker", 0, (version, agent, worker), read)
 
 
+def register_names(
+    worker: str, digest: str, manifest: str, *, checked: int
+) -> Call[tuple[int, list[bytes]]]:
+    """Registers a worker's manifest, unless others were registered after the number `checked`.
+
+    The call returns the next value for `checked`, and the digests of those other manifests.
+    """
+    return Call("catalog/register_names", 0, (worker, digest, manifest, checked), tuple)
+
+
 def add_tasks(version: str, entries: Iterable[CatalogEntry]) -> Iterator[Call[int]]:
     """Stores the tasks of a version."""
     for page in chunks(entries, SMALL_PAGE, lambda entry: len(entry.schemas)):

@@ -13,6 +13,7 @@ from coordq.work.worker.executor.catalog_publisher import AgentVersion, agent_ve
 from coordq.work.worker.executor.claim_filter import served_queues
 from coordq.work.worker.executor.end_hooks import notice_agents
 from coordq.work.worker.executor.late_options import declarations_of
+from coordq.work.worker.executor.name_conflicts import Manifest
 from coordq.work.worker.executor.release_hash import hash_of_code
 from coordq.work.worker.executor.rerouter import code_version
 from coordq.work.worker.settings import WorkerSettings
@@ -41,6 +42,11 @@ class LoadedApplication:
         return agent_versions(self.agents)
 
     @cached_property
+    def manifest(self) -> Manifest:
+        """The task and schedule names that no other application may use."""
+        return Manifest.of(self.agents)
+
+    @cached_property
     def declarations(self) -> list[ShardDeclaration]:
         """The options that its tasks declare."""
         return declarations_of(self.agents)
@@ -50,4 +56,4 @@ class LoadedApplication:
         for agent in (*self.agents, *self.notice_agents):
             for handler in agent.handlers_and_listeners:
                 handler.prepare()
-        _ = self.code_version, self.catalog, self.declarations
+        _ = self.code_version, self.catalog, self.manifest, self.declarations

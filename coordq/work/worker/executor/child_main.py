@@ -36,7 +36,7 @@ from coordq.base import blocking_waits, clock, features
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.durations import format_duration
 from coordq.base.ids import shard_of
-from coordq.base.settings import get as get_setting
+from coordq.base.settings import current_values as current_settings
 from coordq.base.subprocesses import kill_left_by
 from coordq.base.wording import pluralize
 from coordq.engine.async_engine import AsyncEngine, open_async_engine
@@ -44,7 +44,7 @@ from coordq.engine.call import SMALL_PAGE, chunks
 from coordq.engine.data_loss import adopt_redis_time
 from coordq.engine.redis_url import parse
 from coordq.engine.schema import read_time
-from coordq.errors import CoordqError
+from coordq.errors import CoordqError, invalid_agent, is_error
 from coordq.work.handlers import default_client
 from coordq.work.handlers.agent import Agent
 from coordq.work.process import exit_deadline
@@ -64,7 +64,7 @@ from coordq.work.worker.example_command import example_command
 from coordq.work.worker.executor.agent_summary import describe_agents, task_modules, task_queues
 from coordq.work.worker.executor.application import LoadedApplication
 from coordq.work.worker.executor.builtin_tasks import builtin
-from coordq.work.worker.executor.catalog_publisher import CatalogPublisher
+from coordq.work.worker.executor.catalog_publisher import RENEW_S, CatalogPublisher
 from coordq.work.worker.executor.claim_filter import AgentCapabilities, ClaimFilter, served_queues
 from coordq.work.worker.executor.containment import forks
 from coordq.work.worker.executor.containment.event_loop import run_until_done
@@ -76,6 +76,7 @@ from coordq.work.worker.executor.executor import Executor
 from coordq.work.worker.executor.isolated_process import Isolation
 from coordq.work.worker.executor.late_options import LateOptions
 from coordq.work.worker.executor.loader import load
+from coordq.work.worker.executor.name_conflicts import register_names
 from coordq.work.worker.executor.progress_reporter import ProgressReporter
 from coordq.work.worker.executor.rerouter import Rerouter
 from coordq.work.worker.executor.slots import ActiveClaim, Slots
@@ -137,6 +138,7 @@ class ChildMain:
     ) -> None:
         self._settings = settings
         self._name = name
+        self._worker_name, _, _child = name.rpartition("/")
         self._claim_table = claim_table
         self._agents = application.agents
         self._application = application
@@ -188,11 +190,18 @@ class ChildMain:
         blocking_waits.refused_namespace.set(engine.namespace)
         try:
             self._schedules = _declared_schedules(self._agents)
+            await self._register_names()
             await self._set_up(self._engine)
         except Exception as error:  # noqa: BLE001 - raised by a hook or type hint of the user's
-            self._parent.send({"event": "broken", "message": f"{type(error).__name__}: {error}"})
+            if isinstance(error, CoordqError):
+                message = error.message
+            else:
+                message = f"{type(error).__name__}: {error}"
+                _log.error("the application could not be started", exc_info=error)
+            self._parent.send({"event": "broken", "message": message})
             await self._parent.flush()
             return 1
+        self._background.start(self._keep_names_registered())
         self._tick()
         self._parent.send(self._ready_message())
         if not self._closing.is_set():
@@ -310,11 +319,26 @@ class ChildMain:
         await self._add_rerouter()
         await self._publish_tasks()
 
+    async def _register_names(self) -> None:
+        """Raises InvalidInput (name-conflict) if a live worker has another function for a name."""
+        try:
+            await register_names(self._engine, self._worker_name, self._application.manifest)
+        except CoordqError as error:
+            if is_error(error, "name-conflict"):
+                raise
+            _log.warning("cannot compare the task names with those of other workers: %s", error)
+
+    async def _keep_names_registered(self) -> None:
+        """Restores the registration after an outage, or stops the child if a name was taken."""
+        while True:
+            await asyncio.sleep(RENEW_S)
+            if not self._closing.is_set():  # after a reload, the successor's names count
+                await self._register_names()
+
     async def _publish_tasks(self) -> None:
-        worker_name, _, _child = self._name.rpartition("/")
         publisher = CatalogPublisher(
             self._engine,
-            worker_name,
+            self._worker_name,
             self._agents,
             self._queue_names,
             versions=self._application.catalog,
@@ -831,7 +855,12 @@ def main(argv: list[str]) -> int:
 
 def report_load_error(sock: socket.socket, error: CoordqError) -> None:
     """Tells the parent why the application cannot be imported."""
-    ipc.send(sock, {"event": "broken", "code": error.code, "message": error.message})
+    message: Message = {"event": "broken", "code": error.code, "message": error.message}
+    if default_client.conflicting_options:
+        # The parent may start again with the application's Redis and its other settings.
+        message["address"] = default_client.conflicting_options
+        message["settings"] = current_settings()
+    ipc.send(sock, message)
 
 
 def contain_forks(sock: socket.socket) -> None:
@@ -864,7 +893,7 @@ def run_child(
 
 
 def load_agents(settings: WorkerSettings) -> list[Agent]:
-    """Imports the application, and warns if that changes the Redis URL or the namespace."""
+    """Imports the application. Raises InvalidInput if this worker cannot run it."""
     if settings.reload:
         # Python compares compiled files by second and size: two saves within a second look alike
         sys.dont_write_bytecode = True
@@ -872,19 +901,28 @@ def load_agents(settings: WorkerSettings) -> list[Agent]:
         url=settings.url, namespace=settings.namespace, consensus=settings.consensus
     )
     working_directory.at_import = str(Path.cwd())
-    before = {name: get_setting(name) for name in ("URL", "NAMESPACE")}
-    agents = load(settings.targets)
-    for name, value in before.items():
-        if get_setting(name) != value:
-            _log.warning(
-                "the application sets COORDQ_%s when it is imported, which is too late: "
-                "this worker uses %s. Set it before the worker starts",
-                name,
-                parse(settings.url, namespace=settings.namespace),
-            )
+    try:
+        agents = load(settings.targets)
+    finally:  # the patching often breaks the import itself, with an error that explains nothing
+        _reject_green_threads()
     default_client.export_worker_address()
     warn_of_ineffective_declarations(agents, concurrency=settings.concurrency)
     return agents
+
+
+def _reject_green_threads() -> None:
+    """Raises InvalidInput if threads have become greenlets, which the event loop never runs."""
+    gevent = sys.modules.get("gevent.monkey")
+    eventlet = sys.modules.get("eventlet.patcher")
+    is_patched_by_gevent = gevent and gevent.is_module_patched("threading")
+    is_patched_by_eventlet = eventlet and eventlet.is_monkey_patched("thread")
+    if is_patched_by_gevent or is_patched_by_eventlet:
+        call = "gevent's monkey.patch_all()" if is_patched_by_gevent else "eventlet.monkey_patch()"
+        raise invalid_agent(
+            f"The application calls {call} when it is imported, but a worker needs real threads. "
+            "Move that call to a module that only your web server imports, such as wsgi.py. To run "
+            "many tasks at once, raise --concurrency."
+        )
 
 
 def _run_to_exit(work: Coroutine[Any, Any, int]) -> int:

@@ -13,6 +13,7 @@ leaves nothing behind: no module, no agent, no entry on `sys.path`.
 from __future__ import annotations
 
 import importlib
+import logging
 import os
 import re
 import sys
@@ -32,6 +33,7 @@ from coordq.base.content_hash import short_hash
 from coordq.base.module_paths import APP, import_root
 from coordq.errors import CoordqError, InvalidInput, is_error, suppress_errors
 from coordq.work.handlers.agent import Agent
+from coordq.work.handlers.default_client import check_worker_address
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -49,6 +51,10 @@ DJANGO_TARGET: Final = "django"
 _IMPORTED_LATER: Final = ("cronsim", "pydantic", "redis", "tenacity")
 """Libraries that a worker imports only when it needs them, and so after the application."""
 _RELATIVE_IMPORT: Final = re.compile(rb"^[ \t]*from[ \t]+\.", re.MULTILINE)
+_HANDLER_DECORATOR: Final = re.compile(rb"^@[\w.]+\.(task|on)\b", re.MULTILINE)
+_SUGGESTED_FILES_MAX: Final = 10
+
+_log: Final = logging.getLogger("coordq.worker")
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +108,8 @@ def load(targets: Sequence[str]) -> list[Agent]:
     Raises:
         InvalidInput: With the code invalid-agent, for a target that does not exist, does not import
             or holds no agent, and for unrelated tasks of the same name. Its facts are `target`,
-            `file`, `line` and `cause`.
+            `file`, `line` and `cause`. With the code url-conflict, if the import sets another Redis
+            or namespace than this worker uses.
     """
     if not targets:
         raise InvalidInput(
@@ -110,6 +117,7 @@ def load(targets: Sequence[str]) -> list[Agent]:
         )
     modules_before = set(sys.modules)
     path_before = list(sys.path)
+    settings_before = settings.current_values()
     parsed = [_parse(text) for text in targets]
     try:
         _extend_path(parsed)
@@ -119,7 +127,11 @@ def load(targets: Sequence[str]) -> list[Agent]:
                 with features.loading:
                     from coordq.integrations.django.discovery import set_up
                 set_up()
-        return distinct_agents([agent for target in parsed for agent in _agents_of(target)])
+        agents = [agent for target in parsed for agent in _agents_of(target)]
+        # The import may have loaded a .env file.
+        changed = dict(settings.current_values().items() - settings_before.items())
+        check_worker_address(changed.get("URL"), changed.get("NAMESPACE"))
+        return distinct_agents(agents)
     except BaseException:
         _forget(modules_before, parsed)
         sys.path[:] = path_before
@@ -252,10 +264,13 @@ def _agents_of(target: _Target) -> list[Agent]:
         if not agents:
             raise _refusal(target.text, "no app in INSTALLED_APPS has a tasks.py with an agent")
     if not agents:
-        raise _refusal(target.text, "it defines no agent (agent = Agent('name'))")
+        raise _refusal(
+            target.text, "it defines no agent (agent = Agent('name'))" + _files_hint(target)
+        )
     handlers = [handler for agent in agents for handler in agent.handlers_and_listeners]
     if not handlers:
-        raise _refusal(target.text, "its agents have no tasks (@agent.task) and no listeners")
+        cause = "its agents have no tasks (@agent.task) and no listeners"
+        raise _refusal(target.text, cause + _files_hint(target))
     for handler in handlers:
         handler.source = _source_of(handler, target)
         with _located(handler):
@@ -339,10 +354,13 @@ def _forget(before: set[str], targets: Sequence[_Target]) -> None:
 
 @contextmanager
 def _explained(text: str, folder: Path | None) -> Iterator[None]:
-    """Turns whatever an import raises into an InvalidInput that says where and why."""
+    """Logs the traceback of a failed import, and raises an InvalidInput that summarizes it."""
     try:
         yield
     except (Exception, SystemExit) as error:
+        if is_error(error, "url-conflict"):
+            raise
+        _log.error("importing %r has failed", text, exc_info=error)
         file, line = _place_of(error, folder)
         cause = str(error) if is_error(error, "invalid-agent") else _one_line(error)
         cause += _relative_hint(error, folder)
@@ -393,6 +411,24 @@ def _relative_hint(error: BaseException, folder: Path | None) -> str:
     if not (neighbour.is_dir() or neighbour.with_suffix(".py").is_file()):
         return ""
     return f" (for a file beside this one write: from . import {neighbour.name})"
+
+
+def _files_hint(target: _Target) -> str:
+    """Returns a hint that names the files below a package or folder that seem to have tasks."""
+    place = _module_place(target.module) if target.module else target.path
+    if place is None or not place.is_dir():
+        return ""
+    files = []
+    for file in _sources(target):
+        with suppress(OSError):
+            if _HANDLER_DECORATOR.search(file.read_bytes()):
+                files.append(_short(str(file)))
+    if not files:
+        return ""
+    return (
+        ". A worker does not search the modules of a package, or subfolders. Name the files that "
+        f"have the tasks instead: {' '.join(files[:_SUGGESTED_FILES_MAX])}"
+    )
 
 
 def _short(file: str) -> str:

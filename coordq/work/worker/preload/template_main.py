@@ -52,6 +52,7 @@ TRACING_MODULES: Final = (
 )
 SCRIPTS: Final = (
     "catalog/declare",
+    "catalog/register_names",
     "catalog/register_worker",
     "engine/check_rights",
     "journal/append",

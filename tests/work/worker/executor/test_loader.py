@@ -10,7 +10,7 @@ import pytest
 
 from coordq import Agent
 from coordq.base.module_paths import APP
-from coordq.errors import CoordqError
+from coordq.errors import CoordqError, InvalidInput
 from coordq.work.worker.executor import loader
 from coordq.work.worker.executor.loader import (
     application_folders,
@@ -539,3 +539,25 @@ def test_refused_file_of_the_current_folder_is_imported_anew(
     agent_file(folder / "corrected_later.py")
 
     assert names(load(["corrected_later.py"])) == ["echo"]
+
+
+@pytest.mark.parametrize("target", ["storefront", "storefront.jobs", "./storefront"])
+def test_a_package_without_agents_names_the_files_below_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, target: str
+) -> None:
+    """The named files are targets that work."""
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    monkeypatch.chdir(tmp_path)
+    jobs = tmp_path / "storefront/jobs"
+    jobs.mkdir(parents=True)
+    for package in (jobs, jobs.parent):
+        (package / "__init__.py").touch()
+    source = "import coordq\nagent = coordq.Agent('mail')\n@agent.task\ndef send(): ...\n"
+    (jobs / "mail.py").write_text(source)
+
+    with pytest.raises(InvalidInput, match=r"have the tasks instead: storefront/jobs/mail\.py"):
+        load([target])
+
+    assert names(load(["storefront/jobs/mail.py"])) == ["mail"]
+    for module in ("storefront", "storefront.jobs", "storefront.jobs.mail"):
+        del sys.modules[module]

@@ -1,0 +1,123 @@
+"""`coordq.run_worker`, which runs the command `coordq worker` from Python."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+import threading
+from collections.abc import Mapping
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any
+
+import click
+
+from coordq.base import settings
+from coordq.base.wording import did_you_mean
+from coordq.errors import InvalidOption
+from coordq.interfaces.cli.work.worker import worker_command
+from coordq.work.handlers import default_client
+from coordq.work.handlers.agent import Agent
+from coordq.work.handlers.catalog_entry import module_of
+
+
+def run_worker(*targets: Agent | str | os.PathLike[str], **options: Any) -> None:
+    """Runs a worker, as `coordq worker` does, and returns when the worker has stopped.
+
+        if __name__ == "__main__":
+            coordq.run_worker(agent, concurrency=32, queues=["mail", "default"])
+
+    The worker handles SIGTERM and Ctrl-C, so call this function from the main thread. Tasks run in
+    child processes, which import the targets themselves. The Redis is the one that `delay` uses,
+    unless you pass `url` or `namespace`.
+
+    Args:
+        *targets: Agents, or the files, folders and modules that define them. An agent must be a
+            global variable in each module that has one of its tasks. Defaults to `./workers`.
+        **options: The options of `coordq worker`, with underscores, such as `processes=4`,
+            `burst=True` or `drain_timeout=60`. Durations are seconds. `queues` is a list of names
+            or a dict of weights, and `label` is a dict.
+
+    Raises:
+        InvalidOption: A target or an option is not valid, or the caller cannot host a worker.
+        SystemExit: The worker has failed, for example to import the targets. Its log says why.
+        CoordqError: Any error of `coordq.connect`.
+    """
+    _check_caller()
+    words = [word for name, value in options.items() for word in _option_words(name, value)]
+    words.append("--")
+    for target in targets:
+        words += _agent_targets(target) if isinstance(target, Agent) else [os.fspath(target)]
+    defaults = default_client.connect_defaults()
+    names = ("url", "namespace", "consensus")
+    exported = {name.upper(): defaults[name] for name in names if defaults.get(name)}
+    settings.drop_service_addresses()
+    try:
+        with settings.for_children(exported):
+            exit_code = worker_command.main(
+                words, standalone_mode=False, auto_envvar_prefix="COORDQ_WORKER"
+            )
+    except click.UsageError as error:
+        raise InvalidOption(error.format_message()) from None
+    if exit_code:
+        raise SystemExit(exit_code)
+
+
+def _check_caller() -> None:
+    if default_client.worker_options:
+        raise InvalidOption(
+            "run_worker() was called inside a worker, which imports your module again. Put the "
+            'call under `if __name__ == "__main__":`.'
+        )
+    has_event_loop = False
+    with suppress(RuntimeError):
+        has_event_loop = asyncio.get_running_loop() is not None
+    if has_event_loop or threading.current_thread() is not threading.main_thread():
+        raise InvalidOption(
+            "run_worker() needs the main thread, without a running event loop. Start the worker as "
+            "a process of its own, or use coordq.testing.InProcessWorker in a test."
+        )
+
+
+def _option_words(name: str, value: Any) -> list[str]:
+    """Returns a keyword argument as words of the command line."""
+    options = {
+        str(param.name): param for param in worker_command.params if isinstance(param, click.Option)
+    }
+    if name not in options:
+        hint = did_you_mean(name, options) or ". See `coordq worker --help`."
+        raise InvalidOption(f"run_worker() has no option {name!r}{hint}", option=name)
+    option = options[name]
+    if value is None:
+        return []
+    if option.is_flag:
+        return option.opts[:1] if value else option.secondary_opts[:1]
+    if isinstance(value, Mapping) and option.multiple:
+        texts = [f"{key}={item}" for key, item in value.items()]
+    elif isinstance(value, Mapping):
+        texts = [",".join(f"{queue}:{weight}" for queue, weight in value.items())]
+    elif isinstance(value, list | tuple):
+        texts = [",".join(value)]
+    else:
+        texts = [str(value.total_seconds() if isinstance(value, timedelta) else value)]
+    return [f"{option.opts[0]}={text}" for text in texts]
+
+
+def _agent_targets(agent: Agent) -> list[str]:
+    """Returns a target `module:variable` for each module with tasks or listeners of an agent."""
+    if not agent.handlers_and_listeners:
+        raise InvalidOption(f"Agent {agent.name!r} has no tasks. Import their modules first.")
+    targets = []
+    for name in dict.fromkeys(map(module_of, agent.handlers_and_listeners)):
+        namespace = vars(sys.modules[name]) if name in sys.modules else {}
+        variables = [variable for variable, value in namespace.items() if value is agent]
+        if not variables or "__file__" not in namespace:
+            raise InvalidOption(
+                f"A worker's child process cannot import agent {agent.name!r} from module {name}. "
+                "Pass the names of the modules that define the agent and its tasks instead, as in "
+                'run_worker("shop.tasks").'
+            )
+        place = namespace["__file__"] if name == "__main__" else name
+        targets.append(f"{place}:{variables[0]}")
+    return targets

@@ -1,0 +1,57 @@
+--[[
+catalog/register_names: registers the task and schedule names of a worker's application.
+
+KEYS[1]  root      prefix of every key of shard 0
+
+ARGV[1]  worker    the worker's name
+ARGV[2]  digest    of `manifest`
+ARGV[3]  manifest  JSON with the application's agents, tasks and schedules
+ARGV[4]  checked   the `sequence` of the caller's previous call; 0 in its first call
+
+Returns  {sequence, {digest, ...}}
+         The digests of the live applications that were registered after `checked`. If there are
+         any, the caller is not registered. It compares its names with theirs, and calls again.
+
+An application is registered only after it has been compared with every live application. So if two
+conflicting workers start at the same moment, exactly one of them is registered.
+
+ZSET   catalog-applications       digest -> the sequence number of its registration
+HASH   catalog-manifests          digest -> manifest
+SET    catalog-workers:<digest>   the workers that have run it, as for the version of an agent
+STRING catalog-sequence           the last sequence number
+]]
+--- @include catalog/lib/versions
+local applications_key = KEYS[1] .. 'catalog-applications'
+local manifests_key = KEYS[1] .. 'catalog-manifests'
+local sequence_key = KEYS[1] .. 'catalog-sequence'
+-- This must work on a full Redis, which allows this first write and then all later ones.
+redis.call('PERSIST', KEYS[1] .. 'lease')
+
+-- Returns the live applications that the caller has not checked, and deletes the stopped ones.
+local function find_unchecked()
+  local unchecked = {}
+  local newer = redis.call('ZRANGE', applications_key, '(' .. ARG.checked, '+inf', 'BYSCORE')
+  for _, digest in ipairs(newer) do
+    local workers_key = KEYS[1] .. 'catalog-workers:' .. digest
+    -- A worker that reloads its code must not conflict with its own previous code.
+    redis.call('SREM', workers_key, ARG.worker)
+    if catalog.is_live(digest) then
+      unchecked[#unchecked + 1] = digest
+    else
+      redis.call('ZREM', applications_key, digest)
+      redis.call('HDEL', manifests_key, digest)
+      redis.call('UNLINK', workers_key)
+    end
+  end
+  return unchecked
+end
+
+-- If the same application is running already, the later ones have been compared with it.
+if not catalog.is_live(ARG.digest) then
+  local unchecked = find_unchecked()
+  if #unchecked > 0 then return { tonumber(redis.call('GET', sequence_key)) or 0, unchecked } end
+  redis.call('ZADD', applications_key, redis.call('INCR', sequence_key), ARG.digest)
+  redis.call('HSET', manifests_key, ARG.digest, ARG.manifest)
+end
+catalog.add_worker(ARG.digest, ARG.worker)
+return { 0, {} }
