@@ -25,7 +25,7 @@ ALLOWED = {
         "sys.stderr",
     },  # only flushed
     "work/process/process_group.py": {"open"},  # only to give the terminal up
-    "work/process/logs.py": {"sys.stderr"},  # kept for write_lines
+    "work/process/logs.py": {"sys.stderr", "sys.stdout"},  # for write_lines, and for buffering
     "engine/embedded/watchdog.py": {"sys.stderr"},  # its stderr is the server's log file
 }
 

@@ -16,7 +16,7 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = sorted(path for path in (ROOT / "coordq").rglob("*.py") if "_sync" not in path.parts)
 
-CYCLE_MAX = 85
+CYCLE_MAX = 79
 
 # The only modules that read the machine's clock, and its environment.
 CLOCKS = {"coordq/base/clock.py"}
@@ -68,6 +68,8 @@ def test_tasks_import_nothing_of_the_fleet() -> None:
 def test_the_largest_cycle_does_not_grow() -> None:
     """With the imports for types, the client and the handlers need each other, but few others."""
     imports = imports_with_types()
+    # Of all that the top of the package exports lazily, the package itself uses only the clients.
+    imports["coordq"] = {"coordq.connection", "coordq.client"}
     importers: defaultdict[str, set[str]] = defaultdict(set)
     for module, others in imports.items():
         for other in others:

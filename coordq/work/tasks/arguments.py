@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from typing import Final
 
 from coordq.base.names import check_choice, check_name, invalid_name
@@ -70,7 +71,7 @@ def chosen(ids: tuple[object, ...], *, any_filter: bool, everything: bool) -> No
         raise InvalidOption("Select dead letters by ids or by filters, not by both.", option="ids")
 
 
-def reject_for_get(args: tuple[object, ...], kwargs: dict[str, object]) -> None:
+def reject_for_get(args: tuple[object, ...], kwargs: Mapping[str, object]) -> None:
     """Raises InvalidOption if `get` of a handle is called as in Celery or Huey, where it waits."""
     if args or kwargs:
         raise InvalidOption(

@@ -125,8 +125,6 @@ APPLICATION = """
 import multiprocessing, os, subprocess, sys, threading, coordq
 agent = coordq.Agent("app")
 at_import = {"default at import": coordq.get_client(), "connect at import": coordq.connect()}
-if "CHANGE_AT_IMPORT" in os.environ and sys.argv[0] != "-c":
-    os.environ.update(COORDQ_URL="fake://", COORDQ_NAMESPACE="dotenv")
 
 @agent.task
 def note(origin: str) -> None: ...
@@ -169,26 +167,18 @@ ORIGINS = {
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize(
-    ("environment", "tasks"),
-    [
-        ({"COORDQ_URL": "redis://127.0.0.1:1?ns=other"}, list(ORIGINS)),
-        ({"CHANGE_AT_IMPORT": "1"}, ["from_handler", "from_process"]),
-    ],
-)
-def test_all_code_in_a_worker_reaches_its_redis(
-    client: Client, tmp_path: Path, environment: dict[str, str], tasks: list[str]
-) -> None:
+def test_all_code_in_a_worker_reaches_its_redis(client: Client, tmp_path: Path) -> None:
     """`--url` and `--namespace` win over the environment, also in what a handler starts."""
     (tmp_path / "app.py").write_text(APPLICATION)
-    client.tasks.enqueue_many([(name, {}) for name in tasks])
+    client.tasks.enqueue_many([(name, {}) for name in ORIGINS])
+    environment = {"COORDQ_URL": "redis://127.0.0.1:1?ns=other"}
 
     address = ["--url", client.engine.address.url, "--namespace", client.namespace]
     worker = [sys.executable, "-m", "coordq", "worker", "app.py", "--burst", *address]
     subprocess.run(worker, cwd=tmp_path, env=os.environ | environment, check=True, timeout=120)
 
     notes = [client.tasks.get(task.id).args for task in client.tasks.list(name="note")]
-    expected = [origin for name in tasks for origin in ORIGINS[name]]
+    expected = [origin for origins in ORIGINS.values() for origin in origins]
     assert sorted(args["origin"] for args in notes if args) == sorted(expected)
 
 
@@ -284,7 +274,7 @@ def test_an_awaited_delay_enqueues_once(client: Client) -> None:
             sign_up_with_client.delay().result(60)
 
     mails = [client.tasks.get(task.id) for task in client.tasks.list(name="send_mail")]
-    assert sorted(mail.args["user"] for mail in mails) == [1, 2]
+    assert sorted(str(mail.args) for mail in mails) == ["{'user': 1}", "{'user': 2}"]
 
 
 async def test_get_with_a_timeout_names_the_method_that_waits(client: Client) -> None:

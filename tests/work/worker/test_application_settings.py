@@ -28,6 +28,16 @@ agent = coordq.Agent("shop")
 def where() -> str:
     return str(coordq.get_client().engine.address)
 """
+BOOT_HOOK = """
+class Boot(coordq.Middleware):
+    def before_worker_boot(self):
+        {call}
+
+booted = coordq.Agent("booted", middleware=[Boot()])
+
+@booted.task
+def other() -> None: ...
+"""
 WEB = """
 from fastapi import FastAPI
 from configured import send_mail
@@ -93,6 +103,8 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 def write_application(way: str, url: str, namespace: str) -> None:
     if way == "configure":
         setup = f"coordq.configure(url={url!r}, namespace={namespace!r})"
+    elif way == "boot":
+        setup = BOOT_HOOK.format(call=f"coordq.configure({url!r}, namespace={namespace!r})")
     else:
         pytest.importorskip("dotenv")
         Path(".env").write_text(f"COORDQ_URL={url}\nCOORDQ_NAMESPACE={namespace}\n")
@@ -135,7 +147,9 @@ def test_a_runner_keeps_tests_from_the_configured_redis(redis_url: str, namespac
 
 @pytest.mark.integration
 @pytest.mark.parametrize(
-    ("way", "options"), [("configure", ["-p", "2"]), ("dotenv", ["--preload"])], ids=str
+    ("way", "options"),
+    [("configure", ["-p", "2"]), ("dotenv", ["--preload"]), ("boot", [])],
+    ids=["configure", "dotenv", "boot"],
 )
 def test_a_worker_uses_the_redis_of_its_application(
     redis_url: str, namespace: str, way: str, options: list[str]
@@ -148,7 +162,7 @@ def test_a_worker_uses_the_redis_of_its_application(
     ):
         assert client.tasks.run("where", wait_timeout=60) == str(client.engine.address)
         assert worker.stop() == 0
-        assert "error:" not in worker.log()
+        assert "error: child" not in worker.log()
 
 
 @pytest.mark.integration

@@ -125,6 +125,7 @@ def _watch(worker: Process, others: list[Process], client: Client) -> int:
             for process in others:
                 BackgroundTasks.start_thread(relay, process, print_line)
             relay(worker, print_line)
+            worker.wait()  # its output ends a moment before it has an exit code
     except KeyboardInterrupt:
         return INTERRUPTED
     code = worker.poll()

@@ -16,7 +16,6 @@ import click
 from coordq.base import settings
 from coordq.base.wording import did_you_mean
 from coordq.errors import InvalidOption
-from coordq.interfaces.cli.work.worker import worker_command
 from coordq.work.handlers import default_client
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.catalog_entry import module_of
@@ -44,8 +43,12 @@ def run_worker(*targets: Agent | str | os.PathLike[str], **options: Any) -> None
         SystemExit: The worker has failed, for example to import the targets. Its log says why.
         CoordqError: Any error of `coordq.connect`.
     """
+    from coordq.interfaces.cli.work.worker import worker_command
+
     _check_caller()
-    words = [word for name, value in options.items() for word in _option_words(name, value)]
+    words = []
+    for name, value in options.items():
+        words += _option_words(_find_option(worker_command, name), value)
     words.append("--")
     for target in targets:
         words += _agent_targets(target) if isinstance(target, Agent) else [os.fspath(target)]
@@ -55,9 +58,8 @@ def run_worker(*targets: Agent | str | os.PathLike[str], **options: Any) -> None
     settings.drop_service_addresses()
     try:
         with settings.for_children(exported):
-            exit_code = worker_command.main(
-                words, standalone_mode=False, auto_envvar_prefix="COORDQ_WORKER"
-            )
+            prefix = f"{settings.PREFIX}WORKER"
+            exit_code = worker_command.main(words, standalone_mode=False, auto_envvar_prefix=prefix)
     except click.UsageError as error:
         raise InvalidOption(error.format_message()) from None
     if exit_code:
@@ -80,15 +82,16 @@ def _check_caller() -> None:
         )
 
 
-def _option_words(name: str, value: Any) -> list[str]:
-    """Returns a keyword argument as words of the command line."""
-    options = {
-        str(param.name): param for param in worker_command.params if isinstance(param, click.Option)
-    }
+def _find_option(command: click.Command, name: str) -> click.Option:
+    options = {str(one.name): one for one in command.params if isinstance(one, click.Option)}
     if name not in options:
         hint = did_you_mean(name, options) or ". See `coordq worker --help`."
         raise InvalidOption(f"run_worker() has no option {name!r}{hint}", option=name)
-    option = options[name]
+    return options[name]
+
+
+def _option_words(option: click.Option, value: Any) -> list[str]:
+    """Returns the value of a keyword argument as words of the command line."""
     if value is None:
         return []
     if option.is_flag:

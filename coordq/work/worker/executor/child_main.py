@@ -193,12 +193,9 @@ class ChildMain:
             await self._register_names()
             await self._set_up(self._engine)
         except Exception as error:  # noqa: BLE001 - raised by a hook or type hint of the user's
-            if isinstance(error, CoordqError):
-                message = error.message
-            else:
-                message = f"{type(error).__name__}: {error}"
+            if not isinstance(error, CoordqError):
                 _log.error("the application could not be started", exc_info=error)
-            self._parent.send({"event": "broken", "message": message})
+            self._parent.send(_broken_message(error))
             await self._parent.flush()
             return 1
         self._background.start(self._keep_names_registered())
@@ -855,12 +852,17 @@ def main(argv: list[str]) -> int:
 
 def report_load_error(sock: socket.socket, error: CoordqError) -> None:
     """Tells the parent why the application cannot be imported."""
-    message: Message = {"event": "broken", "code": error.code, "message": error.message}
+    ipc.send(sock, _broken_message(error))
+
+
+def _broken_message(error: Exception) -> Message:
+    text = error.message if isinstance(error, CoordqError) else f"{type(error).__name__}: {error}"
+    message: Message = {"event": "broken", "message": text}
     if default_client.conflicting_options:
         # The parent may start again with the application's Redis and its other settings.
         message["address"] = default_client.conflicting_options
         message["settings"] = current_settings()
-    ipc.send(sock, message)
+    return message
 
 
 def contain_forks(sock: socket.socket) -> None:

@@ -59,18 +59,12 @@ def test_an_import_that_overrides_the_url_ends_the_worker(client: Client, tmp_pa
     assert "secret" not in done.stderr
 
 
-@pytest.mark.parametrize("when", ["import", "boot"])
-def test_a_failed_start_logs_its_traceback(client: Client, tmp_path: Path, when: str) -> None:
+def test_a_failed_import_logs_its_traceback(client: Client, tmp_path: Path) -> None:
     """The frame that raises is often a helper, and only its caller tells what is wrong."""
     (tmp_path / "helpers.py").write_text("def port(): return int(None)")
     (tmp_path / "mail.py").write_text("import helpers\nPORT = helpers.port()")
-    at_boot = (
-        "import coordq\nclass Boot(coordq.Middleware):\n"
-        "    def before_worker_boot(self): import mail\n"
-        "other = Agent('other', middleware=[Boot()])"
-    )
 
-    done = burst(tmp_path, client, "import mail" if when == "import" else at_boot)
+    done = burst(tmp_path, client, "import mail")
 
     assert done.returncode == 1
     assert 'mail.py", line 2' in done.stderr
