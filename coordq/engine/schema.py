@@ -18,7 +18,7 @@ from coordq.engine.durability import Durability
 from coordq.engine.redis_url import RedisURL, split_url, wrong_url
 from coordq.errors import SchemaMismatch, UnsafeServer
 
-SCHEMA: Final = 3
+SCHEMA: Final = 4
 OLDEST_SERVER: Final = (7, 0)
 
 
@@ -118,17 +118,17 @@ def _advice_for_other_schema(address: RedisURL, schema: int) -> str:
     other_namespace = "Choose another namespace with ?ns= or COORDQ_NAMESPACE"
     if schema > SCHEMA:
         return f"A newer coordq wrote the data. {other_namespace}, or upgrade coordq."
-    advice = (
-        f"Old data is not migrated. {other_namespace}, and let the version of coordq that wrote "
-        "the data finish its tasks."
-    )
     if address.kind != "embedded":
-        return advice
-    folder = shlex.quote(str(Path(address.path).expanduser()))
+        return (
+            f"Old data is not migrated. {other_namespace}, and let the version of coordq that "
+            "wrote the data finish its tasks."
+        )
+    folder = str(Path(address.path).expanduser())
+    # The number keeps `mv` from moving the folder into the one of an earlier reset.
+    reset = shlex.join(["mv", folder, f"{folder}.schema-{schema}"])
     return (
-        f"{advice} To start with an empty embedded server instead, stop all programs that use it. "
-        "It stops a second after the last one. Then move away its folder, which holds all its "
-        f"namespaces: mv {folder} {folder}.old"
+        "Old data is not migrated. To reset the embedded server, which sets aside the data of all "
+        "its namespaces, stop the programs that use it, wait two seconds, and run: " + reset
     )
 
 

@@ -59,7 +59,7 @@ do
   end
 
   -- Returns the owner and the id of the item that has to go first, or nil if there is none. Of
-  -- `total` items, those of coordq 0.1.0 are in no index. It also returns nil if they are the most.
+  -- `total` items, damaged ones are in no index. It also returns nil if they are the most.
   function owner_index.first_to_go(name, total)
     local key = KEYS[1] .. 'owned:' .. name
     local counts_key = KEYS[1] .. 'owned-counts:' .. name

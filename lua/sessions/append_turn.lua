@@ -58,11 +58,6 @@ local function refusal()
   if in_round and session.next ~= speaker then return 'not-yours', session.next end
 end
 
-local function exceeded_limit()
-  if session.turn >= session.turns then return 'max-turns' end -- coordq 0.1.0 has left it open
-  if session.bytes + #ARG.header + #ARG.body > session.most then return 'max-bytes' end
-end
-
 local function recipients()
   if asker ~= '' then return TO_NOBODY end
   if to == '' then return TO_ALL end
@@ -90,10 +85,9 @@ end
 
 local status, detail = refusal()
 if status then return { status, detail, '' } end
-local limit = exceeded_limit()
-if limit then
-  close_session(session, limit)
-  return { 'closed', limit, '' }
+if session.bytes + #ARG.header + #ARG.body > session.most then
+  close_session(session, 'max-bytes')
+  return { 'closed', 'max-bytes', '' }
 end
 add_turn(session, speaker, recipients(), ARG.header, ARG.body)
 redis.call('HSET', nonces_key, nonce, session.turn .. ' ' .. ARG.message)

@@ -29,7 +29,7 @@ for at, id in ipairs(ids) do
   -- Parallel waits stay open while their task runs, see tasks/lib/wait_conditions.
   if task and not has_ended(task) then
     local wait = redis.pcall('HGET', KEYS[1] .. 'checkpoint:' .. id, 'wait')
-    local request = id
+    local request = '' -- a handler's wait has its own
     if option(task, OPTION.WAITS_FOR) then
       request = node_request(task)
       wait = redis.call('MGET', KEYS[1] .. 'p:' .. id)[1]

@@ -46,7 +46,7 @@ local continued = {} -- flow -> whether it goes on at once
 
 local function is_only_tried_again(task)
   local is_wanted = string.find(ARG.from, STATE.SCHEDULED, 1, true)
-  return is_wanted and has_flag(task, FLAG.HELD) and not has_ended(task) and not changes[task.id]
+  return is_wanted and has_flag(task, FLAG.HELD) and not changes[task.id]
 end
 
 -- Requeues a task if that is allowed, and returns its result.

@@ -59,7 +59,7 @@ local function key_if_not_meant(task, wait)
   local occurrence = type(wait.occurrence) == 'number' and wait.occurrence or 1
   local numbered = wait.key .. '#' .. string.format('%.0f', occurrence)
   local is_other_key = ARG.key ~= '' and ARG.key ~= wait.key and ARG.key ~= numbered
-  local request = wait.is_node and node_request(task) or wait.request or task.id
+  local request = wait.is_node and node_request(task) or wait.request
   local is_other_request = ARG.request ~= '' and ARG.request ~= request
   if not is_other_key and not is_other_request then return nil end
   return occurrence > 1 and numbered or wait.key

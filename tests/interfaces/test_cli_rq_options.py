@@ -9,7 +9,6 @@ import pytest
 
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.rq.worker import _redis_url, rq_worker, take_rq_settings
-from tests.fixtures.commands import Shell
 
 
 def parse(words: str) -> tuple[Any, dict[str, Any]]:
@@ -79,26 +78,6 @@ def test_an_option_without_effect_is_refused(words: str, advice: str) -> None:
     """The message says what to write instead."""
     with pytest.raises(click.UsageError, match=advice):
         parse(words)
-
-
-@pytest.mark.parametrize(
-    ("words", "variables"),
-    [
-        ("--rq high,default", {}),
-        ("--rq=high", {}),
-        ("--rq-fair", {}),
-        ("high --with-scheduler", {}),
-        ("", {"COORDQ_WORKER_RQ": "high"}),
-    ],
-)
-def test_the_plain_worker_names_the_command_for_rq(
-    shell: Shell, words: str, variables: dict[str, str]
-) -> None:
-    """A deploy file that was written for 0.1.0 must not start a worker that leaves the jobs."""
-    result = shell("worker", *words.split(), **variables)
-
-    assert result.exit_code == 2
-    assert "`coordq rq worker QUEUES`" in result.stderr
 
 
 @pytest.mark.parametrize(

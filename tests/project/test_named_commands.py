@@ -35,7 +35,6 @@ def texts(path: Path) -> Iterator[str]:
     """The strings of a Python file, or the text of another one with its shell blocks indented."""
     text = path.read_text()
     if path.suffix != ".py":
-        text = re.sub(r"(?ms)^### Renamed and removed.*?(?=^##|\Z)", "", text)  # in the changelog
         yield re.sub(r"(?s)```sh\n.*?```", lambda block: block[0].replace("\n", "\n  "), text)
         return
     parts: set[ast.AST] = set()

@@ -77,8 +77,11 @@ def load(recording: Path, deployment: Deployment) -> None:
         pipeline.execute()
 
 
-def record(recording: Path) -> None:
-    """Begins the application's work, and stores what is left when its worker has been killed."""
+def record(recording: Path) -> Path:
+    """Begins the application's work, and stores what is left when its worker has been killed.
+
+    Returns the path that it was given.
+    """
     with tempfile.TemporaryDirectory() as folder, Server(**SETTINGS) as server:
         home = Path(folder, "home")
         with Deployment(server, home) as deployment:
@@ -98,6 +101,7 @@ def record(recording: Path) -> None:
         (kept / COMMANDS).write_text("\n".join(lines) + "\n")
         (kept / RECORDED_AT).write_text(str(int(time.time())))
         shutil.make_archive(str(recording.with_suffix("")), "zip", kept)
+    return recording
 
 
 def _append_only_file(server: Server) -> bytes:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.servers import Server
-from tests.upgrade.recording import RECORDINGS, SETTINGS, load, pinned_commit
+from tests.upgrade.recording import RECORDINGS, SETTINGS, load, pinned_commit, record
 from tests.upgrade.versions import PRESENT, Deployment, WorkWentWrong, changed_copy, check_out
 
 PLANTED_CHANGES = {
@@ -25,7 +25,9 @@ def server(new_server: Callable[..., Server]) -> Server:
 
 @pytest.fixture
 def pinned(tmp_path: Path) -> Path:
-    """The source of the last release."""
+    """The source of the last release. Until one is recorded, the present source stands in."""
+    if not RECORDINGS:
+        return PRESENT
     return check_out(pinned_commit(), tmp_path / "pinned")
 
 
@@ -42,13 +44,20 @@ def finish_recording(recording: Path, version: Path, server: Server, home: Path)
         deployment.finish(version)
 
 
-@pytest.mark.integration
-@pytest.mark.parametrize("recording", RECORDINGS, ids=lambda path: path.stem)
+@pytest.mark.parametrize(
+    "stored",
+    [
+        *(pytest.param(path, id=path.stem, marks=pytest.mark.integration) for path in RECORDINGS),
+        pytest.param(None, id="present", marks=pytest.mark.long),
+    ],
+)
 def test_the_work_of_each_release_is_finished(
-    recording: Path, server: Server, tmp_path: Path
+    stored: Path | None, server: Server, tmp_path: Path
 ) -> None:
     """An upgrade once turned waiting runs into dead letters, and no test noticed."""
-    finish_recording(recording, PRESENT, server, tmp_path)
+    recording = stored or record(tmp_path / "present.zip")
+
+    finish_recording(recording, PRESENT, server, tmp_path / "home")
 
 
 @pytest.mark.long
@@ -89,8 +98,10 @@ def test_a_recording_catches_a_planted_change(
     server: Server, planted: Path, tmp_path: Path
 ) -> None:
     """The check itself."""
+    recording = record(tmp_path / "present.zip")
+
     with pytest.raises(WorkWentWrong, match="The scenario"):
-        finish_recording(RECORDINGS[-1], planted, server, tmp_path / "home")
+        finish_recording(recording, planted, server, tmp_path / "home")
 
 
 @pytest.mark.long

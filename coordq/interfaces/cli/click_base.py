@@ -21,22 +21,14 @@ _INSTEAD_OF_CELERY: Final = {
     "revoke": "cancel",
 }
 _INSTEAD_IN_GROUP: Final = {
-    ("agent", "find"): "agent list",
     ("bus", "send"): "bus publish",
     ("bus", "subscribe"): "bus tail",
-    ("bus", "topics"): "bus list",
-    ("consensus", "members"): "consensus status",
     ("coordq", "dead"): "dead-letter",
     ("coordq", "dlq"): "dead-letter",
     ("coordq", "failed"): "dead-letter",
-    ("coordq", "stats"): "top --once",
-    ("coordq", "verdicts"): "judges",
     ("coordq", "version"): "--version",
     ("dead-letter", "retry"): "dead-letter requeue",
     ("dead-letter", "show"): "coordq show",
-    ("plan", "milestones"): "plan show",
-    ("queue", "dead"): "coordq dead-letter",
-    ("queue", "dead-letter"): "coordq dead-letter",
     **{
         ("task", name): f"coordq {name}"
         for name in ("enqueue", "list", "show", "result", "why", "cancel", "retry")

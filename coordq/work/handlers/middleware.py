@@ -51,7 +51,6 @@ ExcInfo = tuple[type[BaseException], BaseException, TracebackType | None]
 _log: Final = logging.getLogger("coordq.middleware")
 
 _ENQUEUE_HOOKS: Final = ("before_enqueue", "after_enqueue")
-_REPLACED_BY_ON_END: Final = {"on_dead_letter": "failed", "on_cancel": "cancelled"}
 _HOOKS_OF_EACH_RUN: Final = ("before_run", "wrap_run", "after_run", "on_suspend")
 
 
@@ -248,12 +247,6 @@ def _check_middleware(middleware: object) -> None:
 
 
 def _check_end_hook(middleware: Middleware) -> None:
-    for name, state in _REPLACED_BY_ON_END.items():
-        if hasattr(middleware, name):
-            raise invalid_agent(
-                f"{type(middleware).__name__}.{name} is no longer a hook. Write `def on_end(self, "
-                f'task)`, and check that `task.state == "{state}"`.'
-            )
     try:
         inspect.signature(middleware.on_end).bind(None)
     except TypeError:

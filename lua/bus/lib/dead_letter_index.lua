@@ -30,13 +30,10 @@ local function index_dead_letter(group, channel, id)
     .. 'Requeue or purge the others with `coordq bus dead-letter`'
   local key = KEYS[1] .. 'bus:dead'
 
-  local function first_to_go(total)
+  local function first_to_go()
     local owner, oldest = owner_index.first_to_go('shed-messages')
     if owner then return owner, oldest end
-    owner, oldest = owner_index.first_to_go('failed-messages', total)
-    if owner then return owner, oldest end
-    local entry_id, fields = unpack(redis.call('XRANGE', key, '-', '+', 'COUNT', 1)[1])
-    return 'group ' .. fields[2], entry_id
+    return owner_index.first_to_go('failed-messages')
   end
 
   local ms, number = string.match(id, '^(%d+)-(%d+)$')
@@ -46,12 +43,8 @@ local function index_dead_letter(group, channel, id)
   else
     owner_index.add('failed-messages', 'group ' .. group, order, id)
   end
-  local total = redis.call('XLEN', key)
-  for _ = 1, math.min(DROPS_MAX, total - DEAD_MAX) do
-    local owner, oldest = first_to_go(total)
-    if delete_dead_letters({ oldest }) == 1 then
-      total = total - 1
-      log_loss(owner, LOSS)
-    end
+  for _ = 1, math.min(DROPS_MAX, redis.call('XLEN', key) - DEAD_MAX) do
+    local owner, oldest = first_to_go()
+    if owner and delete_dead_letters({ oldest }) == 1 then log_loss(owner, LOSS) end
   end
 end

@@ -2,8 +2,8 @@
 tasks/lib/dead_letters: lists the dead letters of tasks, and keeps them within their bound.
 
 ZSET dead has them all. Each is also in one of two indexes of lib/owner_index: tasks that have
-expired or were shed go before those that have failed. An index is only a hint, since processes of
-coordq 0.1.0 do not update it.
+expired or were shed go before those that have failed. A task whose record is damaged is in
+neither index.
 ]]
 --- @include lib/work
 --- @include tasks/lib/record

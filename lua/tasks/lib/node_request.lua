@@ -4,7 +4,5 @@ tasks/lib/node_request: the id of the request of a flow's node that waits for an
 A retry of the flow asks again with the same task, whose version tells the requests apart.
 ]]
 local function node_request(task)
-  local VERSION_AT_FIRST_REQUEST = 2
-  if task.version <= VERSION_AT_FIRST_REQUEST then return task.id end -- as in 0.1.0
   return string.format('%s-%d', task.id, task.version)
 end

@@ -154,7 +154,7 @@ local function write_counters()
     write_queue_counters(name, changes, history)
     if changes.waiting_bytes then
       local key = KEYS[1] .. 'queue:' .. name
-      -- coordq 0.1.0 does not count these bytes, so an error must not outlast the tasks.
+      -- A damaged record makes this count wrong, and the error must not outlast the tasks.
       local tasks, bytes = unpack(redis.pcall('HMGET', key, 'waiting', 'waiting_bytes'))
       local is_counted = (tonumber(tasks) or 0) > 0 and (tonumber(bytes) or 0) > 0
       if not is_counted then redis.pcall('HDEL', key, 'waiting_bytes') end

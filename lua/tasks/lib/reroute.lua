@@ -110,8 +110,7 @@ function reroute.take_held(key, amount, room_bytes)
   for _, id in ipairs(redis.call('ZRANGE', key, 0, PAGE - 1)) do
     if #tasks == amount or room_bytes <= 0 then return tasks, true, room_bytes end
     local task = load_record(id)
-    -- A client of 0.1.0 ends a task without removing the flag.
-    if task and has_flag(task, FLAG.HELD) and not has_ended(task) then
+    if task and has_flag(task, FLAG.HELD) then
       redis.call('ZADD', key, now, id) -- to the back, so that it is not in the way of the others
       if may_take(task) then
         room_bytes = room_bytes - task_bytes(task)

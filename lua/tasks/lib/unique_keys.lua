@@ -51,7 +51,7 @@ local function make_unique_keys()
     local id = redis.call('GET', key)
     if not id or id == own_id then return nil end
     local task = load_record(id)
-    -- The digests of version 0.1.0 and of other clients may lack the tenant.
+    -- A client in another language may have left the tenant out of the digest.
     if task and option(task, OPTION.TENANT) ~= spec_option(candidate, OPTION.TENANT) then
       return nil
     end

@@ -350,8 +350,8 @@ def test_a_draining_worker_hosts_nobody(shard: ShardClient) -> None:
     assert state(shard, "ann") == "offline"
 
 
-def test_agents_of_older_workers_are_found(shard: ShardClient) -> None:
-    """They send heartbeats, but do not register agents."""
+def test_agents_are_found_before_they_are_registered(shard: ShardClient) -> None:
+    """A worker's heartbeat may arrive before its registration."""
     send_heartbeat(shard, "w1", "old")
 
     view = read_directory(shard).get("old")

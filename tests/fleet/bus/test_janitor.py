@@ -10,11 +10,9 @@ import pytest
 from coordq import Client
 from coordq.engine import keys
 from coordq.engine.async_engine import open_async_engine
-from coordq.engine.codes import DEAD_FIELD
 from coordq.errors import StaleEpoch
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
 from coordq.fleet.bus.calls.listener_registry import retire_group
-from coordq.fleet.bus.keys import dead_letters
 from coordq.fleet.bus.services import PAGE_PAUSE_S, WALK_EVERY_S, BusJanitor
 from coordq.fleet.supervisor.calls import publish_epoch
 from coordq.fleet.supervisor.leader_service import LeadershipTerm
@@ -163,15 +161,3 @@ def test_the_group_with_the_most_dead_letters_loses_its_oldest(
         requeued = threads.submit(letters.requeue, *ids[:600])
         assert letters.purge(*ids) + requeued.result() == 10_000
     assert bus.execute("KEYS", f"{bus.root}owned*") == []
-
-
-@pytest.mark.integration
-def test_dead_letters_from_before_an_upgrade_make_room(bus: BusShard, client: Client) -> None:
-    """They are in no index, and there may be a few more than the cap."""
-    add = "for _ = 1, 10001 do redis.call('XADD', KEYS[1], '*', ARGV[1], 'old') end"
-    bus.execute("EVAL", add, 1, dead_letters(bus.root), DEAD_FIELD.GROUP)
-
-    reject_one(client, "rare")
-
-    assert client.bus.dead_letters.list(limit=1)[0].group == "rare"
-    assert bus.execute("XLEN", dead_letters(bus.root)) == 10_000

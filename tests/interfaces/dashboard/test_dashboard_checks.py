@@ -121,7 +121,7 @@ def test_a_slow_search_does_not_hold_up_the_page() -> None:
 
 
 def test_a_worker_has_a_page_with_only_its_own_tasks(client: Client) -> None:
-    """One name may be the beginning of another, and an older worker reports no memory."""
+    """One name may be the beginning of another, and a worker may report no memory."""
     task = client.tasks.enqueue("job")
     claim_task(client)
     for name in ("manual", "man"):

@@ -234,14 +234,14 @@ def test_tasks_without_a_tenant_share_a_key_of_their_own(client: Client) -> None
 
 
 def test_a_parameter_called_tenant_fills_the_key(client: Client) -> None:
-    """In version 0.1.0, that was the only meaning of the field. It must not hide the real one."""
-    older = Agent("older")
+    """The parameter must not hide the task's real tenant."""
+    exports = Agent("exports")
 
-    @older.task(limits=["api:{tenant}"])
+    @exports.task(limits=["api:{tenant}"])
     def export(tenant: str) -> None:
         del tenant
 
-    @older.task(unique="report:{tenant}")
+    @exports.task(unique="report:{tenant}")
     def report(tenant: str) -> None:
         del tenant
 
@@ -267,10 +267,10 @@ def test_no_key_can_pose_as_that_of_a_tenant(client: Client, other: dict[str, An
     assert client.tasks.enqueue("job", **other).get().spec.unique != own.spec.unique
 
 
-def test_a_task_of_an_older_client_is_not_given_to_another_tenant(
+def test_a_task_of_a_foreign_client_is_not_given_to_another_tenant(
     client: Client, shard: ShardClient
 ) -> None:
-    """Version 0.1.0 left the tenant out of the digest."""
+    """A client in another language may leave the tenant out of the digest."""
     old = client.tasks.enqueue("job", unique="user", tenant="acme")
     probe = client.tasks.enqueue("job", unique="user", queue="probe").get()
     fail(client, claim_task(client, queue="probe"))

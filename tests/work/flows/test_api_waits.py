@@ -211,4 +211,3 @@ def test_a_late_answer_does_not_decide_the_request_of_a_retried_flow(client: Cli
     (second,) = client.tasks.approvals(handle.id)
     client.tasks.approve(second.task_id, request=second.id, value="go")
     assert handle.result(timeout=5) == {"ship": "go"}
-    assert first.id == first.task_id  # as in the links that were sent with 0.1.0

@@ -158,27 +158,6 @@ def test_deleted_nodes_do_not_stay_listed(server: Server, client: coordq.Client)
     assert 80 <= server.ask("XLEN", key) <= 120
 
 
-def test_a_task_that_an_old_client_requeues_does_not_run_without_arguments(
-    client: coordq.Client,
-) -> None:
-    """0.1.0 does not know that they are gone, and the defaults would fit."""
-    lenient = coordq.Agent("lenient")
-
-    @lenient.task
-    def delete_rows(table: str = "all") -> None: ...
-
-    task_id = client.tasks.enqueue("delete_rows", {"table": "one"}).id
-    client.queues.purge("default")
-    shard = ShardClient(client.engine)
-    key = shard.key(f"t:{task_id}")
-    shard.execute("SET", key, shard.execute("GET", key).replace(b"A\n", b"\n", 1))
-    client.tasks.retry(task_id)
-
-    with InProcessWorker(client, lenient):
-        wait_until(lambda: client.tasks.get(task_id).state.ended)
-    assert client.tasks.get(task_id).state == "failed"
-
-
 def test_a_rewind_that_races_for_the_arguments(server: Server, client: coordq.Client) -> None:
     """A task is either ready with its arguments, or succeeded without them."""
     with InProcessWorker(client, agent):

@@ -224,12 +224,11 @@ def test_an_inline_runner_has_called_the_hook_when_a_result_returns() -> None:
         assert [task.result for task in ends] == [3]
 
 
-@pytest.mark.parametrize("name", ["on_dead_letter", "on_cancel", "on_end"])
-def test_the_hooks_of_earlier_releases_are_refused(name: str) -> None:
-    """They would silently never be called."""
+def test_a_hook_with_other_parameters_is_refused() -> None:
+    """Each call of it would fail."""
     hook: Callable[..., None] = lambda _self, _ctx, *, error: None  # noqa: E731, ARG005
-    with pytest.raises(InvalidInput, match="on_end"):
-        Agent("old", middleware=[type("Old", (Middleware,), {name: hook})()])
+    with pytest.raises(InvalidInput, match="on_end must take one argument"):
+        Agent("wrong", middleware=[type("Wrong", (Middleware,), {"on_end": hook})()])
 
 
 @pytest.mark.integration

@@ -91,7 +91,7 @@ def test_a_renewal_names_the_runs_that_have_to_go(shard: ShardClient) -> None:
 
 @pytest.mark.parametrize(("field", "value"), [("last_write", "7 1"), ("length", "2")])
 def test_a_run_cannot_go_on_after_other_writes(shard: ShardClient, field: str, value: str) -> None:
-    """A worker of 0.1.0 knows no reservations, and may have run the task meanwhile."""
+    """The run in memory does not know what has been written to its journal since."""
     first = cached_run(shard)
     assert shard.run(run_cache.read_answer(first.key)) is not None
 

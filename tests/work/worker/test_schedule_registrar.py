@@ -178,7 +178,7 @@ def test_an_outage_of_redis_deletes_nothing(fleet: Fleet, client: Client) -> Non
 
 
 def test_a_deleted_schedule_comes_back(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A worker of coordq 0.1.0 may delete it, or Redis may lose it. A replacement by hand stays."""
+    """Somebody may delete it, or Redis may lose it. A replacement by hand stays."""
     monkeypatch.setattr(schedule_registrar, "RENEW_S", 0)
     fleet.start("worker", release(deleted=DAILY, replaced=DAILY))
     fleet.client.schedules.delete("deleted")

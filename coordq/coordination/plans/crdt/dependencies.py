@@ -1,7 +1,7 @@
 """Merges the writes to `after` as a set: for each element, the last write that changed it counts.
 
 A write has the new list and the one that its writer saw, and only their difference takes effect.
-Version 0.1.0 reads just the new list. Its own writes, and those in a snapshot, replace the whole.
+A write without an old list, such as one in a snapshot, replaces the whole set.
 """
 
 from __future__ import annotations
@@ -16,13 +16,6 @@ def after_write(item: str, old: Iterable[str], new: Iterable[str]) -> FieldWrite
     """The write that changes an item's `after` from one list to another."""
     # The "" tells an empty old list from none, since an empty `observed` is not stored.
     return FieldWrite(item, "after", "set", sorted(new), ["", *sorted(old)])
-
-
-def rebased_after_write(write: FieldWrite, current: Iterable[str]) -> FieldWrite:
-    """A write with the same difference, whose lists also have what others have changed since."""
-    added, removed = _difference(write)
-    untouched = set(current) - added - removed
-    return after_write(write.item, untouched | removed, untouched | added)
 
 
 def _difference(write: FieldWrite) -> tuple[set[str], set[str]]:

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from coordq.coordination.plans.crdt.dependencies import rebased_after_write
 from coordq.coordination.plans.crdt.edits import FieldWrite, PlanEdit, hash_of, shortened, to_json
 from coordq.coordination.plans.crdt.generation import PlanGeneration
 from coordq.coordination.plans.crdt.item_state import IN_SNAPSHOT, AppliedWrite, ItemState
@@ -83,7 +82,7 @@ def repeated(generation: PlanGeneration, own: OwnEdit, not_removed: set[str]) ->
         elif write.adds_item and write.item in not_removed:
             continue  # its removal is the conflict, and so is each field that differs
         elif write.action == "conflict" or state.has(write) or unchanged:
-            writes.append(_with_current_after(state, write))
+            writes.append(write)
         elif not write.field.startswith("reads."):
             if write.removes_item:
                 not_removed.add(write.item)
@@ -95,11 +94,6 @@ def repeated(generation: PlanGeneration, own: OwnEdit, not_removed: set[str]) ->
             }
             writes.append(FieldWrite(write.item, write.field, "conflict", sides))
     return own.edit._replace(writes=writes)
-
-
-def _with_current_after(state: ItemState, write: FieldWrite) -> FieldWrite:
-    """Brings the lists in a change of `after` up to date, since version 0.1.0 takes them whole."""
-    return rebased_after_write(write, state.value("after", ())) if write.is_difference else write
 
 
 def missed_writes(old: PlanGeneration, new: PlanGeneration) -> Iterator[AppliedWrite]:

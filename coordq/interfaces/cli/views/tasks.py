@@ -389,7 +389,7 @@ def _worker_state(worker: WorkerView) -> Cell:
 
 def _slots(info: dict[str, Any]) -> int:
     """Returns how many tasks a worker can run at once."""
-    return int(info.get("slots") or info.get("concurrency", 0) * max(1, info.get("processes", 0)))
+    return int(info.get("slots", 0))
 
 
 def _names(worker: WorkerView, field: str) -> str:

@@ -7,7 +7,6 @@ from typing import Any, Final
 
 import click
 
-from coordq.base import settings
 from coordq.interfaces.cli.click_base import CLICommand, option, option_group
 from coordq.interfaces.cli.consensus_option import consensus_option, export_consensus_url
 from coordq.interfaces.cli.global_options import Function, GlobalOptions
@@ -94,24 +93,7 @@ def drain_option(default: str) -> Callable[[Function], Function]:
     return option("--drain-timeout", text, type=DURATION, default=default)
 
 
-class WorkerCommand(CLICommand):
-    """Refuses the ways in which 0.1.0 started RQ's worker, and names its command."""
-
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parse the arguments. Raises UsageError."""
-        given = [word for word in args if word.startswith(("--rq", "--with-scheduler"))]
-        if settings.get("WORKER_RQ"):  # if it were ignored, nobody would run the jobs
-            given.append("COORDQ_WORKER_RQ")
-        if given and not ctx.resilient_parsing:
-            raise click.UsageError(
-                f"This command does not take {given[0]}. To run RQ's jobs, use "
-                "`coordq rq worker QUEUES`, whose options have no prefix rq.",
-                ctx,
-            )
-        return super().parse_args(ctx, args)
-
-
-@click.command("worker", cls=WorkerCommand, sections=_SECTIONS, epilog=_EXAMPLES)
+@click.command("worker", cls=CLICommand, sections=_SECTIONS, epilog=_EXAMPLES)
 @click.argument("targets", nargs=-1, envvar="COORDQ_WORKER_TARGETS")
 @option("--concurrency -c", "Tasks that a child process runs at once.", type=int, default=16)
 @option("--threads", "Threads for sync handlers. Default: --concurrency.", type=int, default=0)

@@ -70,7 +70,7 @@ def _read_declarations(reply: Any) -> list[Declaration]:
                 options=options,
                 is_live=bool(is_live),
                 started_ms=int(started_ms),
-                module=check_shape(stored.get("module", ""), str),
+                module=check_shape(stored["module"], str),
             )
             declarations.append(declaration)
     return sorted(declarations, key=lambda one: (one.is_live, one.started_ms), reverse=True)

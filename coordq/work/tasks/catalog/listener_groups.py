@@ -90,10 +90,10 @@ async def read_listener_groups(engine: AsyncEngine) -> list[AgentListeners]:
 def _read_entry(text: bytes) -> AgentListeners | None:
     with suppress(*READ_ERRORS):
         stored = check_shape(read_json(text), {"agent": str, "queues": [str], "groups": [str]})
-        modules = check_shape(stored.get("modules", {}), {str: str})  # 0.1.0 has neither
+        modules = check_shape(stored["modules"], {str: str})
         former = {
             group: FormerGroup(check_shape(module, str), check_shape(siblings, [str]))
-            for group, (module, siblings) in check_shape(stored.get("former", {}), dict).items()
+            for group, (module, siblings) in check_shape(stored["former"], dict).items()
         }
         return AgentListeners(stored["agent"], stored["queues"], stored["groups"], modules, former)
     return None

@@ -353,8 +353,7 @@ class Executor:
             return await self.late_options.give_back(claim)
         if claim.spec.limit_templates:
             return await self._fill_keys(claim, with_filled_limits)
-        # With a journal, a worker of 0.1.0 has begun it without them.
-        if claim.spec.partly_declared is not None and self.late_options and not claim.has_journal:
+        if claim.spec.partly_declared is not None and self.late_options:
             declared = mode.handler.declared_options
             fill = partial(self.late_options.with_key_and_delay, declared=declared)
             return await self._fill_keys(claim, fill)

@@ -68,7 +68,7 @@ def test_shed_tasks_go_before_failures(
 
 
 def test_an_outdated_index_deletes_no_task(shard: ShardClient) -> None:
-    """A client of 0.1.0 takes letters off the list, and leaves them in the index."""
+    """Somebody has taken a letter off the list by hand, and left it in the index."""
     (requeued,) = fail(shard, 1, "default")
     shard.execute("ZREM", shard.key("dead"), requeued)
     shard.requeue(requeued)
