@@ -404,7 +404,7 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
     },
     InvalidOption: {
         "invalid-time": (
-            "A delay, time or timeout is negative, too long or without a time zone. Correct it."
+            "A delay, time or timeout is too short, too long or without a time zone. Correct it."
         ),
     },
     PayloadTooLarge: {

@@ -22,10 +22,5 @@ redis.call('SET', KEYS[1] .. 'last-leader', name .. ' resigned')
 note_leading()
 redis.call('RPUSH', KEYS[1] .. 'handover', name)
 redis.call('PEXPIRE', KEYS[1] .. 'handover', TOKEN_MS)
-add_leader_event(
-  leader.epoch,
-  'leader-resigned',
-  name,
-  'no longer leads; its epoch was ' .. leader.epoch
-)
+add_leader_event(leader.epoch, 'leader-resigned', name, 'no longer leads')
 return 1

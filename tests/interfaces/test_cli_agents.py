@@ -36,7 +36,7 @@ def test_register_passes_all_options(shell: Shell, client: Client) -> None:
     said = shell.line("agent", "register", "ann", *shlex.split(WORDS), "--persona", persona)
 
     view = client.agents.get("ann")
-    assert said == "agent ann is registered: version 1"
+    assert said == "agent ann is registered"
     assert (view.role, sorted(view.capabilities), view.tasks) == (
         "reviewer",
         ["http", "python"],
@@ -123,9 +123,7 @@ def test_overrides_are_reset(shell: Shell, client: Client) -> None:
     host_agents(client, "w1", "ada", "bob")
     shell("agent", "update", "ada", "--weight", "3")
 
-    assert shell.line("agent", "update", "ada", "--reset", "weight") == (
-        "agent ada is updated: version 3"
-    )
+    assert shell.line("agent", "update", "ada", "--reset", "weight") == ("agent ada is updated")
     assert client.agents.get("ada").weight == 1
 
 

@@ -32,7 +32,8 @@ def test_status(shell: Shell, client: Client) -> None:
     led = shell("fleet", "status").stdout
 
     assert "no leader" in alone
-    assert "sup, epoch " in led
+    assert "sup for " in led
+    assert not {"epoch", "phi", "incarnation"} & set(led.lower().split())
     assert "zone rack-1\t1 healthy" in led
     assert "w1\track-1\thealthy\t" in led
     assert led.splitlines()[-1].endswith("\t2s\t3")

@@ -89,15 +89,16 @@ def test_every_documented_command_has_its_flags(shell: Shell, name: str) -> None
     assert shell(*name.split(), "-h").exit_code == 0
 
 
-def test_the_help_of_a_long_command_begins_with_the_everyday_options(shell: Shell) -> None:
+def test_the_help_of_a_long_command_begins_with_examples_and_everyday_options(shell: Shell) -> None:
     """A new user reads only the first screen, but every option must be there, and only once."""
-    text = shell("enqueue", "--help").stdout.partition("Examples:")[0]
+    text = shell("enqueue", "--help").stdout
     headings = re.findall(r"(?m)^(\w[\w ]*):$", text)
     shown = re.findall(r"(?m)^  (?:-\w, )?(--[\w-]+)", text)
 
+    assert text.splitlines()[4].strip() == "Examples:"
     assert headings[0] == "Everyday options"
     assert headings[-2:] == ["Other options", "Global options"]
-    assert text.index("--queue") < text.index(headings[1])
+    assert text.index("-q, --queue") < text.index(headings[1])
     assert sorted(shown) == sorted({*flags(dict(all_commands(cli))["enqueue"]), "--help"})
 
 
@@ -124,7 +125,18 @@ def test_the_list_of_commands_has_the_first_sentence_of_their_help(group: LazyGr
         command = group.get_command(click.Context(group), name)
 
         assert command is not None
-        assert (command.help or "").split("\n\n")[0].split() == spec.help.split()
+        summary = " ".join((command.help or "").split("\n\n")[0].split())
+        assert spec.help in {summary, ""}
+
+
+def test_the_main_help_fits_on_a_screen_and_names_every_command() -> None:
+    """Otherwise the everyday commands scroll off a small terminal."""
+    columns = 78  # what click uses of a terminal with 80
+    text = click.Context(cli, info_name="coordq", terminal_width=columns).get_help()
+
+    assert len(text.splitlines()) <= 55
+    assert set(cli.specs) <= set(re.findall(r"[\w-]+", text))
+    assert text.index("Everyday commands:") < text.index("Options:")
 
 
 @pytest.mark.parametrize(

@@ -223,7 +223,7 @@ def cluster_url(cluster: object) -> str:
 
 def test_workers_are_listed_and_controlled(shell: Shell, client: Client) -> None:
     """Commands reach the inbox of the worker."""
-    info = {"state": "running", "running": 2, "concurrency": 8, "queues": ["default"], "agents": []}
+    info = {"state": "running", "running": 2, "slots": 8, "queues": ["default"], "agents": []}
     client.engine.run(heartbeat(0, HeartbeatRequest("web-1", info=json.dumps(info).encode())))
 
     assert shell.json("fleet", "workers", "list")[0]["name"] == "web-1"

@@ -67,7 +67,7 @@ def test_the_headlines_of_top_stand_out_with_the_worst_worker(health: str, style
 
     leading, mode, workers, *_ = rates.fleet_lines(status)
 
-    assert leading.text.endswith("epoch 4; 1 on standby")
+    assert leading.text.endswith("; 1 on standby")
     assert mode.text.startswith("READ-ONLY by s1; no task")
     assert workers.style == style
 
@@ -83,7 +83,7 @@ def test_the_headlines_of_top_stand_out_with_the_worst_worker(health: str, style
         ({"stand_in": StandIn("bob", "me", 1)}, "current stand-in", "bob for "),
         ({"persona": {"likes": ["tea"]}}, "persona likes", '["tea"]'),
         ({"succeeded": 3, "failed": 1}, "succeeded", "3, 75.0 %"),
-        ({"version": 0}, "version", None),
+        ({"version": 0}, "changed", None),
     ],
 )
 def test_the_fields_of_an_agent(

@@ -40,7 +40,7 @@ SESSION = [
     ("queue blob-retention 0", "large values are deleted soon after their tasks"),
     ("queue tenant weight acme 2", "tenant acme has the weight 2"),
     ("queue tenant weight acme 2 -q mail", "tenant acme has the weight 2 in queue mail"),
-    ("agent register ann", "agent ann is registered: version 1"),
+    ("agent register ann", "agent ann is registered"),
     ("agent unregister ann", "agent ann is offline"),
     ("agent unregister ann --forget --yes", "agent ann is forgotten"),
     ("bus capacity a --max-entries 1 --max-bytes 1MiB", "capacity of a: 1 message and 1.0 MiB"),
@@ -133,7 +133,7 @@ def test_the_row_of_an_agent_has_no_empty_cell(client: Client) -> None:
         "-",
     ]
     assert row(agents.AGENT_COLUMNS, full)["State"].text == "hosted by 1, stand-in bob"
-    assert " ".join(dict(agents.agent_fields(plain))) == "agent state load weight version"
+    assert " ".join(dict(agents.agent_fields(plain))) == "agent state load weight changed"
 
 
 def test_a_calm_fleet_has_no_remarks() -> None:
@@ -142,7 +142,7 @@ def test_a_calm_fleet_has_no_remarks() -> None:
     shown = texts(fleet.fleet_fields(calm))
 
     assert [shown[name] for name in ("known", "reachable", "mode")] == ["3", "3", "writable"]
-    assert rates.fleet_lines(calm) == [Cell("leader: s1 for 500ms, epoch 4")]
+    assert rates.fleet_lines(calm) == [Cell("leader: s1 for 500ms")]
     assert changed(
         fleet.fleet_fields(replace(calm, consensus="etcd://a")), fleet.fleet_fields(calm)
     ).keys() == {"election"}

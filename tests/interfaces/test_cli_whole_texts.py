@@ -47,7 +47,7 @@ def test_a_plain_record_has_no_optional_field() -> None:
     """The tables below say what each fact adds to these."""
     shown = (tasks.task_fields(TASK), tasks.expired_task_fields(SUMMARY), flows.flow_fields(FLOW))
     assert [" ".join(dict(fields)) for fields in shown] == [
-        "id name queue state since created priority attempt version",
+        "id name queue state since created priority attempt",
         "id name queue state since created attempt note",
         "id name state nodes created",
     ]
@@ -57,7 +57,7 @@ def test_a_plain_record_has_no_optional_field() -> None:
     ("facts", "fields"),
     [
         ({"tenant": "acme", "estimate_ms": 2000}, {"tenant": "acme", "estimate": "2s"}),
-        ({"crashes": 1, "fence": 7, "worker": "w"}, {"crashes": "1", "fence": "7", "worker": "w"}),
+        ({"crashes": 1, "fence": 7, "worker": "w"}, {"crashes": "1", "worker": "w"}),
         ({"lease_left_ms": 0, "due_in_ms": 2000}, {"lease left": "0ms", "due in": "2s"}),
         ({"position": 0}, {"position": "0 tasks before"}),
         ({"capabilities": ("gpu",)}, {"requires": "gpu"}),
@@ -68,6 +68,8 @@ def test_a_plain_record_has_no_optional_field() -> None:
         ({"schedule": "daily"}, {"schedule": "daily, triggered by hand"}),
         ({"schedule": "daily", "occurrence_ms": LATER_MS}, {"schedule": f"daily, for {LATER}"}),
         ({"cancel_requested": True}, {"cancel": "requested"}),
+        ({"attempt": 4}, {"attempt": "4 of 9"}),
+        ({"attempt": 12}, {"attempt": "12"}),
         ({"error": {"step": "ask#1"}}, {"attempt": "none used; each step counts its own"}),
         ({"error": {"step": "ask#1"}, "attempt": 1, "max_attempts": 3}, {"attempt": "1 of 3"}),
         ({"progress": {"done": 3}}, {"progress": "3"}),
@@ -173,7 +175,6 @@ def test_a_queue_shows_the_settings_that_it_has(
     ("info", "cells"),
     [
         ({}, [Cell("running", "green"), 0, "-", "-"]),
-        ({"concurrency": 2, "processes": 3}, [Cell("running", "green"), 6, "-", "-"]),
         (
             {"state": "draining", "slots": 5, "zone": "east", "agents": ["a", {"name": "b"}]},
             [Cell("draining", "yellow"), 5, "east", "a,b"],

@@ -27,7 +27,7 @@ def test_events_of_a_killed_worker(shell: Shell, client: Client) -> None:
     engine = client.engine
     task_id = client.tasks.enqueue("crawl", {}).id
     held = client.tasks.claim(task_id, me="w1/0.1:a")
-    silent = "silent for 9.1 s, beats every 2 s, phi 12.0"
+    silent = "silent for 9.1 s, beats every 2 s"
     engine.run(add_leader_events(0, 7, [("worker-dead", "w1", silent)]))
     engine.run(release(0, [held.key], reason="crash"))
     again = client.tasks.claim(task_id, me="w2/0.1:a")
@@ -47,7 +47,7 @@ def test_events_of_a_killed_worker(shell: Shell, client: Client) -> None:
         (
             "stale-outcome",
             task_id,
-            f"refused a late outcome with the old fence {held.fence}",
+            "refused a late outcome from a worker that had lost the task",
         ),
         ("succeeded", task_id, "done"),
     ]
@@ -79,7 +79,7 @@ def test_event_of_an_expired_lease(shell: Shell, client: Client) -> None:
             "child 0 pid 7 for 3.0 s",
             "its event loop is blocked: child 0 pid 7 for 3.0 s",
         ),
-        ("leader-elected", "leads with epoch 7", "leads with epoch 7"),
+        ("leader-elected", "leads after a pause", "leads after a pause"),
         ("repaired", "it ran without a lease: given back", "it ran without a lease: given back"),
     ],
 )
@@ -139,7 +139,7 @@ def test_top_shows_leader_health_and_rates(shell: Shell, client: Client) -> None
     lines = shell("top").stdout.splitlines()
 
     assert lines[0].startswith("leader: s1 for ")
-    assert lines[0].endswith(f"epoch {epoch}")
+    assert lines[0].startswith("leader: s1 for ")
     assert lines[1] == "workers: 2 healthy (zone a: 1 healthy; zone b: 1 healthy)"
     assert (
         lines[2]

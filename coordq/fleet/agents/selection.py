@@ -157,7 +157,8 @@ async def ping_agents(engine: AsyncEngine, duration: Duration) -> tuple[AgentPin
     timeout = as_seconds(duration)
     if not is_number(timeout, 0, ping.TIMEOUT_MAX_S) or timeout == 0:
         raise InvalidOption(
-            f"timeout={timeout!r}: give seconds up to {ping.TIMEOUT_MAX_S:g}.", option="timeout"
+            f"timeout={timeout!r}: give seconds, above 0 and up to {ping.TIMEOUT_MAX_S:g}.",
+            option="timeout",
         )
     await update_directory(engine, directory, afresh=True)
     views = sorted(directory.find(AgentQuery(states=ALL_STATES)), key=lambda view: view.name)

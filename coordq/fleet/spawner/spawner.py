@@ -18,6 +18,7 @@ from typing import Final
 
 from coordq.base import clock, features, settings
 from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.wording import pluralize
 from coordq.engine.async_engine import AsyncEngine, open_async_engine
 from coordq.errors import CoordqError, InvalidInput
 from coordq.fleet.spawner.commands import CommandHandler
@@ -60,7 +61,9 @@ class Spawner:
         self._failed = False
         self._loops = BackgroundTasks(self._on_failure)
         drain_s = max(spec.drain_s for spec in specs) + STOP_S + LATE_S
-        self._shutdown = Shutdown(drain_timeout_s=drain_s, on_stage=self._enter_stage)
+        self._shutdown = Shutdown(
+            drain_timeout_s=drain_s, on_stage=self._enter_stage, describe_work=self._describe_work
+        )
         self._redis: RedisGateway
         self._commands: CommandHandler
         self._groups: dict[str, WorkerGroup] = {}
@@ -204,6 +207,12 @@ class Spawner:
                 elif stage is ShutdownStage.KILLED:
                     process.kill()
         self._changes.notify()
+
+    def _describe_work(self) -> str:
+        """Returns how many workers are still running, such as "2 workers"."""
+        groups = [group for group in self._groups.values() if group.spec.is_worker]
+        workers = sum(len(group.processes) for group in groups)
+        return pluralize(workers, "worker") if workers else ""
 
     def _is_finished(self) -> bool:
         """Returns whether all processes have exited.

@@ -71,10 +71,12 @@ def check_supervisors(inspection: Inspection) -> Iterator[CheckFinding]:
         return
     others = [supervisor for supervisor in status.supervisors if supervisor.name != leader.name]
     standby = [supervisor.name for supervisor in others]
-    message = f"{leader.name} leads with epoch {leader.epoch}; {len(standby)} on standby"
+    message = f"{leader.name} leads; {len(standby)} on standby"
     if not standby:
         message += ": none can take over. Run a second one on another machine"
-    yield finding("supervisors", "ok", message, leader=leader.name, standby=standby)
+    yield finding(
+        "supervisors", "ok", message, leader=leader.name, epoch=leader.epoch, standby=standby
+    )
     yield from _check_settings(leader, others)
     yield from _check_clocks(status.supervisors)
 

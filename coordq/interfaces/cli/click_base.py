@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from importlib import import_module
 from typing import Any, Final, NamedTuple
@@ -119,6 +120,14 @@ class CLICommand(click.Command):
             hint = self._unknown_option_hint.format(name=error.option_name.lstrip("-"))
             raise click.UsageError(f"{unknown.format_message()} {hint}".strip(), ctx) from None
 
+    def format_help_text(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the summary, the examples of the epilog, and then the rest of the description."""
+        summary, _, details = inspect.cleandoc(self.help or "").partition("\n\n")
+        for text in filter(None, (summary, self.epilog, details)):
+            formatter.write_paragraph()
+            with formatter.indentation():
+                formatter.write_text(text)
+
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the options by section."""
         for title, records in option_sections(self, ctx).items():
@@ -126,8 +135,7 @@ class CLICommand(click.Command):
                 formatter.write_dl(records)
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the examples, and the variable of one option."""
-        super().format_epilog(ctx, formatter)
+        """Write the variable of one option."""
         options = (param for param in self.params if isinstance(param, click.Option))
         example = next(filter(_has_variable, options), None)
         if example is not None and ctx.auto_envvar_prefix:
@@ -214,8 +222,8 @@ class CommandSpec(NamedTuple):
 
     module: str
     """Relative to `coordq.interfaces.cli`. It defines the command `a-b` as `a_b_command`."""
-    help: str
-    """The first paragraph of its docstring."""
+    help: str = ""
+    """The first paragraph of its docstring. Without it, the help of the group has only its name."""
 
 
 Sections = Mapping[str, Mapping[str, CommandSpec]]
@@ -244,6 +252,18 @@ class LazyGroup(CLIGroup):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the commands by section, without importing them."""
+        only_named = []
         for title, specs in self.sections.items():
-            with formatter.section(title):
-                formatter.write_dl([(name, spec.help) for name, spec in specs.items()])
+            if described := [(name, spec.help) for name, spec in specs.items() if spec.help]:
+                with formatter.section(title):
+                    formatter.write_dl(described)
+            if names := [name for name, spec in specs.items() if not spec.help]:
+                only_named.append((title, ", ".join(names)))
+        if only_named:
+            with formatter.section("More commands, each with its own --help"):
+                formatter.write_dl(only_named)
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the commands before the options, since people look for them first."""
+        self.format_commands(ctx, formatter)
+        click.Command.format_options(self, ctx, formatter)

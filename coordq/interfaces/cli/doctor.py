@@ -22,17 +22,9 @@ from coordq.interfaces.text_format import one_line
 if TYPE_CHECKING:
     from coordq._sync.client import Client
 
-LEASE_MODE: Final = (
-    "lease mode: claims are safe as long as Redis keeps what it has acknowledged. After a failover "
-    "that lost writes, or a pause longer than the lease, a task may run twice; the late outcome is "
-    "refused by its fence. Two supervisors may then consider themselves the leader; writes of the "
-    "older one are refused by its epoch. Pass ctx.fence to external systems."
-)
-CONSENSUS_MODE: Final = (
-    "with a consensus store: its elections and decisions survive a failover of Redis. Claims stay "
-    "in Redis: after a failover that lost writes, or a pause longer than the lease, a task may run "
-    "twice. Pass ctx.fence to external systems."
-)
+_RUNS_TWICE: Final = "a task may run twice if Redis loses writes or a worker pauses for too long"
+LEASE_MODE: Final = f"lease mode: {_RUNS_TWICE}"
+CONSENSUS_MODE: Final = f"with a consensus store: elections survive a failover, but {_RUNS_TWICE}"
 
 
 @click.command("doctor", cls=CLICommand)

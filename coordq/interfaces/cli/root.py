@@ -33,68 +33,35 @@ SECTIONS: Final[Sections] = {
         ),
     },
     "Tasks and queues": {
-        "task": CommandSpec(
-            "work.tasks.group", "Follow tasks, list their approvals, and run tasks from a shell."
-        ),
-        "catalog": CommandSpec(
-            "work.catalog", "List the tasks that workers have declared, with their signatures."
-        ),
-        "queue": CommandSpec("work.queues", "Manage queues, with their limits and tenants."),
-        "schedule": CommandSpec(
-            "work.schedules", "Enqueue tasks periodically: at intervals, or by cron."
-        ),
-        "flow": CommandSpec("work.flows", "Run tasks that depend on each other."),
-        "resume": CommandSpec(
-            "work.tasks.cancel_retry", "Let held tasks go on with code that does not fit them."
-        ),
-        "approve": CommandSpec(
-            "work.tasks.approvals_and_signals", "Approve a task that waits for an approval."
-        ),
-        "reject": CommandSpec(
-            "work.tasks.approvals_and_signals", "Reject a task that waits for an approval."
-        ),
-        "signal": CommandSpec(
-            "work.tasks.approvals_and_signals", "Continue the tasks that wait for a signal."
-        ),
-        "history": CommandSpec(
-            "work.history",
-            "Show statistics for each task name, list deploys, and set how long tasks are "
-            "remembered.",
-        ),
-        "dashboard": CommandSpec("work.dashboard", "Serve the web dashboard."),
-        "api": CommandSpec("work.api", "Serve an HTTP API for services in other languages."),
-        "top": CommandSpec("work.top", "Show the leader, queues and workers, live."),
-        "rq": CommandSpec("rq.worker", "Run the jobs of an existing RQ application."),
+        "task": CommandSpec("work.tasks.group"),
+        "catalog": CommandSpec("work.catalog"),
+        "queue": CommandSpec("work.queues"),
+        "schedule": CommandSpec("work.schedules"),
+        "flow": CommandSpec("work.flows"),
+        "resume": CommandSpec("work.tasks.cancel_retry"),
+        "approve": CommandSpec("work.tasks.approvals_and_signals"),
+        "reject": CommandSpec("work.tasks.approvals_and_signals"),
+        "signal": CommandSpec("work.tasks.approvals_and_signals"),
+        "history": CommandSpec("work.history"),
+        "dashboard": CommandSpec("work.dashboard"),
+        "api": CommandSpec("work.api"),
+        "top": CommandSpec("work.top"),
+        "rq": CommandSpec("rq.worker"),
     },
     "The fleet": {
-        "fleet": CommandSpec(
-            "fleet.status", "Show and control the workers, and run groups of them."
-        ),
-        "supervisor": CommandSpec(
-            "fleet.supervisor",
-            "Elect a leader that runs schedules, watches workers and takes back expired claims.",
-        ),
-        "metrics": CommandSpec("fleet.metrics", "Serve the metrics of the fleet for Prometheus."),
-        "mcp": CommandSpec(
-            "fleet.mcp", "Serve tasks, messages, plans and memory as tools to MCP clients."
-        ),
-        "agent": CommandSpec("fleet.agents", "Find, register and describe agents."),
-        "bus": CommandSpec("fleet.bus.messages", "Send and read messages between agents."),
-        "a2a": CommandSpec("fleet.a2a", "Serve the registered agents with the A2A protocol."),
+        "fleet": CommandSpec("fleet.status"),
+        "supervisor": CommandSpec("fleet.supervisor"),
+        "metrics": CommandSpec("fleet.metrics"),
+        "mcp": CommandSpec("fleet.mcp"),
+        "agent": CommandSpec("fleet.agents"),
+        "bus": CommandSpec("fleet.bus.messages"),
+        "a2a": CommandSpec("fleet.a2a"),
     },
     "Coordination between agents": {
-        "plan": CommandSpec("coordination.plans", "Read and run shared plans."),
-        "memory": CommandSpec(
-            "coordination.memory", "Add, search and forget what agents remember."
-        ),
-        "consensus": CommandSpec(
-            "coordination.consensus.group",
-            "Show and change the consensus store: its keys, logs, leaders and voters.",
-        ),
-        "judges": CommandSpec(
-            "coordination.judges",
-            "Admit and run the agents that sign verdicts, and check their signatures.",
-        ),
+        "plan": CommandSpec("coordination.plans"),
+        "memory": CommandSpec("coordination.memory"),
+        "consensus": CommandSpec("coordination.consensus.group"),
+        "judges": CommandSpec("coordination.judges"),
     },
     "Tools": {
         "dev": CommandSpec(

@@ -221,7 +221,7 @@ def _pause_ms(seconds: Any) -> int | None:
     length = as_seconds(seconds)
     if not is_number(length, 0, PERIOD_MAX_S) or length == 0:
         raise InvalidInput(
-            f"A limit cannot be paused for {seconds!r}: give a duration, up to a year; "
+            f"A limit cannot be paused for {seconds!r}: give a positive duration, up to a year; "
             "without any it is paused until it is resumed.",
             code="invalid-limit",
             field="seconds",

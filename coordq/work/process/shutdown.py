@@ -44,13 +44,19 @@ class Shutdown:
 
     Args:
         on_stage: Called with each new stage.
+        describe_work: Returns what is still running, such as "2 tasks", or "" if nothing is.
     """
 
     def __init__(
-        self, *, drain_timeout_s: float, on_stage: Callable[[ShutdownStage], None]
+        self,
+        *,
+        drain_timeout_s: float,
+        on_stage: Callable[[ShutdownStage], None],
+        describe_work: Callable[[], str],
     ) -> None:
         self.stage = ShutdownStage.RUNNING
         self._on_stage = on_stage
+        self._describe_work = describe_work
         self._limits_s = {ShutdownStage.DRAINING: drain_timeout_s, ShutdownStage.STOPPING: STOP_S}
         self._timer: asyncio.TimerHandle | None = None
 
@@ -72,7 +78,7 @@ class Shutdown:
         if stage <= self.stage:
             return
         self.stage = stage
-        _log.info("%s: %s", stage.name.lower(), reason)
+        _log.info("%s: %s%s", stage.name.lower(), reason, self._explain_wait(reason))
         if self._timer is not None:
             self._timer.cancel()
         limit_s = self._limits_s.get(stage)
@@ -82,3 +88,13 @@ class Shutdown:
             timeout_reason = f"not done after {format_duration(limit_s * 1000)}"
             self._timer = loop.call_later(limit_s, self.advance, next_stage, timeout_reason)
         self._on_stage(stage)
+
+    def _explain_wait(self, reason: str) -> str:
+        """Returns the sentences that say what this stage waits for, or "" if it does not wait."""
+        if self.stage is ShutdownStage.KILLED or not (work := self._describe_work()):
+            return ""
+        limit = format_duration(self._limits_s[self.stage] * 1000)
+        if self.stage is ShutdownStage.STOPPING:
+            return f". Interrupting {work}, which takes up to {limit}"
+        advice = ". Press Ctrl-C again to interrupt" if reason == "INT" else ""
+        return f". Waiting up to {limit} for {work} to finish{advice}"

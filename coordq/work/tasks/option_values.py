@@ -31,11 +31,14 @@ def to_seconds(option: str, value: object, *, zero: bool = True) -> float:
     Raises InvalidOption (invalid-time) when it makes no sense.
     """
     value = as_seconds(value)
-    if isinstance(value, bool) or not isinstance(value, int | float):
+    is_nan = isinstance(value, float) and math.isnan(value)
+    if isinstance(value, bool) or not isinstance(value, int | float) or is_nan:
         raise invalid_time(option, f"{option}={value!r:.80}: give {DURATION_FORMS}.")
     if abs(value) > 10**18:
         value = math.inf if value > 0 else -math.inf
-    if math.isnan(value) or value < 0 or (value == 0 and not zero):
+    if value <= 0 and not zero:
+        raise invalid_time(option, f"{option}={value!r}: this time must be positive.")
+    if value < 0:
         raise invalid_time(option, f"{option}={value!r}: a time must not be negative.")
     if value > DURATION_MAX_S:
         raise invalid_time(

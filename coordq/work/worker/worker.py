@@ -56,6 +56,7 @@ from coordq.work.worker.remote_commands import reply_to_command
 from coordq.work.worker.schedule_registrar import LoadedCode, ScheduleRegistrar
 from coordq.work.worker.schedule_watcher import ScheduleWatcher
 from coordq.work.worker.settings import WorkerSettings, unique_name
+from coordq.work.worker.shared_claim_table import ClaimPhase
 from coordq.work.worker.stall_detector import StallDetector
 from coordq.work.worker.totals_reporter import TotalsReporter
 
@@ -101,7 +102,9 @@ class Worker:
         self._failed = False
         self._background = BackgroundTasks()
         self._shutdown = Shutdown(
-            drain_timeout_s=settings.drain_timeout_s, on_stage=self._enter_stage
+            drain_timeout_s=settings.drain_timeout_s,
+            on_stage=self._enter_stage,
+            describe_work=self._describe_work,
         )
         self._is_surplus = False
         self._has_url_conflict = False
@@ -307,6 +310,16 @@ class Worker:
             case ShutdownStage.KILLED:
                 self._child_pool.kill()
         self._on_change()
+
+    def _describe_work(self) -> str:
+        """Returns what the children are running, such as "2 tasks and 1 message"."""
+        # The children write their counters only now and then, but their claims at once.
+        claims = [claim for child in self._child_pool.children for claim in child.claims()]
+        amounts = {
+            "task": sum(claim.phase is not ClaimPhase.WAITING for claim in claims),
+            "message": self._child_pool.messages_running(),
+        }
+        return " and ".join(pluralize(amount, kind) for kind, amount in amounts.items() if amount)
 
     def _end_burst(self) -> None:
         """Drains, unless the tasks of a dead worker are about to become ready again.

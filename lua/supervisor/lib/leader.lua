@@ -45,11 +45,6 @@ local function announce_leader(name, epoch)
     'election-ms',
     string.format('%.0f', math.max(0, now - seen))
   )
-  add_leader_event(
-    epoch,
-    'leader-elected',
-    name,
-    'leads with epoch ' .. epoch .. describe_predecessor(name)
-  )
+  add_leader_event(epoch, 'leader-elected', name, 'leads' .. describe_predecessor(name))
   redis.call('SET', KEYS[1] .. 'last-leader', name)
 end

@@ -91,7 +91,7 @@ def test_after_a_lease_the_next_leader_has_a_higher_epoch(shard: ShardClient) ->
     assert events(shard)[-1] == (
         "leader-elected",
         "b",
-        f"leads with epoch {second.leader.epoch} after a went silent",
+        "leads after a went silent",
     )
 
 
@@ -103,7 +103,7 @@ def test_a_leader_that_returns_has_a_new_epoch(shard: ShardClient) -> None:
     again = request_leadership(shard, "a", floor=first.leader.epoch - 1)
 
     assert again.leader.epoch > first.leader.epoch
-    assert events(shard)[-1][2] == f"leads with epoch {again.leader.epoch} after a pause"
+    assert events(shard)[-1][2] == "leads after a pause"
 
 
 def test_a_leader_that_stepped_down_gets_a_new_epoch(shard: ShardClient) -> None:
@@ -118,7 +118,7 @@ def test_a_leader_that_stepped_down_gets_a_new_epoch(shard: ShardClient) -> None
 
 def test_a_released_lease_is_free_at_once(shard: ShardClient) -> None:
     """A candidate that waits is woken."""
-    first = request_leadership(shard, "a")
+    request_leadership(shard, "a")
     request_leadership(shard, "b")
 
     assert shard.run(release_leadership("a"))
@@ -127,8 +127,8 @@ def test_a_released_lease_is_free_at_once(shard: ShardClient) -> None:
     second = request_leadership(shard, "b")
     assert second.is_leader
     assert events(shard)[1:] == [
-        ("leader-resigned", "a", f"no longer leads; its epoch was {first.leader.epoch}"),
-        ("leader-elected", "b", f"leads with epoch {second.leader.epoch} after a resigned"),
+        ("leader-resigned", "a", "no longer leads"),
+        ("leader-elected", "b", "leads after a resigned"),
     ]
 
 

@@ -221,7 +221,9 @@ def sweep(shard: ShardClient) -> tuple[Call[Any], Check]:
     return late_declarations.sweep(0), check
 
 
-ENTRY = catalog.CatalogEntry("job", '{"agent":"a","role":"","capabilities":[],"options":{}}', "{}")
+ENTRY = catalog.CatalogEntry(
+    "job", '{"agent":"a","role":"","capabilities":[],"module":"m","options":{}}', "{}"
+)
 
 
 @case

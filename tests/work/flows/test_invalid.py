@@ -206,6 +206,8 @@ BAD_FLOWS: list[tuple[Callable[[Flow], object], str, str]] = [
     (lambda f: f.task("b", at=2e9), "invalid-flow", "put a timer before it"),  # type: ignore[call-arg]
     (lambda f: f.task("b", id="x"), "invalid-flow", "the flow gives its tasks their ids"),  # type: ignore[call-arg]
     (lambda f: f.task("b", on_full="shed"), "invalid-flow", "accepted as a whole"),  # type: ignore[call-arg]
+    (lambda f: f.timer(0), "invalid-time", "delay=0: this time must be positive"),
+    (lambda f: f.timer(float("nan")), "invalid-time", "delay=nan: give seconds"),
     (lambda f: f.task("b", delay=-1), "invalid-time", "a time must not be negative"),
     (lambda _: Flow("f", queue="a b"), "invalid-name", "queue name 'a b'"),
     (lambda _: Flow("f", ttl=-1), "invalid-time", "ttl=-1"),

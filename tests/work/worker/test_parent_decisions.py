@@ -92,7 +92,7 @@ def test_burst_ends_after_two_complete_rounds_without_a_start(children: list[Chi
 async def test_shutdown_only_goes_forward() -> None:
     """The drain timeout cancels the handlers, and a late command to drain does not undo that."""
     stages: asyncio.Queue[ShutdownStage] = asyncio.Queue()
-    shutdown = Shutdown(drain_timeout_s=0, on_stage=stages.put_nowait)
+    shutdown = Shutdown(drain_timeout_s=0, on_stage=stages.put_nowait, describe_work=str)
 
     shutdown.advance(ShutdownStage.DRAINING, "asked")
     shutdown.advance(ShutdownStage.DRAINING, "asked again")

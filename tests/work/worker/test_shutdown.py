@@ -85,17 +85,21 @@ def test_drain_timeout_releases_running_tasks(
     assert (handle.get().state, handle.get().attempt) == ("ready", 0)
 
 
-def test_blocked_thread_does_not_keep_the_worker_from_ending(
+def test_second_ctrl_c_ends_a_worker_with_a_busy_thread(
     new_worker: NewWorker, client: Client, gate: Path
 ) -> None:
     """A thread cannot be stopped, but its process can, once the task is back in its queue."""
-    worker = new_worker(drain_timeout_s=0.2)
+    worker = new_worker(drain_timeout_s=600)
     handle = client.tasks.enqueue("blocking", {"path": str(gate)})
     wait_until(lambda: started(gate), what="the start")
 
-    worker.signal(signal.SIGTERM)
+    worker.signal(signal.SIGINT)
+    worker.wait_for("Waiting up to 10m for 1 task to finish. Press Ctrl-C again to interrupt")
+    worker.signal(signal.SIGINT)
 
     assert worker.wait() == 0
+    assert "Interrupting 1 task" in worker.log()
+    assert "is stuck" not in worker.log()
     assert (handle.get().state, handle.get().attempt) == ("ready", 0)
 
 

@@ -154,7 +154,8 @@ def ping_agents(engine: Engine, duration: Duration) -> tuple[AgentPing, ...]:
     timeout = as_seconds(duration)
     if not is_number(timeout, 0, ping.TIMEOUT_MAX_S) or timeout == 0:
         raise InvalidOption(
-            f"timeout={timeout!r}: give seconds up to {ping.TIMEOUT_MAX_S:g}.", option="timeout"
+            f"timeout={timeout!r}: give seconds, above 0 and up to {ping.TIMEOUT_MAX_S:g}.",
+            option="timeout",
         )
     update_directory(engine, directory, afresh=True)
     views = sorted(directory.find(AgentQuery(states=ALL_STATES)), key=lambda view: view.name)

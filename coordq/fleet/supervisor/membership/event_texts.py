@@ -9,7 +9,7 @@ from coordq.base.wording import pluralize
 from coordq.fleet.supervisor.calls import LeaderEvent
 from coordq.fleet.supervisor.membership.failure_classification import FailureClassification, silence
 from coordq.fleet.supervisor.membership.leader_pause import ObservationGap
-from coordq.fleet.supervisor.membership.member_list import Member, WorkerHealth, WorkerInfo
+from coordq.fleet.supervisor.membership.member_list import Member, WorkerHealth
 from coordq.fleet.supervisor.membership.quorum import QuorumStatus
 from coordq.fleet.supervisor.membership.tracked_workers import TrackedWorker
 
@@ -57,7 +57,7 @@ def joined(new: Sequence[tuple[Member, str]], *, known: int) -> Iterable[LeaderE
         yield "worker-joined", member.name, detail
 
 
-def rejoined(before: Member, info: WorkerInfo, now_ms: int) -> LeaderEvent:
+def rejoined(before: Member, now_ms: int) -> LeaderEvent:
     """Returns the event for a dead or cut-off worker that sends heartbeats again."""
     if before.health is WorkerHealth.PARTITIONED:
         why = f"its zone {before.zone} was cut off"
@@ -66,7 +66,7 @@ def rejoined(before: Member, info: WorkerInfo, now_ms: int) -> LeaderEvent:
     else:
         why = "it had been declared dead"
     away = format_duration(now_ms - before.last_beat_ms)
-    detail = f"back after {away} as incarnation {info.incarnation}; {why}"
+    detail = f"back after {away}; {why}"
     return "worker-rejoined", before.name, detail
 
 

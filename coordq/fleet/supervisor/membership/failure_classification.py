@@ -112,10 +112,10 @@ def _same_moment(first: SilentWorker, other: SilentWorker) -> bool:
 
 
 def silence(worker: SilentWorker) -> str:
-    """Returns the evidence against a worker: no heartbeat for 9.1s, expected every 2s, phi 12.3."""
+    """Returns the evidence against a worker: no heartbeat for 9.1s, expected every 2s."""
     return (
         f"no heartbeat for {format_duration(worker.silence_ms)}, "
-        f"expected every {format_duration(worker.beat_ms)}, phi {worker.phi:.1f}"
+        f"expected every {format_duration(worker.beat_ms)}"
     )
 
 

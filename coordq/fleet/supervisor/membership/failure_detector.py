@@ -238,7 +238,7 @@ class FailureDetector:
         self._unknown_workers.pop(name, None)
         member = new_member(name, info, now_ms=snapshot.now_ms, last_beat_ms=last_seen_ms)
         if before is not None:
-            self._on_rejoin(before, member, info, snapshot.now_ms, result)
+            self._on_rejoin(before, member, snapshot.now_ms, result)
             return
         replaced = self._replaced_by(member)
         self.workers.add(member)
@@ -259,15 +259,10 @@ class FailureDetector:
         return ""
 
     def _on_rejoin(
-        self,
-        worker: TrackedWorker,
-        member: Member,
-        info: WorkerInfo,
-        now_ms: int,
-        result: DetectorResult,
+        self, worker: TrackedWorker, member: Member, now_ms: int, result: DetectorResult
     ) -> None:
         """Makes an unreachable worker reachable again, with a new heartbeat history."""
-        result.events.append(event_texts.rejoined(worker.member, info, now_ms))
+        result.events.append(event_texts.rejoined(worker.member, now_ms))
         if worker.member.health is WorkerHealth.DEAD and worker.flap_damper.recover(now_ms):
             result.events.append(event_texts.flapping(worker, now_ms))
         for partition in self.state.partitions.values():

@@ -112,7 +112,9 @@ _description_options = option_group(
     option("--max-concurrency N", "Number of tasks that it can run at once.", type=int),
     option("--weight X", "Its share of the work. Default: 1.", type=float),
     option("--stand-ins AGENT", "An agent that can take over its work.", multiple=True),
-    option("--expected-version N", "Fail if its version is not N; 0: if it exists.", type=int),
+    option(
+        "--expected-version N", "Fail unless --json shows the version N; 0: if it exists.", type=int
+    ),
 )
 
 
@@ -130,7 +132,7 @@ def agent_register(cli: GlobalOptions, *, name: str, **options: Any) -> None:
     if str(profile.get("persona", "")).startswith("{"):
         profile["persona"] = _parse_persona(profile["persona"])
     agent = cli.client.agents.register(name, **profile)
-    cli.print(agent, f"agent {agent.name} is registered: version {agent.version}")
+    cli.print(agent, f"agent {agent.name} is registered")
 
 
 @agent_command.command("update")
@@ -158,7 +160,7 @@ def agent_update(
     agent = cli.client.agents.update(
         name, expected_version=expected_version, by=_operator(), **changes
     )
-    cli.print(agent, f"agent {agent.name} is updated: version {agent.version}")
+    cli.print(agent, f"agent {agent.name} is updated")
 
 
 @agent_command.command("unregister")

@@ -108,5 +108,5 @@ def agent_fields(view: AgentView) -> Fields:
         fields.append(("succeeded", f"{format_number(view.succeeded)}, {percent}"))
         fields.append(("average", duration_text(view.mean_ms)))
     if view.version:
-        fields.append(("version", f"{view.version}, of {format_time(view.changed_ms)}"))
+        fields.append(("changed", format_time(view.changed_ms)))
     return [(name, value) for name, value in fields if value]

@@ -19,9 +19,7 @@ FLEET_COLUMNS: Final[Columns[WorkerStatus]] = (
     Column("Zone", lambda worker: one_line(worker.zone), drop=1),
     Column("Health", lambda worker: Cell(worker.health.value, HEALTH_STYLES[worker.health.value])),
     Column("Silent", lambda worker: format_duration(worker.silence_ms), right=True),
-    Column("Phi", lambda worker: f"{worker.phi:.1f}", right=True, drop=3),
-    Column("Heartbeat", lambda worker: format_duration(worker.beat_ms), right=True, drop=4),
-    Column("Incarnation", lambda worker: str(worker.incarnation), right=True, drop=2),
+    Column("Heartbeat", lambda worker: format_duration(worker.beat_ms), right=True, drop=2),
 )
 
 
@@ -55,7 +53,7 @@ def _leader(status: FleetStatus) -> Cell:
         return Cell("no leader: workers recover by themselves; start `coordq supervisor`", "yellow")
     since = format_age(leader.since_ms, status.now_ms)
     lease = format_duration(leader.lease_left_ms)
-    return Cell(f"{leader.name}, epoch {leader.epoch}, for {since}, lease {lease} left")
+    return Cell(f"{leader.name} for {since}, lease {lease} left")
 
 
 def _reachable(status: FleetStatus) -> Cell:

@@ -48,7 +48,7 @@ def _leader_line(status: FleetStatus) -> Cell:
     standby = sum(supervisor.name != leader.name for supervisor in status.supervisors)
     more = f"; {format_number(standby)} on standby" if standby else ""
     since = format_age(leader.since_ms, status.now_ms)
-    return Cell(f"leader: {leader.name} for {since}, epoch {leader.epoch}{more}")
+    return Cell(f"leader: {leader.name} for {since}{more}")
 
 
 def _health_line(status: FleetStatus) -> Cell:

@@ -118,7 +118,6 @@ def task_fields(task: Task) -> Fields:
         ("created", format_time(task.created_ms)),
         ("priority", task.priority),
         ("attempt", _attempt(task)),
-        ("version", str(task.version)),
     ]
     headers = {key: value for key, value in spec.headers.items() if not key.startswith("coordq-")}
     shown = {
@@ -130,7 +129,6 @@ def task_fields(task: Task) -> Fields:
         "tenant": spec.tenant,
         **shown,
         "crashes": str(task.crashes) if task.crashes else "",
-        "fence": str(task.fence) if task.fence else "",
         "worker": task.worker or "",
         "lease left": _duration(task.lease_left_ms),
         "due in": _duration(task.due_in_ms),
@@ -201,7 +199,9 @@ def attempt_line(error: AttemptFailure) -> str:
 def _attempt(task: Task) -> str:
     if not task.attempt and task.format_failed_step():
         return "none used; each step counts its own"
-    return task.format_attempt()
+    if task.attempt > task.max_attempts:  # a deploy has raised the limit since it was enqueued
+        return str(task.attempt)
+    return f"{task.attempt} of {task.max_attempts}"
 
 
 def print_approval(request: ApprovalRequest) -> None:
@@ -367,7 +367,7 @@ def worker_columns(notes: Mapping[str, tuple[str, str]]) -> Columns[WorkerView]:
         Column("State", _worker_state),
         Column("Health", health, drop=3),
         Column("Busy", lambda worker: worker.info.get("running", 0), right=True),
-        Column("Slots", lambda worker: _slots(worker.info), right=True, drop=2),
+        Column("Slots", lambda worker: worker.info.get("slots", 0), right=True, drop=2),
         Column("Overhead", overhead, right=True, drop=4),
         Column("Children", lambda worker: len(worker.info.get("children", ())), right=True, drop=8),
         Column(
@@ -385,11 +385,6 @@ def worker_columns(notes: Mapping[str, tuple[str, str]]) -> Columns[WorkerView]:
 def _worker_state(worker: WorkerView) -> Cell:
     state = str(worker.info.get("state", "running"))
     return Cell(state, "green" if state == "running" else "yellow")
-
-
-def _slots(info: dict[str, Any]) -> int:
-    """Returns how many tasks a worker can run at once."""
-    return int(info.get("slots", 0))
 
 
 def _names(worker: WorkerView, field: str) -> str:

@@ -26,6 +26,7 @@ from coordq.base.blocking_waits import current_claims
 from coordq.base.import_hooks import when_imported
 from coordq.work.worker.executor.containment.lock_waits import LockWaits
 from coordq.work.worker.executor.execution import Execution
+from coordq.work.worker.executor.stop_reasons import SHUTDOWN
 from coordq.work.worker.executor.thread_pool import PoolJob, ReservedThread, ThreadPool
 
 STUCK_AFTER_S: Final = 3.0
@@ -246,6 +247,9 @@ class RunThreads:
 
     def _mark_stuck(self, run: Execution) -> None:
         self._stuck[run] = current_claims.get()
+        if run.reason == SHUTDOWN:  # the handler has done nothing wrong
+            _log.info("%s is still running in its thread, which ends with this process", run)
+            return
         _log.warning(
             "%s is stuck: it should have ended %g s ago (%s), but its thread is still running. "
             "It keeps its slot until the thread has stopped. Call ctx.raise_if_cancelled() in long "

@@ -29,7 +29,7 @@ def test_one_silent_worker_has_crashed() -> None:
 
     assert (finding.kind, finding.members) == ("crash", ("w1",))
     assert finding.evidence == (
-        "no heartbeat for 7s, expected every 2s, phi 12.3; the other 5 workers of zone a are alive"
+        "no heartbeat for 7s, expected every 2s; the other 5 workers of zone a are alive"
     )
 
 

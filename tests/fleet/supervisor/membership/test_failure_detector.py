@@ -50,7 +50,7 @@ def test_a_worker_that_returns_has_a_new_incarnation() -> None:
     fleet.pass_time(5_000)
 
     assert fleet.kinds_about([paused]) == ["worker-suspect", "worker-dead", "worker-rejoined"]
-    assert "as incarnation 2; it had been declared dead" in fleet.detail("worker-rejoined")
+    assert "; it had been declared dead" in fleet.detail("worker-rejoined")
     assert fleet.members[paused.name].incarnation == 2
 
 

@@ -201,7 +201,8 @@ def test_a_damaged_entry_counts_as_missing(client: Client) -> None:
 
 def test_racing_publishers_lose_no_version(client: Client) -> None:
     """Each version is added twice, and every other one is removed again."""
-    entry = calls.CatalogEntry("send", '{"agent":"a","role":"","capabilities":[],"options":{}}', "")
+    declaration = '{"agent":"a","role":"","capabilities":[],"module":"m","options":{}}'
+    entry = calls.CatalogEntry("send", declaration, "")
 
     def publish(number: int) -> None:
         version = f"{number % 20:04x}"
