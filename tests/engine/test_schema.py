@@ -111,7 +111,7 @@ def test_the_advice_for_an_old_embedded_server_works(tmp_path: Path) -> None:
     with coordq.connect(url) as client:
         meta = keys.meta(keys.root(client.namespace, 0))
         client.engine.execute(0, "HSET", meta, "schema", SCHEMA - 1)
-        _, _, command = str(open_error(url)).rpartition(": ")
+        _, command, _ = str(open_error(url)).split("`")
     wait_until(lambda: not watchdog.is_locked(str(folder / watchdog.SERVER)))
 
     subprocess.run(shlex.split(command), check=True)

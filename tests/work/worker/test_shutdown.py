@@ -85,7 +85,7 @@ def test_drain_timeout_releases_running_tasks(
     assert (handle.get().state, handle.get().attempt) == ("ready", 0)
 
 
-def test_second_ctrl_c_ends_a_worker_with_a_busy_thread(
+def test_blocked_thread_does_not_keep_the_worker_from_ending(
     new_worker: NewWorker, client: Client, gate: Path
 ) -> None:
     """A thread cannot be stopped, but its process can, once the task is back in its queue."""
