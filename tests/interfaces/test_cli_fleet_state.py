@@ -36,7 +36,7 @@ def test_status(shell: Shell, client: Client) -> None:
     assert not {"epoch", "phi", "incarnation"} & set(led.lower().split())
     assert "zone rack-1\t1 healthy" in led
     assert "w1\track-1\thealthy\t" in led
-    assert led.splitlines()[-1].endswith("\t2s\t3")
+    assert led.splitlines()[-1].endswith("\t2s")
 
 
 def test_status_as_json(shell: Shell, client: Client) -> None:

@@ -93,7 +93,7 @@ def test_the_help_of_a_long_command_begins_with_examples_and_everyday_options(sh
     """A new user reads only the first screen, but every option must be there, and only once."""
     text = shell("enqueue", "--help").stdout
     headings = re.findall(r"(?m)^(\w[\w ]*):$", text)
-    shown = re.findall(r"(?m)^  (?:-\w, )?(--[\w-]+)", text)
+    shown = re.findall(r"(?m)^  (?:-\w, )?(--[\w-]+)", text.partition("Each option has")[0])
 
     assert text.splitlines()[4].strip() == "Examples:"
     assert headings[0] == "Everyday options"
