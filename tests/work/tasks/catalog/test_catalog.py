@@ -156,7 +156,12 @@ def test_deleted_tasks_leave_the_catalog(client: Client) -> None:
             client.catalog.delete("send")
     client.catalog.delete("send")
 
-    assert client.engine.execute(0, "KEYS", f"{keys.root(client.namespace, 0)}catalog*") == []
+    # The names of the last application stay until a worker with other code starts.
+    root = keys.root(client.namespace, 0)
+    (digest,) = client.engine.execute(0, "HKEYS", keys.catalog_manifests(root))
+    left = {key.decode() for key in client.engine.execute(0, "KEYS", f"{root}catalog*")}
+    kinds = ("applications", "manifests", "sequence", f"workers:{digest.decode()}")
+    assert left == {f"{root}catalog-{kind}" for kind in kinds}
 
 
 def test_a_task_that_has_moved_to_another_module_leaves_the_catalog(client: Client) -> None:
