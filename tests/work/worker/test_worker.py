@@ -348,7 +348,7 @@ def test_code_that_cannot_be_loaded_ends_the_worker(
     assert worker.wait() == 1
     assert "tester.py:2" in worker.log()
     assert "nonexistent_module" in worker.log()
-    assert "Traceback" not in worker.log()
+    assert "Traceback" in worker.log()
 
 
 @pytest.mark.long
