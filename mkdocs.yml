@@ -67,6 +67,7 @@ nav:
       - Switching to coordq:
           - start/from-celery.md
           - start/from-rq.md
+          - start/from-huey-arq-dramatiq.md
           - start/rq-worker.md
       - examples/README.md
   - Guides:

@@ -519,6 +519,13 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         "no-durable-context": (
             "Steps and waits are not available here, such as in a batch or a listener. Facts: what."
         ),
+        "shared-memory-entry": (
+            "A tenant's task tried to change a global memory entry. See the message. Facts: id."
+        ),
+        "unknown-tenant": (
+            "The memory was used in a batch of several tenants, or in a thread without its task's "
+            "context. Use `ctx.memory` of one task, or `memory.using(tenant=...)`."
+        ),
         "not-checked": (
             "`check_replay` could not complete the replay, so the journal may or may not fit."
         ),

@@ -141,6 +141,8 @@ EXPECTED = {
     "dry-run": ("Refused", 5),
     "not-checked": ("Refused", 5),
     "journal-mismatch": ("Refused", 5),
+    "shared-memory-entry": ("Refused", 5),
+    "unknown-tenant": ("Refused", 5),
     "unsupported-wait": ("InvalidInput", 2),
     "spawn-key-reused": ("InvalidInput", 2),
     "stale-claim": ("StaleClaim", 5),

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import copy
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
 from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.blocking_waits import current_claims
 from coordq.base.ids import new_id
 from coordq.base.json_fields import read_json
 from coordq.base.signatures import read_signature
@@ -22,6 +23,7 @@ from coordq.work.handlers import run_control
 from coordq.work.handlers.context import Context, sending_method, waiting_method
 from coordq.work.handlers.current import as_current
 from coordq.work.handlers.handler import Handler
+from coordq.work.handlers.message_body import plain_body
 from coordq.work.handlers.replay.identity import running_task
 from coordq.work.handlers.replay.loop_watch import LoopWatch
 from coordq.work.handlers.replay.run import DurableRun
@@ -55,7 +57,7 @@ class FakeContext(Context[Any]):
     Args:
         attempt: What the handler reads as `ctx.attempt`. Defaults to 1.
         headers: What it reads as `ctx.headers`.
-        tenant: What it reads as `ctx.tenant`.
+        tenant: What it reads as `ctx.tenant`. What the task enqueues or remembers belongs to it.
         draining: What it reads as `ctx.draining`. A test may also assign to that later.
         state: The checkpoint of an earlier run.
         approval: What `wait_approval` returns: a coordq.Approval, or its value. An exception is
@@ -136,12 +138,19 @@ class FakeContext(Context[Any]):
         calls = _repeat(handler, call)
         return self._call_async(calls) if handler.is_async else self._call_sync(calls)
 
+    @contextmanager
+    def _as_current(self) -> Iterator[None]:
+        """Makes this the current context, and its tenant the current tenant."""
+        claims = (self._claim,) if self.tenant else current_claims.get()
+        with set_temporarily(current_claims, claims), as_current(self):
+            yield
+
     def _call_sync(self, calls: Iterator[Callable[[], Any]]) -> Any:
         while True:
             result = None
             error = None
             try:
-                with set_temporarily(_claim_of_caller, self._claim), as_current(self):
+                with set_temporarily(_claim_of_caller, self._claim), self._as_current():
                     result = next(calls)()
             except ContinuedAsNew as request:
                 self._recorder.run_blocking(run_control.on_continue(self, request))
@@ -174,7 +183,7 @@ class FakeContext(Context[Any]):
     async def _run_and_check(self, call: Callable[[], Any]) -> Any:
         _claim_of_caller.set(self._claim)  # type: ignore[arg-type]
         try:
-            with LoopWatch(), as_current(self):
+            with LoopWatch(), self._as_current():
                 result = await call()
         except (ContinuedAsNew, BaseExceptionGroup) as error:
             await run_control.on_continue(self, error)
@@ -250,7 +259,7 @@ class FakeContext(Context[Any]):
     def publish(self, topic: str, body: Any, /, *, key: str = "", **options: Any) -> Any:
         """Adds the message to `published`; nothing is sent."""
         self._envelope(topic, options)
-        content = body, options.get("kind"), options.get("schema")
+        content = plain_body(body), options.get("kind"), options.get("schema")
         position = key or self._checkpoints().next_message(str(topic), content, self._step)
 
         async def record(_: object) -> None:

@@ -11,6 +11,7 @@ from typing import Any, ClassVar, Final
 from coordq.base.json_fields import JSONFields, read_json
 from coordq.base.names import check_choice, check_name
 from coordq.coordination.memory import validation
+from coordq.coordination.memory.scopes import GLOBAL, check_scope
 from coordq.errors import PayloadTooLarge
 
 ENTRY_BYTES_MAX: Final = 1024 * 1024
@@ -28,8 +29,9 @@ class MemoryEntry(JSONFields):
     importance: float = 0.5
     """From 0 to 1; the highest that anybody gave it."""
     tags: tuple[str, ...] = ()
-    scope: str = validation.GLOBAL
-    """`global`, `team:<name>`, `agent:<name>` or `tenant:<name>`."""
+    scope: str = GLOBAL
+    """`global`, `team:<name>`, `agent:<name>` or `tenant:<name>`. The teams and agents of a tenant
+    are inside its scope, as in `tenant:acme/agent:ada`."""
     namespace: str = "default"
     data: Mapping[str, Any] = field(default_factory=dict, hash=False)
     author: str | None = None
@@ -112,7 +114,7 @@ def new_entry(
     type: str = "episodic",  # noqa: A002 - the name of the field
     importance: float = 0.5,
     tags: Iterable[str] = (),
-    scope: str = validation.GLOBAL,
+    scope: str = GLOBAL,
     namespace: str = "default",
     data: Mapping[str, Any] | None = None,
     author: str | None = None,
@@ -132,7 +134,7 @@ def new_entry(
         )
     identity = (
         check_name("memory namespace", namespace),
-        validation.check_scope(scope),
+        check_scope(scope),
         check_choice("type", type, validation.TYPES),
         data_json,
         " ".join(unicodedata.normalize("NFD", content).lower().split()),

@@ -11,7 +11,6 @@ from typing import Any, Final, Literal, get_args
 
 from coordq.base.durations import as_seconds
 from coordq.base.ids import as_id, is_id
-from coordq.base.names import check_name
 from coordq.base.number_validation import is_number
 from coordq.errors import InvalidInput, InvalidOption, invalid_time
 
@@ -20,13 +19,11 @@ EntryType = Literal[
 ]
 TYPES: Final[tuple[str, ...]] = get_args(EntryType)
 TIERS: Final = ("hot", "warm", "cold")
-GLOBAL: Final = "global"
 TAGS_MAX: Final = 32
 TAG_LENGTH_MAX: Final = 120
 DEPTH_MAX: Final = 50
 WORKING_TTL_S: Final = 3600
 TTL_MAX_S: Final = 365 * 86_400
-_OWNERS: Final = ("team:", "agent:", "tenant:")
 _ID: Final = re.compile(r"[0-9a-f]{32}")
 _SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
 
@@ -69,18 +66,6 @@ def check_fraction(option: str, value: object) -> float:
     if not is_number(value, 0, 1):
         raise InvalidOption(f"{option}={value!r:.60}: give a number from 0 to 1.", option=option)
     return float(value)
-
-
-def check_scope(scope: object) -> str:
-    """Returns a scope. Raises InvalidOption, InvalidInput (invalid-name)."""
-    if not isinstance(scope, str) or not (scope == GLOBAL or scope.startswith(_OWNERS)):
-        raise InvalidOption(
-            f"scope={scope!r:.60}: use 'global', 'team:<name>', 'agent:<name>' or 'tenant:<name>'.",
-            option="scope",
-        )
-    if scope != GLOBAL:
-        check_name(*scope.split(":", 1))
-    return scope
 
 
 def one_or_many(value: object) -> tuple[Any, ...]:

@@ -16,10 +16,12 @@ from typing import Any, Final
 
 from coordq.coordination.memory.calls import SHARD, forget
 from coordq.coordination.memory.model import MemoryEntry, new_entry
+from coordq.coordination.memory.scopes import in_tenant
 from coordq.coordination.memory.tiers.calls import tier_status
 from coordq.coordination.memory.work_history.model import SNAPSHOT_NAMESPACE, snapshot_tag
 from coordq.coordination.memory.work_history.task_entries import storable
 from coordq.coordination.plans.plan_copy import read_copy
+from coordq.coordination.plans.runs.runner import ItemRuns
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import NamedArguments, named_call
 
@@ -33,12 +35,19 @@ _ENTRY_BYTES: Final = 1500
 """What Redis needs for an entry beside its data, roughly."""
 
 
-async def read_plan_entry(engine: AsyncEngine, name: str) -> Callable[[], MemoryEntry]:
+async def read_plan_entry(
+    engine: AsyncEngine, name: str, tenant: str = ""
+) -> Callable[[], MemoryEntry]:
     """Reads a plan, and returns a function that makes its entry.
 
     Call that function in a thread, since reading all items may take a second.
+
+    Args:
+        tenant: The owner of the entry. By default it is the tenant for which the plan has run.
     """
     plan = await read_copy(engine, name)
+    cursor = plan._cursor  # noqa: SLF001 - not for users
+    tenant = tenant or await ItemRuns(engine, name, cursor.shard).tenant()
 
     def make_entry() -> MemoryEntry:
         items: dict[str, Any] = {}
@@ -53,11 +62,11 @@ async def read_plan_entry(engine: AsyncEngine, name: str) -> Callable[[], Memory
                 items[item.id] = {"title": storable(item.title[:200]), **fields}
                 size += len(json.dumps([item.id, items[item.id]]))
         summary = ", ".join(f"{count} {status}" for status, count in statuses.most_common(10))
-        cursor = plan._cursor  # noqa: SLF001 - not for users
         return new_entry(
             storable(f"Plan {name}: {summary or 'no items'}"),
             importance=0.3,
             tags=[snapshot_tag(name)],
+            scope=in_tenant(tenant),
             namespace=SNAPSHOT_NAMESPACE,
             data={
                 "plan": name,

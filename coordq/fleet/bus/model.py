@@ -22,15 +22,14 @@ from coordq.base.json_fields import read_json
 from coordq.base.names import TRACEPARENT, check_name
 from coordq.base.number_validation import DIGITS_MAX, has_long_number, is_number, is_whole
 from coordq.errors import (
-    InvalidInput,
     invalid_message,
     invalid_time,
     too_large,
 )
 from coordq.fleet.bus.causal.clock import CausalClock, CausalRelation, read_clock
 from coordq.fleet.bus.channel import BROADCAST, LANES
+from coordq.work.handlers.message_body import invalid_body, plain_body
 from coordq.work.tasks.options import current_tenant
-from coordq.work.tasks.payload import FLAT, why_not_json
 
 TEXT_MAX: Final = 200
 """Characters of texts in the envelope, such as the sender."""
@@ -390,15 +389,14 @@ def read_message(
 
 def dump(body: Any, *, compress: bool = False) -> bytes:
     """Returns `body` as compact JSON. Raises InvalidInput (invalid-message), PayloadTooLarge."""
-    if type(body) not in FLAT and (why := why_not_json("body", body)):
-        raise _invalid(why)
+    body = plain_body(body)
     try:
         text = to_json(body)
         if len(text) > DIGITS_MAX and has_long_number(text):
             from_json(text)  # refuse now what no consumer could read
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         why = "the text holds half a surrogate pair" if "surrogate" in str(error) else str(error)
-        raise _invalid(why) from error
+        raise invalid_body(why) from error
     if len(text) > BODY_MAX:
         raise too_large("The body", len(text), BODY_MAX)
     if compress and len(text) >= COMPRESS_FROM:
@@ -418,7 +416,3 @@ def load(body: bytes) -> Any:
         if not decompressor.eof:
             raise ValueError("a compressed body is longer than allowed, or cut off")
     return from_json(body)
-
-
-def _invalid(why: str) -> InvalidInput:
-    return invalid_message(f"The body cannot be sent: {why}.")

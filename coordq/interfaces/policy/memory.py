@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from coordq.base.ids import is_id
-from coordq.coordination.memory.stores.model import ANY_TEAM
-from coordq.coordination.memory.validation import GLOBAL, check_forgettable_id, check_scope
+from coordq.coordination.memory.scopes import ANY_TEAM, check_scope, in_tenant
+from coordq.coordination.memory.validation import check_forgettable_id
 from coordq.coordination.memory.work_history.model import REFINED_TAG, TASK_EVENT_TAG
 from coordq.errors import InvalidOption, NotFound
 from coordq.interfaces.policy.api import CallerPolicy
@@ -27,7 +27,10 @@ def hidden_tags(caller: Caller) -> frozenset[str]:
 
 @dataclass(frozen=True, slots=True)
 class CallerMemory:
-    """A tenant's caller has that tenant's scope. Others have `global`, the teams' and their own."""
+    """A caller has `global`, the teams' scopes and its own.
+
+    A tenant's caller has that tenant's scope in place of `global`, and the others inside it.
+    """
 
     policy: CallerPolicy
     agent: str
@@ -36,18 +39,19 @@ class CallerMemory:
     @property
     def api(self) -> AsyncMemoryAPI:
         """The memory with the agent as its author. Each call needs a scope from this class."""
-        return self.policy.client.memory.using(me=self.agent or None)
+        return self.policy.client.memory.using(me=self.agent or None, tenant=self._tenant)
 
     def scope(self, wanted: str = "") -> str:
         """Returns the full name of a scope, by default the one to write to. Raises Refused."""
         if wanted == "agent" and not self.agent:
             raise InvalidOption("The scope 'agent' needs your name as `agent`.", option="scope")
         own = self._own_scopes()
-        full_names = {scope.partition(":")[0]: scope for scope in own}
-        scope = full_names.get(wanted, wanted) or own[0]
+        short_names = {"": own[0], "agent": own[-1]} | ({"tenant": own[0]} if self._tenant else {})
+        is_inner = wanted.startswith(("team:", "agent:"))
+        scope = in_tenant(self._tenant, wanted) if is_inner else short_names.get(wanted, wanted)
         if self._has(scope):
             return check_scope(scope)
-        if scope not in {"agent", "tenant"}:
+        if scope != "tenant":
             check_scope(scope)  # a typo gets the better message
         raise permission_denied(
             f"The scope {wanted!r:.80} is not yours. Use {' or '.join(own)}.", option="scope"
@@ -57,8 +61,7 @@ class CallerMemory:
         """Returns the scopes for a search. `*` stands for all that the caller may read."""
         if wanted not in {"", "*"}:
             return [self.scope(wanted)]
-        with_teams = wanted == "*" and self._has(ANY_TEAM)
-        return [*self._own_scopes(), ANY_TEAM] if with_teams else self._own_scopes()
+        return [*self._own_scopes(), ANY_TEAM] if wanted == "*" else self._own_scopes()
 
     async def forget(self, entry_id: str) -> bool:
         """Deletes an entry, or what is remembered of a task. Another's entry counts as missing."""
@@ -75,11 +78,14 @@ class CallerMemory:
             return False
         return await self.api.forget(entry_id)
 
+    @property
+    def _tenant(self) -> str:
+        return self.policy.caller.tenant or ""
+
     def _own_scopes(self) -> list[str]:
-        if tenant := self.policy.caller.tenant:
-            return [f"tenant:{tenant}"]
-        return [GLOBAL, f"agent:{self.agent}"] if self.agent else [GLOBAL]
+        """Returns the scope that the caller shares with others, and then its private one."""
+        private = [in_tenant(self._tenant, f"agent:{self.agent}")] if self.agent else []
+        return [in_tenant(self._tenant), *private]
 
     def _has(self, scope: str) -> bool:
-        is_open_team = scope.startswith("team:") and not self.policy.caller.tenant
-        return is_open_team or scope in self._own_scopes()
+        return scope.startswith(in_tenant(self._tenant, "team:")) or scope in self._own_scopes()

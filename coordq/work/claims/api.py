@@ -87,7 +87,7 @@ class AsyncClaimedTask(AsyncAPIBase):
     @property
     def memory(self) -> AsyncMemoryAPI:
         """`client.memory` with `me` as author, and for the tenant of this task; see its `using`."""
-        return self._client.memory.using(me=self.me, tenant=self.claim.spec.tenant or None)
+        return self._client.memory.using(me=self.me, tenant=self.claim.spec.tenant)
 
     async def beat(self, lease: Duration | None = None) -> None:
         """Renews the lease.

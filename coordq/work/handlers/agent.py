@@ -341,6 +341,9 @@ class Agent:
     ) -> Callable[[F], F]:
         """Calls a function for messages: `@agent.on("orders.*")`, `@agent.on()` for the mailbox.
 
+        The decorator can be stacked, and each one has its own options. The topics of a function
+        share one group, so a message that matches several patterns is handled once.
+
         Args:
             pattern: One or several topics; `*` stands for one word, `**` at the end for any number.
                 None: messages to the agent itself, and to all agents.
@@ -390,7 +393,8 @@ class Agent:
     def _add_listener(self, new: Listener) -> None:
         if new.name in self.listeners:
             raise invalid_agent(
-                f"agent {self.name!r} has a listener {new.function_name!r} already."
+                f"agent {self.name!r} has a listener {new.function_name!r} already: rename one of "
+                "the two functions."
             )
         for other in self.listeners.values():
             if new.reads_mailbox and other.reads_mailbox and other.kind == new.kind:

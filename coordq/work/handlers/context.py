@@ -58,6 +58,7 @@ from coordq.work.handlers.agent_metadata import Persona
 from coordq.work.handlers.await_check import AwaitCheck, not_awaited
 from coordq.work.handlers.context_protocols import ClaimLike, ContextBackendProtocol, SpawnRequest
 from coordq.work.handlers.hop_limit import MAX_HOPS, MAX_HOPS_RANGE, next_hop
+from coordq.work.handlers.message_body import plain_body
 from coordq.work.handlers.replay.checkpoints import Checkpoints, dump_checkpoint
 from coordq.work.handlers.replay.final_errors import mark_replayed
 from coordq.work.handlers.replay.identity import ambiguous_key, running_task
@@ -343,19 +344,23 @@ class Context(Generic[ClientT]):
     def memory(self) -> Any:
         """`ctx.client.memory` as this agent: it is the author, and searches include its own scope.
 
-        `add(..., scope="agent")` keeps an entry to the agent. If this task has a tenant, entries
-        belong to it by default, and `past_work` and `assignments` show only its tasks.
+        `add(..., scope="agent")` keeps an entry to the agent. It stays with this task's tenant,
+        even in a thread that the handler starts.
         """
         client: Any = self.client
-        return client.memory.using(me=self.agent or None, tenant=self.tenant)
+        # Without a tenant of its own, the view of a batch refuses tasks of several tenants.
+        tenant = self.tenant or (None if self._tasks else "")
+        return client.memory.using(me=self.agent or None, tenant=tenant)
 
     @property
     def tenant(self) -> str | None:
         """The tenant of this task, which its children inherit. None if it has no tenant.
 
-        In a listener it is the tenant of the handler that sent the message.
+        In a listener it is the tenant of the handler that sent the message. In a batch it is None
+        unless all tasks have the same tenant.
         """
-        return getattr(self._claim.spec, "tenant", "") or None
+        tenants = {getattr(task._claim.spec, "tenant", "") for task in self.tasks}  # noqa: SLF001
+        return (tenants.pop() or None) if len(tenants) == 1 else None
 
     @property
     def cancelled(self) -> bool:
@@ -1109,6 +1114,7 @@ class Context(Generic[ClientT]):
         envelope = self._envelope(topic, options)
         check_key(key)
         if not self._tasks:
+            body = plain_body(body)  # only JSON values can be hashed
             content = body, options.get("kind"), options.get("schema")
             message_id = self._message_id(topic, key, content)
             claim: Any = self._claim

@@ -7,7 +7,8 @@
     async def read(ctx: Context, body: str) -> str: ...
 
 The fields of a message's body are the arguments. Fields without a parameter are ignored, since
-other handlers may need them. A parameter named `body` takes the whole body, whatever it is. If the
+other handlers may need them. A parameter named `body` takes the whole body, whatever it is. So does
+a listener's only parameter if its hint is a model, unless the body has a field for it. If the
 message is a request, the result is the reply.
 """
 
@@ -15,14 +16,18 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Collection, Mapping, Sequence
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+
+from pydantic_core import from_json
 
 from coordq.base.names import check_name
 from coordq.base.number_validation import whole
 from coordq.errors import InvalidArguments, InvalidInput, invalid_agent, is_error
-from coordq.work.handlers.decorated import named_layer
+from coordq.work.handlers.decorated import named_layer, original_of
 from coordq.work.handlers.handler import Handler
 from coordq.work.handlers.topics import check_pattern
+from coordq.work.tasks.model_values import has_model_type
 from coordq.work.tasks.option_values import to_seconds
 from coordq.work.tasks.options import DEFAULTS
 from coordq.work.tasks.spec import MAX_ATTEMPTS
@@ -69,10 +74,17 @@ class Listener(Handler):
         if max_deliveries is None:
             max_deliveries = MAX_ATTEMPTS if patterns else MAILBOX_DELIVERIES
         self.function_name: str = named_layer(fn).__name__
+        # Stacked decorators make one listener each. These share a group, but need distinct names.
+        original = original_of(fn)
+        earlier = sum(
+            other.original == original and other.function_name == self.function_name
+            for other in agent.listeners.values()
+        )
+        suffix = f".{earlier + 1}" if earlier else ""
         super().__init__(
             agent,
             fn,
-            name=f"@{agent.name}.{self.function_name}",
+            name=f"@{agent.name}.{self.function_name}{suffix}",
             options=DEFAULTS.merge(
                 max_attempts=whole("max_deliveries", max_deliveries, 1, DELIVERIES_MAX), **options
             ),
@@ -127,30 +139,63 @@ class Listener(Handler):
 
     def _bind_body(self, body: bytes) -> dict[str, Any]:
         """Validates the body of a message as arguments. Raises InvalidArguments."""
-        if self._takes_body:
-            body = b'{"%b":%b}' % (BODY_PARAMETER.encode(), body)
-        elif self._takes_nothing:
+        if self._takes_nothing:
             return {}
+        if parameter := self._parameter_for_whole(body):
+            return self.signature.bind_json(_as_field(parameter, body))
         try:
             return self.signature.bind_json(body)
-        except InvalidArguments:
+        except InvalidArguments as error:
             if body.lstrip().startswith(b"{"):
-                raise
+                if not self.signature.parameters.keys().isdisjoint(from_json(body)):
+                    raise
+                raise InvalidArguments(
+                    f"{error.message} To get the whole message, and not one of its fields, name "
+                    f"the parameter {BODY_PARAMETER!r}.",
+                    **error.facts,
+                ) from None
             raise InvalidArguments(
                 f"{self.name} takes fields of a message, but its body is not a JSON object: a "
                 f"parameter named {BODY_PARAMETER!r} takes any body."
             ) from None
 
+    def _parameter_for_whole(self, body: bytes) -> str:
+        """Returns the parameter that takes this whole body, or "" if its fields are arguments."""
+        if self._takes_body:
+            return BODY_PARAMETER
+        name = self._model_parameter
+        if not name:
+            return ""
+        fields = from_json(body)
+        # A text is no model, so it is a field of the model itself, as in {"event": "created"}.
+        has_field = isinstance(fields, dict) and not isinstance(fields.get(name, ""), str)
+        return "" if has_field else name
+
+    @cached_property
+    def _model_parameter(self) -> str:
+        """The name of the only argument, if it is required and its hint names a model; else ""."""
+        signature = self.signature
+        signature.prepare()
+        if len(signature.parameters) != 1 or signature.extra is not inspect.Parameter.empty:
+            return ""
+        ((name, hint),) = signature.parameters.items()
+        return name if name in signature.required and has_model_type(hint) else ""
+
     def errors_in(self, args: bytes) -> list[Any]:
         """Returns pydantic's errors for a message's body, with their locations in the body."""
-        if not self._takes_body:
+        parameter = self._parameter_for_whole(args)
+        if not parameter:
             return super().errors_in(args)
-        errors = super().errors_in(b'{"%b":%b}' % (BODY_PARAMETER.encode(), args))
+        errors = super().errors_in(_as_field(parameter, args))
         return [{**error, "loc": error["loc"][1:]} for error in errors]
 
     def __repr__(self) -> str:
         topics = ", ".join(self.patterns) or "its mailbox"
         return f"<Listener {self.name} to {topics}>"
+
+
+def _as_field(name: str, body: bytes) -> bytes:
+    return b'{"%b":%b}' % (name.encode(), body)
 
 
 def make_listener(agent: Agent, fn: Any, options: Mapping[str, Any]) -> Listener:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import dataclasses
 import typing
 from inspect import Parameter
 from typing import Any, Final
 
+from coordq.work.tasks.payload import is_model_class
 from coordq.work.tasks.secret_arguments import names_in_schema
 from coordq.work.tasks.text_values import TextConverter, has_text_type
 from coordq.work.tasks.type_codec import NotJSONSerializable, check_json, compile_arguments
@@ -18,8 +18,7 @@ MARK: Final = "$typed"
 def has_model_type(hint: Any) -> bool:
     """Returns whether a hint names such a class, as `Order` and `list[Order] | None` do."""
     kind = typing.get_origin(hint) or hint
-    is_model = dataclasses.is_dataclass(kind) or hasattr(kind, "model_validate")
-    return (is_model and isinstance(kind, type)) or any(map(has_model_type, typing.get_args(hint)))
+    return is_model_class(kind) or any(map(has_model_type, typing.get_args(hint)))
 
 
 class ModelConverter:

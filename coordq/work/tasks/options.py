@@ -11,13 +11,19 @@ from functools import cached_property
 from typing import Any, Final
 
 from coordq.base import tracing
-from coordq.base.blocking_waits import current_claims, current_task_claim
+from coordq.base.blocking_waits import (
+    current_claims,
+    current_task_claim,
+    refused_namespace,
+    served_namespaces,
+    served_tenants,
+)
 from coordq.base.durations import Duration, as_seconds
 from coordq.base.ids import Id, as_id, is_id
 from coordq.base.names import check_name
 from coordq.base.wording import warn_once
 from coordq.engine.codes import OPTION
-from coordq.errors import InvalidInput, InvalidOption
+from coordq.errors import InvalidInput, InvalidOption, Refused
 from coordq.work.limits.model import UNIQUE_KEY_LIMIT, encode_limit_name
 from coordq.work.tasks.builtin_names import RESERVED
 from coordq.work.tasks.key_templates import KeyTemplate, has_templates, write_limit_templates
@@ -116,9 +122,37 @@ def current_tenant() -> str:
     claims = current_claims.get()
     if not claims:
         return ""
-    specs = [getattr(claim, "spec", None) for claim in claims]
-    tenants: set[str] = {getattr(spec, "tenant", "") for spec in specs}
+    tenants = _tenants_of(claims)
     return tenants.pop() if len(tenants) == 1 else ""  # a batch may have several
+
+
+def _tenants_of(claims: Iterable[Any]) -> set[str]:
+    specs = [getattr(claim, "spec", None) for claim in claims]
+    return {getattr(spec, "tenant", "") for spec in specs}
+
+
+def require_current_tenant() -> str:
+    """Returns `current_tenant`, for callers that would leak data if they wrongly got "".
+
+    Raises:
+        Refused: The caller may be working for a tenant that is not known (`unknown-tenant`).
+    """
+    claims = current_claims.get()
+    if len(_tenants_of(claims)) > 1:
+        raise Refused(
+            "This batch has tasks of several tenants, so the memory cannot choose one. Use the "
+            "memory of each task, as in ctx.tasks[0].memory.",
+            code="unknown-tenant",
+        )
+    # A thread that a handler starts inherits no context variable, not even the worker's.
+    is_thread_of_worker = served_namespaces and not claims and refused_namespace.get() is None
+    if is_thread_of_worker and served_tenants:
+        raise Refused(
+            "This worker runs tasks of tenants, and this thread does not know for which tenant it "
+            'works. Use ctx.memory, or name the tenant with memory.using(tenant=...), "" for none.',
+            code="unknown-tenant",
+        )
+    return current_tenant()
 
 
 def current_budgets(namespace: str) -> tuple[str, ...]:

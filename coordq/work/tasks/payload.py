@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import math
 from collections.abc import Mapping
@@ -68,11 +69,18 @@ def _reason(error: Exception) -> str:
     return str(error)
 
 
-def why_not_json(path: str, value: Any) -> str:  # noqa: C901 - one case for each kind of value
+def is_model_class(kind: Any) -> bool:
+    """Returns whether a value is the class of a pydantic model or of a dataclass."""
+    is_model = dataclasses.is_dataclass(kind) or hasattr(kind, "model_validate")
+    return is_model and isinstance(kind, type)
+
+
+def why_not_json(path: str, value: Any, *, allow_models: bool = False) -> str:  # noqa: C901 - one case for each kind of value
     """Returns why JSON would silently change or refuse a value, or "" if it would not.
 
     Args:
         path: What the answer calls the value.
+        allow_models: Whether models and dataclasses pass, without a look at their fields.
     """
     stack = [(path, value, 1)]
     values_left = VALUES_MAX
@@ -96,7 +104,7 @@ def why_not_json(path: str, value: Any) -> str:  # noqa: C901 - one case for eac
             ]
         elif isinstance(item, float) and not math.isfinite(item):
             return f"{item_path} is {item}: NaN and infinity are not JSON"
-        elif isinstance(item, str | int | float):
+        elif isinstance(item, str | int | float) or (allow_models and is_model_class(type(item))):
             continue
         else:
             return f"{item_path} is {type(item).__name__}, which is not JSON"

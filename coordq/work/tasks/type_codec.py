@@ -475,16 +475,17 @@ def dump_plain(value: Any) -> bytes:
     import pydantic_core  # `from ... import` would cost more than the call
 
     body = pydantic_core.to_json(value, bytes_mode="base64", inf_nan_mode="constants")
-    if body.find(_MASK) >= 0 and _holds_secret(value):
+    if body.find(_MASK) >= 0 and holds_secret(value):
         raise ValueChanged((), MASKED)
     return body
 
 
-def _holds_secret(value: object) -> bool:
+def holds_secret(value: object) -> bool:
+    """Returns whether a value is or contains one of pydantic's secrets."""
     if is_secret(value):
         return True
     inner = _check_value(value, exact=False) or ()
-    return any(map(_holds_secret, inner))
+    return any(map(holds_secret, inner))
 
 
 def check_result(body: bytes) -> None:

@@ -263,14 +263,14 @@ async def test_a_caller_has_only_its_own_scopes_of_the_memory(url: str) -> None:
         for caller, agent, expected in [
             (ADMIN, "", ["global", "team:a"]),
             (ADMIN, "ada", ["global", "team:a", "agent:ada"]),
-            (ACME, "ada", ["tenant:acme"]),
+            (ACME, "ada", ["tenant:acme/team:a", "tenant:acme/agent:ada", "tenant:acme"]),
         ]:
             memory = CallerMemory(CallerPolicy(client, caller), agent)
             granted = []
             for scope in scopes:
                 with suppress(errors.Refused):
                     granted.append(memory.scope(scope))
-            own = [scope for scope in expected if scope != "team:a"]
+            own = sorted((scope for scope in expected if "team:a" not in scope), key=len)
             assert granted == expected
             assert (memory.scope(), memory.search_scopes()) == (own[0], own)
             assert len(memory.search_scopes("*")) == len(expected)
@@ -360,7 +360,9 @@ async def test_a_scope_that_a_caller_lacks_is_explained(url: str) -> None:
         for caller, agent, scope, error in [
             (ADMIN, "", "agent", errors.InvalidOption),
             (ADMIN, "", "tenant", errors.Refused),
-            (ACME, "ada", "agent", errors.Refused),
+            (ACME, "ada", "tenant:rival/agent:ada", errors.Refused),
+            (ACME, "ada", "tenant:acme/agent:bob", errors.Refused),
+            (ADMIN, "ada", "tenant:acme/team:a", errors.Refused),
             (ADMIN, "", "globl", errors.InvalidInput),
         ]:
             with pytest.raises(error):

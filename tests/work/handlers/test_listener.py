@@ -21,6 +21,14 @@ async def hears(order_id: int, amount: int = 1) -> None: ...
 async def reads(body: Any) -> None: ...
 
 
+def namesake() -> Callable[[], None]:
+    """Another function with the name of `hears`."""
+
+    def hears() -> None: ...
+
+    return hears
+
+
 def arguments_from(fn: Callable[..., Any], body: bytes) -> dict[str, Any]:
     """The arguments that the body of a message gives."""
     agent = Agent("ada")
@@ -158,7 +166,7 @@ BAD: dict[str, tuple[Make, str]] = {
     "no deliveries": (lambda a: a.on("a", max_deliveries=0)(hears), "max_deliveries"),
     "a negative timeout": (lambda a: a.on("a", timeout=-1)(hears), "timeout"),
     "what is no exception": (lambda a: a.on("a", retry_on="E")(hears), "exception classes"),
-    "the same twice": (lambda a: (a.on("a")(hears), a.on("b")(hears)), "already"),
+    "two of one name": (lambda a: (a.on("a")(namesake()), a.on("b")(hears)), "already"),
     "two for any kind": (lambda a: (a.on()(hears), a.on()(reads)), "of any kind already"),
     "two for one kind": (lambda a: (a.on(kind="k")(hears), a.on(kind="k")(reads)), "'k' already"),
 }

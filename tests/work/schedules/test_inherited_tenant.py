@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coordq import Agent, Client, Context
+from coordq.errors import Conflict
 from coordq.testing import run_burst
 
 pytestmark = pytest.mark.integration
@@ -34,3 +35,12 @@ def test_a_schedule_has_the_tenant_of_its_handler_unless_it_names_one(client: Cl
     run_burst(client, agent)
 
     assert [run.get().spec.tenant for run in runs] == ["acme"] * 2 + ["system"] * 3
+
+
+def test_a_tenant_does_not_replace_the_schedule_of_another(client: Client) -> None:
+    """Their handlers run the same code, and so choose the same name."""
+    client.schedules.add("digest", "report", every="1d", tenant="acme")
+
+    with pytest.raises(Conflict, match="another name"):
+        client.schedules.add("digest", "report", every="1d", tenant="globex")
+    assert client.schedules.add("digest", "report", every="2d", tenant="acme").change == "replaced"

@@ -31,20 +31,23 @@ from coordq.coordination.memory.model import (
     new_entry,
 )
 from coordq.coordination.memory.records import ConsensusRecord, ExpertVote
+from coordq.coordination.memory.scopes import (
+    ALL,
+    GLOBAL,
+    MemoryUser,
+    in_tenant,
+    is_whole_tenant,
+    tenant_of,
+    with_inner_scopes,
+)
 from coordq.coordination.memory.search._sync.memory_search import LIMIT_MAX, MemorySearch
 from coordq.coordination.memory.search._sync.warm_index import MemoryIndex
 from coordq.coordination.memory.search.embedder import MemoryEmbedder
-from coordq.coordination.memory.stores.model import (
-    ALL_ROWS,
-    ANY_TEAM,
-    ANY_TENANT,
-    MemoryRow,
-    RowFilter,
-)
+from coordq.coordination.memory.stores.model import ALL_ROWS, MemoryRow, RowFilter
 from coordq.coordination.memory.stores.terms import query_terms
 from coordq.coordination.memory.tiers._sync.cold_tier import STORE_ERRORS, ColdTier
 from coordq.coordination.memory.tiers._sync.mover import TierMover
-from coordq.coordination.memory.validation import GLOBAL, TIERS, TYPES, one_or_many
+from coordq.coordination.memory.validation import TIERS, TYPES, one_or_many
 from coordq.coordination.memory.vote_outcomes import OutcomeProtocol
 from coordq.coordination.memory.work_history import recorder_settings
 from coordq.coordination.memory.work_history._sync import task_summaries
@@ -72,7 +75,6 @@ from coordq.engine.sync_concurrency import per_loop, run_in_thread
 from coordq.engine.sync_engine import Engine
 from coordq.errors import (
     CoordqError,
-    InvalidOption,
     NotFound,
     ReadOnly,
     RedisFull,
@@ -88,6 +90,7 @@ from coordq.fleet.routing.similarity.embedder import Embedding
 from coordq.work.tasks.listing._sync.search import TaskSearch
 from coordq.work.tasks.listing.model import Selection
 from coordq.work.tasks.model import Task, TaskState
+from coordq.work.tasks.options import require_current_tenant
 from coordq.work.tasks.progress import parse_progress
 
 _SOLUTIONS_MAX: Final = 50
@@ -107,6 +110,10 @@ EXPORT_PAGE: Final = 500
 class MemoryAPI(APIBase):
     """The memory that all agents of a fleet share. It needs no model and no search server.
 
+    In a task, listener or hook that runs for a tenant, each method works inside that tenant. It
+    reads the tenant's entries and the global ones, and writes a global entry only with
+    `scope="global"`. Where the tenant cannot be known, methods raise Refused (`unknown-tenant`).
+
     Bad arguments raise InvalidInput, and nothing is stored.
     """
 
@@ -122,6 +129,7 @@ class MemoryAPI(APIBase):
         self._agent: str | None = None
         self._team: str | None = None
         self._tenant: str | None = None
+        """None stands for the current tenant of each call, since all tasks share the client."""
 
     def using(
         self,
@@ -139,8 +147,8 @@ class MemoryAPI(APIBase):
             me: The calling agent, which is the author. Its scope is searched together with
                 "global".
             team: Its team, whose scope is searched too.
-            tenant: The tenant whose tasks `past_work` and `assignments` show, or "*" for all. By
-                default they show the tasks without a tenant. Searches cover these tenants too.
+            tenant: The tenant to work for, "" for none, or "*" to read the entries and tasks of all
+                tenants. By default each call has the tenant of the running task, as `enqueue` does.
             embedder: "semantic", "lexical", "none", the name of a fastembed model, a function of a
                 list of texts, or an object with `name`, `threshold` and `embed`.
         """
@@ -150,7 +158,7 @@ class MemoryAPI(APIBase):
             if name is not None:
                 changes[f"_{kind}"] = check_name(kind.replace("_", " "), name)
         if tenant is not None:
-            changes["_tenant"] = tenant if tenant == "*" else check_name("tenant", tenant)
+            changes["_tenant"] = tenant if tenant in ("", ALL) else check_name("tenant", tenant)
         if embedder is not None:
             changes["_embedder"] = MemoryEmbedder(embedder)
         vars(view).update(changes)
@@ -179,6 +187,7 @@ class MemoryAPI(APIBase):
             tags: Up to 32 words by which searches can filter.
             scope: "global", "team:<name>", "agent:<name>" or "tenant:<name>". Without the name, it
                 is the view's. The default is the view's tenant if it has one, and else "global".
+                Teams and agents are inside that tenant, so only "global" is shared with others.
             data: JSON that is kept with it; its texts are searched too. With the content at most 1
                 MiB.
             ttl: Seconds after which it is gone; such an entry is hot. An hour for `working`, else
@@ -189,13 +198,12 @@ class MemoryAPI(APIBase):
             Refused: The memory is full (`memory-full`).
             RedisFull: Redis has no memory left.
         """
-        default_scope = GLOBAL if self._tenant in {None, "*"} else "tenant"
         entry = new_entry(
             content,
             type=type,
             importance=importance,
             tags=tags,
-            scope=self._scope(default_scope if scope is None else scope),
+            scope=self._user().full_scope(scope),
             namespace=self._memory_namespace,
             data=data,
             author=self._agent,
@@ -231,11 +239,20 @@ class MemoryAPI(APIBase):
         It counts no use.
 
         Raises:
-            NotFound: There is no such entry (`memory-entry-not-found`).
+            NotFound: There is no such entry, or it is outside the current tenant
+                (`memory-entry-not-found`).
             ColdStoreUnreachable: The cold store cannot be reached.
             WrongColdStore: The cold store is not the namespace's own.
         """
-        return self._cold.get(validation.check_id(entry_id))
+        user = self._user()
+        entry = self._cold.get(validation.check_id(entry_id))
+        if not user.may_read(entry.scope):
+            raise NotFound(
+                f"The memory of the tenant {user.tenant!r} has no entry {entry_id}.",
+                code="memory-entry-not-found",
+                id=entry_id,
+            )
+        return entry
 
     def adopt_cold_store(self) -> None:
         """Makes this client's cold store the fleet's, after the old one is lost.
@@ -250,26 +267,47 @@ class MemoryAPI(APIBase):
         Its earlier versions, which it has superseded, are removed with it, whatever their scope.
 
         It also takes the id of a task from `past_work`, which then no longer shows that outcome.
-        The task's own record stays.
+        The task's own record stays. What is outside the current tenant counts as missing.
+
+        Raises:
+            Refused: The entry is global, and the caller has a tenant (`shared-memory-entry`).
         """
         entry_id = validation.check_forgettable_id(entry_id)
+        tenant = self._user().tenant
+        if tenant and not self._belongs_to(tenant, entry_id):
+            return False
         if is_id(entry_id):
             return self._eraser.forget_task(entry_id)
         return self._eraser.forget_entries([entry_id])
+
+    def _belongs_to(self, tenant: str, entry_id: str) -> bool:
+        """Returns whether an entry or outcome is a tenant's. Raises Refused for a global entry."""
+        if is_id(entry_id):
+            outcomes = self._outcomes(tenant, "", RECORDS_MAX)
+            return any(outcome.id == entry_id for outcome in outcomes)
+        try:
+            entry = self.get(entry_id)
+        except NotFound:
+            return False
+        if entry.scope == GLOBAL:
+            raise _shared_entry(entry_id, 'forget it for all of them, call using(tenant="")')
+        return True
 
     def forget_scope(self, scope: str, /) -> int:
         """Forgets all entries of a scope in this namespace, as `forget` does. Returns their number.
 
         That includes their earlier versions in other scopes. For "tenant:<name>" it also forgets
-        that tenant's `past_work`. Entries that are added during the call may stay.
+        the scopes of that tenant's teams and agents, and its `past_work`. Entries that are added
+        during the call may stay.
 
         Raises:
             ColdStoreUnreachable, WrongColdStore: The entries are gone from Redis and from searches,
                 but the cold store still has their rows. Call it again.
         """
-        scope = self._scope(scope)
-        if scope.startswith("tenant:"):
-            for outcome in self._outcomes(scope.removeprefix("tenant:"), "", RECORDS_MAX):
+        # None would stand for the default scope, which must not be erased by accident.
+        scope = self._user().full_scope(scope or "")
+        if is_whole_tenant(scope):
+            for outcome in self._outcomes(tenant_of(scope), "", RECORDS_MAX):
                 self._engine.run(forget_summary(outcome.id, outcome.data["version"]))
         self._expire()
         return self._eraser.forget_scope(self._memory_namespace, scope)
@@ -300,14 +338,19 @@ class MemoryAPI(APIBase):
         Raises:
             NotFound: There is no such entry (`memory-entry-not-found`).
             Conflict: Another entry has superseded it.
+            Refused: The entry is global, and a caller with a tenant has not passed
+                `scope="global"` (`shared-memory-entry`).
         """
+        user = self._user()
         old = self.get(entry_id)
+        if user.tenant and old.scope == GLOBAL and scope != GLOBAL:
+            raise _shared_entry(entry_id, 'correct it for all of them, pass scope="global"')
         entry = new_entry(
             old.content if content is None else content,
             type=old.type if type is None else type,
             importance=old.importance if importance is None else importance,
             tags=old.tags if tags is None else tags,
-            scope=old.scope if scope is None else self._scope(scope),
+            scope=old.scope if scope is None else user.full_scope(scope),
             namespace=old.namespace,
             data=old.data if data is None else data,
             author=self._agent or old.author,
@@ -337,8 +380,8 @@ class MemoryAPI(APIBase):
             text: Plain words, without operators; "" returns the entries that changed last.
             type: One type of entries, or several.
             tags: An entry must have all of them.
-            scope: One, several, or "*" for all. By default, "global", and the view's team, agent,
-                tenant.
+            scope: One, several, or "*" for all. By default, "global", and the view's team, agent
+                and tenant. With a tenant, "*" covers only "global" and that tenant's scopes.
             limit: How many entries to return, 1 to 1,000. Defaults to 10.
             without_tags: An entry must have none of them.
             tiers: Which of "hot", "warm" and "cold" are searched.
@@ -517,8 +560,9 @@ class MemoryAPI(APIBase):
         """
         whole("limit", limit, 1, RUNNING_MAX)
         name = "" if agent == "" else check_name("agent", agent)
-        tasks = self._running(limit if self._tenant == "*" and not name else RUNNING_MAX)
-        tasks = [task for task in tasks if self._tenant in {"*", task.spec.tenant or None}]
+        user = self._user()
+        tasks = self._running(limit if user.sees_all_tenants and not name else RUNNING_MAX)
+        tasks = [task for task in tasks if user.sees_all_tenants or task.spec.tenant == user.tenant]
         update_directory(self._engine, self._directory)
         resolver = AgentResolver(self._directory)
         agents = {task.id: resolver.agent_of_task(task) for task in tasks}
@@ -570,22 +614,27 @@ class MemoryAPI(APIBase):
 
         It shows only the tasks of the view's tenant, or else those without one; see `using`.
         """
-        scope = self._tenant and ("*" if self._tenant == "*" else "tenant")
-        kept = self.search(text, "episodic", [TASK_EVENT_TAG], 0, scope, limit)
-        ended = self._outcomes(self._tenant, text, max(limit, RECORDS_PAGE))
+        user = self._user()
+        tenant = ALL if user.sees_all_tenants else user.tenant
+        # A tenant's past work leaves out "global", which has the tasks without a tenant.
+        scopes = user.own_scopes() if user.tenant else None
+        if user.sees_all_tenants:
+            scopes = (ALL,)
+        kept = self.search(text, "episodic", [TASK_EVENT_TAG], 0, scopes, limit)
+        ended = self._outcomes(tenant, text, max(limit, RECORDS_PAGE))
         return merge_past_work(text, ended + kept)[:limit]
 
-    def _outcomes(self, tenant: str | None, text: str, enough: int) -> list[MemoryEntry]:
+    def _outcomes(self, tenant: str, text: str, enough: int) -> list[MemoryEntry]:
         """Returns the task summaries and ended tasks of a tenant that have a word of `text`.
 
         Args:
             enough: After this many matches in one state, no older records in it are read.
         """
-        scope = f"tenant:{tenant}" if tenant else validation.GLOBAL
+        scope = in_tenant(tenant)
         terms = frozenset(query_terms(text))
 
         def matching(entries: Iterable[MemoryEntry]) -> list[MemoryEntry]:
-            own = (entry for entry in entries if tenant == "*" or entry.scope == scope)
+            own = (entry for entry in entries if tenant == ALL or entry.scope == scope)
             return [entry for entry in own if shared_terms(terms, entry)]
 
         update_directory(self._engine, self._directory)
@@ -623,9 +672,10 @@ class MemoryAPI(APIBase):
         The leader takes one of each changed plan every ten minutes. `data["items"]` has title,
         status, assignee and progress by id; `data["left_out"]` counts the items beyond 256 KB.
         At most 24 of a plan are kept, and fewer when those of all plans take too much room.
+        The snapshots of a plan that has run for a tenant belong to that tenant.
         """
         view = self.using(SNAPSHOT_NAMESPACE)
-        snapshots = view.search(tags=[snapshot_tag(plan)], limit=1000, count_use=False)
+        snapshots = view.search(tags=[snapshot_tag(plan)], scope=ALL, limit=1000, count_use=False)
         whole("limit", limit, 1, 1000)
         return sorted(snapshots, key=lambda entry: -entry.created_us)[:limit]
 
@@ -640,7 +690,7 @@ class MemoryAPI(APIBase):
                 prune_plan_entries,
                 read_plan_entry,
             )
-        make_entry = read_plan_entry(self._engine, plan)
+        make_entry = read_plan_entry(self._engine, plan, self._user().tenant)
         entry = run_in_thread(make_entry)
         added = self._engine.run(calls.add(entry))
         prune_plan_entries(self._engine, entry)
@@ -718,7 +768,7 @@ class MemoryAPI(APIBase):
             importance: As for `add`.
             tags: As for `add`.
             scope: As for `add`; "agent" is the one that ran the task; events without one are
-                skipped. The entries of a tenant's tasks always get the scope of that tenant.
+                skipped. The entries of a tenant's tasks always stay inside that tenant.
             payloads: Also keeps the first 500 characters of arguments and result, which may be
                 secret.
 
@@ -782,7 +832,7 @@ class MemoryAPI(APIBase):
 
     def _count_by(self, wanted: str | None) -> dict[str, dict[str, int]]:
         self._expire()
-        return listing.read_counts(self._engine, wanted)
+        return listing.read_counts(self._engine, wanted, self._user())
 
     def _expire(self) -> None:
         with suppress(ReadOnly):
@@ -836,16 +886,19 @@ class MemoryAPI(APIBase):
         A line ends with a newline, and has all fields of the entry except `tier` and `version`.
 
         Args:
-            scope: One or several. The default is all, but in a tenant's view only that tenant's.
+            scope: One or several. A tenant's scope includes those of its teams and agents. The
+                default is the current tenant's scope, or all scopes if there is no tenant.
             all_namespaces: Whether to export more than the namespace of this view.
 
         Raises:
             ColdStoreUnreachable, WrongColdStore: The cold tier cannot be read.
         """
         if scope is None:
-            scope = "*" if self._tenant in {None, "*"} else "tenant"
+            scope = "tenant" if self._user().tenant else ALL
         namespace = None if all_namespaces else self._memory_namespace
-        where = replace(self._filter((), scope), namespace=namespace, with_hidden=True)
+        named = self._filter((), scope)
+        scopes = with_inner_scopes(*named.scopes)
+        where = replace(named, scopes=scopes, namespace=namespace, with_hidden=True)
         self._expire()
         after: str | None = ""
         while after is not None:
@@ -859,7 +912,7 @@ class MemoryAPI(APIBase):
 
         All lines are checked before the first is stored. Only `content` is required. Entries that
         the memory has already are left as they are, so an import can be repeated; but a later
-        version that is imported supersedes them.
+        version that is imported supersedes them. The scope of a line is read as in `add`.
 
         Returns:
             How many entries were `imported`, were `known` already, and have `expired`.
@@ -872,7 +925,8 @@ class MemoryAPI(APIBase):
         # An edited line gets a new id, and an expired one is skipped, so successors are looked up.
         stored_as: dict[str | None, str | None] = {}
         newer: set[str] = set()  # imported now, and so are all their successors
-        parsed = run_in_thread(lambda: json_lines.read(lines, self._memory_namespace))
+        user = self._user()
+        parsed = run_in_thread(lambda: json_lines.read(lines, self._memory_namespace, user))
         for name, line in parsed:
             successor = stored_as.get(line.superseded_by, line.superseded_by)
             entry = replace(line, superseded_by=successor)
@@ -895,32 +949,33 @@ class MemoryAPI(APIBase):
         self._index.close()
         run_in_thread(self._cold.close)
 
-    def _own_scopes(self) -> dict[str, str]:
-        names = {"team": self._team, "agent": self._agent, "tenant": self._tenant}
-        return {kind: f"{kind}:{name}" for kind, name in names.items() if name}
-
-    def _scope(self, scope: object) -> str:
-        """Checks a scope, and completes "agent", "team" or "tenant" with the name in this view."""
-        if scope not in ("agent", "team", "tenant"):
-            return validation.check_scope(scope)
-        if self._own_scopes().get(str(scope)) in {None, ANY_TENANT}:
-            raise InvalidOption(
-                f"scope={scope!r} needs a name: give '{scope}:<name>', or call "
-                f"using({'me' if scope == 'agent' else scope}=...).",
-                option="scope",
-            )
-        return self._own_scopes()[str(scope)]
+    def _user(self) -> MemoryUser:
+        """Returns who is calling. Raises Refused (unknown-tenant)."""
+        tenant = require_current_tenant() if self._tenant is None else self._tenant
+        return MemoryUser(
+            tenant="" if tenant == ALL else tenant,
+            team=self._team or "",
+            agent=self._agent or "",
+            sees_all_tenants=tenant == ALL,
+        )
 
     def _filter(self, tags: object, scope: object, type: object = None) -> RowFilter:
-        own = self._own_scopes()
-        scopes = (GLOBAL, *own) if scope is None else one_or_many(scope)
+        user = self._user()
+        named = one_or_many(scope)
+        scopes = (GLOBAL, *user.own_scopes()) if scope is None else user.filter_scopes(*named)
         types = tuple(check_choice("type", name, TYPES) for name in one_or_many(type))
-        known = {**own, ANY_TEAM: ANY_TEAM}
-        named = (known.get(str(name)) or self._scope(name) for name in scopes)
         return RowFilter(
             namespace=self._memory_namespace,
-            scopes=() if "*" in scopes else tuple(named),
+            scopes=scopes,
             tags=validation.check_tags(tags),
             types=types,
-            matches_nothing=not scopes or (type is not None and not types),
+            matches_nothing=(scope is not None and not named) or (type is not None and not types),
         )
+
+
+def _shared_entry(entry_id: str, advice: str) -> Refused:
+    return Refused(
+        f"The memory entry {entry_id} is global, so all tenants share it. To {advice}.",
+        code="shared-memory-entry",
+        id=entry_id,
+    )

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from coordq.base.untrusted_data import read_each
 from coordq.coordination.memory import calls
 from coordq.coordination.memory import keys as memory_keys
+from coordq.coordination.memory.scopes import with_inner_scopes
 from coordq.coordination.memory.stores.model import RowFilter
 from coordq.coordination.memory.tiers._sync.cold_tier import STORE_ERRORS, ColdTier
 from coordq.coordination.memory.tiers.calls import without_text
@@ -51,7 +52,7 @@ class MemoryEraser:
         """Forgets the entries that Redis knows, and then the rows that are left in the store."""
         key = memory_keys.memory_known(keys.root(self._engine.namespace, calls.SHARD))
         states = scan_pairs(self._engine, calls.SHARD, "HSCAN", key)
-        where = RowFilter(namespace=namespace, scopes=(scope,), with_hidden=True)
+        where = RowFilter(namespace=namespace, scopes=with_inner_scopes(scope), with_hidden=True)
         after = ""
         if ids := self._cold.blocking(_with_earlier_versions, states, where):
             self.forget_entries(ids)

@@ -18,9 +18,6 @@ COLUMNS: Final = (
 ROW_FIELDS: Final = (*COLUMNS.split(", "), "embedder", "vector")
 PASSAGES_MAX: Final = 32
 """The most vectors of one row."""
-ANY_TENANT: Final = "tenant:*"
-ANY_TEAM: Final = "team:*"
-"""In the scopes of a filter, they stand for the scope of each tenant, and of each team."""
 TOMBSTONE_US: Final = 30 * 86_400 * 1_000_000
 """How long a store refuses old versions of a forgotten row. Versions are times in microseconds."""
 
@@ -49,7 +46,7 @@ class MemoryRow:
 class RowFilter:
     """A row must have one of the types, one of the scopes and all tags; empty means any.
 
-    Hidden rows pass only with `with_hidden`.
+    A scope that ends in `*` is a prefix. Hidden rows pass only with `with_hidden`.
     """
 
     types: tuple[str, ...] = ()
@@ -64,17 +61,22 @@ class RowFilter:
     """The caller has given an empty list of types or scopes. No store is asked then."""
 
     @property
-    def or_any_owner(self) -> str:
-        """What follows the condition on scopes in SQL."""
-        prefixes = [scope[:-1] for scope in (ANY_TENANT, ANY_TEAM) if scope in self.scopes]
+    def scope_prefixes(self) -> tuple[str, ...]:
+        """The scopes that end in `*`, without that character."""
+        return tuple(scope[:-1] for scope in self.scopes if scope.endswith("*"))
+
+    @property
+    def or_scope_prefixes(self) -> str:
+        """What follows the condition on scopes in SQL. Checked names need no quoting."""
+        prefixes = self.scope_prefixes
         return "".join(f" OR substr(scope, 1, {len(prefix)}) = '{prefix}'" for prefix in prefixes)
 
     def accepts(self, entry: MemoryEntry) -> bool:
         """Whether the state of an entry passes. It ignores `min_agreement` and `without_tags`."""
-        scopes = {entry.scope, f"{entry.scope.partition(':')[0]}:*"}
+        has_scope = entry.scope in self.scopes or entry.scope.startswith(self.scope_prefixes)
         return (
             self.namespace in {None, entry.namespace}
-            and (not self.scopes or not scopes.isdisjoint(self.scopes))
+            and (not self.scopes or has_scope)
             and (not self.types or entry.type in self.types)
             and (self.with_hidden or not entry.superseded_by)
             and set(self.tags) <= set(entry.tags)

@@ -419,7 +419,7 @@ def _condition(where: RowFilter) -> tuple[str, list[Any]]:
         ("agreement >= %s", where.min_agreement),
         ("namespace = %s", where.namespace),
         ("type = ANY(%s)", list(where.types) or None),
-        (f"(scope = ANY(%s){where.or_any_owner})", list(where.scopes) or None),
+        (f"(scope = ANY(%s){where.or_scope_prefixes})", list(where.scopes) or None),
         ("tags @> %s", list(where.tags) or None),
         ("NOT tags && %s", list(where.without_tags) or None),
     ]

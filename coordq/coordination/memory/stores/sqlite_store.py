@@ -391,7 +391,10 @@ def _condition(where: RowFilter) -> tuple[str, list[Any]]:
         ("agreement >= ?", where.min_agreement),
         ("namespace = ?", where.namespace),
         (f"type {_IN}", json.dumps(where.types) if where.types else None),
-        (f"(scope {_IN}{where.or_any_owner})", json.dumps(where.scopes) if where.scopes else None),
+        (
+            f"(scope {_IN}{where.or_scope_prefixes})",
+            json.dumps(where.scopes) if where.scopes else None,
+        ),
         *(("instr(tags, ?)", f"{_SEPARATOR}{tag}{_SEPARATOR}") for tag in where.tags),
         *(("NOT instr(tags, ?)", f"{_SEPARATOR}{tag}{_SEPARATOR}") for tag in where.without_tags),
     ]

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from coordq.coordination.memory.model import MemoryEntry
+from coordq.coordination.memory.scopes import tenant_of
 
 HALF_LIFE_MS: Final = 7 * 86_400_000
 """Of an entry that was added once and never used."""
@@ -47,8 +48,8 @@ def strength(entry: MemoryEntry, now_ms: int) -> float:
 
 def owner_of(scope: str) -> str:
     """Names who holds the entries of a scope. All scopes without a tenant have one owner."""
-    kind, _, name = scope.partition(":")
-    return f"tenant {name}" if kind == "tenant" else "the fleet"
+    tenant = tenant_of(scope)
+    return f"tenant {tenant}" if tenant else "the fleet"
 
 
 def surplus(

@@ -10,6 +10,7 @@ from coordq.base.ids import created_ms
 from coordq.base.masking import mask_fields, mask_texts, secret_texts
 from coordq.coordination.memory.model import MemoryEntry, new_entry
 from coordq.coordination.memory.records import trace_fields
+from coordq.coordination.memory.scopes import in_tenant
 from coordq.coordination.memory.stores.terms import query_terms, split_terms
 from coordq.coordination.memory.work_history.model import (
     EVENT_WORDING,
@@ -64,7 +65,7 @@ def ended_entry(
         task_id,
         text,
         tags=(TASK_EVENT_TAG, kind),
-        scope=f"tenant:{tenant}" if tenant else "global",
+        scope=in_tenant(tenant),
         data=event_data(task_id, name, kind, agent, **more),
         author=agent or None,
         tier="cold",
@@ -139,7 +140,7 @@ def _entry(
         text,
         importance=rule.importance,
         tags=(*rule.tags, *fields.pop("tags")),
-        scope=f"tenant:{tenant}" if tenant else scope,
+        scope=in_tenant(tenant, scope),
         namespace=rule.namespace,
         author=agent or None,
         **fields,

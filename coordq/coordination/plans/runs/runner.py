@@ -233,6 +233,13 @@ class ItemRuns:
         message = f"Plan {self.plan!r} was deleted: open it anew."
         return NotFound(message, code="plan-not-found", name=self.plan)
 
+    async def tenant(self) -> str:
+        """Returns the tenant of the task that has run the plan, or "" if there is none."""
+        key = plan_keys.plan(self.root, self.plan)
+        terms = await self._engine.execute(self.shard, "HGET", key, "terms")
+        _, _, tenant = str(terms or b"", errors="replace").partition(" ")
+        return tenant
+
     async def check_may_drive(self, tenant: str, *, has_budget: bool, task_id: str = "") -> str:
         """Returns the plan's last driver, or "". Raises Conflict if no other may follow it."""
         key = plan_keys.plan(self.root, self.plan)

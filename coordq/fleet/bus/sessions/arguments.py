@@ -17,6 +17,7 @@ from coordq.fleet.bus.model import Message
 from coordq.fleet.bus.sessions import calls
 from coordq.fleet.bus.sessions.calls import SentTurn
 from coordq.fleet.bus.sessions.model import Turn
+from coordq.work.handlers.message_body import plain_body
 
 Participants = Iterable[str | tuple[str, str]] | Mapping[str, str]
 """Names, or names with roles."""
@@ -74,7 +75,7 @@ class SessionSpeaker:
             return uuid4().hex
         recipients = " ".join(sorted(to))
         turns, previous_hash = self._sent.get(recipients, (0, recipients))
-        chained_hash = digest(previous_hash, kind, body)
+        chained_hash = digest(previous_hash, kind, plain_body(body))
         self._sent[recipients] = turns + 1, chained_hash
         return f"{self.key}:{turns + 1} {chained_hash}"
 

@@ -18,6 +18,7 @@ from coordq.errors import from_code
 from coordq.fleet.bus.calls.publish import reply
 from coordq.fleet.bus.model import Message, OutgoingMessage, encode_message
 from coordq.fleet.bus.sessions.model import SessionView, Turn, read_turn, read_view
+from coordq.work.handlers.message_body import plain_body
 
 ORDERS: Final = ("free", "round-robin")
 TURNS: Final = 1_000
@@ -183,7 +184,7 @@ def answer(message: Message, body: Any, speaker: str, *, delivery: str = "") -> 
         shard=shard_of(session_id),
     )
     requester = message.reply_to.partition(":")[2]
-    nonce = f"reply:{message.id}:{digest(body)}"
+    nonce = f"reply:{message.id}:{digest(plain_body(body))}"
     answers = (requester, message.id, delivery)
     return append_turn(session_id, speaker, encoded, nonce=nonce, answers=answers)
 

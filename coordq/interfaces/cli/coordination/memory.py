@@ -9,7 +9,8 @@ import click
 
 from coordq.base.file_reader import read_lines
 from coordq.base.json_fields import read_json
-from coordq.coordination.memory.validation import TIERS, TYPES, check_forgettable_id, check_scope
+from coordq.coordination.memory.scopes import check_scope
+from coordq.coordination.memory.validation import TIERS, TYPES, check_forgettable_id
 from coordq.errors import InvalidInput, NotFound
 from coordq.interfaces.cli.click_base import CLIGroup, option
 from coordq.interfaces.cli.global_options import GlobalOptions
@@ -106,7 +107,7 @@ def memory_add(cli: GlobalOptions, *, content: str, **options: Any) -> None:
 @option("--scope SCOPE", "global (default), team:NAME, agent:NAME or '*'.", multiple=True)
 @option("--me NAME", "Without --scope: also search this agent's scope.")
 @option("--team NAME", "Without --scope: also search this team's scope.")
-@option("--tenant NAME", "Without --scope: also search this tenant's scope.")
+@option("--tenant NAME", "Search as this tenant, whose teams and agents are separate.")
 @option("--limit", "How many to list at most.", type=int, default=10)
 @option(
     "--embedder",

@@ -86,7 +86,7 @@ class ClaimedTask(APIBase):
     @property
     def memory(self) -> MemoryAPI:
         """`client.memory` with `me` as author, and for the tenant of this task; see its `using`."""
-        return self._client.memory.using(me=self.me, tenant=self.claim.spec.tenant or None)
+        return self._client.memory.using(me=self.me, tenant=self.claim.spec.tenant)
 
     def beat(self, lease: Duration | None = None) -> None:
         """Renews the lease.

@@ -68,7 +68,7 @@ class SchedulesAPI(APIBase):
             task: A name, or a task function, which checks `args`. Its declared options apply.
             paused: It waits for `resume`.
             replace: Whether it replaces another schedule of this name, whose history and due runs
-                it keeps. By default only one of the same task.
+                it keeps. By default only one of the same task and tenant.
             **options: Those of `coordq.TaskOptions`, for each task. In a handler, `tenant` defaults
                 to the handler's own.
 
@@ -86,7 +86,7 @@ class SchedulesAPI(APIBase):
 
         Raises:
             InvalidInput: The schedule or an option is not valid.
-            Conflict: Another task has a schedule of this name, see `replace`.
+            Conflict: Another task or tenant has a schedule of this name, see `replace`.
             RedisFull: Redis has no memory left.
             RedisUnreachable: Redis did not answer within the client's `redis_timeout`.
         """

@@ -138,7 +138,7 @@ def add(
     """Adds a schedule. The same one again changes nothing; another one needs `may_replace`.
 
     Args:
-        may_replace: None allows it if both are schedules of the same task.
+        may_replace: None allows it if both are schedules of the same task and tenant.
 
     Raises:
         Conflict: If another schedule has the name, and may not be replaced.
@@ -153,8 +153,8 @@ def add(
         if readable is not None and readable.schedule.to_text() == schedule.to_text():
             (view,) = with_warnings(page)
             return replace(view, change="unchanged")
-        same_task = readable is not None and readable.schedule.task == schedule.task
-        is_replaceable = same_task if may_replace is None else may_replace
+        is_update = readable is not None and _is_update(schedule, readable.schedule)
+        is_replaceable = is_update if may_replace is None else may_replace
         if old is not None and not is_replaceable:
             raise _name_conflict(schedule, old)
         if old is not None and readable is None:
@@ -174,6 +174,11 @@ def add(
         if new_version is not None:  # else the schedule has changed since it was read
             view = get(engine, schedule.name)
             return replace(view, change="added" if old is None else "replaced")
+
+
+def _is_update(new: Schedule, old: Schedule) -> bool:
+    # Tenants share the names, and one must not end the schedule of another by accident.
+    return new.task == old.task and new.options.get("tenant") == old.options.get("tenant")
 
 
 def _refuse_ordered_key(engine: Engine, schedule: Schedule) -> None:
