@@ -340,7 +340,7 @@ def test_broken_code_can_be_corrected_during_reload(new_worker: NewWorker, clien
 def test_code_that_cannot_be_loaded_ends_the_worker(
     tmp_path: Path, redis_url: str, namespace: str
 ) -> None:
-    """File, line and cause are reported once, without a traceback from each child."""
+    """The log has the traceback, and a summary with file, line and cause."""
     (tmp_path / "tester.py").write_text("import os\nimport nonexistent_module\n")
 
     worker = WorkerProcess(tmp_path, redis_url, namespace, processes=2).start(ready=False)
