@@ -26,9 +26,9 @@ LUA_KEYS = {
     "answer-nonce:<nonce>": (
         "An approval or signal that was handled, so that a repeat is ignored: STRING, expires."
     ),
-    "spare-arguments:<seconds>": (
-        "Tasks whose arguments may go: STREAM, expires, see tasks/lib/spare_arguments."
-    ),
+    "spare-arguments:<seconds>": "Tasks whose arguments may go: STREAM, expires.",
+    "spare-results:<seconds>": "Tasks whose result of None may expire early: STREAM, expires.",
+    "short-of-memory": "Exists if Redis was recently above `FILL_LEVEL.HISTORY`: STRING, expires.",
     "spare-arguments-cursor": "Where the search for outdated entries goes on: STRING, expires.",
     "blob-counts": "How many large values each task has in the blob store: HASH.",
     "blob-holds": "Until when each large value is kept although its task does not exist: HASH.",
@@ -127,8 +127,8 @@ LUA_KEYS = {
     "budget:<task_id>": "What a task has spent, and its budget: HASH, see limits/lib/budget.",
     "output-readers:<task_id>": "The mailboxes of clients that wait for output: SET, expires.",
     "known-id:<task_id>": "An id that its caller chose, until a day after its record: STRING.",
-    "gone": "Exists while any `gone:<task_id>` does: STRING, expires.",
-    "gone:<task_id>": "A task whose record went soon after its end, for repeats: STRING, expires.",
+    "gone": "Exists while any `gone:<second>` does: STRING, expires.",
+    "gone:<second>": "Tasks whose records went soon after their end, for repeats: HASH, expires.",
     "log-nonce:<task_id>": "The last call that has added to a task's log: STRING, expires.",
     "receipt:<nonce>": "The reply of a call, for its repeats: STRING, expires.",
     "catalog-agent:<name>": "The versions of an agent in the catalog: SET on shard 0.",

@@ -41,7 +41,7 @@ _WRONG_KEYS_HINT: Final = (
     "Check the namespace (?ns= or COORDQ_NAMESPACE); RQ's keys need a user with --rq."
 )
 _HINTS_BY_OPERATION: Final = {
-    "eval": "Let an admin load the scripts with `coordq doctor` of this version.",
+    "eval": "Let an admin run `coordq doctor --load-scripts` of this version.",
     "engine/hello": "The namespace is empty: a reader can connect once a writer has used it.",
 }
 

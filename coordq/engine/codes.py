@@ -30,12 +30,14 @@ class LENGTH:
     """The id of a task or a flow."""
     TIME: Final = 9
     """A time in base32hex, such as the one that begins an id."""
+    SECOND: Final = 7
+    """The start of an id that changes about once a second."""
     UNIQUE_DIGEST: Final = 22
     """The digest of a unique key."""
     HISTORY_PAGE: Final = 16_384
     """A page of the history is closed when it has so many bytes."""
     SPARE_ARGUMENTS_MIN: Final = 256
-    """Deleting shorter arguments would free too little, see `tasks/lib/spare_arguments`."""
+    """Deleting shorter arguments would free too little, see `tasks/lib/spare_data`."""
     INLINE_MAX: Final = 2048
     """Longer arguments and outcomes are stored outside the record."""
     PAGE: Final = 262_144
@@ -72,9 +74,9 @@ class FILL_LEVEL:
     """What happens as Redis fills up, in percent of its `maxmemory`. At 100 it refuses new work."""
 
     HISTORY: Final = 75
-    """Above this, the history deletes its oldest pages."""
-    ARGUMENTS: Final = 85
-    """Above this, spare arguments are deleted, and a purge deletes whole records."""
+    """Above this, the history deletes its oldest pages, and results of None are listed as spare."""
+    NEARLY_FULL: Final = 85
+    """Above this, spare data goes, dead letters get short errors, and a purge deletes records."""
     RESERVE: Final = 110
     """Above this, running tasks wait for room. See `lib/reserve`."""
 

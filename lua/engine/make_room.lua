@@ -7,21 +7,25 @@ Returns  {has_deleted, has_reserve}
          has_deleted  1 if it has deleted something; more may be left then
          has_reserve  1 if running tasks may still write, see lib/reserve
 
-The history goes first. Then the arguments in tasks/lib/spare_arguments go, the oldest first, while
-Redis is above FILL_LEVEL.ARGUMENTS. The leader calls this regularly, and an engine does when Redis
-has refused a script for lack of memory.
+The history goes first. While Redis is above FILL_LEVEL.NEARLY_FULL, the arguments in
+tasks/lib/spare_data follow, and then the results there, each with the oldest first. The leader calls
+this regularly, and an engine does when Redis has refused a script for lack of memory.
 ]]
 --- @include lib/work
 --- @include lib/memory_use
 --- @include history/lib/maintain
 --- @include tasks/lib/delete_arguments
---- @include tasks/lib/spare_arguments
--- Returns the oldest entry of a stream, or nil.
-local function read_first_entry(key)
-  local entry = redis.pcall('XRANGE', key, '-', '+', 'COUNT', '1')[1]
+--- @include tasks/lib/expire_result
+--- @include tasks/lib/spare_data
+-- A client that has just enqueued a task must have time to ask for its result.
+local RESULT_KEPT_MS = 5000
+
+-- Returns the oldest entry of a stream, or nil. `last_id` is that of the newest entry that counts.
+local function read_first_entry(key, last_id)
+  local entry = redis.pcall('XRANGE', key, '-', last_id, 'COUNT', '1')[1]
   if not entry then return nil end
   local ended_ms = tonumber(string.match(entry[1], '^%d+'))
-  return { key = key, id = entry[1], ended_ms = ended_ms, task_id = entry[2][2] }
+  return { key = key, id = entry[1], ended_ms = ended_ms, task_ids = entry[2][2] }
 end
 
 local function oldest_of(entries)
@@ -32,30 +36,42 @@ local function oldest_of(entries)
   return oldest
 end
 
--- Returns whether any task was listed.
-local function delete_oldest_arguments(wanted_bytes)
+-- Calls free(task) for the tasks that are listed as a `kind` of spare data, the oldest first, until
+-- it has returned `wanted_bytes` in all. Returns whether any task was listed.
+local function free_oldest(kind, last_id, wanted_bytes, free)
   local first_entries = {}
   for _, period_s in ipairs(SPARE_PERIODS_S) do
-    local key = spare_arguments_key(period_s)
-    first_entries[key] = read_first_entry(key)
+    local key = spare_key(kind, period_s)
+    first_entries[key] = read_first_entry(key, last_id)
   end
   local has_any = next(first_entries) ~= nil
   while wanted_bytes > 0 and work_left > 0 and next(first_entries) do
     local entry = oldest_of(first_entries)
     redis.call('XDEL', entry.key, entry.id)
-    first_entries[entry.key] = read_first_entry(entry.key)
-    local task = load_record(entry.task_id)
-    if task and has_spare_arguments(task) then
-      wanted_bytes = wanted_bytes - delete_arguments(task)
+    first_entries[entry.key] = read_first_entry(entry.key, last_id)
+    for id in string.gmatch(entry.task_ids, '%S+') do
+      local task = load_record(id)
+      if task then wanted_bytes = wanted_bytes - free(task) end
+      spend_work(WORK.PER_TRANSITION)
     end
-    spend_work(WORK.PER_TRANSITION)
   end
   return has_any
 end
 
-local excess_bytes = bytes_above(FILL_LEVEL.ARGUMENTS)
+local function free_arguments(task)
+  return has_spare_arguments(task) and delete_arguments(task) or 0
+end
+
+local excess_bytes = bytes_above(FILL_LEVEL.NEARLY_FULL)
 if excess_bytes == 0 then return { 0, 1 } end
 -- A full Redis allows this first write, and then all later ones.
 redis.call('PERSIST', KEYS[1] .. 'lease')
-local has_deleted = maintain_history() > 0 or delete_oldest_arguments(excess_bytes)
+local has_deleted = maintain_history() > 0
+  or free_oldest('arguments', '+', excess_bytes, free_arguments)
+  or free_oldest(
+    'results',
+    string.format('%.0f', now - RESULT_KEPT_MS),
+    excess_bytes,
+    expire_result
+  )
 return { has_deleted and 1 or 0, bytes_above(FILL_LEVEL.RESERVE) == 0 and 1 or 0 }

@@ -18,3 +18,7 @@ local function bytes_above(percent)
   local used, maxmemory = read_memory_use()
   return math.max(0, used - maxmemory * percent / 100)
 end
+
+local function is_nearly_full()
+  return bytes_above(FILL_LEVEL.NEARLY_FULL) > 0
+end

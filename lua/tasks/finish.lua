@@ -20,7 +20,8 @@ ARGV[8...] outcomes  of about 256 KiB with their records, each:
          delay_ms  until the next run. For SUSPEND and HOLD, 0 means no limit. For SUCCEEDED it is 0,
                    or the values of the conditions on the result, see flows/lib/resolve_edges
          body      SUCCEEDED: the result as JSON
-                   RETRY, RETRY_STEP, FAILED, CANCELLED, REROUTE: the error as JSON
+                   RETRY, RETRY_STEP, CANCELLED, REROUTE: the error as JSON
+                   FAILED: likewise; a second line may have a short form, for a nearly full Redis
                    HOLD: likewise, or "" to keep the error that the task has
                    SUSPEND: the wait as JSON, see tasks/lib/suspend
                    CONTINUE: the new arguments
@@ -198,12 +199,22 @@ local function finish()
     return kind, tonumber(units), body
   end
 
+  -- Returns the whole error of a dead letter while Redis has room, and else its short form.
+  local function error_that_fits(body)
+    local newline = string.find(body, '\n', 1, true)
+    if not newline then return body end
+    --- @include lib/memory_use
+    if is_nearly_full() then return string.sub(body, newline + 1) end
+    return string.sub(body, 1, newline - 1)
+  end
+
   -- Returns the OUTCOME, the units and the body that count for any run.
   local function outcome_that_counts(task, kind, body)
     local units
     if #kind > 1 then
       kind, units, body = read_long_kind(task, kind, body)
     end
+    if kind == OUTCOME.FAILED then body = error_that_fits(body) end
     if kind == OUTCOME.INTERRUPTED then
       task.is_interrupted = true
       kind = OUTCOME.RELEASE
@@ -316,8 +327,9 @@ local function finish()
     local id = string.sub(member, 1, LENGTH.ID)
     local fence = string.sub(member, LENGTH.ID + 2)
     if task and is_repeat(task, fence, kind) then return 'duplicate' end
-    local has_gone = not task and redis.call('GET', KEYS[1] .. 'gone:' .. id) == fence
-    if has_gone then return 'duplicate' end -- see tasks/lib/mark_gone
+    --- @include tasks/lib/mark_gone
+    local has_gone = not task and redis.call('HGET', gone_marker(id)) == gone_value(fence)
+    if has_gone then return 'duplicate' end
     if was_leased then add_unreadable_dead_letter(id) end
     local subject = task or { version = 0, fence = '0', queue = '-', name = '-' }
     add_event(id, 'stale-outcome', subject, fence)

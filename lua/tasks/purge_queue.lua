@@ -15,7 +15,7 @@ scanned only for as long as the queue's counters say that there is something to 
 continue. Tasks that wait for others, or are suspended, are in no queue yet and stay.
 
 The tasks lose their arguments, see tasks/lib/delete_arguments. That frees little of a small task.
-So once a purge has found Redis above FILL_LEVEL.ARGUMENTS, it deletes their records too.
+So once a purge has found Redis nearly full, it deletes their records too.
 ]]
 --- @once
 --- @include lib/memory_use
@@ -113,9 +113,10 @@ local function free_memory(task, is_short_of_memory)
   release_arguments(task)
   if not is_short_of_memory or has_large_args or option(task, OPTION.FLOW) then return end
   get_retention().delete(task.id)
-  -- The marker would be as large as the record. Without it, an enqueue that is being repeated at
+  -- The marker would take much of what was freed. Without it, an enqueue that is being repeated at
   -- this moment counts as made after the purge, which is safe if the task has never run.
-  if task.version == 2 then redis.call('DEL', KEYS[1] .. 'gone:' .. task.id) end
+  --- @include tasks/lib/mark_gone
+  if task.version == 2 then redis.call('HDEL', gone_marker(task.id)) end
 end
 
 local function free_cancelled_tasks(is_short_of_memory)
@@ -129,7 +130,7 @@ end
 local function read_progress()
   local progress = { places = { '0 ' .. SLOTS, '0 due' } }
   if ARG.cursor ~= '' then progress = cjson.decode(ARG.cursor) end
-  progress.is_short_of_memory = progress.is_short_of_memory or bytes_above(FILL_LEVEL.ARGUMENTS) > 0
+  progress.is_short_of_memory = progress.is_short_of_memory or is_nearly_full()
   return progress
 end
 

@@ -292,10 +292,12 @@ def test_without_eval_an_admin_loads_the_scripts(
     """Until then the user is told so, and it can never run Lua of its own."""
     own = new_server()
     url = add_user(own, "writer", namespace, "--no-eval")
-    with pytest.raises(RedisAccessDenied, match="load the scripts with `coordq doctor`"):
+    with pytest.raises(RedisAccessDenied, match="run `coordq doctor --load-scripts`"):
         connect(url, namespace=namespace)
 
-    Shell(add_user(own, "admin", namespace, "--no-eval"), namespace).json("doctor")
+    Shell(add_user(own, "admin", namespace, "--no-eval"), namespace).json(
+        "doctor", "--load-scripts"
+    )
 
     with connect(url, namespace=namespace) as client:
         client.tasks.enqueue("t")

@@ -49,7 +49,14 @@ def test_doctor_says_what_it_could_not_check(restricted_url: str, namespace: str
     assert result.exit_code == 0, result.output
     checks = {one["check"]: one for one in json.loads(result.stdout)["checks"]}
     assert "does not report maxmemory_policy" in checks["eviction"]["message"]
-    assert "does not allow SCRIPT LOAD" in checks["scripts"]["message"]
+
+
+def test_doctor_fails_if_it_may_not_load_the_scripts(restricted_url: str, namespace: str) -> None:
+    """The users that depend on them would stay locked out."""
+    result = Shell(restricted_url, namespace)("doctor", "--load-scripts")
+
+    assert result.exit_code == 1
+    assert "not loaded" in result.output
 
 
 def test_a_server_is_judged_by_the_parts_of_info_that_it_reports() -> None:

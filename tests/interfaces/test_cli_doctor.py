@@ -13,6 +13,7 @@ from coordq import Client
 from coordq.coordination.consensus.model import ConsensusStatus, VoterStatus
 from coordq.engine.durability import DurabilityStatus, skip_replica_wait
 from coordq.engine.redis_url import parse
+from coordq.engine.schema import read_info
 from coordq.errors import QueueFull
 from coordq.interfaces.checks import (
     consensus_checks,
@@ -55,21 +56,22 @@ def test_good_server(
         "persistence",
         "replicas",
     } <= found.keys()
-    assert {"clock", "schema", "scripts", "claims", "workers", "queues", "mode"} <= found.keys()
+    assert {"clock", "schema", "claims", "workers", "queues", "mode"} <= found.keys()
     assert "may run twice" in found["mode"]["message"]
 
 
 @pytest.mark.integration
-def test_doctor_does_not_fill_a_small_server_with_scripts(
+def test_doctor_loads_only_the_scripts_that_it_uses(
     new_server: Callable[..., Server], namespace: str
 ) -> None:
-    """Redis never frees them, so it would refuse all tasks from then on."""
-    shell = Shell(new_server(maxmemory="12mb").url, namespace)
+    """All of them take over 20 MB, which Redis never frees."""
+    server = new_server()
 
-    scripts = checks(shell)["scripts"]
+    checks(Shell(server.url, namespace))
 
-    assert shell("enqueue", "job").exit_code == 0
-    assert "little free memory" in scripts["message"]
+    with coordq.connect(server.url, namespace=namespace) as client:
+        memory = read_info(client.engine.execute(0, "INFO", "memory"))
+    assert int(memory["used_memory_scripts"]) < 5_000_000
 
 
 @pytest.mark.integration
@@ -146,7 +148,7 @@ def test_unrecognized_data_is_a_finding(shell: Shell, client: Client, redis_serv
     found = checks(shell)
 
     assert found["claims"]["grade"] == "bad"
-    assert found["scripts"]["grade"] == "ok"
+    assert found["queues"]["grade"] != "bad"
 
 
 @pytest.mark.parametrize(

@@ -70,7 +70,7 @@ def test_doctor_runs_all_checks(shop: RestrictedShop, role: str) -> None:
     """None is skipped or fails for lack of a right."""
     output = Shell(shop.urls[role], NAMESPACE)("doctor").output
 
-    assert "scripts load" in output
+    assert "schema" in output
     assert "the check failed" not in output
 
 

@@ -295,7 +295,7 @@ class ShardClient:
 
     def keys_of_task(self, task_id: str) -> list[str]:
         """The keys that name a task, except the marker that it leaves for repeated calls."""
-        return [name for name in self.keys_of_shard() if task_id in name and "}:gone:" not in name]
+        return [name for name in self.keys_of_shard() if task_id in name]
 
     def keys_of_shard(self) -> Iterator[str]:
         """All keys of the shard."""

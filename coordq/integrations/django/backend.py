@@ -35,7 +35,7 @@ from coordq.work.tasks.builtin_names import DJANGO_TASK
 from coordq.work.tasks.enqueue_hooks import OutgoingTask
 from coordq.work.tasks.journal.model import StepRecord
 from coordq.work.tasks.options import DEFAULTS, FunctionName
-from coordq.work.tasks.stored_error import TRACEBACK_MAX
+from coordq.work.tasks.stored_error import TRACEBACK_MAX, message_of, short_message, short_traceback
 from coordq.work.tasks.type_codec import check_json
 
 if TYPE_CHECKING or django.VERSION >= (6,):
@@ -222,10 +222,15 @@ async def _run(ctx: Context, **_call: Any) -> Any:
         check_json(value, exact=False)  # or task_finished would report a success
     except (Exception, SystemExit) as error:
         path = f"{type(error).__module__}.{type(error).__qualname__}"
-        text = "".join(format_exception(error)).encode(errors="replace").decode()
+        text = "".join(format_exception(error))
+        is_last_attempt = ctx.attempt >= ctx.max_attempts
+        if not is_last_attempt:  # see `short_error`
+            last_line = short_message(f"{type(error).__name__}: {message_of(error)}")
+            text = f"{short_traceback(text)}{last_line}\n"
+        text = text.encode(errors="replace").decode()
         error_fields = {"exception_class_path": path, "traceback": text[-TRACEBACK_MAX:]}
         await _store_as_step(ctx, "error", error=error_fields)
-        if ctx.attempt >= ctx.max_attempts:
+        if is_last_attempt:
             result.errors.append(TaskError(**error_fields))
             await _finish(result, TaskResultStatus.FAILED, None)
         raise

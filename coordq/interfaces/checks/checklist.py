@@ -47,7 +47,6 @@ CHECKS: Final = (
     FleetCheck("durability", "state", durability_checks.check_durability),
     FleetCheck("clock", "setup", server_checks.check_clock),
     FleetCheck("schema", "setup", server_checks.check_schema),
-    FleetCheck("scripts", "setup", server_checks.check_scripts),
     FleetCheck("data-loss", "state", durability_checks.check_data_losses),
     FleetCheck("claims", "state", queue_checks.check_claims),
     FleetCheck("workers", "state", fleet_checks.check_workers),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import shlex
 import statistics
 from collections.abc import Iterator
@@ -16,7 +15,7 @@ from coordq.base.wording import pluralize
 from coordq.engine import keys
 from coordq.engine.codes import END_NOTICE
 from coordq.engine.schema import SCHEMA, read_info
-from coordq.errors import RedisFull
+from coordq.errors import CoordqError, RedisFull
 from coordq.interfaces.checks._sync.memory_parts import NEARLY_FULL, read_memory_parts
 from coordq.interfaces.checks.finding import CheckFinding, Grade, MemoryPart, finding
 from coordq.interfaces.text_format import format_size
@@ -32,8 +31,6 @@ SKEW_MS: Final = 1000.0
 WARN_SHARE: Final = 0.8
 FULL_SHARE: Final = 0.98
 """A Redis that refuses tasks is just below its limit once it has freed the refused request."""
-SCRIPT_MEMORY_FACTOR: Final = 4
-"""A script takes about this many times its length in Redis, which keeps it as text and compiled."""
 _REMEDIES: Final = {
     "backlog": "Add workers, or drop the backlog with `coordq queue purge {}`",
     "results": "Delete results early with `coordq task purge-results`, and lower result_ttl",
@@ -307,40 +304,16 @@ def check_schema(inspection: Inspection) -> Iterator[CheckFinding]:
     yield finding("schema", "ok", message, schema=SCHEMA, shards=shards, namespace=client.namespace)
 
 
-def check_scripts(inspection: Inspection) -> Iterator[CheckFinding]:
-    """Checks that the servers accept every script, and compute the same hash as we do."""
+def load_scripts(client: Client) -> Iterator[CheckFinding]:
+    """Loads every script into each server, for Redis users that may not send scripts."""
     from coordq.engine import scripts
 
-    client = inspection.client
     names = scripts.names()
-    size = SCRIPT_MEMORY_FACTOR * sum(len(scripts.load(name).source) for name in names)
-    wrong = []
-    for shard in _one_shard_per_server(client):
-        # Redis never frees a loaded script, so the check must leave room for tasks.
-        if _free_memory(client, shard) < 2 * size:
-            message = (
-                f"not loaded: all of them take about {format_size(size)}, and Redis has little "
-                "free memory. Processes load those that they use. If your Redis users were made "
-                "with --no-eval, raise maxmemory and run this again"
-            )
-            yield finding("scripts", "info", message)
-            return
-        for name in names:
-            script = scripts.load(name)
-            sha = client.engine.execute_if_allowed(shard, "SCRIPT", "LOAD", script.source)
-            if sha is None and name == names[0]:
-                yield finding("scripts", "info", "not checked: Redis does not allow SCRIPT LOAD")
-                return
-            if sha != script.sha.encode():
-                wrong.append(name)
-    if wrong:
-        yield finding("scripts", "bad", f"these do not load: {', '.join(wrong)}")
+    try:
+        for shard in _one_shard_per_server(client):
+            for name in names:
+                client.engine.execute(shard, "SCRIPT", "LOAD", scripts.load(name).source)
+    except CoordqError as error:
+        yield finding("scripts", "bad", f"not loaded: {error}", code=error.code)
     else:
-        yield finding("scripts", "ok", f"all {len(names)} scripts load", scripts=len(names))
-
-
-def _free_memory(client: Client, shard: int) -> float:
-    """Returns the bytes that are left below `maxmemory`, or infinity if no limit is known."""
-    info = read_info(client.engine.execute_if_allowed(shard, "INFO"))
-    limit = int(info.get("maxmemory", 0)) or math.inf
-    return limit - int(info.get("used_memory", 0))
+        yield finding("scripts", "ok", f"all {len(names)} scripts are loaded", scripts=len(names))

@@ -29,8 +29,13 @@ CONSENSUS_MODE: Final = f"with a consensus store: elections survive a failover, 
 
 @click.command("doctor", cls=CLICommand)
 @option("--strict", "Treat warnings as problems.", is_flag=True)
+@option(
+    "--load-scripts",
+    "Load all Lua scripts into Redis, for users made with --no-eval.",
+    is_flag=True,
+)
 @consensus_option
-def doctor_command(cli: GlobalOptions, *, strict: bool) -> None:
+def doctor_command(cli: GlobalOptions, *, strict: bool, load_scripts: bool) -> None:
     """Check the settings and the state of Redis and the fleet.
 
     It also checks the consensus store, if one is set. The exit code is 1 if there are problems.
@@ -38,7 +43,7 @@ def doctor_command(cli: GlobalOptions, *, strict: bool) -> None:
     from coordq.engine.durability import skip_replica_wait
 
     with skip_replica_wait():
-        findings = list(examine(cli.connect, consensus_url(cli)))
+        findings = list(examine(cli.connect, consensus_url(cli), load_scripts=load_scripts))
     grades = {found.grade for found in findings}
     problem = "bad" in grades or (strict and "warn" in grades)
     if cli.json:
@@ -51,8 +56,11 @@ def doctor_command(cli: GlobalOptions, *, strict: bool) -> None:
         raise click.exceptions.Exit(1)
 
 
-def examine(connect: Callable[[], Client], consensus: str | None = None) -> Iterator[CheckFinding]:
+def examine(
+    connect: Callable[[], Client], consensus: str | None = None, *, load_scripts: bool = False
+) -> Iterator[CheckFinding]:
     """Connects and runs the checks; without Redis only those of the store at `consensus`."""
+    from coordq.interfaces.checks import server_checks
     from coordq.interfaces.checks.checklist import run_checks
     from coordq.interfaces.checks.inspection import Inspection
 
@@ -67,6 +75,8 @@ def examine(connect: Callable[[], Client], consensus: str | None = None) -> Iter
         duration = format_duration((monotonic() - start) * 1000)
         message = f"{client.engine.address.shown} answers; connected in {duration}"
         yield finding("connection", "ok", message)
+        if load_scripts:
+            yield from server_checks.load_scripts(client)
         try:
             yield from run_checks(Inspection(client), "state", "search", "setup")
         except RedisUnreachable as error:

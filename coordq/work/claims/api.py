@@ -44,7 +44,13 @@ from coordq.work.tasks.progress import Progress, make_progress, parse_progress, 
 from coordq.work.tasks.secret_arguments import masking_secrets_of, secrets_of
 from coordq.work.tasks.shards.api import flush_outboxes
 from coordq.work.tasks.spec import MAX_ATTEMPTS
-from coordq.work.tasks.stored_error import Cancelled, TimedOut, TotalTimeoutExceeded, error_body
+from coordq.work.tasks.stored_error import (
+    Cancelled,
+    TimedOut,
+    TotalTimeoutExceeded,
+    error_body,
+    short_error,
+)
 
 if TYPE_CHECKING:
     from coordq.client import AsyncClient
@@ -274,7 +280,11 @@ class AsyncClaimedTask(AsyncAPIBase):
             else:
                 difference = "with an error"
             compared = ("type", "message", "reason")
-            is_same = all(repeated.get(key) == stored.get(key) for key in compared)
+            # Redis may have stored only the short form.
+            forms = (repeated, parse_object(short_error(outcome.body)))
+            is_same = any(
+                all(form.get(key) == stored.get(key) for key in compared) for form in forms
+            )
         if not is_same:
             raise StaleClaim(
                 f"The claim of task {outcome.id} has already ended {difference}. That outcome "

@@ -55,7 +55,7 @@ _HOOKS_OF_EACH_RUN: Final = ("before_run", "wrap_run", "after_run", "on_suspend"
 
 
 class AttemptError(dict[str, Any]):
-    """The error of an attempt as it is stored: "type", "message", "traceback" and "reason".
+    """The error of an attempt, with its "type", "message", "traceback" and "reason".
 
     The error of a step also has its "step" and "attempt".
     """

@@ -40,6 +40,8 @@ class Retry(ControlException):
     """Try the task again `after` a time such as 30 or "5m"; None: after its backoff.
 
     This counts as an attempt. If it was the last one, the task becomes a dead letter.
+
+    With `raise Retry(...) from error`, logs, lists and hooks report `error`.
     """
 
     def __init__(self, after: Duration | None = None, reason: str = "") -> None:

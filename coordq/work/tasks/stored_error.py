@@ -12,22 +12,36 @@ Scripts search this JSON as text instead of decoding it, so its layout is part o
 from __future__ import annotations
 
 import os
+import re
 import traceback
 from pathlib import Path
 from types import FrameType, TracebackType
 from typing import Any, Final
 
-from coordq.base.json_fields import dump_json
+from coordq.base.json_fields import dump_json, read_json
+from coordq.base.untrusted_data import READ_ERRORS
 from coordq.errors import CoordqError
-from coordq.work.tasks.control_exceptions import ControlException
+from coordq.work.tasks.control_exceptions import ControlException, Retry
 
 MESSAGE_MAX: Final = 2_000
 TRACEBACK_MAX: Final = 8_192
 REASON_MAX: Final = 200
 FRAMES_MAX: Final = 60
+SHORT_ERROR_MAX: Final = 600
+"""In bytes. An error up to this size is its own short form."""
+SHORT_MESSAGE_MAX: Final = 240
+SHORT_FRAME_MAX: Final = 130
+"""In bytes, for the place of a frame together with its line of code."""
 ORIGIN: Final = "_coordq_origin"
 """The attribute in which a rebuilt error has the stored fields of the original one."""
 _PACKAGE_FOLDER: Final = str(Path(__file__).parents[2]) + os.sep
+_TRACEBACK_HEADING: Final = re.compile(r"^[ |]*Traceback \(most recent call last\):$", re.MULTILINE)
+_FRAME: Final = re.compile(
+    # In an exception group, each line begins with "|".
+    r'^(?P<margin>[ |]*)File "(?P<path>.*)", (?P<place>line \d+, in .*)'
+    r"(?:\n(?P=margin)  (?P<code>.*))?",
+    re.MULTILINE,
+)
 
 
 class TimedOut(Exception):
@@ -53,18 +67,80 @@ def error_body(error: BaseException, reason: str, **facts: Any) -> bytes:
 
 
 def error_fields(error: BaseException) -> dict[str, Any]:
-    """Returns the "type", "message" and "traceback" of an exception.
+    """Returns the "type", "message" and "traceback" of the `reported_error` for an exception.
 
     An error of coordq also has its "code". The error of a step has its "step" and "attempt", and
     the traceback of that attempt.
     """
+    reported = reported_error(error)
+    code = str(reported.code) if isinstance(reported, CoordqError) else ""
     return {
-        "type": type(error).__name__,
-        **({"code": _without_escapes(str(error.code))} if isinstance(error, CoordqError) else {}),
-        "message": stored_message(message_of(error)),
-        "traceback": _valid_unicode(_trace(error)),
+        "type": type(reported).__name__,
+        **({"code": _without_escapes(code)} if code else {}),
+        "message": stored_message(message_of(reported)),
+        "traceback": _valid_unicode(_trace(reported)),
         **vars(error).get(ORIGIN, {}),
     }
+
+
+def reported_error(error: BaseException) -> BaseException:
+    """Returns the cause of `raise Retry(...) from cause`, and any other exception itself.
+
+    `Retry` only says when to run again. Its cause says what went wrong.
+    """
+    if isinstance(error, Retry) and error.__cause__ is not None:
+        return error.__cause__
+    return error
+
+
+def short_error(body: bytes) -> bytes:
+    """Returns an `error_body` with the start of its message, and only a few frames.
+
+    When another service is down, every task of a backlog stores an error. `maxmemory` does not
+    stop these writes, so each has to be small.
+    """
+    if len(body) <= SHORT_ERROR_MAX:
+        return body
+    try:
+        fields = read_json(body)
+        fields["message"] = short_message(fields["message"])
+        fields["traceback"] = short_traceback(fields["traceback"])
+    except READ_ERRORS:
+        return body
+    return dump_json(fields)
+
+
+def short_message(message: str) -> str:
+    """Returns a message as the short form of its error has it."""
+    return _cut(message, SHORT_MESSAGE_MAX)
+
+
+def short_traceback(text: str) -> str:
+    """Returns three frames of a traceback: the first, which is the handler's, and the last two.
+
+    Of chained exceptions and of a group, only the last exception counts.
+    """
+    last_exception = _TRACEBACK_HEADING.split(text)[-1]
+    frames = [_short_frame(match) for match in _FRAME.finditer(last_exception)]
+    if frames[1:-2]:
+        frames[1:-2] = ["  ...\n"]
+    return "".join(frames)
+
+
+def _short_frame(frame: re.Match[str]) -> str:
+    folder_and_file = "/".join(Path(frame["path"]).parts[-2:])
+    text = f'  File "{folder_and_file}", {frame["place"]}'
+    if frame["code"]:
+        text += f"\n    {frame['code']}"
+    return _cut(text, SHORT_FRAME_MAX) + "\n"
+
+
+def _cut(text: str, max_bytes: int) -> str:
+    """Returns a text of at most this size in UTF-8, which ends with "..." if it was cut."""
+    encoded = text.encode(errors="replace")
+    if len(encoded) <= max_bytes:
+        return text
+    return encoded[: max_bytes - len("...")].decode(errors="ignore") + "..."
 
 
 def stored_message(text: str) -> str:
@@ -101,8 +177,12 @@ def _without_escapes(reason: str) -> str:
 
 
 def _trace(error: BaseException) -> str:
-    """Returns the last frames of the user's code, at most 8 KiB; empty for a control exception."""
-    if isinstance(error, ControlException) or error.__traceback__ is None:
+    """Returns the last frames of the user's code, at most 8 KiB.
+
+    A control exception is no fault, so it has frames only if it was raised from an error.
+    """
+    is_only_control = isinstance(error, ControlException) and error.__cause__ is None
+    if is_only_control or error.__traceback__ is None:
         return ""
     own = own_frames(error.__traceback__)
     try:

@@ -8,9 +8,16 @@ STREAM bus:dead has them, with the fields of DEAD_FIELD. bus/lib/dead_letter_ind
 --- @include bus/lib/dead_letter_index
 -- `fields` are those of the message's entry. In `reason`, a traceback may follow the character 31.
 local function add_dead_letter(group, channel, lane, reason, attempts, fields)
+  local SHORT_TRACEBACK_MAX = 600
   local header, body, _, original = split_fields(fields)
   local traceback
   reason, traceback = string.match(reason, '^([^\31]*)\31?(.*)$')
+  if #traceback > SHORT_TRACEBACK_MAX then
+    --- @include lib/memory_use
+    if is_nearly_full() then -- keep the last whole lines
+      traceback = '...' .. string.match(string.sub(traceback, -SHORT_TRACEBACK_MAX) .. '\n', '\n.*')
+    end
+  end
   -- stylua: ignore
   local id = redis.call(
     'XADD', KEYS[1] .. 'bus:dead', '*',

@@ -3,6 +3,8 @@ history/lib/maintain: closes the newest page of the history, and deletes the old
 
 Tasks that end call it once a minute and for each full page, so the history needs no supervisor.
 Where no task ends any more, all its keys expire.
+
+It reads how full Redis is anyway, so it also sets STRING short-of-memory for tasks/lib/spare_data.
 ]]
 --- @include lib/clock
 --- @include lib/memory_use
@@ -23,19 +25,18 @@ local function close_page(page, totals, max_age_ms)
 end
 
 -- Returns how many bytes Redis can spare for a history that has `bytes` now.
-local function spare_bytes(bytes)
+local function spare_bytes(bytes, used, maxmemory)
   local SHARE_MAX = 0.1
-  local used, maxmemory = read_memory_use()
   if maxmemory == 0 then return math.huge end
   local used_by_others = used - bytes
   return math.min(SHARE_MAX * maxmemory, FILL_LEVEL.HISTORY / 100 * maxmemory - used_by_others)
 end
 
 -- Deletes the oldest pages while one of the bounds is exceeded. Returns how many it has deleted.
-local function delete_old_pages(totals, settings)
+local function delete_old_pages(totals, settings, available_bytes)
   local PAGES_MAX = 100
   local shards = tonumber(redis.pcall('HGET', KEYS[1] .. 'meta', 'shards')) or 1
-  local max_bytes = math.min(settings.max_bytes / shards, spare_bytes(totals.bytes))
+  local max_bytes = math.min(settings.max_bytes / shards, available_bytes)
   for deleted = 0, PAGES_MAX - 1 do
     local member, last_ms =
       unpack(redis.call('ZRANGE', HISTORY_KEY .. ':pages', 0, 0, 'WITHSCORES'))
@@ -65,7 +66,11 @@ local function maintain_history()
   local is_old = (ended_ms_at(page, 1) or now) < now - math.min(OPEN_MAX_MS, settings.max_age_ms)
   local must_close = is_old or #page >= LENGTH.HISTORY_PAGE
   if must_close then close_page(page, totals, settings.max_age_ms) end
-  local deleted = delete_old_pages(totals, settings)
+  local used, maxmemory = read_memory_use()
+  if used > FILL_LEVEL.HISTORY / 100 * maxmemory then
+    redis.call('SET', KEYS[1] .. 'short-of-memory', '1', 'EX', '600')
+  end
+  local deleted = delete_old_pages(totals, settings, spare_bytes(totals.bytes, used, maxmemory))
   if must_close or deleted > 0 then
     local key = HISTORY_KEY .. ':totals'
     redis.call('HSET', key, 'last', totals.last, 'tasks', totals.tasks, 'bytes', totals.bytes)

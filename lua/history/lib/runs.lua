@@ -4,7 +4,8 @@ history/lib/runs: notes what the runs of a task have done, and summarizes them w
 STRING earlier-runs:<id> exists from a task's first run that does not end it. A dead letter keeps it,
 since it may be requeued. Its first line is "<started_ms> <duration_ms> <cost>": the first start, how
 long the runs of the current attempt took, and what all runs have reported. Each further line is one
-of the latest errors, as a JSON object.
+of the latest errors, as a JSON object. It lacks type, message, reason and step if they are the same
+as in the line before it, which they mostly are while another service is down.
 
 A script that ends a run calls note_run while the task is still running, and later `add` or
 `summarize`. In between, the run is in `task.run`.
@@ -19,6 +20,13 @@ local function runs_key(task)
   return KEYS[1] .. 'earlier-runs:' .. task.id
 end
 
+-- Splits the JSON of an error into the part about its attempt, and the rest if it has a type.
+local function split_error(line)
+  local type_start = string.find(line, ',"type":', 1, true)
+  if not type_start then return string.sub(line, 1, -2) end
+  return string.sub(line, 1, type_start - 1), string.sub(line, type_start)
+end
+
 local function read_earlier_runs(task)
   local runs = { started_ms = 0, duration_ms = 0, cost = 0, errors = {} }
   local text = task.version > 2 and redis.call('MGET', runs_key(task))[1] -- 2 is its first run
@@ -29,15 +37,24 @@ local function read_earlier_runs(task)
   runs.started_ms = tonumber(started_ms)
   runs.duration_ms = tonumber(duration_ms)
   runs.cost = tonumber(cost) or 0
+  local description = '}'
   for line in string.gmatch(text, '\n({[^\n\t]*})') do
-    runs.errors[#runs.errors + 1] = line
+    local attempt, own_description = split_error(line)
+    description = own_description or description
+    runs.errors[#runs.errors + 1] = attempt .. description
   end
   return runs
 end
 
 local function write_earlier_runs(task, runs)
-  local totals = string.format('%d %d %.15g', runs.started_ms, runs.duration_ms, runs.cost)
-  redis.call('SET', runs_key(task), table.concat({ totals, unpack(runs.errors) }, '\n'))
+  local lines = { string.format('%d %d %.15g', runs.started_ms, runs.duration_ms, runs.cost) }
+  local previous_description
+  for _, line in ipairs(runs.errors) do
+    local attempt, description = split_error(line)
+    lines[#lines + 1] = description == previous_description and attempt .. '}' or line
+    previous_description = description
+  end
+  redis.call('SET', runs_key(task), table.concat(lines, '\n'))
 end
 
 -- Returns a field of an error as JSON. A long text is cut between two characters, and says so.

@@ -62,31 +62,42 @@ local function read_groups(values, at, is_enqueue)
   return groups
 end
 
+-- Returns the set of the tasks whose record has gone already, see tasks/lib/mark_gone.
+local function find_gone(groups)
+  local gone = {}
+  if redis.call('EXISTS', KEYS[1] .. 'gone') == 0 then return gone end
+  --- @include tasks/lib/mark_gone
+  local fields_by_key, ids_by_key = {}, {}
+  for _, group in ipairs(groups) do
+    -- Only tasks/lib/given_id can tell whether an id that the caller has chosen was for this task.
+    if not group.digest then
+      for at = group.first, group.last, 2 do
+        local key, field = gone_marker(group.values[at])
+        fields_by_key[key] = fields_by_key[key] or {}
+        ids_by_key[key] = ids_by_key[key] or {}
+        table.insert(fields_by_key[key], field)
+        table.insert(ids_by_key[key], group.values[at])
+      end
+    end
+  end
+  for key, fields in pairs(fields_by_key) do
+    for i, marker in ipairs(redis.call('HMGET', key, unpack(fields))) do
+      if marker then gone[ids_by_key[key][i]] = true end
+    end
+  end
+  return gone
+end
+
 -- Returns which of the tasks were created by an earlier call whose reply was lost.
 local function find_existing(groups)
-  local existing = {}
+  local existing = find_gone(groups)
   for _, group in ipairs(groups) do
     for at = group.first, group.last, 2 do
       local id = group.values[at]
-      local record_key = KEYS[1] .. 't:' .. id
-      -- Only tasks/lib/given_id can tell whether an id that the caller has chosen was for this task.
-      local gone_key = group.digest and record_key or KEYS[1] .. 'gone:' .. id
-      existing[id] = redis.call('EXISTS', record_key, gone_key) > 0
+      existing[id] = existing[id] or redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1
     end
   end
   return existing
-end
-
--- Returns whether the record of one of the tasks has gone already, see tasks/lib/mark_gone.
-local function has_any_gone(groups)
-  if redis.call('EXISTS', KEYS[1] .. 'gone') == 0 then return false end
-  local keys = {}
-  for _, group in ipairs(groups) do
-    for at = group.first, group.last, 2 do
-      keys[#keys + 1] = KEYS[1] .. 'gone:' .. group.values[at]
-    end
-  end
-  return redis.call('EXISTS', unpack(keys)) > 0
 end
 
 local function add_record(group, id, args)
@@ -276,7 +287,7 @@ end
 
 local function write_groups(groups, mode, room_maker)
   -- MSETNX would notice a repeat only after tasks were shed for it, and not at all without a record.
-  local must_look_first = room_maker or has_any_gone(groups)
+  local must_look_first = room_maker or next(find_gone(groups))
   local full = collect_all(groups, mode, room_maker, must_look_first and find_existing(groups))
   -- these tasks themselves may fill the queue, created by a call whose reply was lost
   if full and not room_maker then full = collect_all(groups, mode, nil, find_existing(groups)) end

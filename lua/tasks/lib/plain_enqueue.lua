@@ -31,12 +31,19 @@ local function report_plain(queue, name, id, bytes)
   redis.pcall('XADD', KEYS[1] .. 'events', 'MAXLEN', '~', '8192', '*', ENTRY_FIELD.EVENTS, event)
 end
 
+-- Returns whether one of these keys exists, or the task has gone; see tasks/lib/mark_gone.
+local function has_key_or_marker(id, ...)
+  local gone = KEYS[1] .. 'gone:' .. string.sub(id, 1, LENGTH.SECOND)
+  if redis.call('EXISTS', gone, ...) == 0 then return false end -- mostly, one command is enough
+  --- @include tasks/lib/mark_gone
+  return redis.call('EXISTS', ...) > 0 or redis.call('HEXISTS', gone_marker(id)) == 1
+end
+
 -- Returns whether the fleet is read-only, or the task or one of its options needs the general path.
 local function has_obstacle(spec, queue, name, id)
   local read_only = KEYS[1] .. 'read-only'
-  local gone = KEYS[1] .. 'gone:' .. id -- see tasks/lib/mark_gone
   local has_options = #spec > #queue + 1 + #name
-  if not has_options then return redis.call('EXISTS', read_only, gone) > 0 end
+  if not has_options then return has_key_or_marker(id, read_only) end
   if string.find(spec, ' ' .. OPTION.CONTENT_DIGEST .. '=', 1, true) then return true end
   local must_keep_budgets = string.find(spec, ' ' .. OPTION.INHERITED_BUDGETS .. '=', 1, true)
     and not string.find(spec, ' ' .. OPTION.SPAWNED_BY .. '=', 1, true)
@@ -44,9 +51,9 @@ local function has_obstacle(spec, queue, name, id)
   local has_limits = string.find(spec, ' ' .. OPTION.LIMITS .. '=', 1, true)
   if has_limits and redis.call('EXISTS', KEYS[1] .. 'ordered-limits') > 0 then return true end
   if string.find(spec, ' ' .. OPTION.UNDECLARED .. '=', 1, true) then
-    return redis.call('EXISTS', read_only, gone, KEYS[1] .. 'declaration:' .. name) > 0
+    return has_key_or_marker(id, read_only, KEYS[1] .. 'declaration:' .. name)
   end
-  return redis.call('EXISTS', read_only, gone) > 0
+  return has_key_or_marker(id, read_only)
 end
 
 -- Returns true if it has created the task. Otherwise nothing has changed.

@@ -121,7 +121,9 @@ local function finish_plain(values, first, release)
   local members, ids, keys, results = read_plain_outcomes(values, first)
   if not members then return nil end
   if #members == 0 then return {} end
+  keys[#keys + 1] = KEYS[1] .. 'short-of-memory' -- read with the records, to save a command
   local texts = redis.call('MGET', unpack(keys))
+  local is_short_of_memory = texts[#keys]
   local groups, head_ends = group_plain_claims(members, texts, release)
   if not groups then return nil end
 
@@ -135,8 +137,12 @@ local function finish_plain(values, first, release)
     local text = STATE.SUCCEEDED .. '3 ' .. fence .. group.new_head .. args .. '\n' .. results[i]
     redis.call('SET', keys[i], text, 'PX', group.ttl_ms)
     if #args >= LENGTH.SPARE_ARGUMENTS_MIN then
-      --- @include tasks/lib/spare_arguments
-      list_spare_arguments(ids[i], tonumber(group.ttl_ms))
+      --- @include tasks/lib/spare_data
+      list_spare('arguments', ids[i], tonumber(group.ttl_ms))
+    end
+    if is_short_of_memory and results[i] == 'null' then
+      group.spare_results = group.spare_results or {}
+      table.insert(group.spare_results, ids[i])
     end
     if group.mark_gone then group.mark_gone(ids[i], fence) end
     if group.messages then group.messages[#group.messages + 1] = ids[i] .. '\n' .. text end
@@ -146,6 +152,10 @@ local function finish_plain(values, first, release)
     local is_last_of_group = group ~= groups[i + 1]
     if is_last_of_group then
       if group.messages then notify_mailboxes(group.mailbox, group.messages) end
+      if group.spare_results then
+        --- @include tasks/lib/spare_data
+        list_spare('results', table.concat(group.spare_results, ' '), tonumber(group.ttl_ms))
+      end
       change_counter(group.queue, 'running', -group.size)
       change_counter(group.queue, 'succeeded', group.size)
       count_attempts(group.name, release, 'succeeded', group.duration_ms, group.size)

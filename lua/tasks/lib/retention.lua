@@ -2,7 +2,8 @@
 tasks/lib/retention: decides when the record of a task goes, and cancels descendants.
 
 Nothing else deletes a record or lets it expire, except tasks/lib/plain_finish, whose tasks nothing
-needs; `needed_by` decides, from what tasks/lib/needs has noted.
+needs; `needed_by` decides, from what tasks/lib/needs has noted. tasks/lib/expire_result only
+shortens the life of a record that expires already.
 
 While the children of a task are being cancelled, the fields cancel_at and cancel_until of HASH
 spawned:<id> (see tasks/lib/spawn) are positions in needs:<id>.
@@ -63,6 +64,11 @@ local function write_expiring_record(task, text, ttl_ms)
   if ttl_ms >= 1e14 then ttl_ms = 1e14 - 1 end -- larger numbers would be written with an exponent
   redis.call('SET', KEYS[1] .. 't:' .. task.id, text, 'PX', string.format('%d', ttl_ms))
   if task.options ~= '' then remember_id(task, ttl_ms) end
+  local has_returned_none = string.sub(text, -5) == '\nnull'
+  if has_returned_none and redis.call('EXISTS', KEYS[1] .. 'short-of-memory') == 1 then
+    --- @include tasks/lib/spare_data
+    list_spare('results', task.id, ttl_ms)
+  end
   if
     string.find(text, '\n@', 1, true)
     or has_any_flag(
@@ -87,12 +93,14 @@ local function release_arguments(ended)
     or string.sub(ended.text, ended.args_start, ended.args_start) == '@'
   if not goes_now and not is_large then return end
   --- @include tasks/lib/delete_arguments
-  --- @include tasks/lib/spare_arguments
+  --- @include tasks/lib/spare_data
+  --- @include tasks/lib/list_needed_arguments
   if not has_spare_arguments(ended) then return end
   if goes_now then return delete_arguments(load_record(ended.id)) end
   local is_needed = option(ended, OPTION.FLOW) or has_flag(ended, FLAG.NEEDED_BY_OTHERS)
-  local list = is_needed and list_arguments_of_needed or list_spare_arguments
-  list(ended.id, result_ttl_ms(ended, ended.text))
+  local ttl_ms = result_ttl_ms(ended, ended.text)
+  if is_needed then return list_arguments_of_needed(ended.id, ttl_ms) end
+  list_spare('arguments', ended.id, ttl_ms)
 end
 
 local function get_retention()

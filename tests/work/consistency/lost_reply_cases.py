@@ -404,7 +404,8 @@ def delete_tasks(shard: ShardClient) -> tuple[Call[Any], Check]:
 
     def check(reply: Any) -> None:
         left = [name for name in shard.keys_of_shard() if task_id in name]
-        assert (reply[0], left) == (1, [shard.key(f"gone:{task_id}")])
+        assert (reply[0], left) == (1, [])
+        assert shard.execute("HLEN", shard.key(f"gone:{task_id[:7]}")) == 1
 
     return calls.delete_tasks([task_id]), check
 

@@ -40,7 +40,7 @@ from coordq.work.tasks.control_exceptions import (
     StepRetry,
 )
 from coordq.work.tasks.journal.model import FAILED, RETRYING, STEP, SUCCEEDED, Entry
-from coordq.work.tasks.stored_error import error_body, own_frames
+from coordq.work.tasks.stored_error import error_body, own_frames, short_error
 
 if TYPE_CHECKING:
     from coordq.work.handlers.replay.run import DurableRun
@@ -554,7 +554,8 @@ class Steps:
                 return self._retry(step, request, request.seconds)
             delay_s = step.options.retry_delay(step.attempt, request or error)
             if delay_s is not None:
-                run.writer.add(step.entry(RETRYING, error_body(error, "exception")))
+                stored_error = short_error(error_body(error, "exception"))
+                run.writer.add(step.entry(RETRYING, stored_error))
                 step.last_failed_attempt = step.attempt
                 await run.writer.flush()
                 return self._retry(step, error, delay_s)

@@ -18,6 +18,7 @@ from coordq.work.tasks.calls.claim import (
     read_claim_result,
 )
 from coordq.work.tasks.key_templates import filled_limits
+from coordq.work.tasks.stored_error import short_error
 
 OUTCOMES_MAX: Final = 64
 """How many outcomes a worker sends in one call. It sends fewer if they cost Redis more."""
@@ -130,9 +131,20 @@ def finish(
             f"{outcome.id}|{outcome.fence}",
             # Only a success has conditions, and it has no delay, so they share an argument.
             outcome.condition_values or outcome.delay_ms,
-            outcome.body,
+            _body_to_store(outcome),
         )
     return Call("tasks/finish", shard, tuple(args), _read)
+
+
+def _body_to_store(outcome: TaskOutcome) -> bytes:
+    """Returns the body for tasks/finish. Logs, hooks and traces have had the whole error by now."""
+    if outcome.kind == "retry":
+        return short_error(outcome.body)
+    if outcome.kind == "failed":
+        short = short_error(outcome.body)
+        if short != outcome.body:
+            return outcome.body + b"\n" + short  # only Redis knows whether it has room
+    return outcome.body
 
 
 def _read(reply: Any) -> FinishResult:

@@ -155,7 +155,12 @@ def read_summary(task_id: str, line: bytes) -> TaskSummary:
 def read_earlier_errors(text: bytes) -> tuple[AttemptFailure, ...]:
     """Reads the errors in `earlier-runs:<id>`. Raises one of READ_ERRORS."""
     _totals, *lines = text.decode(errors="replace").split("\n")
-    return tuple(_read_failure(parse_object(line)) for line in lines)
+    failures = []
+    fields: dict[str, Any] = {}
+    for line in lines:
+        fields |= parse_object(line)  # a line leaves out what it repeats
+        failures.append(_read_failure(fields))
+    return tuple(failures)
 
 
 def read_cost(text: str | bytes) -> float:

@@ -54,6 +54,7 @@ from coordq.work.tasks.stored_error import (
     TotalTimeoutExceeded,
     error_body,
     own_frames,
+    reported_error,
     stored_message,
 )
 from coordq.work.tasks.stored_waits import dump_wait
@@ -264,6 +265,7 @@ def _ms(seconds: float) -> int:
 
 
 def attempt_error(outcome: TaskOutcome, error: BaseException) -> AttemptError:
-    """Returns the stored error of a failed attempt, together with the exception that caused it."""
+    """Returns the whole error of a failed attempt, together with the exception that caused it."""
+    error = reported_error(error)
     frames = own_frames(error.__traceback__) if error.__traceback__ else None
     return AttemptError(read_json(outcome.body), (type(error), error, frames))

@@ -1,0 +1,42 @@
+--[[
+tasks/lib/expire_result: lets the record of a task that has returned None expire before its time.
+
+It removes the same keys as the end of the result TTL would. So STRING known-id:<id> and a unique
+key that is held for a time stay for as long as they were meant to.
+]]
+--- @include lib/clock
+--- @include shards/lib/outbox
+--- @include tasks/lib/mark_gone
+--- @include tasks/lib/record
+--- @include tasks/lib/task_keys
+-- Whether the parent of a task may run again. It may then wait even for a detached child.
+local function has_open_parent(task)
+  local parent_id = option(task, OPTION.SPAWNED_BY)
+  if not parent_id then return false end
+  if is_on_other_shard(parent_id) then return true end
+  local parent = load_record(parent_id)
+  return parent ~= nil and parent.state ~= STATE.SUCCEEDED
+end
+
+local function has_spare_result(task)
+  if task.state ~= STATE.SUCCEEDED or outcome_of(task) ~= 'null' then return false end
+  if has_flag(task, FLAG.HAS_OUTPUT) then return false end -- its output is its value
+  if option(task, OPTION.FLOW) or option(task, OPTION.PLAN) then return false end
+  return not has_open_parent(task)
+end
+
+-- Returns how many bytes that has freed.
+local function expire_result(task)
+  local key = KEYS[1] .. 't:' .. task.id
+  if not has_spare_result(task) then return 0 end
+  local window_left_ms = tonumber(task.since) + REPEAT.WINDOW_MS - now
+  -- A waiter was sent the result. If that message gets lost, the waiter reads the record.
+  local keep_ms = task.mailbox ~= '-' and math.max(0, window_left_ms) or 0
+  -- A record that a task, flow or hook needs has no expiry, for which PTTL is -1.
+  if redis.call('PTTL', key) <= keep_ms then return 0 end
+  if window_left_ms > keep_ms then mark_gone(task.id, task.fence) end
+  redis.call('PEXPIRE', key, string.format('%d', keep_ms))
+  local has_only_record = task.flags == FLAG.NONE and not string.find(task.text, '\n@', 1, true)
+  if not has_only_record then on_task_keys(task.id, 'PEXPIRE', string.format('%d', keep_ms)) end
+  return keep_ms == 0 and #key + #task.text or 0
+end

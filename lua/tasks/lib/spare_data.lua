@@ -1,0 +1,34 @@
+--[[
+tasks/lib/spare_data: lists the ended tasks whose arguments or results may go when Redis needs room.
+
+  STREAM spare-arguments:<seconds>  tasks with large arguments, one in each entry
+  STREAM spare-results:<seconds>    tasks that have returned None; spaces separate the ids of an entry
+
+Each stream has the ids in the order of their ends, for that many seconds. A task is in the first
+stream that outlasts its record. With a single stream, one result that is kept for a month would
+keep the ids of all other tasks for as long.
+
+Most tasks return None, so these are listed only while STRING short-of-memory exists, which
+history/lib/maintain sets. The results that are not listed were stored while Redis had room for them.
+
+An entry may be outdated, so engine/make_room looks at the record again.
+]]
+--- @include lib/clock
+local SPARE_PERIODS_S = { 600, 3600, 21600, 86400, 259200, 864000, 3456000, 34560000 }
+
+-- `kind` is "arguments" or "results".
+local function spare_key(kind, period_s)
+  return KEYS[1] .. string.format('spare-%s:%d', kind, period_s)
+end
+
+local function list_spare(kind, task_ids, kept_ms)
+  local period_s
+  for _, candidate_s in ipairs(SPARE_PERIODS_S) do
+    period_s = candidate_s
+    if 1000 * period_s >= kept_ms then break end
+  end
+  local key = spare_key(kind, period_s)
+  local oldest_ms = string.format('%.0f', now - 1000 * period_s)
+  redis.pcall('XADD', key, 'MINID', '~', oldest_ms, '*', 'id', task_ids)
+  redis.pcall('EXPIRE', key, string.format('%d', period_s))
+end
