@@ -165,7 +165,8 @@ def _unique(redis: Redis, root: str, names: list[str], tasks: dict[str, Task]) -
     }
     lasting = {task.spec.unique for task in tasks.values() if task.spec.unique_ms}
     for digest, holder in holders.items():
-        if digest not in lasting:
+        expires = redis("PTTL", f"{root}unique:{digest}") != -1  # it may outlive its task's record
+        if digest not in lasting and not expires:
             assert holder in tasks, f"the holder of unique:{digest} exists"
             assert tasks[holder].state not in TERMINAL, (
                 f"the holder of unique:{digest} has not ended"

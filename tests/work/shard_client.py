@@ -294,7 +294,7 @@ class ShardClient:
         return {name: self.execute("DUMP", name) for name in names}
 
     def keys_of_task(self, task_id: str) -> list[str]:
-        """The keys that name a task, except the marker that it leaves for repeated calls."""
+        """The keys that name a task."""
         return [name for name in self.keys_of_shard() if task_id in name]
 
     def keys_of_shard(self) -> Iterator[str]:

@@ -141,6 +141,7 @@ assert statuses(retried) == ["READY", "RUNNING", "RUNNING", "SUCCESSFUL"]
 assert statuses(failed) == ["READY", "RUNNING", "RUNNING", "FAILED"]
 assert [one.exception_class for one in failed.errors] == [jobs.OutOfStock] * 2
 assert "OutOfStock: 2" in failed.errors[1].traceback and all(failed.worker_ids)
+assert "OutOfStock: 1" in failed.errors[0].traceback and "..." in failed.errors[0].traceback
 for one, kind in [
     (once, jobs.OutOfStock), (no_json, TypeError), (hung, TaskFailed), (cancelled, TaskCancelled)
 ]:

@@ -9,12 +9,12 @@ from contextlib import suppress
 import pytest
 
 import coordq
-from coordq.errors import RedisFull, TaskNotFound
+from coordq.errors import RedisFull, TaskNotFound, WaitTimeout
 from coordq.testing import InProcessWorker
 from tests.servers import Server
 from tests.waiting import wait_until
 from tests.work.full_redis.test_making_room import take_all_that_can_go, used_bytes
-from tests.work.shard_client import ShardClient
+from tests.work.shard_client import ShardClient, task_request
 
 pytestmark = pytest.mark.integration
 
@@ -37,17 +37,17 @@ async def durable(ctx: coordq.Context) -> None:
 
 
 @agent.task
-async def parent(ctx: coordq.Context, detached: bool, pauses: bool) -> str:
+async def parent(ctx: coordq.Context, *, detached: bool, pauses: bool) -> str:
     child = await ctx.spawn(echo, detached=detached)
     if pauses:
         await ctx.wait_approval("go")
     await ctx.wait_for(child)
-    return child.id
+    return str(child)
 
 
 class SlowHook(coordq.Middleware):
     async def on_end(self, task: coordq.Task) -> None:
-        while task.args == {"hook_hangs": True}:
+        if task.args == {"hook_hangs": True}:
             await asyncio.Event().wait()
 
 
@@ -55,7 +55,7 @@ hooked = coordq.Agent("hooked", middleware=[SlowHook()])
 
 
 @hooked.task
-async def watched(hook_hangs: bool) -> None: ...
+async def watched(*, hook_hangs: bool) -> None: ...
 
 
 @pytest.fixture
@@ -97,7 +97,7 @@ def test_a_drained_redis_accepts_new_tasks(server: Server, client: coordq.Client
         client.queues.resume("default")
         wait_until(lambda: client.queues.get("default").backlog == 0)
 
-    wait_until(is_accepted, timeout=30)
+    wait_until(is_accepted, within=30)  # before the markers of these tasks expire
 
 
 def test_only_results_of_none_that_nobody_needs_expire_early(
@@ -108,28 +108,36 @@ def test_only_results_of_none_that_nobody_needs_expire_early(
     take_all_that_can_go(server, client)  # from now on, results of None are listed
     flow = coordq.Flow("one")
     flow.task("echo")
-    plan = client.plans.create("plan")
-    plan.add("item", task="echo")
+    shard = ShardClient(client.engine)
+    request = task_request("echo")
+    shard.enqueue_request(request)
 
-    with InProcessWorker(client, agent, hooked, drain_timeout=0):
+    with (
+        InProcessWorker(client, agent, hooked, drain_timeout=0),
+        client.plans.open("plan", me="ann") as plan,
+    ):
+        item = plan.add("item", task="echo")
         flow_handle = client.flows.run(flow)
         awaited = enqueue("echo", delay=600)
-        with suppress(coordq.errors.WaitTimeout):
+        with suppress(WaitTimeout):
             awaited.result(0.01)
         client.tasks.retry(awaited.id)
+        dependency = enqueue("echo", delay=600)
+        enqueue("echo", depends_on=[dependency.id], delay=600)
+        client.tasks.retry(dependency.id)
         kept = {
             "value": enqueue("echo", {"value": 0}).id,
             "output": enqueue("stream").id,
             "waiter": awaited.id,
-            "dependent": enqueue("echo").id,
+            "dependent": dependency.id,
             "flow": flow_handle.get().nodes[0].id,
-            "plan": plan.start("item").id,
+            "plan": plan.start(item).id,
             "hook": enqueue("watched", {"hook_hangs": True}).id,
         }
-        enqueue("echo", depends_on=[kept["dependent"]], delay=600)
         parents = [enqueue("parent", {"detached": one, "pauses": True}) for one in (False, True)]
         finished_parent = enqueue("parent", {"detached": False, "pauses": False})
         spare = {
+            "repeated": request.id,
             "plain": enqueue("echo").id,
             "long ttl": enqueue("echo", result_ttl="30d").id,
             "steps": enqueue("durable").id,
@@ -151,8 +159,11 @@ def test_only_results_of_none_that_nobody_needs_expire_early(
 
         assert [why for why, task_id in kept.items() if not has_record(client, task_id)] == []
         assert not server.ask("KEYS", f"*{spare['steps']}*")
-        assert not enqueue("echo", id=spare["chosen id"]).created
+        enqueue("echo", id=spare["chosen id"])
+        assert not has_record(client, spare["chosen id"])
         assert not enqueue("echo", unique="key", unique_for="1h").created
+        shard.enqueue_request(request)  # as after a lost reply
+        assert not has_record(client, request.id)
         succeeded = client.queues.get("default").succeeded
         for handle in parents:
             client.tasks.approve(handle.id)

@@ -81,7 +81,9 @@ def test_an_enqueue_is_refused_and_changes_nothing(
         shard.enqueue_request(task_request("job", {"text": "x" * 3000}, **options), on_full=mode)
 
     assert caught.value.code == "redis-full"
-    assert shard.dump() == before
+    after = shard.dump()
+    del after[shard.key("short-of-memory")]
+    assert after == before
 
 
 def test_a_batch_is_refused_and_changes_nothing(server: Server, shard: ShardClient) -> None:
@@ -91,7 +93,7 @@ def test_a_batch_is_refused_and_changes_nothing(server: Server, shard: ShardClie
     with pytest.raises(RedisFull):
         shard.enqueue_requests([task_request() for _ in range(100)])
 
-    assert list(shard.keys_of_shard()) == [shard.key("meta")]
+    assert set(shard.keys_of_shard()) == {shard.key("meta"), shard.key("short-of-memory")}
 
 
 @pytest.mark.parametrize("kind", ["succeeded", "retry", "failed", "snooze", "release", "cancelled"])

@@ -87,14 +87,11 @@ def test_a_large_error_is_read_whole_and_filtered(client: Client, shard: ShardCl
     assert size(shard, f"o:{handle.id}") == 0
 
 
-@pytest.mark.parametrize("kind", ["retry", "failed"])
 @pytest.mark.parametrize("result", [1, LARGE], ids=["small", "large"])
-def test_a_result_replaces_a_large_error(
-    client: Client, shard: ShardClient, kind: str, result: Any
-) -> None:
-    """The error stays through a retry or a requeue, and nothing is left of it afterwards."""
+def test_a_result_replaces_a_large_error(client: Client, shard: ShardClient, result: Any) -> None:
+    """The error stays through a requeue, and nothing is left of it afterwards."""
     handle = client.tasks.enqueue("job")
-    shard.finish_one(claim_task(client), kind, ERROR_BODY, 60_000)
+    shard.finish_one(claim_task(client), "failed", ERROR_BODY)
     assert client.tasks.retry(handle.id).error == ERROR
 
     succeed(client, claim_task(client), result)

@@ -61,6 +61,7 @@ def stored_bytes(client: Client, server: Server, task_id: str) -> int:
 @pytest.mark.parametrize("fail", [query, fail_in_group])
 @pytest.mark.parametrize(("in_step", "max_bytes"), [(False, 1600), (True, 3200)])
 def test_a_waiting_retry_stores_a_short_error(
+    *,
     client: Client,
     redis_server: Server,
     caplog: pytest.LogCaptureFixture,
@@ -112,7 +113,7 @@ def test_a_repeated_error_is_stored_once(client: Client, redis_server: Server) -
 @pytest.mark.integration
 @pytest.mark.parametrize("is_full", [False, True])
 def test_a_dead_letter_keeps_its_traceback_while_there_is_room(
-    new_server: Callable[..., Server], is_full: bool
+    new_server: Callable[..., Server], *, is_full: bool
 ) -> None:
     """That holds for tasks and for messages."""
     server = new_server()
@@ -127,12 +128,12 @@ def test_a_dead_letter_keeps_its_traceback_while_there_is_room(
         fail()
 
     @agent.on("news", max_deliveries=1)
-    def listener(body: int) -> None:
+    def listener() -> None:
         fail()
 
     with coordq.connect(server.url) as client, InProcessWorker(client, agent):
         wait_until(client.bus.groups)
-        client.bus.publish("news", 1)
+        client.bus.publish("news", {})
         (message,) = wait_until(client.bus.dead_letters.list)
         server.config(maxmemory="0")
         handle = client.tasks.enqueue("job")
@@ -147,7 +148,7 @@ def test_a_dead_letter_keeps_its_traceback_while_there_is_room(
 
 @pytest.mark.parametrize("in_step", [False, True])
 def test_retry_from_an_error_reports_that_error(
-    client: Client, caplog: pytest.LogCaptureFixture, in_step: bool
+    client: Client, caplog: pytest.LogCaptureFixture, *, in_step: bool
 ) -> None:
     """Otherwise all causes would look alike, and form one group of dead letters."""
     recorder = Recorder()
@@ -175,12 +176,12 @@ def test_a_listener_reports_the_cause_of_its_retry(client: Client) -> None:
     agent = coordq.Agent("app")
 
     @agent.on("news", max_deliveries=2)
-    def listener(body: int) -> None:
+    def listener() -> None:
         retry_from_error()
 
     with InProcessWorker(client, agent):
         wait_until(client.bus.groups)
-        client.bus.publish("news", 1)
+        client.bus.publish("news", {})
         (message,) = wait_until(client.bus.dead_letters.list)
 
     assert "ConnectionError: partner is down" in message.reason
@@ -203,3 +204,12 @@ def test_reject_from_an_error_keeps_its_reason_and_the_traceback(client: Client)
 
     assert (error["type"], error["message"]) == ("Reject", "no partner")
     assert "ConnectionError: partner is down" in error["traceback"]
+
+
+def test_a_claim_may_repeat_a_failure_that_was_shortened(client: Client) -> None:
+    """The repeat has the whole message, and Redis only its start."""
+    client.tasks.enqueue("job", backoff=LATER)
+    claimed = client.tasks.claim(me="ann", names=["job"])
+    assert claimed is not None
+
+    assert [claimed.fail("x" * 1000) for _ in range(2)] == [True, True]
