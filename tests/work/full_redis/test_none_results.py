@@ -22,7 +22,7 @@ agent = coordq.Agent("app")
 
 
 @agent.task
-async def echo(value: int | None = None) -> int | None:
+async def echo(value: int | None = None, note: str = "") -> int | None:
     return value
 
 
@@ -93,7 +93,7 @@ def test_a_drained_redis_accepts_new_tasks(server: Server, client: coordq.Client
         server.config(maxmemory=str(used_bytes(client) + 1_000_000))
         with suppress(RedisFull):
             while True:
-                client.tasks.enqueue_many([("echo", {"value": None})] * 100)
+                client.tasks.enqueue_many([("echo", {"note": "x" * 100})] * 100)
         client.queues.resume("default")
         wait_until(lambda: client.queues.get("default").backlog == 0)
 
@@ -149,6 +149,10 @@ def test_only_results_of_none_that_nobody_needs_expire_early(
         wait_until(lambda: len(client.tasks.approvals()) == len(parents))
         wait_until(lambda: client.queues.get("default").ready == 0)
         wait_until(lambda: all(client.tasks.get(one).state.ended for one in kept.values()))
+        # This result is listed already when another task begins to need it.
+        kept["late dependent"] = enqueue("echo").id
+        wait_until(lambda: client.tasks.get(kept["late dependent"]).state.ended)
+        enqueue("echo", depends_on=[kept["late dependent"]], delay=600)
         spare["last"] = enqueue("echo").id
 
         def have_expired() -> bool:
