@@ -148,7 +148,7 @@ def test_unrecognized_data_is_a_finding(shell: Shell, client: Client, redis_serv
     found = checks(shell)
 
     assert found["claims"]["grade"] == "bad"
-    assert found["queues"]["grade"] != "bad"
+    assert found["schema"]["grade"] == "ok"
 
 
 @pytest.mark.parametrize(

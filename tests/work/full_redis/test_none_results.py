@@ -22,8 +22,12 @@ agent = coordq.Agent("app")
 
 
 @agent.task
-async def echo(value: int | None = None, note: str = "") -> int | None:
+async def echo(value: int | None = None) -> int | None:
     return value
+
+
+@agent.task
+async def mail(text: str) -> None: ...
 
 
 @agent.task
@@ -82,22 +86,22 @@ def has_record(client: coordq.Client, task_id: str) -> bool:
 def test_a_drained_redis_accepts_new_tasks(server: Server, client: coordq.Client) -> None:
     """A small task takes more memory when it has ended than while it waits."""
 
-    def is_accepted() -> bool:
+    def fill_up() -> int:
         with suppress(RedisFull):
-            return client.tasks.enqueue("echo").created
-        return False
+            while True:
+                client.tasks.enqueue_many([("mail", {"text": "x" * 60})] * 100)
+        return client.queues.get("default").backlog
 
     with InProcessWorker(client, agent, concurrency=200):
         client.tasks.run("echo", timeout=60)  # loads the scripts
         client.queues.pause("default")
-        server.config(maxmemory=str(used_bytes(client) + 1_000_000))
-        with suppress(RedisFull):
-            while True:
-                client.tasks.enqueue_many([("echo", {"note": "x" * 100})] * 100)
+        server.config(maxmemory=str(used_bytes(client) + 1_500_000))
+        backlog = fill_up()
         client.queues.resume("default")
         wait_until(lambda: client.queues.get("default").backlog == 0)
 
-    wait_until(is_accepted, within=30)  # before the markers of these tasks expire
+    # The events and the markers of the first tasks still take a part of the room.
+    wait_until(lambda: fill_up() > backlog / 4, within=40)
 
 
 def test_only_results_of_none_that_nobody_needs_expire_early(
