@@ -81,7 +81,7 @@ def test_a_waiting_retry_stores_a_short_error(
 
     with InProcessWorker(client, agent):
         handle = client.tasks.enqueue("job")
-        error = wait_until(lambda: handle.get().error)
+        error = wait_until(lambda: handle.get().error or {})
 
     assert stored_bytes(client, redis_server, handle.id) < max_bytes
     assert error["message"].startswith(("query failed: größe", "several"))
@@ -137,7 +137,7 @@ def test_a_dead_letter_keeps_its_traceback_while_there_is_room(
         (message,) = wait_until(client.bus.dead_letters.list)
         server.config(maxmemory="0")
         handle = client.tasks.enqueue("job")
-        error = wait_until(lambda: handle.get().error)
+        error = wait_until(lambda: handle.get().error or {})
         server.config(maxmemory="0")
 
     for traceback in (message.traceback, error["traceback"]):
@@ -200,7 +200,7 @@ def test_reject_from_an_error_keeps_its_reason_and_the_traceback(client: Client)
 
     with InProcessWorker(client, agent):
         handle = client.tasks.enqueue("job")
-        error = wait_until(lambda: handle.get().error)
+        error = wait_until(lambda: handle.get().error or {})
 
     assert (error["type"], error["message"]) == ("Reject", "no partner")
     assert "ConnectionError: partner is down" in error["traceback"]
