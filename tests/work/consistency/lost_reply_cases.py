@@ -238,6 +238,18 @@ def register_catalog_worker(shard: ShardClient) -> tuple[Call[Any], Check]:
 
 
 @case
+def register_names(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The worker is not asked to compare its names with its own."""
+    shard.heartbeat()
+
+    def check(reply: tuple[int, list[bytes]]) -> None:
+        assert reply == (0, [])
+        assert shard.execute("HKEYS", shard.key("catalog-manifests")) == [b"ab"]
+
+    return catalog.register_names("w1", "ab", "[{},[]]", checked=0), check
+
+
+@case
 def add_catalog_tasks(shard: ShardClient) -> tuple[Call[Any], Check]:
     """The version is listed once."""
 
