@@ -520,7 +520,7 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
             "Steps and waits are not available here, such as in a batch or a listener. Facts: what."
         ),
         "shared-memory-entry": (
-            "A tenant's task tried to change a global memory entry. See the message. Facts: id."
+            "A tenant's task tried to change or forget global memory entries. See the message."
         ),
         "unknown-tenant": (
             "The memory was used in a batch of several tenants, or in a thread without its task's "

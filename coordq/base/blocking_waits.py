@@ -7,6 +7,7 @@ towards its limits, so it may not block on another task or a flow.
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar, copy_context
@@ -18,8 +19,8 @@ refused_namespace: Final[ContextVar[str | None]] = ContextVar("refused_namespace
 """The namespace whose tasks the caller runs; "" allows all waits."""
 served_namespaces: Final[set[str]] = set()
 """The same for a whole process: a thread that a handler starts inherits no context variable."""
-served_tenants: Final[set[str]] = set()
-"""Holds one tenant once this process has run a handler for any; see `note_tenant`."""
+has_served_tenant: Final = threading.Event()
+"""Set once this process has run a handler for any tenant."""
 blocking_call_hook: Final[ContextVar[Callable[[], AbstractContextManager[None]]]] = ContextVar(
     "blocking_call_hook", default=nullcontext
 )
@@ -36,12 +37,6 @@ memory_wait_observer: Final[ContextVar[Callable[[Any, float], bool] | None]] = C
     "memory_wait_observer", default=None
 )
 """Takes a claim and the seconds of a wait for a full Redis. Returns whether its run goes on."""
-
-
-def note_tenant(tenant: str) -> None:
-    """Records that this process works for tenants. One name is enough, so the set cannot grow."""
-    if tenant and not served_tenants:
-        served_tenants.add(tenant)
 
 
 def current_message_claim() -> Any:

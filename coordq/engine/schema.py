@@ -128,7 +128,8 @@ def _advice_for_other_schema(address: RedisURL, schema: int) -> str:
     reset = shlex.join(["mv", folder, f"{folder}.schema-{schema}"])
     return (
         "Old data is not migrated. To reset the embedded server, which sets aside the data of all "
-        f"its namespaces, stop the programs that use it, wait two seconds, and run `{reset}`."
+        f"its namespaces, stop the programs that use it, wait two seconds, and run `{reset}`. "
+        "If you mean another Redis, pass --url or set COORDQ_URL."
     )
 
 

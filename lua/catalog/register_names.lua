@@ -6,14 +6,16 @@ KEYS[1]  root      prefix of every key of shard 0
 ARGV[1]  worker    the worker's name
 ARGV[2]  digest    of `manifest`
 ARGV[3]  manifest  JSON with the application's agents, tasks and schedules
-ARGV[4]  checked   the `sequence` of the caller's previous call; 0 in its first call
+ARGV[4]  last_sequence  the `sequence` of the caller's previous call; 0 in its first call
 
 Returns  {sequence, {digest, ...}}
-         The digests of the live applications that were registered after `checked`. If there are
-         any, the caller is not registered. It compares its names with theirs, and calls again.
+         The digests of the live applications that were registered after `last_sequence`. If
+         there are any, the caller is not registered. It compares their names with its own, and
+         calls again.
 
-An application is registered only after it has been compared with every live application. So if two
-conflicting workers start at the same moment, exactly one of them is registered.
+An application is a set of workers with the same manifest. It is registered only after it has been
+compared with every live application. So if two conflicting workers start at the same moment,
+exactly one of them is registered.
 
 ZSET   catalog-applications       digest -> the sequence number of its registration
 HASH   catalog-manifests          digest -> manifest
@@ -30,7 +32,7 @@ redis.call('PERSIST', KEYS[1] .. 'lease')
 -- Returns the live applications that the caller has not checked, and deletes the stopped ones.
 local function find_unchecked()
   local unchecked = {}
-  local newer = redis.call('ZRANGE', applications_key, '(' .. ARG.checked, '+inf', 'BYSCORE')
+  local newer = redis.call('ZRANGE', applications_key, '(' .. ARG.last_sequence, '+inf', 'BYSCORE')
   for _, digest in ipairs(newer) do
     local workers_key = KEYS[1] .. 'catalog-workers:' .. digest
     -- A worker that reloads its code must not conflict with its own previous code.

@@ -33,7 +33,7 @@ from coordq.coordination.memory.records import ConsensusRecord, ExpertVote
 from coordq.coordination.memory.scopes import (
     ALL,
     GLOBAL,
-    MemoryUser,
+    MemoryCaller,
     in_tenant,
     is_whole_tenant,
     tenant_of,
@@ -201,7 +201,7 @@ class AsyncMemoryAPI(AsyncAPIBase):
             type=type,
             importance=importance,
             tags=tags,
-            scope=self._user().full_scope(scope),
+            scope=self._caller().full_scope(scope),
             namespace=self._memory_namespace,
             data=data,
             author=self._agent,
@@ -242,11 +242,11 @@ class AsyncMemoryAPI(AsyncAPIBase):
             ColdStoreUnreachable: The cold store cannot be reached.
             WrongColdStore: The cold store is not the namespace's own.
         """
-        user = self._user()
+        caller = self._caller()
         entry = await self._cold.get(validation.check_id(entry_id))
-        if not user.may_read(entry.scope):
+        if not caller.may_read(entry.scope):
             raise NotFound(
-                f"The memory of the tenant {user.tenant!r} has no entry {entry_id}.",
+                f"The memory of the tenant {caller.tenant!r} has no entry {entry_id}.",
                 code="memory-entry-not-found",
                 id=entry_id,
             )
@@ -271,7 +271,7 @@ class AsyncMemoryAPI(AsyncAPIBase):
             Refused: The entry is global, and the caller has a tenant (`shared-memory-entry`).
         """
         entry_id = validation.check_forgettable_id(entry_id)
-        tenant = self._user().tenant
+        tenant = self._caller().tenant
         if tenant and not await self._belongs_to(tenant, entry_id):
             return False
         if is_id(entry_id):
@@ -301,9 +301,17 @@ class AsyncMemoryAPI(AsyncAPIBase):
         Raises:
             ColdStoreUnreachable, WrongColdStore: The entries are gone from Redis and from searches,
                 but the cold store still has their rows. Call it again.
+            Refused: The scope is "global", and the caller has a tenant (`shared-memory-entry`).
         """
         # None would stand for the default scope, which must not be erased by accident.
-        scope = self._user().full_scope(scope or "")
+        caller = self._caller()
+        scope = caller.full_scope(scope or "")
+        if caller.tenant and scope == GLOBAL:
+            raise Refused(
+                'All tenants share the scope "global". To forget it for all of them, call '
+                'using(tenant="").',
+                code="shared-memory-entry",
+            )
         if is_whole_tenant(scope):
             for outcome in await self._outcomes(tenant_of(scope), "", RECORDS_MAX):
                 await self._engine.run(forget_summary(outcome.id, outcome.data["version"]))
@@ -339,16 +347,16 @@ class AsyncMemoryAPI(AsyncAPIBase):
             Refused: The entry is global, and a caller with a tenant has not passed
                 `scope="global"` (`shared-memory-entry`).
         """
-        user = self._user()
+        caller = self._caller()
         old = await self.get(entry_id)
-        if user.tenant and old.scope == GLOBAL and scope != GLOBAL:
+        if caller.tenant and old.scope == GLOBAL and scope != GLOBAL:
             raise _shared_entry(entry_id, 'correct it for all of them, pass scope="global"')
         entry = new_entry(
             old.content if content is None else content,
             type=old.type if type is None else type,
             importance=old.importance if importance is None else importance,
             tags=old.tags if tags is None else tags,
-            scope=old.scope if scope is None else user.full_scope(scope),
+            scope=old.scope if scope is None else caller.full_scope(scope),
             namespace=old.namespace,
             data=old.data if data is None else data,
             author=self._agent or old.author,
@@ -558,9 +566,11 @@ class AsyncMemoryAPI(AsyncAPIBase):
         """
         whole("limit", limit, 1, RUNNING_MAX)
         name = "" if agent == "" else check_name("agent", agent)
-        user = self._user()
-        tasks = await self._running(limit if user.sees_all_tenants and not name else RUNNING_MAX)
-        tasks = [task for task in tasks if user.sees_all_tenants or task.spec.tenant == user.tenant]
+        caller = self._caller()
+        tasks = await self._running(limit if caller.sees_all_tenants and not name else RUNNING_MAX)
+        tasks = [
+            task for task in tasks if caller.sees_all_tenants or task.spec.tenant == caller.tenant
+        ]
         await update_directory(self._engine, self._directory)
         resolver = AgentResolver(self._directory)
         agents = {task.id: resolver.agent_of_task(task) for task in tasks}
@@ -612,11 +622,11 @@ class AsyncMemoryAPI(AsyncAPIBase):
 
         It shows only the tasks of the view's tenant, or else those without one; see `using`.
         """
-        user = self._user()
-        tenant = ALL if user.sees_all_tenants else user.tenant
+        caller = self._caller()
+        tenant = ALL if caller.sees_all_tenants else caller.tenant
         # A tenant's past work leaves out "global", which has the tasks without a tenant.
-        scopes = user.own_scopes() if user.tenant else None
-        if user.sees_all_tenants:
+        scopes = caller.own_scopes() if caller.tenant else None
+        if caller.sees_all_tenants:
             scopes = (ALL,)
         kept = await self.search(text, "episodic", [TASK_EVENT_TAG], 0, scopes, limit)
         ended = await self._outcomes(tenant, text, max(limit, RECORDS_PAGE))
@@ -687,7 +697,7 @@ class AsyncMemoryAPI(AsyncAPIBase):
         """
         with features.loading:
             from coordq.coordination.plans.memory_entry import prune_plan_entries, read_plan_entry
-        make_entry = await read_plan_entry(self._engine, plan, self._user().tenant)
+        make_entry = await read_plan_entry(self._engine, plan, self._caller().tenant)
         entry = await run_in_thread(make_entry)
         added = await self._engine.run(calls.add(entry))
         await prune_plan_entries(self._engine, entry)
@@ -829,7 +839,7 @@ class AsyncMemoryAPI(AsyncAPIBase):
 
     async def _count_by(self, wanted: str | None) -> dict[str, dict[str, int]]:
         await self._expire()
-        return await listing.read_counts(self._engine, wanted, self._user())
+        return await listing.read_counts(self._engine, wanted, self._caller())
 
     async def _expire(self) -> None:
         with suppress(ReadOnly):
@@ -891,7 +901,7 @@ class AsyncMemoryAPI(AsyncAPIBase):
             ColdStoreUnreachable, WrongColdStore: The cold tier cannot be read.
         """
         if scope is None:
-            scope = "tenant" if self._user().tenant else ALL
+            scope = "tenant" if self._caller().tenant else ALL
         namespace = None if all_namespaces else self._memory_namespace
         named = self._filter((), scope)
         scopes = with_inner_scopes(*named.scopes)
@@ -922,8 +932,8 @@ class AsyncMemoryAPI(AsyncAPIBase):
         # An edited line gets a new id, and an expired one is skipped, so successors are looked up.
         stored_as: dict[str | None, str | None] = {}
         newer: set[str] = set()  # imported now, and so are all their successors
-        user = self._user()
-        parsed = await run_in_thread(lambda: json_lines.read(lines, self._memory_namespace, user))
+        caller = self._caller()
+        parsed = await run_in_thread(lambda: json_lines.read(lines, self._memory_namespace, caller))
         for name, line in parsed:
             successor = stored_as.get(line.superseded_by, line.superseded_by)
             entry = replace(line, superseded_by=successor)
@@ -946,10 +956,10 @@ class AsyncMemoryAPI(AsyncAPIBase):
         await self._index.close()
         await run_in_thread(self._cold.close)
 
-    def _user(self) -> MemoryUser:
+    def _caller(self) -> MemoryCaller:
         """Returns who is calling. Raises Refused (unknown-tenant)."""
         tenant = require_current_tenant() if self._tenant is None else self._tenant
-        return MemoryUser(
+        return MemoryCaller(
             tenant="" if tenant == ALL else tenant,
             team=self._team or "",
             agent=self._agent or "",
@@ -957,9 +967,9 @@ class AsyncMemoryAPI(AsyncAPIBase):
         )
 
     def _filter(self, tags: object, scope: object, type: object = None) -> RowFilter:
-        user = self._user()
+        caller = self._caller()
         named = one_or_many(scope)
-        scopes = (GLOBAL, *user.own_scopes()) if scope is None else user.filter_scopes(*named)
+        scopes = (GLOBAL, *caller.own_scopes()) if scope is None else caller.filter_scopes(*named)
         types = tuple(check_choice("type", name, TYPES) for name in one_or_many(type))
         return RowFilter(
             namespace=self._memory_namespace,

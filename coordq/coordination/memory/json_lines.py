@@ -13,7 +13,7 @@ from coordq.base.json_fields import read_json
 from coordq.base.number_validation import whole
 from coordq.base.untrusted_data import TIME_MAX_MS
 from coordq.coordination.memory.model import MemoryEntry, new_entry
-from coordq.coordination.memory.scopes import MemoryUser
+from coordq.coordination.memory.scopes import MemoryCaller
 from coordq.coordination.memory.validation import check_id, invalid_entry
 from coordq.errors import CoordqError
 
@@ -29,7 +29,7 @@ def encode(entry: MemoryEntry) -> str:
 
 
 def read(
-    lines: Iterable[str | bytes], namespace: str, user: MemoryUser
+    lines: Iterable[str | bytes], namespace: str, caller: MemoryCaller
 ) -> list[tuple[str, MemoryEntry]]:
     """Returns the entries, each after its successor and with the id that its line has.
 
@@ -44,7 +44,7 @@ def read(
     try:
         for line in lines:  # a file may raise here too
             if not isinstance(line, str | bytes) or line.strip():
-                name, entry = _read_line(line, namespace, user)
+                name, entry = _read_line(line, namespace, caller)
                 entries.setdefault(name, []).append(entry)
                 order.add(name, entry.superseded_by or "")
             number += 1
@@ -60,7 +60,7 @@ def read(
         raise invalid_entry("lines", f"{message} Correct its superseded_by.") from None
 
 
-def _read_line(line: object, namespace: str, user: MemoryUser) -> tuple[str, MemoryEntry]:
+def _read_line(line: object, namespace: str, caller: MemoryCaller) -> tuple[str, MemoryEntry]:
     parsed = read_json(line) if isinstance(line, str | bytes) else None
     if not isinstance(parsed, dict):
         raise ValueError("give a JSON object as text.")  # noqa: TRY004 - like other malformed JSON
@@ -68,7 +68,7 @@ def _read_line(line: object, namespace: str, user: MemoryUser) -> tuple[str, Mem
     fields |= {name: value for name, value in parsed.items() if value is not None}
     if unknown := sorted(fields.keys() - {*_FIELDS, "tier", "version"}):
         raise ValueError(unknown_key(unknown[0], _FIELDS))
-    fields["scope"] = user.full_scope(fields.get("scope"))
+    fields["scope"] = caller.full_scope(fields.get("scope"))
     entry = new_entry(**{name: fields[name] for name in _GIVEN if name in fields})
     limits = _NUMBERS | _TIMES
     state: Any = {

@@ -63,7 +63,7 @@ def with_inner_scopes(*scopes: str) -> tuple[str, ...]:
 
 
 @dataclass(frozen=True, slots=True)
-class MemoryUser:
+class MemoryCaller:
     """The caller of one operation. A name is "" if the caller has none."""
 
     tenant: str

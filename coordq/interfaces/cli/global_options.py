@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -35,6 +36,7 @@ DURABLE_TIMEOUT_S: Final = 10.0
 """With `durability=replicas`, a call has to outlast the pause after one replica has failed."""
 FAILOVER_TIMEOUT_S: Final = 60.0
 """By default, Sentinel begins to replace a primary after 30 seconds."""
+_REDIS_IN_DOTENV: Final = re.compile(rb"^[^#\n]*\brediss?(\+\w+)?://", re.MULTILINE)
 
 
 @dataclass(slots=True)
@@ -84,6 +86,11 @@ class GlobalOptions:
             self.print_note(
                 "Using the private Redis, since this command does not read Django's settings. "
                 "Run `python manage.py coordq` instead, or set COORDQ_URL."
+            )
+        elif self.url is None and _ignores_dotenv_file():
+            self.print_note(
+                "Using the private Redis, since this command does not read .env. Pass --url, or "
+                "set COORDQ_URL."
             )
         start_from_environment(own_process=True)
         client = connect(
@@ -151,6 +158,14 @@ def _ignores_django_settings() -> bool:
     if settings.get("URL") or "django.conf" in sys.modules:  # manage.py has imported it
         return False
     return bool(settings.django_settings_module()) or Path("manage.py").is_file()
+
+
+def _ignores_dotenv_file() -> bool:
+    """Returns whether the command has not been told a Redis, although a .env file names one."""
+    try:
+        return not settings.get("URL") and bool(_REDIS_IN_DOTENV.search(Path(".env").read_bytes()))
+    except OSError:
+        return False
 
 
 def _store(ctx: click.Context, param: click.Parameter, value: Any) -> None:

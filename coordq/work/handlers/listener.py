@@ -167,8 +167,9 @@ class Listener(Handler):
         if not name:
             return ""
         fields = from_json(body)
-        # A text is no model, so it is a field of the model itself, as in {"event": "created"}.
-        has_field = isinstance(fields, dict) and not isinstance(fields.get(name, ""), str)
+        # A string or number cannot be the model, so it is one of its fields: {"event": "created"}.
+        value = fields.get(name, "") if isinstance(fields, dict) else ""
+        has_field = not isinstance(value, str | int | float)
         return "" if has_field else name
 
     @cached_property

@@ -14,9 +14,9 @@ from coordq.base import tracing
 from coordq.base.blocking_waits import (
     current_claims,
     current_task_claim,
+    has_served_tenant,
     refused_namespace,
     served_namespaces,
-    served_tenants,
 )
 from coordq.base.durations import Duration, as_seconds
 from coordq.base.ids import Id, as_id, is_id
@@ -146,7 +146,7 @@ def require_current_tenant() -> str:
         )
     # A thread that a handler starts inherits no context variable, not even the worker's.
     is_thread_of_worker = served_namespaces and not claims and refused_namespace.get() is None
-    if is_thread_of_worker and served_tenants:
+    if is_thread_of_worker and has_served_tenant.is_set():
         raise Refused(
             "This worker runs tasks of tenants, and this thread does not know for which tenant it "
             'works. Use ctx.memory, or name the tenant with memory.using(tenant=...), "" for none.',

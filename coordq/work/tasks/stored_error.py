@@ -79,6 +79,7 @@ def error_fields(error: BaseException) -> dict[str, Any]:
         **({"code": _without_escapes(code)} if code else {}),
         "message": stored_message(message_of(reported)),
         "traceback": _valid_unicode(_trace(reported)),
+        **vars(reported).get(ORIGIN, {}),
         **vars(error).get(ORIGIN, {}),
     }
 

@@ -1,4 +1,4 @@
-"""The settings of a worker; `run_worker` runs one."""
+"""The settings of a worker; `run_until_stopped` runs one."""
 
 from __future__ import annotations
 

@@ -295,7 +295,8 @@ class Worker:
         if was_killed:
             self.next_settings = None
         totals = self._child_pool.totals()
-        _log.info("ended: %d succeeded, %d with errors", totals.succeeded, totals.failed)
+        if self.next_settings is None:
+            _log.info("ended: %d succeeded, %d with errors", totals.succeeded, totals.failed)
         return code
 
     # -- events --------------------------------------------------------------------------------
@@ -375,7 +376,7 @@ class Worker:
         pool = self._child_pool
         if self.next_settings is not None:
             if not pool.children:
-                reason = "the application sets its own Redis or namespace, so the worker restarts"
+                reason = "switching to the Redis and namespace that the application sets"
                 self._shutdown.advance(ShutdownStage.STOPPING, reason)
         # With reload, the next edit may repair the code.
         elif not self._settings.reload or self._has_url_conflict:
@@ -674,7 +675,7 @@ def _warn_of_typos(served: list[str], named: list[str]) -> None:
             _log.warning("no task names the queue %r; did you mean %r?", queue, similar)
 
 
-def run_worker(settings: WorkerSettings) -> int:
+def run_until_stopped(settings: WorkerSettings) -> int:
     """Runs a worker until it is told to stop.
 
     Call it from the main thread, since it handles the signals TERM, INT, QUIT and USR1.

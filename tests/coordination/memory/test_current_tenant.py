@@ -147,6 +147,8 @@ def test_a_tenant_shares_only_what_it_calls_global(client: Client) -> None:
         acme.supersede(shared.id, "Ships from our secret depot")
     with raises_code("shared-memory-entry"):
         acme.forget(shared.id)
+    with raises_code("shared-memory-entry"):
+        acme.forget_scope("global")
     acme.import_(['{"content": "Our prices"}'])
     acme.supersede(shared.id, "Ships from York", scope="global")
 

@@ -246,7 +246,7 @@ def register_names(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert reply == (0, [])
         assert shard.execute("HKEYS", shard.key("catalog-manifests")) == [b"ab"]
 
-    return catalog.register_names("w1", "ab", "[{},[]]", checked=0), check
+    return catalog.register_names("w1", "ab", "[{},[]]", last_sequence=0), check
 
 
 @case

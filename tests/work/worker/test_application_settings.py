@@ -53,6 +53,9 @@ import importlib
 from fastapi.testclient import TestClient
 import configured, web
 
+def test_without_a_fixture():
+    configured.send_mail.delay(7)
+
 def test_with_a_runner(coordq_runner):
     assert TestClient(web.app).post("/mails").json() == "sent to user 7"
 
@@ -218,6 +221,7 @@ def test_a_fastapi_service_needs_no_environment_variable(new_server: Callable[..
     pytest.importorskip("pydantic_settings")
     url = new_server().url
     shutil.copy(EXAMPLES / "guides/configured.py", ".")
+    shutil.copy(EXAMPLES / "testing/isolated_conftest.py", "conftest.py")
     Path(".env").write_text(f"REDIS_URL={url}\n")
     Path("web.py").write_text(WEB)
     Path("test_web.py").write_text(TESTS)
@@ -275,3 +279,12 @@ async def test_run_worker_cannot_run_in_an_event_loop() -> None:
     """People try it in the lifespan of FastAPI."""
     with pytest.raises(InvalidOption, match="needs the main thread"):
         coordq.run_worker(agent)
+
+
+@pytest.mark.integration
+def test_a_command_says_that_it_ignores_a_dotenv_file() -> None:
+    """An empty list from the embedded server looks as if the tasks were lost."""
+    Path(".env").write_text("REDIS_URL=redis://127.0.0.1:1\n")
+
+    assert "does not read .env" in python("-m", "coordq", "list").stderr
+    assert ".env" not in python("-m", "coordq", "list", "--url", "embedded://").stderr

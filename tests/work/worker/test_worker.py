@@ -18,7 +18,7 @@ from coordq.base.ids import shard_of
 from coordq.engine import keys
 from coordq.errors import InvalidOption, RedisUnreachable
 from coordq.work.worker.settings import WorkerSettings
-from coordq.work.worker.worker import run_worker
+from coordq.work.worker.worker import run_until_stopped
 from tests.fixtures.processes import NewWorker
 from tests.lua_keys import lua_key
 from tests.raising import raises_code
@@ -375,9 +375,9 @@ def test_invalid_settings_are_refused_before_the_start() -> None:
         {"stall_after_s": 0.0},
     ):
         with pytest.raises(InvalidOption):
-            run_worker(WorkerSettings(**{"targets": ("x.py",), **wrong}))  # type: ignore[arg-type]
+            run_until_stopped(WorkerSettings(**{"targets": ("x.py",), **wrong}))  # type: ignore[arg-type]
     with raises_code("invalid-name"):
-        run_worker(WorkerSettings(targets=("x.py",), queues=(("no spaces", 1),)))
+        run_until_stopped(WorkerSettings(targets=("x.py",), queues=(("no spaces", 1),)))
 
 
 @pytest.mark.quick

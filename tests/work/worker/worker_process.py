@@ -14,9 +14,9 @@ from tests.work.worker.process_tree import ProcessTree
 
 _RUN = """
 import json, sys
-from coordq.work.worker.worker import run_worker
+from coordq.work.worker.worker import run_until_stopped
 from coordq.work.worker.settings import WorkerSettings
-sys.exit(run_worker(WorkerSettings.from_dict(json.loads(sys.argv[1]))))
+sys.exit(run_until_stopped(WorkerSettings.from_dict(json.loads(sys.argv[1]))))
 """
 
 AGENT = """

@@ -10,7 +10,7 @@ from coordq.base.untrusted_data import read_each, read_int
 from coordq.coordination.memory import calls
 from coordq.coordination.memory import keys as memory_keys
 from coordq.coordination.memory.model import MemoryEntry, MemoryPage
-from coordq.coordination.memory.scopes import MemoryUser
+from coordq.coordination.memory.scopes import MemoryCaller
 from coordq.coordination.memory.search.rows import read_stored
 from coordq.coordination.memory.stores.model import RowFilter
 from coordq.coordination.memory.tiers._sync.cold_tier import ColdTier
@@ -64,8 +64,10 @@ def _read_from_redis(
             return entries
 
 
-def read_counts(engine: Engine, wanted: str | None, user: MemoryUser) -> dict[str, dict[str, int]]:
-    """Counts what a user may read of one or all namespaces, by namespace, scope, type and tier."""
+def read_counts(
+    engine: Engine, wanted: str | None, caller: MemoryCaller
+) -> dict[str, dict[str, int]]:
+    """Counts the entries that a caller may read, by namespace, scope, type and tier."""
     key = memory_keys.memory_counts(keys.root(engine.namespace, calls.SHARD))
     stored = scan_pairs(engine, calls.SHARD, "HSCAN", key)
     totals = {name: Counter[str]() for name in ("namespace", "scope", "type", "tier")}
@@ -74,7 +76,7 @@ def read_counts(engine: Engine, wanted: str | None, user: MemoryUser) -> dict[st
         return dict(zip(totals, group.split(" "), strict=True)), read_int(count, 0)
 
     for group, count in read_each("memory counter", read, stored.items()):
-        if wanted in (None, group["namespace"]) and user.may_read(group["scope"]):
+        if wanted in (None, group["namespace"]) and caller.may_read(group["scope"]):
             for name, value in group.items():
                 totals[name][value] += count
     return {name: dict(sorted(counter.items())) for name, counter in totals.items()}

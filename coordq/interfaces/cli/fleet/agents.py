@@ -113,7 +113,9 @@ _description_options = option_group(
     option("--weight X", "Its share of the work. Default: 1.", type=float),
     option("--stand-ins AGENT", "An agent that can take over its work.", multiple=True),
     option(
-        "--expected-version N", "Fail unless --json shows the version N; 0: if it exists.", type=int
+        "--expected-version N",
+        "Fail unless the agent has version N, as shown by --json. 0 requires a new agent.",
+        type=int,
     ),
 )
 

@@ -129,8 +129,10 @@ def worker_command(cli: GlobalOptions, *, targets: tuple[str, ...], **options: A
 def start_worker(cli: GlobalOptions, **options: Any) -> None:
     """Runs a worker with these options and settings, and exits with its code."""
     from coordq.work.worker.settings import WorkerSettings
-    from coordq.work.worker.worker import run_worker
+    from coordq.work.worker.worker import run_until_stopped
 
     fields = {_FIELDS.get(name, name): value for name, value in options.items()}
     fields["labels"] = dict(fields["labels"])
-    raise click.exceptions.Exit(run_worker(WorkerSettings(namespace=cli.namespace, **fields)))
+    raise click.exceptions.Exit(
+        run_until_stopped(WorkerSettings(namespace=cli.namespace, **fields))
+    )

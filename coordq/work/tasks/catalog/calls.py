@@ -39,13 +39,13 @@ def register_worker(version: str, agent: str, worker: str) -> Call[VersionState]
 
 
 def register_names(
-    worker: str, digest: str, manifest: str, *, checked: int
+    worker: str, digest: str, manifest: str, *, last_sequence: int
 ) -> Call[tuple[int, list[bytes]]]:
-    """Registers a worker's manifest, unless others were registered after the number `checked`.
+    """Registers a worker's manifest, unless others were registered after `last_sequence`.
 
-    The call returns the next value for `checked`, and the digests of those other manifests.
+    The call returns the next `last_sequence`, and the digests of those other manifests.
     """
-    return Call("catalog/register_names", 0, (worker, digest, manifest, checked), tuple)
+    return Call("catalog/register_names", 0, (worker, digest, manifest, last_sequence), tuple)
 
 
 def add_tasks(version: str, entries: Iterable[CatalogEntry]) -> Iterator[Call[int]]:

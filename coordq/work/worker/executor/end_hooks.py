@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
-from coordq.base.blocking_waits import current_claims, note_tenant
+from coordq.base.blocking_waits import current_claims, has_served_tenant
 from coordq.base.masking import secret_texts
 from coordq.engine.codes import END_NOTICE
 from coordq.errors import TaskNotFound, UnrecognizedData, suppress_errors
@@ -55,7 +55,8 @@ def _notice_agent(owner: Agent) -> Agent:
         claim.secrets = secret_texts(task.args, names_in_headers(task.spec.headers))
         # Not in Redis, where the tenant's limits and pauses would hold back the notice.
         claim.spec = replace(claim.spec, tenant=task.spec.tenant)
-        note_tenant(task.spec.tenant)
+        if task.spec.tenant:
+            has_served_tenant.set()
         await _call_all(ctx, hooks, task)
 
     return agent

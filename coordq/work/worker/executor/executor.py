@@ -23,7 +23,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import clock, features, subprocesses, tracing
-from coordq.base.blocking_waits import current_claims, memory_wait_observer, note_tenant
+from coordq.base.blocking_waits import current_claims, has_served_tenant, memory_wait_observer
 from coordq.base.durations import format_duration
 from coordq.base.terminal import printable
 from coordq.base.tracebacks import drop_tracebacks
@@ -359,7 +359,7 @@ class Executor:
             return await self._fill_keys(claim, fill)
         run = self._running[claim.key] = Execution(claim, mode.handler, grace_s=self.grace_s)
         if claim.spec.tenant:
-            note_tenant(claim.spec.tenant)
+            has_served_tenant.set()
         token = current_claims.set(run.claims)
         observer_token = memory_wait_observer.set(self._note_wait_for_memory)
         owner_token = subprocesses.current_owner.set(run.subprocesses)

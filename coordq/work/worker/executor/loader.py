@@ -25,6 +25,7 @@ from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec, spec_from_file_location
 from itertools import islice
 from pathlib import Path
+from types import ModuleType
 from typing import TYPE_CHECKING, Final
 
 import coordq
@@ -37,7 +38,6 @@ from coordq.work.handlers.default_client import check_worker_address
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-    from types import ModuleType
 
     from coordq.work.handlers.handler import Handler
 
@@ -131,6 +131,8 @@ def load(targets: Sequence[str]) -> list[Agent]:
         # The import may have loaded a .env file.
         changed = dict(settings.current_values().items() - settings_before.items())
         check_worker_address(changed.get("URL"), changed.get("NAMESPACE"))
+        for target in parsed:
+            _warn_of_skipped_files(target)
         return distinct_agents(agents)
     except BaseException:
         _forget(modules_before, parsed)
@@ -414,21 +416,48 @@ def _relative_hint(error: BaseException, folder: Path | None) -> str:
 
 
 def _files_hint(target: _Target) -> str:
-    """Returns a hint that names the files below a package or folder that seem to have tasks."""
+    """Returns a hint that names the files of a target's package or folder that have tasks."""
     place = _module_place(target.module) if target.module else target.path
-    if place is None or not place.is_dir():
-        return ""
-    files = []
-    for file in _sources(target):
-        with suppress(OSError):
-            if _HANDLER_DECORATOR.search(file.read_bytes()):
-                files.append(_short(str(file)))
+    files = _files_with_tasks(place) if place else []
     if not files:
         return ""
     return (
         ". A worker does not search the modules of a package, or subfolders. Name the files that "
-        f"have the tasks instead: {' '.join(files[:_SUGGESTED_FILES_MAX])}"
+        f"have the tasks instead: {_list_files(files)}"
     )
+
+
+def _warn_of_skipped_files(target: _Target) -> None:
+    """Logs the files below a folder or package that have tasks, but were not imported."""
+    package_folders = getattr(sys.modules.get(target.module), "__path__", ())
+    place = next(map(Path, package_folders), target.path)
+    files = _files_with_tasks(place) if place and not target.attribute else []
+    if not files:
+        return
+    # vars() leaves lazy modules alone, which would import something for any missing attribute.
+    modules = [one for one in sys.modules.copy().values() if type(one) is ModuleType]
+    imported = {vars(module).get("__file__") for module in modules}
+    if skipped := [file for file in files if str(file) not in imported]:
+        _log.warning(
+            "%r does not include the tasks in these files, unless you name them too: %s",
+            target.text,
+            _list_files(skipped),
+        )
+
+
+def _files_with_tasks(folder: Path) -> list[Path]:
+    """Returns the files in and below a folder that seem to define tasks, except for tests."""
+    files = []
+    for file in _python_files(folder):
+        with suppress(OSError):
+            is_loadable = _stands_alone(file) or file.stem == "__init__"
+            if is_loadable and _HANDLER_DECORATOR.search(file.read_bytes()):
+                files.append(file)
+    return files
+
+
+def _list_files(files: Sequence[Path]) -> str:
+    return " ".join(_short(str(file)) for file in files[:_SUGGESTED_FILES_MAX])
 
 
 def _short(file: str) -> str:
@@ -518,8 +547,13 @@ def _sources(target: _Target) -> Iterator[Path]:
         return
     if place.is_file():
         yield from sorted(place.parent.glob("*.py")) if target.path else [place]
-        return
-    for folder, subfolders, names in islice(os.walk(place), FOLDERS_MAX):
+    else:
+        yield from _python_files(place)
+
+
+def _python_files(top: Path) -> Iterator[Path]:
+    """Yields the user's Python files in and below a folder."""
+    for folder, subfolders, names in islice(os.walk(top), FOLDERS_MAX):
         subfolders[:] = sorted(name for name in subfolders if _is_source(folder, name))
         yield from (Path(folder, name) for name in sorted(names) if name.endswith(".py"))
 

@@ -70,10 +70,10 @@ class Manifest:
         """The form in which Redis stores the manifest."""
         return json.dumps([self.agents, self.names], separators=(",", ":"))
 
-    def has_code_of(self, declared: DeclaredName) -> bool:
-        """Returns whether this worker has the agent of a task, and the task or its module.
+    def has_or_has_moved(self, declared: DeclaredName) -> bool:
+        """Returns whether this worker has a task, or runs a release that has moved it elsewhere.
 
-        If the worker has the module but not the task, then its release has moved the task.
+        A task has moved if the worker loads the task's agent and module, but the agent lacks it.
         """
         return declared.agent in self.agents and any(
             own.module == declared.module
@@ -97,11 +97,11 @@ async def register_names(engine: AsyncEngine, worker: str, manifest: Manifest) -
     """
     digest = short_hash(manifest.as_json.encode())
     others: list[Manifest] = []
-    checked = 0
+    sequence = 0
     while True:
-        call = calls.register_names(worker, digest, manifest.as_json, checked=checked)
+        call = calls.register_names(worker, digest, manifest.as_json, last_sequence=sequence)
         with skip_replica_wait():  # the next renewal restores what a failover loses
-            checked, unchecked_digests = await engine.run(call)
+            sequence, unchecked_digests = await engine.run(call)
         if not unchecked_digests:
             return
         others += await _read_manifests(engine, unchecked_digests)
@@ -136,15 +136,19 @@ def _find_conflicts(
                 have_roles = manifest.agents[own.agent] and other_manifest.agents.get(other.agent)
                 if own.kind == "task" and have_roles:
                     continue
-                if not any(one.has_code_of(own) and one.has_code_of(other) for one in fleet):
+                is_intended = any(
+                    one.has_or_has_moved(own) and one.has_or_has_moved(other) for one in fleet
+                )
+                if not is_intended:
                     yield own, other
 
 
 def _conflict_error(own: DeclaredName, other: DeclaredName) -> InvalidInput:
     if own.kind == "task":
         how_to_rename = (
-            f'Rename one task with @agent.task(name="{own.agent}.{own.name}"). To share the name '
-            "on purpose, give each agent a role or capabilities."
+            f'Rename one task with @agent.task(name="{own.agent}.{own.name}"), or give each '
+            "service its own namespace. If either function may run any call, give each agent a "
+            "role or capabilities."
         )
     else:
         how_to_rename = (
@@ -153,9 +157,10 @@ def _conflict_error(own: DeclaredName, other: DeclaredName) -> InvalidInput:
     return InvalidInput(
         f"The {own.kind} name {own.name!r} is used for two functions: {own.function} of agent "
         f"{own.agent!r} in this worker, and {other.function} of agent {other.agent!r} in a running "
-        f"worker. {how_to_rename} To rename an agent or move a task during a rolling deploy, first "
-        f"deploy a release in which one worker loads both agents, {other.agent!r} and "
-        f"{own.agent!r}, with this task. Or stop the old workers first.",
+        f"worker. {how_to_rename} To rename an agent during a rolling deploy, keep "
+        f"Agent({other.agent!r}) in the module of its tasks for one release. To move a task to "
+        "another module or worker, declare it on both agents in one worker for one release. Or "
+        "stop the old workers first.",
         code="name-conflict",
         name=own.name,
         agents=[own.agent, other.agent],

@@ -162,3 +162,15 @@ def test_a_parameter_that_matches_no_field_gets_a_hint(client: Client) -> None:
     hint = "name the parameter 'body'"
     with InProcessWorker(client, agent), pytest.raises(coordq.CoordqError, match=hint):
         client.bus.ask("shop", {"number": 1}, timeout=60)
+
+
+def test_a_field_of_the_model_may_have_the_name_of_the_parameter(client: coordq.Client) -> None:
+    """A number in that field cannot be the model, so the whole body is."""
+    agent = coordq.Agent("clerk")
+
+    @agent.on()
+    async def read(number: Order) -> int:
+        return number.number
+
+    with InProcessWorker(client, agent):
+        assert client.bus.ask("clerk", Order(number=3), timeout=60) == 3

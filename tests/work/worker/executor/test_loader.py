@@ -561,3 +561,19 @@ def test_a_package_without_agents_names_the_files_below_it(
     assert names(load(["storefront/jobs/mail.py"])) == ["mail"]
     for module in ("storefront", "storefront.jobs", "storefront.jobs.mail"):
         del sys.modules[module]
+
+
+def test_tasks_in_a_subfolder_are_not_skipped_silently(
+    folder: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """They would wait in their queue, although the worker serves the folder above them."""
+    agent_file(folder / "mail.py")
+    billing = agent_file(folder / "billing/jobs.py", agent="billing", task="charge")
+
+    load([str(folder), str(billing)])
+    assert not caplog.text
+
+    agent_file(folder / "reports/jobs.py", agent="reports", task="report")
+    load([str(folder)])
+    assert "does not include the tasks in these files" in caplog.text
+    assert "reports/jobs.py" in caplog.text
