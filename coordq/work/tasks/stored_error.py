@@ -104,6 +104,8 @@ def short_error(body: bytes) -> bytes:
         return body
     try:
         fields = read_json(body)
+        if not fields["traceback"]:
+            return body  # an agent has written this message, as advice for the next attempt
         fields["message"] = short_message(fields["message"])
         fields["traceback"] = short_traceback(fields["traceback"])
     except READ_ERRORS:

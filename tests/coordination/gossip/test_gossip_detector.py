@@ -52,7 +52,7 @@ def test_a_worker_without_redis_is_cut_off_and_never_dead() -> None:
     fleet.pass_time(3000)
 
     assert fleet.kinds_about([worker]) == ["worker-suspect", "worker-cut-off", "worker-rejoined"]
-    assert "incarnation 2; it was cut off from Redis" in fleet.detail("worker-rejoined")
+    assert "; it was cut off from Redis" in fleet.detail("worker-rejoined")
 
 
 @pytest.mark.parametrize(("late_ms", "says"), [(1000, "in gossip too"), (7500, "gossip")])

@@ -121,7 +121,7 @@ def test_a_worker_that_leaves_a_task_wakes_others_once(client: Client) -> None:
 
 def test_workers_leave_tasks_to_the_better_agent(client: Client) -> None:
     """Two workers host different agents for one task; without the preference they take turns."""
-    good, bad = coordq.Agent("good"), coordq.Agent("bad")
+    good, bad = coordq.Agent("good", role="ops"), coordq.Agent("bad", role="ops")
 
     @good.task(name="deploy")
     async def succeed() -> str:

@@ -272,8 +272,9 @@ def test_without_a_hint_only_json_is_accepted(value: Any) -> None:
         sign(Any).bind(([value],), {})
     with pytest.raises(InvalidInput):
         dump_checkpoint("task", {"at": value})
-    with raises_code("invalid-message"):
-        bu_model.dump({"at": value})
+    if not isinstance(value, Dog | Line):  # a listener's hint restores these
+        with raises_code("invalid-message"):
+            bu_model.dump({"at": value})
 
 
 def test_a_result_that_no_reader_could_parse_is_refused() -> None:
