@@ -523,8 +523,8 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
             "A tenant's task tried to change or forget global memory entries. See the message."
         ),
         "unknown-tenant": (
-            "The memory was used in a batch of several tenants, or in a thread without its task's "
-            "context. Use `ctx.memory` of one task, or `memory.using(tenant=...)`."
+            "The caller's tenant is not known, as in a batch of several tenants or in a plain "
+            "thread. Name it with `tenant=` or `memory.using(tenant=...)`."
         ),
         "not-checked": (
             "`check_replay` could not complete the replay, so the journal may or may not fit."

@@ -11,16 +11,22 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar, copy_context
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakKeyDictionary
 
 from coordq.errors import CoordqError
+
+if TYPE_CHECKING:
+    from coordq.base.subprocesses import SubprocessOwner
 
 refused_namespace: Final[ContextVar[str | None]] = ContextVar("refused_namespace", default=None)
 """The namespace whose tasks the caller runs; "" allows all waits."""
 served_namespaces: Final[set[str]] = set()
 """The same for a whole process: a thread that a handler starts inherits no context variable."""
-has_served_tenant: Final = threading.Event()
-"""Set once this process has run a handler for any tenant."""
+current_owner: Final[ContextVar[SubprocessOwner | None]] = ContextVar("coordq_subprocess_owner")
+"""The attempt in which the caller runs. Unlike other context variables, it reaches thread pools."""
+thread_owners: Final[WeakKeyDictionary[threading.Thread, SubprocessOwner]] = WeakKeyDictionary()
+"""The attempt that has started each thread."""
 blocking_call_hook: Final[ContextVar[Callable[[], AbstractContextManager[None]]]] = ContextVar(
     "blocking_call_hook", default=nullcontext
 )
@@ -37,6 +43,14 @@ memory_wait_observer: Final[ContextVar[Callable[[Any, float], bool] | None]] = C
     "memory_wait_observer", default=None
 )
 """Takes a claim and the seconds of a wait for a full Redis. Returns whether its run goes on."""
+
+
+def owner_of_caller() -> SubprocessOwner | None:
+    """Returns the attempt in which the caller runs; None outside of tasks."""
+    try:
+        return current_owner.get()
+    except LookupError:
+        return thread_owners.get(threading.current_thread())
 
 
 def current_message_claim() -> Any:

@@ -16,15 +16,15 @@ import subprocess
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from contextvars import ContextVar
 from functools import cache, cached_property, wraps
 from typing import Any, Final
-from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
+from weakref import WeakSet, WeakValueDictionary
 
 from coordq.base import clock, settings
+from coordq.base.blocking_waits import current_claims, current_owner, owner_of_caller, thread_owners
 from coordq.base.import_hooks import when_imported
 from coordq.base.process_table import ProcessEntry, in_session, signal_each, with_descendants
 
@@ -39,9 +39,6 @@ _BEFORE_ENV: Final = 10
 _POOL_MODULES: Final = ("multiprocessing.", "concurrent.futures.", "joblib.", "loky.")
 """The processes that run their functions are pools and managers, which tasks may share."""
 
-current_owner: Final[ContextVar[SubprocessOwner | None]] = ContextVar("coordq_subprocess_owner")
-_thread_owners: Final[WeakKeyDictionary[threading.Thread, SubprocessOwner]] = WeakKeyDictionary()
-"""For threads that do not inherit context variables."""
 _ended: Final[WeakSet[object]] = WeakSet()
 """The processes that their owner has ended."""
 _pollers: Final[WeakValueDictionary[int, _ProcessPoller]] = WeakValueDictionary()
@@ -119,6 +116,8 @@ class SubprocessOwner:
 
     outer: SubprocessOwner | None = None
     """The attempt around a step, which also owns the step's processes."""
+    claims: Sequence[Any] = ()
+    """The claims of its attempt, by which a call in a thread pool finds its tenant."""
     has_started_any = False
     has_ended_any = False
     has_timed_out = False
@@ -137,6 +136,7 @@ class SubprocessOwner:
         """Returns an owner for a step of the caller's attempt."""
         owner = cls()
         owner.outer = owner_of_caller()
+        owner.claims = current_claims.get()
         return owner
 
     @cached_property
@@ -211,14 +211,6 @@ class SubprocessOwner:
         self.has_ended_any = True
         for handle in self._handles.copy().values():
             handle.interrupt_waits()
-
-
-def owner_of_caller() -> SubprocessOwner | None:
-    """Returns the attempt in which the caller runs; None outside of tasks."""
-    try:
-        return current_owner.get()
-    except LookupError:
-        return _thread_owners.get(threading.current_thread())
 
 
 def is_own_timeout(error: BaseException) -> bool:
@@ -393,7 +385,7 @@ def _wait_for_process(wait: Callable[..., Any], process: Any, /, *args: Any, **k
 
 def _start_thread(start: Callable[..., None], thread: threading.Thread, /) -> None:
     if owner := owner_of_caller():
-        _thread_owners[thread] = owner
+        thread_owners[thread] = owner
     start(thread)
 
 

@@ -52,7 +52,7 @@ class SentryMiddleware(Middleware):
 
     Args:
         report_retries: Also send a warning for each failed attempt that is tried again, unless the
-            handler raised `Retry` without `from error`.
+            handler raised a `Retry` that no error has caused.
     """
 
     may_span_waits = True

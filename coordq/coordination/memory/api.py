@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any, Final, Self, TypeVar
 
 from coordq.base import features
+from coordq.base.current_tenant import tenant_for_memory
 from coordq.base.durations import Duration, as_seconds
 from coordq.base.ids import Id, is_id, shard_of
 from coordq.base.names import check_choice, check_name
@@ -88,7 +89,6 @@ from coordq.fleet.routing.similarity.embedder import Embedding
 from coordq.work.tasks.listing.model import Selection
 from coordq.work.tasks.listing.search import AsyncTaskSearch
 from coordq.work.tasks.model import Task, TaskState
-from coordq.work.tasks.options import require_current_tenant
 from coordq.work.tasks.progress import parse_progress
 
 _SOLUTIONS_MAX: Final = 50
@@ -958,7 +958,7 @@ class AsyncMemoryAPI(AsyncAPIBase):
 
     def _caller(self) -> MemoryCaller:
         """Returns who is calling. Raises Refused (unknown-tenant)."""
-        tenant = require_current_tenant() if self._tenant is None else self._tenant
+        tenant = tenant_for_memory() if self._tenant is None else self._tenant
         return MemoryCaller(
             tenant="" if tenant == ALL else tenant,
             team=self._team or "",

@@ -11,6 +11,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import replace
 
+from coordq.base.current_tenant import current_tenant
 from coordq.base.json_fields import read_json
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import InvalidFlow
@@ -22,7 +23,7 @@ from coordq.work.tasks.catalog.cache import AsyncCatalogCache
 from coordq.work.tasks.catalog.declared_options import choose, routing_of, with_declared_options
 from coordq.work.tasks.key_templates import filled_limits
 from coordq.work.tasks.option_values import to_seconds
-from coordq.work.tasks.options import TaskTemplate, current_tenant, warn_of_dropped_limits
+from coordq.work.tasks.options import TaskTemplate, warn_of_dropped_limits
 from coordq.work.tasks.result_refs import split_inputs
 from coordq.work.tasks.spec import read_spec
 
@@ -45,7 +46,7 @@ async def prepare_nodes(
     catalog = AsyncCatalogCache(engine)
     for name in {node.template.spec.name for node in nodes}:
         await catalog.warn_if_undeclared(name)
-    tenant = current_tenant()
+    tenant = "" if all(node.template.spec.tenant for node in nodes) else current_tenant()
     prepared = []
     by_spec_line: dict[str, tuple[TaskTemplate, int]] = {}  # most nodes share a few templates
     for node in map(node_hooks.before_enqueue, nodes):

@@ -12,6 +12,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from coordq.base import inline
+from coordq.base.current_tenant import current_tenant
 from coordq.base.names import check_name
 from coordq.base.number_validation import whole
 from coordq.engine.api_base import AsyncAPIBase
@@ -26,7 +27,6 @@ from coordq.work.schedules.operations import read_existing, with_warnings
 from coordq.work.tasks.api import AsyncTaskHandle, AsyncTasksAPI
 from coordq.work.tasks.calls.enqueue import EnqueueResult
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
-from coordq.work.tasks.options import current_tenant
 from coordq.work.tasks.shards.api import find_room
 from coordq.work.tasks.shards.calls import full_error, room_for
 from coordq.work.tasks.shards.placement import shard_of_schedule
@@ -90,7 +90,7 @@ class AsyncSchedulesAPI(AsyncAPIBase):
             RedisFull: Redis has no memory left.
             RedisUnreachable: Redis did not answer within the client's `redis_timeout`.
         """
-        tenant = await self._inherited_tenant(task)
+        tenant = "" if options.get("tenant") else await self._inherited_tenant(task)
         schedule = build_schedule(name, task, args, options, inherited_tenant=tenant)
         if "overlap" not in options:
             await self._refuse_unique_key(task, schedule)

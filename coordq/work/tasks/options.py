@@ -11,19 +11,14 @@ from functools import cached_property
 from typing import Any, Final
 
 from coordq.base import tracing
-from coordq.base.blocking_waits import (
-    current_claims,
-    current_task_claim,
-    has_served_tenant,
-    refused_namespace,
-    served_namespaces,
-)
+from coordq.base.blocking_waits import current_task_claim
+from coordq.base.current_tenant import current_tenant
 from coordq.base.durations import Duration, as_seconds
 from coordq.base.ids import Id, as_id, is_id
 from coordq.base.names import check_name
 from coordq.base.wording import warn_once
 from coordq.engine.codes import OPTION
-from coordq.errors import InvalidInput, InvalidOption, Refused
+from coordq.errors import InvalidInput, InvalidOption
 from coordq.work.limits.model import UNIQUE_KEY_LIMIT, encode_limit_name
 from coordq.work.tasks.builtin_names import RESERVED
 from coordq.work.tasks.key_templates import KeyTemplate, has_templates, write_limit_templates
@@ -117,44 +112,6 @@ def merge_options(declared: Mapping[str, Any], given: Mapping[str, Any]) -> dict
     return merged
 
 
-def current_tenant() -> str:
-    """Returns the tenant of the handler that runs in this context, or "" if there is none."""
-    claims = current_claims.get()
-    if not claims:
-        return ""
-    tenants = _tenants_of(claims)
-    return tenants.pop() if len(tenants) == 1 else ""  # a batch may have several
-
-
-def _tenants_of(claims: Iterable[Any]) -> set[str]:
-    specs = [getattr(claim, "spec", None) for claim in claims]
-    return {getattr(spec, "tenant", "") for spec in specs}
-
-
-def require_current_tenant() -> str:
-    """Returns `current_tenant`, for callers that would leak data if they wrongly got "".
-
-    Raises:
-        Refused: The caller may be working for a tenant that is not known (`unknown-tenant`).
-    """
-    claims = current_claims.get()
-    if len(_tenants_of(claims)) > 1:
-        raise Refused(
-            "This batch has tasks of several tenants, so the memory cannot choose one. Use the "
-            "memory of each task, as in ctx.tasks[0].memory.",
-            code="unknown-tenant",
-        )
-    # A thread that a handler starts inherits no context variable, not even the worker's.
-    is_thread_of_worker = served_namespaces and not claims and refused_namespace.get() is None
-    if is_thread_of_worker and has_served_tenant.is_set():
-        raise Refused(
-            "This worker runs tasks of tenants, and this thread does not know for which tenant it "
-            'works. Use ctx.memory, or name the tenant with memory.using(tenant=...), "" for none.',
-            code="unknown-tenant",
-        )
-    return current_tenant()
-
-
 def current_budgets(namespace: str) -> tuple[str, ...]:
     """Returns the owners of the budgets that the running task of a namespace counts against."""
     claim = current_task_claim(namespace)
@@ -170,6 +127,13 @@ def with_tenant(options: Mapping[str, Any], inherited: str) -> Mapping[str, Any]
     if inherited and options.get("tenant") is None:
         return {**options, "tenant": inherited}
     return options
+
+
+def with_current_tenant(options: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Returns options with the current tenant, unless they name one. Raises as `current_tenant`."""
+    if options.get("tenant") is not None:
+        return options
+    return with_tenant(options, current_tenant())
 
 
 def without_shedding(options: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -85,13 +85,16 @@ def error_fields(error: BaseException) -> dict[str, Any]:
 
 
 def reported_error(error: BaseException) -> BaseException:
-    """Returns the cause of `raise Retry(...) from cause`, and any other exception itself.
+    """Returns the error that has led to a `Retry`, and any other exception itself.
 
-    `Retry` only says when to run again. Its cause says what went wrong.
+    `Retry` only says when to run again. Without `from` and without a reason of its own, its cause
+    is the error that was being handled, as in Celery.
     """
-    if isinstance(error, Retry) and error.__cause__ is not None:
-        return error.__cause__
-    return error
+    if not isinstance(error, Retry):
+        return error
+    if error.reason or error.__suppress_context__:
+        return error if error.__cause__ is None else error.__cause__
+    return error if error.__context__ is None else error.__context__
 
 
 def short_error(body: bytes) -> bytes:

@@ -23,8 +23,7 @@ from coordq.work.tasks.options import (
     TaskTemplate,
     TaskTemplateCache,
     current_budgets,
-    current_tenant,
-    with_tenant,
+    with_current_tenant,
 )
 from coordq.work.tasks.payload import dump_args
 from coordq.work.tasks.shards.placement import check_given_id, shard_of_task
@@ -61,7 +60,7 @@ class TaskBuilder:
         Args:
             near: The id of a task whose shard it shares, if it can.
         """
-        options = with_tenant(options, current_tenant())
+        options = with_current_tenant(options)
         template = self.template(name, fill_keys(name, args, options) if options else options)
         return self.request(template, args, options.get("id"), mailbox, near)
 

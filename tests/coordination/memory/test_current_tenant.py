@@ -164,6 +164,9 @@ def test_a_batch_of_several_tenants_must_choose_a_task(client: Client) -> None:
         for memory in (ctx.memory, ctx.client.memory):
             with raises_code("unknown-tenant"):
                 await memory.add("everything")
+        with raises_code("unknown-tenant"):
+            await ctx.client.tasks.enqueue("follow_up")
+        await ctx.client.tasks.enqueue("follow_up", tenant="a")
         for task, text in zip(ctx.tasks, texts, strict=True):
             await task.memory.add(text)
 
@@ -175,37 +178,85 @@ def test_a_batch_of_several_tenants_must_choose_a_task(client: Client) -> None:
     assert scopes_by_content(client) == {"a": "tenant:a", "b": "tenant:b"}
 
 
-THREADS = """
-from concurrent.futures import ThreadPoolExecutor
+HELPERS = """
+import asyncio, multiprocessing, threading
+from concurrent.futures import Future, ProcessPoolExecutor, ThreadPoolExecutor
 import coordq
 
 agent = coordq.Agent("clerk")
+threads = ThreadPoolExecutor(1)
+forks = ProcessPoolExecutor(1, multiprocessing.get_context("fork"))
+notes = asyncio.Queue()
 
-def in_threads(ctx: coordq.SyncContext) -> str:
-    ctx.client.memory.add(f"{ctx.name} {ctx.tenant}")
-    with ThreadPoolExecutor() as pool:
-        pool.submit(lambda: ctx.memory.add(f"thread of {ctx.name} {ctx.tenant}")).result()
-        error = pool.submit(ctx.client.memory.search).exception()
-    return error.code if error else ""
+@agent.task(queue="unserved")
+def child() -> None: ...
 
-agent.task(name="plain")(in_threads)
-agent.task(name="isolated", isolation="process")(in_threads)
+def outcome(call, *args):
+    try:
+        return call(*args)
+    except coordq.CoordqError as error:
+        return error.code
+
+def remember(text, memory=None):
+    memory = memory or coordq.get_client().memory
+    return memory.get(memory.add(text).id).scope
+
+def enqueue():
+    return child.delay().get().spec.tenant
+
+def in_pool(ctx: coordq.SyncContext):
+    return [threads.submit(remember, ctx.task_id).result(), threads.submit(enqueue).result()]
+
+agent.task(in_pool)
+agent.task(name="isolated", isolation="process")(in_pool)
+
+@agent.task
+def in_thread(ctx: coordq.SyncContext):
+    found = []
+    calls = [lambda: remember("a"), enqueue, lambda: remember("b", ctx.memory)]
+    thread = threading.Thread(target=lambda: found.extend(map(outcome, calls)))
+    thread.start()
+    thread.join()
+    return found
+
+@agent.task
+def in_fork():
+    return forks.submit(outcome, remember, "c").result()
+
+async def write_notes():
+    while True:
+        answer = await notes.get()
+        answer.set_result(await asyncio.to_thread(outcome, remember, "d"))
+
+@agent.task
+async def start_writer():
+    global writer
+    writer = asyncio.create_task(write_notes())
+
+@agent.task
+async def use_writer():
+    notes.put_nowait(answer := asyncio.get_running_loop().create_future())
+    return await answer
 """
 
 
-def test_a_thread_without_the_context_is_refused_once_there_are_tenants(
+def test_a_helper_has_the_tenant_of_its_caller_or_is_refused(
     client: Client, new_worker: NewWorker, tmp_path: Path
 ) -> None:
-    """It would otherwise work without a tenant. An application without tenants is not affected."""
-    (tmp_path / "threads.py").write_text(THREADS)
-    new_worker(targets=[str(tmp_path / "threads.py")], processes=1)
+    """A helper that tasks share must not keep the tenant of its first user, nor lose it."""
+    (tmp_path / "helpers.py").write_text(HELPERS)
+    new_worker(targets=[str(tmp_path / "helpers.py")], queues=(("default", None),))
 
-    assert client.tasks.enqueue("plain").result(60) == ""
-    for name in ("plain", "isolated"):
-        assert client.tasks.enqueue(name, tenant="acme").result(60) == "unknown-tenant"
+    def run(name: str, tenant: str | None) -> object:
+        return client.tasks.enqueue(name, tenant=tenant, max_attempts=1).result(60)
 
-    for content, scope in scopes_by_content(client).items():
-        assert scope == ("tenant:acme" if "acme" in content else "global")
+    assert run("in_thread", None) == ["global", "", "global"]
+    for name, tenant in [("in_pool", "acme"), ("in_pool", "globex"), ("isolated", "acme")]:
+        assert run(name, tenant) == [f"tenant:{tenant}", tenant]
+    assert run("in_thread", "acme") == ["unknown-tenant", "unknown-tenant", "tenant:acme"]
+    assert [run("in_fork", tenant) for tenant in ("acme", "globex")] == ["unknown-tenant"] * 2
+    run("start_writer", "acme")
+    assert run("use_writer", "globex") == "unknown-tenant"
 
 
 def test_a_fake_context_gives_its_tenant_to_the_client(client: Client) -> None:

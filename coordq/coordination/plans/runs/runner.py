@@ -55,7 +55,7 @@ from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.key_templates import fill_keys
 from coordq.work.tasks.option_table import TaskOptions
 from coordq.work.tasks.option_values import to_seconds
-from coordq.work.tasks.options import current_tenant, template_of_call, with_tenant
+from coordq.work.tasks.options import template_of_call, with_current_tenant
 from coordq.work.tasks.payload import dump_args
 from coordq.work.tasks.progress import Progress, parse_progress
 from coordq.work.tasks.record import StatusWord, status_words
@@ -99,7 +99,7 @@ class ItemRuns:
                     option=option,
                 )
         if name != CLAIM_TASK:
-            options = with_tenant(options, current_tenant())
+            options = with_current_tenant(options)
         template = template_of_call(name, fill_keys(name, args, options))
         template = replace(template, spec_line=f"{template.line_with_trace()} P={self.plan}")
         return TaskRequest(new_id(self.shard), template, dump_args(name, args))

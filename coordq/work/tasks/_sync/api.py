@@ -14,6 +14,7 @@ from uuid import UUID, uuid4
 
 from coordq.base import features, inline, tracing
 from coordq.base.blocking_waits import refuse_wait_in_task
+from coordq.base.current_tenant import current_tenant
 from coordq.base.durations import Duration
 from coordq.base.ids import Id, as_id, id_to_uuid, new_id, shard_of
 from coordq.base.names import check_is_text, check_name
@@ -54,9 +55,9 @@ from coordq.work.tasks.model import Task, TaskState
 from coordq.work.tasks.option_values import to_seconds
 from coordq.work.tasks.options import (
     TaskTemplate,
-    current_tenant,
     merge_options,
     options_key,
+    with_current_tenant,
     with_parent_ids,
     with_tenant,
 )
@@ -346,7 +347,7 @@ class TasksAPI(APIBase):
                 template = key = None
             if template is None:
                 options = self._catalog.resolve(name, merge_options(common, own))
-                options = with_tenant(options, current_tenant())
+                options = with_current_tenant(options)
                 filled = fill_keys(name, args, options)
                 template = self._builder.template(name, filled)
                 if filled is options:  # otherwise each item has keys of its own

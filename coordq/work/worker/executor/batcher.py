@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 
 from coordq.base import tracing
 from coordq.base.background_tasks import BackgroundTasks
-from coordq.base.blocking_waits import current_claims
-from coordq.base.subprocesses import current_owner, is_own_timeout
+from coordq.base.blocking_waits import current_claims, current_owner
+from coordq.base.subprocesses import is_own_timeout
 from coordq.work.handlers import run_control
 from coordq.work.handlers.batch import Batch, collect_arguments
 from coordq.work.handlers.context import Context, ReporterProtocol
@@ -177,6 +177,7 @@ class TaskBatcher:
         if tracing.tracer is not None and len(items) > 1:
             tracing.tracer.clear_baggage()  # it is that of one task, and may name its user
         run = pending.run = Execution(items[0].run.claim, handler, grace_s=self._grace_s)
+        run.subprocesses.claims = claims
         current_owner.set(run.subprocesses)
         self.runs[run.claim.key] = run
         try:

@@ -94,6 +94,7 @@ class Execution:
         """The handler has ended: it cannot be stopped any more."""
         self.task: asyncio.Task[Any] = task
         self.subprocesses = SubprocessOwner()
+        self.subprocesses.claims = self.claims
         self._timer: asyncio.TimerHandle | None = None
         self._cancellations = 0
         self._grace_s = grace_s

@@ -23,7 +23,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import clock, features, subprocesses, tracing
-from coordq.base.blocking_waits import current_claims, has_served_tenant, memory_wait_observer
+from coordq.base.blocking_waits import current_claims, current_owner, memory_wait_observer
+from coordq.base.current_tenant import has_served_tenant
 from coordq.base.durations import format_duration
 from coordq.base.terminal import printable
 from coordq.base.tracebacks import drop_tracebacks
@@ -362,7 +363,7 @@ class Executor:
             has_served_tenant.set()
         token = current_claims.set(run.claims)
         observer_token = memory_wait_observer.set(self._note_wait_for_memory)
-        owner_token = subprocesses.current_owner.set(run.subprocesses)
+        owner_token = current_owner.set(run.subprocesses)
         try:
             try:
                 outcome = await self._outcome(run, mode)
@@ -390,7 +391,7 @@ class Executor:
             try:
                 current_claims.reset(token)
                 memory_wait_observer.reset(observer_token)
-                subprocesses.current_owner.reset(owner_token)
+                current_owner.reset(owner_token)
             except ValueError:  # the garbage collector closes an abandoned run in another context
                 pass
         if run.ctx is not None:

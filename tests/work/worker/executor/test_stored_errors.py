@@ -171,6 +171,27 @@ def test_retry_from_an_error_reports_that_error(
     assert caplog.text.count("in connect") >= 2
 
 
+@pytest.mark.parametrize(("reason", "message"), [("", "partner is down"), ("later", "later")])
+def test_retry_without_from_reports_its_reason_or_the_handled_error(
+    client: Client, reason: str, message: str
+) -> None:
+    """Celery's `self.retry()` needs no `from`, so its users leave it out."""
+    agent = coordq.Agent("app")
+
+    @agent.task(max_attempts=1)
+    def job() -> None:
+        try:
+            connect()
+        except ConnectionError:
+            raise coordq.Retry(reason=reason)  # noqa: B904 - the subject of the test
+
+    with InProcessWorker(client, agent):
+        handle = client.tasks.enqueue("job")
+        error = wait_until(lambda: handle.get().error or {})
+
+    assert error["message"] == message
+
+
 def test_a_listener_reports_the_cause_of_its_retry(client: Client) -> None:
     """Its dead letter names the error."""
     agent = coordq.Agent("app")

@@ -169,7 +169,7 @@ async def main():
     subprocesses.track()
     owners = [subprocesses.SubprocessOwner() for _ in range(8)]
     for owner in owners:
-        subprocesses.current_owner.set(owner)
+        current_owner.set(owner)
         command = "trap '' TERM; echo; exec sleep 600"
         subprocess.Popen(command, shell=True, stdout=subprocess.PIPE).stdout.readline()
     listings = []
