@@ -22,6 +22,7 @@ from coordq.base.current_tenant import current_tenant
 from coordq.errors import InvalidArguments
 from coordq.testing import FakeContext, run_burst
 from tests.claims import claim_of
+from tests.raising import raises_code
 from tests.work.manual_worker import claim_task, fail
 from tests.work.shard_client import ShardClient
 
@@ -279,13 +280,16 @@ def test_a_task_of_a_foreign_client_is_not_given_to_another_tenant(
     assert client.tasks.enqueue("job", unique="user").created
 
 
-@pytest.mark.parametrize(("tenants", "inherited"), [(["a", "a"], "a"), (["a", "b"], "")])
-def test_a_batch_passes_on_a_tenant_only_if_all_its_tasks_have_it(
-    tenants: list[str], inherited: str
-) -> None:
+def test_a_batch_passes_on_a_tenant_only_if_all_its_tasks_have_it() -> None:
     """Otherwise one tenant could see what was enqueued for another."""
-    token = current_claims.set(tuple(claim_of("job", tenant=tenant) for tenant in tenants))
-    try:
-        assert current_tenant() == inherited
-    finally:
-        current_claims.reset(token)
+
+    def tenant_of_batch(*tenants: str) -> str:
+        token = current_claims.set(tuple(claim_of("job", tenant=tenant) for tenant in tenants))
+        try:
+            return current_tenant()
+        finally:
+            current_claims.reset(token)
+
+    assert tenant_of_batch("a", "a") == "a"
+    with raises_code("unknown-tenant"):
+        tenant_of_batch("a", "b")
