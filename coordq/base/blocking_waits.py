@@ -27,6 +27,8 @@ current_owner: Final[ContextVar[SubprocessOwner | None]] = ContextVar("coordq_su
 """The attempt in which the caller runs. Unlike other context variables, it reaches thread pools."""
 thread_owners: Final[WeakKeyDictionary[threading.Thread, SubprocessOwner]] = WeakKeyDictionary()
 """The attempt that has started each thread."""
+has_served_tenant: Final = threading.Event()
+"""Set once this process has run a handler for any tenant."""
 blocking_call_hook: Final[ContextVar[Callable[[], AbstractContextManager[None]]]] = ContextVar(
     "blocking_call_hook", default=nullcontext
 )

@@ -208,7 +208,7 @@ def test_worker_needs_targets(
 
 
 def test_worker_with_broken_targets(shell: Shell, tmp_path: Path) -> None:
-    """The exit code is 1, and the error is one sentence."""
+    """The exit code is 1, and the traceback begins in the application."""
     (tmp_path / "bad.py").write_text("import no_such_module\n")
     done = subprocess.run(
         [*COORDQ, "worker", "bad.py"],
@@ -222,7 +222,8 @@ def test_worker_with_broken_targets(shell: Shell, tmp_path: Path) -> None:
 
     assert done.returncode == 1
     assert "no_such_module" in done.stderr
-    assert "Traceback" not in done.stderr
+    assert 'bad.py", line 1' in done.stderr
+    assert "importlib" not in done.stderr
 
 
 def test_dev_starts_and_ends_all_processes(shell: Shell, client: Client, tmp_path: Path) -> None:

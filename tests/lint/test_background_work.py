@@ -39,6 +39,7 @@ def test_no_connection_or_id_relies_on_a_fork_hook() -> None:
         "work/handlers/sending.py",
         "work/process/process_group.py",
         "work/worker/executor/containment/forks.py",
+        "work/worker/executor/run_memory.py",
     }
 
     assert (

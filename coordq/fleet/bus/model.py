@@ -16,7 +16,6 @@ from typing import Any, Final, NamedTuple
 from pydantic_core import from_json, to_json
 
 from coordq.base import tracing
-from coordq.base.current_tenant import current_tenant
 from coordq.base.durations import Duration, as_seconds
 from coordq.base.ids import created_ms, is_id, new_id
 from coordq.base.json_fields import read_json
@@ -30,6 +29,7 @@ from coordq.errors import (
 from coordq.fleet.bus.causal.clock import CausalClock, CausalRelation, read_clock
 from coordq.fleet.bus.channel import BROADCAST, LANES
 from coordq.work.handlers.message_body import invalid_body, plain_body
+from coordq.work.tasks.options import current_tenant
 
 TEXT_MAX: Final = 200
 """Characters of texts in the envelope, such as the sender."""

@@ -12,7 +12,6 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from coordq.base import inline
-from coordq.base.current_tenant import current_tenant
 from coordq.base.names import check_name
 from coordq.base.number_validation import whole
 from coordq.engine.api_base import AsyncAPIBase
@@ -27,6 +26,7 @@ from coordq.work.schedules.operations import read_existing, with_warnings
 from coordq.work.tasks.api import AsyncTaskHandle, AsyncTasksAPI
 from coordq.work.tasks.calls.enqueue import EnqueueResult
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
+from coordq.work.tasks.options import current_tenant
 from coordq.work.tasks.shards.api import find_room
 from coordq.work.tasks.shards.calls import full_error, room_for
 from coordq.work.tasks.shards.placement import shard_of_schedule

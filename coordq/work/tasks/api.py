@@ -15,7 +15,6 @@ from uuid import UUID, uuid4
 
 from coordq.base import features, inline, tracing
 from coordq.base.blocking_waits import refuse_wait_in_task
-from coordq.base.current_tenant import current_tenant
 from coordq.base.durations import Duration
 from coordq.base.ids import Id, as_id, id_to_uuid, new_id, shard_of
 from coordq.base.names import check_is_text, check_name
@@ -55,6 +54,7 @@ from coordq.work.tasks.model import Task, TaskState
 from coordq.work.tasks.option_values import to_seconds
 from coordq.work.tasks.options import (
     TaskTemplate,
+    current_tenant,
     merge_options,
     options_key,
     with_current_tenant,

@@ -5,20 +5,27 @@ from __future__ import annotations
 import hashlib
 import logging
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, Final
 
 from coordq.base import tracing
-from coordq.base.blocking_waits import current_task_claim
-from coordq.base.current_tenant import current_tenant
+from coordq.base.blocking_waits import (
+    current_claims,
+    current_owner,
+    current_task_claim,
+    has_served_tenant,
+    owner_of_caller,
+    refused_namespace,
+    served_namespaces,
+)
 from coordq.base.durations import Duration, as_seconds
 from coordq.base.ids import Id, as_id, is_id
 from coordq.base.names import check_name
 from coordq.base.wording import warn_once
 from coordq.engine.codes import OPTION
-from coordq.errors import InvalidInput, InvalidOption
+from coordq.errors import InvalidInput, InvalidOption, Refused
 from coordq.work.limits.model import UNIQUE_KEY_LIMIT, encode_limit_name
 from coordq.work.tasks.builtin_names import RESERVED
 from coordq.work.tasks.key_templates import KeyTemplate, has_templates, write_limit_templates
@@ -110,6 +117,70 @@ def merge_options(declared: Mapping[str, Any], given: Mapping[str, Any]) -> dict
     if "unique" in given and given["unique"] is None and "unique_for" not in given:
         merged.pop("unique_for", None)
     return merged
+
+
+def current_tenant() -> str:
+    """Returns the tenant of the handler that has made this call, or "" if there is none.
+
+    Tasks, messages and the memory all get their tenant from this function.
+
+    Raises:
+        Refused: The caller works for a tenant, but it is not known for which (`unknown-tenant`).
+    """
+    claims = _claims_of_caller()
+    if not claims:
+        # Such a thread may serve all tasks, so it cannot take the tenant of the one that began it.
+        starter = owner_of_caller()
+        if starter is not None and any(_tenants_of(starter.claims)):
+            raise _unknown_tenant(
+                "A tenant's task has started this thread, but a thread does not inherit the "
+                "tenant. Use a ThreadPoolExecutor or asyncio.to_thread"
+            )
+        return ""
+    tenants = _tenants_of(claims)
+    if len(tenants) > 1:
+        raise _unknown_tenant(
+            "This batch has tasks of several tenants. Use the memory of each task, as in "
+            "ctx.tasks[0].memory"
+        )
+    return tenants.pop()
+
+
+def tenant_for_memory() -> str:
+    """Returns `current_tenant`, unless the caller may be a helper that several tasks share.
+
+    Raises:
+        Refused: As for `current_tenant`, and for such a helper in a worker that serves tenants.
+    """
+    tenant = current_tenant()
+    if has_served_tenant.is_set():
+        claims = _claims_of_caller()
+        # A plain thread inherits no context variable, not even those of the worker.
+        is_plain_thread = served_namespaces and not claims and refused_namespace.get() is None
+        if is_plain_thread or getattr(claims, "is_detached", False):
+            raise _unknown_tenant(
+                "This worker serves tenants, and this code runs outside of a task or has outlived "
+                "it. Pass it ctx.memory"
+            )
+    return tenant
+
+
+def _claims_of_caller() -> Sequence[Any]:
+    """Returns the claims of this context, or those of the handler that submitted a pool's call."""
+    owner = current_owner.get(None)
+    return current_claims.get() or (owner.claims if owner else ())
+
+
+def _tenants_of(claims: Sequence[Any]) -> set[str]:
+    specs = [getattr(claim, "spec", None) for claim in claims]
+    return {getattr(spec, "tenant", "") for spec in specs}
+
+
+def _unknown_tenant(problem_and_advice: str) -> Refused:
+    return Refused(
+        f"{problem_and_advice}, or name the tenant with tenant= or memory.using(tenant=...).",
+        code="unknown-tenant",
+    )
 
 
 def current_budgets(namespace: str) -> tuple[str, ...]:

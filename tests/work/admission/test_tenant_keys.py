@@ -18,9 +18,9 @@ from coordq import (
     allow_blocking_waits,
 )
 from coordq.base.blocking_waits import current_claims
-from coordq.base.current_tenant import current_tenant
 from coordq.errors import InvalidArguments
 from coordq.testing import FakeContext, run_burst
+from coordq.work.tasks.options import current_tenant
 from tests.claims import claim_of
 from tests.raising import raises_code
 from tests.work.manual_worker import claim_task, fail

@@ -16,7 +16,6 @@ from functools import partial
 from typing import Any, Final, Self, TypeVar
 
 from coordq.base import features
-from coordq.base.current_tenant import tenant_for_memory
 from coordq.base.durations import Duration, as_seconds
 from coordq.base.ids import Id, is_id, shard_of
 from coordq.base.names import check_choice, check_name
@@ -91,6 +90,7 @@ from coordq.fleet.routing.similarity.embedder import Embedding
 from coordq.work.tasks.listing._sync.search import TaskSearch
 from coordq.work.tasks.listing.model import Selection
 from coordq.work.tasks.model import Task, TaskState
+from coordq.work.tasks.options import tenant_for_memory
 from coordq.work.tasks.progress import parse_progress
 
 _SOLUTIONS_MAX: Final = 50

@@ -7,7 +7,6 @@ import math
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Self, Unpack
 
-from coordq.base.current_tenant import current_tenant
 from coordq.base.durations import Duration
 from coordq.base.number_validation import whole
 from coordq.base.process_local import ProcessLocal
@@ -29,6 +28,7 @@ from coordq.errors import InvalidInput, InvalidOption
 from coordq.work.tasks import arguments
 from coordq.work.tasks._sync.api import TaskHandle
 from coordq.work.tasks.builtin_names import PLAN
+from coordq.work.tasks.options import current_tenant
 from coordq.work.tasks.typed_options import TaskOptionsDict
 
 if TYPE_CHECKING:

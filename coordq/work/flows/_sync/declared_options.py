@@ -10,7 +10,6 @@ import math
 from collections.abc import Sequence
 from dataclasses import replace
 
-from coordq.base.current_tenant import current_tenant
 from coordq.base.json_fields import read_json
 from coordq.engine.sync_engine import Engine
 from coordq.errors import InvalidFlow
@@ -22,7 +21,7 @@ from coordq.work.tasks.catalog._sync.cache import CatalogCache
 from coordq.work.tasks.catalog.declared_options import choose, routing_of, with_declared_options
 from coordq.work.tasks.key_templates import filled_limits
 from coordq.work.tasks.option_values import to_seconds
-from coordq.work.tasks.options import TaskTemplate, warn_of_dropped_limits
+from coordq.work.tasks.options import TaskTemplate, current_tenant, warn_of_dropped_limits
 from coordq.work.tasks.result_refs import split_inputs
 from coordq.work.tasks.spec import read_spec
 

@@ -11,7 +11,6 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from coordq.base import inline
-from coordq.base.current_tenant import current_tenant
 from coordq.base.names import check_name
 from coordq.base.number_validation import whole
 from coordq.engine._sync.api_base import APIBase
@@ -27,6 +26,7 @@ from coordq.work.schedules.model import Schedule
 from coordq.work.tasks._sync.api import TaskHandle, TasksAPI
 from coordq.work.tasks.calls.enqueue import EnqueueResult
 from coordq.work.tasks.catalog._sync.cache import CatalogCache
+from coordq.work.tasks.options import current_tenant
 from coordq.work.tasks.shards._sync.api import find_room
 from coordq.work.tasks.shards.calls import full_error, room_for
 from coordq.work.tasks.shards.placement import shard_of_schedule

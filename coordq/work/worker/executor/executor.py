@@ -23,8 +23,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import clock, features, subprocesses, tracing
-from coordq.base.blocking_waits import current_claims, current_owner, memory_wait_observer
-from coordq.base.current_tenant import has_served_tenant
+from coordq.base.blocking_waits import (
+    current_claims,
+    current_owner,
+    has_served_tenant,
+    memory_wait_observer,
+)
 from coordq.base.durations import format_duration
 from coordq.base.terminal import printable
 from coordq.base.tracebacks import drop_tracebacks

@@ -25,7 +25,7 @@ from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec, spec_from_file_location
 from itertools import islice
 from pathlib import Path
-from types import ModuleType
+from types import ModuleType, TracebackType
 from typing import TYPE_CHECKING, Final
 
 import coordq
@@ -362,7 +362,8 @@ def _explained(text: str, folder: Path | None) -> Iterator[None]:
     except (Exception, SystemExit) as error:
         if is_error(error, "url-conflict"):
             raise
-        _log.error("importing %r has failed", text, exc_info=error)
+        frames = _application_frames(error)
+        _log.error("importing %r has failed", text, exc_info=(type(error), error, frames))
         file, line = _place_of(error, folder)
         cause = str(error) if is_error(error, "invalid-agent") else _one_line(error)
         cause += _relative_hint(error, folder)
@@ -386,6 +387,17 @@ def _located(handler: Handler) -> Iterator[None]:
         raise InvalidInput(
             message, code="invalid-agent", file=file, line=line, cause=str(error)
         ) from error
+
+
+def _application_frames(error: BaseException) -> TracebackType | None:
+    """Returns a traceback without its first frames, which belong to this module and importlib."""
+    frames = error.__traceback__
+    while frames is not None:
+        module = frames.tb_frame.f_globals.get("__name__", "")
+        if module != __name__ and module.partition(".")[0] != "importlib":
+            break
+        frames = frames.tb_next
+    return frames
 
 
 def _one_line(error: BaseException) -> str:

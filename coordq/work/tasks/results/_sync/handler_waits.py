@@ -17,7 +17,6 @@ from coordq.base.blocking_waits import (
     refuse_wait_in_task,
     refused_namespace,
 )
-from coordq.base.current_tenant import current_tenant
 from coordq.base.ids import shard_of
 from coordq.engine import keys
 from coordq.engine.sync_engine import Engine
@@ -25,6 +24,7 @@ from coordq.errors import CoordqError
 from coordq.work.limits.calls import get_limits
 from coordq.work.limits.model import LIMITS_SHARD
 from coordq.work.tasks.model import read_task
+from coordq.work.tasks.options import current_tenant
 
 if TYPE_CHECKING:
     from coordq.work.tasks.results._sync.cycle_detector import CycleDetector
