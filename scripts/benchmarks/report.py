@@ -22,8 +22,6 @@ GOALS: Mapping[str, tuple[str, float]] = {
     "bulk : raw XADD": (">=", 0.7),
     "drain, 1 process /s": (">=", 10_000),
     "drain, 2 processes /s": (">=", 12_000),
-    "scrape of a large fleet: longest call, ms": ("<=", 5),
-    "drain with metrics : without": (">=", 0.97),
     "bytes per queued task": ("<=", 300),
     "Redis CPU per drained task, us": ("<=", 50),
     "Redis CPU per bulk-enqueued task, us": ("<=", 15),
@@ -44,8 +42,6 @@ GOALS: Mapping[str, tuple[str, float]] = {
     "5,000 streams: script calls per chunk": ("<=", 0.3),
     "memory top five, by words - plain, points": (">=", 0.1),
     "memory top five, with the embedder - plain, points": (">=", 0.1),
-    "a process per task: CPU, --preload : Celery": ("<=", 1.5),
-    "isolated attempt, --preload: enqueue to start, p50, ms": ("<=", 50),
     "import coordq, ms": ("<=", 150),
     "coordq --help, ms": ("<=", 300),
     "build and submit a fan of 100 x 100, s": ("<=", 2),
@@ -62,13 +58,6 @@ GOALS: Mapping[str, tuple[str, float]] = {
     "output: emit to reader, p99, ms": ("<=", 10),
     "chain, step to step p50, ms": ("<=", 5),
     "chain, step to step p99, ms": ("<=", 50),
-    "fair: worst share of 99 small tenants, % off": ("<=", 10),
-    "fair: scripts per task, 10,000 : 100 tenants": ("<=", 1.5),
-    "rate (bucket): 100 /s over 60 s, 8 workers, % off": ("<=", 2),
-    "rate (sliding): 100 /s over 60 s, 8 workers, % off": ("<=", 2),
-    "concurrency 5: most at once, 5 kills": ("<=", 5),
-    "ordered: beside a blocked key : no backlog": ("<=", 1.1),
-    "ordered: claims until another key starts": ("<=", 1),
     "bus: publish in batches /s": (">=", 30_000),
     "bus: publish : raw XADD": (">=", 0.6),
     "bus: taken and acknowledged, 2 processes /s": (">=", 15_000),
@@ -157,13 +146,6 @@ GOALS: Mapping[str, tuple[str, float]] = {
         )
         for n in (10, 100)
     },
-    "breaker: guard a call, closed, us": ("<=", 50),
-    "breaker: known to 10 other clients after, ms": ("<=", 5_000),
-    "agents, 1,000: find by role, p50, ms": ("<=", 5),
-    "agents, 1,000: find by words, p50, ms": ("<=", 5),
-    "agents, 1,000: find among all, p50, ms": ("<=", 5),
-    "agents, 1,000: recommend by skill, p50, ms": ("<=", 5),
-    "agents, 1,000: recommend among all, p50, ms": ("<=", 5),
     **{
         f"routing, {name}: {figure}": goal
         for name in ("lexical", "semantic")

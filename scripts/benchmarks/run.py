@@ -8,19 +8,12 @@ from pathlib import Path
 from statistics import median
 
 from benchmarks import (
-    agents,
-    breakers,
     bus,
     cluster,
     durability,
-    fairness,
     flows,
     instructions,
-    limits,
     listeners,
-    monitoring,
-    ordered_keys,
-    preload,
     report,
     routing,
     scaling,
@@ -55,7 +48,6 @@ from benchmarks.state import (
     memory_quality,
     plans,
     steps,
-    suspended_runs,
 )
 
 Step = Callable[[BenchmarkServer], tasks.Figures]
@@ -77,7 +69,6 @@ STEPS: dict[str, Step] = {
     "token-limit": token_limit.token_limit,
     "answers": streams.answers,
     "startup": startup.startup,
-    "preload": preload.preload,
     "scale": scaling.cost_by_backlog,
     "cluster": lambda _: cluster.compare_primaries(),
     "durability": lambda _: durability.durability(),
@@ -88,10 +79,6 @@ STEPS: dict[str, Step] = {
     "claims": claims.claims,
     "flows": flows.flows,
     "steps": lambda _: steps.steps(),
-    "suspended": lambda server: suspended_runs.suspended_runs(server.url),
-    "fairness": fairness.fairness,
-    "limits": limits.limits,
-    "ordered": ordered_keys.ordered_keys,
     "instructions": lambda _: instructions.instructions(),
     "memory": lambda server: memory.memory(server.url),
     "memory-million": lambda server: memory.adds(server.url),
@@ -99,8 +86,6 @@ STEPS: dict[str, Step] = {
     "memory-quality": lambda server: memory_quality.memory_quality(server.url),
     "routing": routing.routing,
     "time-to-agent": time_to_agent.time_to_agent,
-    "agents": agents.agents,
-    "breakers": breakers.breakers,
     "end-to-end": end_to_end.end_to_end,
     "verdicts": verdicts.verdicts,
     "bus": bus.bus,
@@ -112,7 +97,6 @@ STEPS: dict[str, Step] = {
     "plan-million": plans.million_edits,
     "elections": lambda _: elections.elections(),
     "consensus": lambda _: consensus.consensus(),
-    "monitoring": monitoring.monitoring,
     "overhead": overhead.overhead,
     "thousand-agents": thousand_agents.thousand_agents,
 }
@@ -130,11 +114,7 @@ ONCE = (
     *("memory", "memory-million", "memory-postgres", "memory-quality"),
     "consensus",
     "instructions",
-    "monitoring",
-    "ordered",
     "overhead",
-    "preload",
-    "suspended",
     "thousand-agents",
 )
 """These take long or repeat what they measure, so by default they run once."""
@@ -142,7 +122,7 @@ LONG = (
     *ONCE,
     "answers",
     "time-to-agent",
-    *("scale", "cluster", "flows", "fairness", "limits", "breakers", "routing", "agents", "bus"),
+    *("scale", "cluster", "flows", "routing", "bus"),
     "durability",
     "listeners",
     "sessions",

@@ -1,10 +1,11 @@
-"""The benchmarks of flows, tenants and limits measure what they say."""
+"""The benchmark of flows measures what it says."""
 
 from __future__ import annotations
 
 import pytest
 
-from benchmarks import direct_calls, fairness, flows, limits
+from benchmarks import direct_calls, flows
+from benchmarks.realistic.streams import most_at_once
 from benchmarks.redis_server import BenchmarkServer
 from benchmarks.report import GOALS
 from coordq import connect
@@ -45,7 +46,7 @@ def test_a_chain_and_a_join_have_their_parents() -> None:
 )
 def test_overlapping_periods_are_counted(spans: list[tuple[float, float]], most: int) -> None:
     """A period that ends when another one starts does not overlap it."""
-    assert limits.most_at_once(spans) == most
+    assert most_at_once(spans) == most
 
 
 def test_direct_calls_run_all_tasks() -> None:
@@ -55,22 +56,9 @@ def test_direct_calls_run_all_tasks() -> None:
         assert [one.spec.name for one in direct_calls.run_all(client, 1)] == ["noop"] * 30
         client.flows.run(flows.join(200))
         assert len(direct_calls.run_all(client)) == 201
-        fairness.enqueue(client, ["a", None, "b"], 10)
-        assert len(direct_calls.run_all(client)) == 30
-        assert direct_calls.script_us(server, lambda: fairness.enqueue(client, ["a"], 10)) > 0
+        assert direct_calls.script_us(server, lambda: client.flows.run(flows.chain(2))) > 0
 
 
 def test_every_goal_has_a_figure() -> None:
     """A goal with a misspelt name would never be missed."""
-    built = {
-        f"fair: scripts per task, {fairness.TENANTS[1]:,} : {fairness.TENANTS[0]:,} tenants",
-        f"join: per parent, {flows.JOINS[1]:,} : {flows.JOINS[0]:,}",
-        f"concurrency {limits.AT_ONCE}: most at once, {limits.KILLS} kills",
-        *(
-            f"rate ({window}): {limits.RATE} /s over {limits.WINDOW_S} s, "
-            f"{limits.WORKERS} workers, % off"
-            for window in ("bucket", "sliding")
-        ),
-    }
-
-    assert built <= GOALS.keys()
+    assert f"join: per parent, {flows.JOINS[1]:,} : {flows.JOINS[0]:,}" in GOALS

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from benchmarks.state import steps, suspended_runs
+from benchmarks.state import steps
 
 pytestmark = pytest.mark.long
 
@@ -18,11 +18,3 @@ def test_steps_and_output_have_figures(monkeypatch: pytest.MonkeyPatch) -> None:
 
     assert len(figures) == 5
     assert all(value > 0 for value in figures.values())
-
-
-def test_suspended_runs_have_figures(redis_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """With a few runs."""
-    monkeypatch.setattr(suspended_runs, "RUNS", 20)
-    monkeypatch.setattr(suspended_runs, "SINGLE_WAKES", 2)
-
-    assert len(suspended_runs.suspended_runs(redis_url)) == 4

@@ -7,7 +7,6 @@ import random
 from statistics import median
 from typing import Final
 
-from benchmarks.limits import most_at_once
 from benchmarks.messages import quantile
 from benchmarks.realistic.deployment import TIMEOUT_S, Deployment
 from benchmarks.redis_server import BenchmarkServer
@@ -97,3 +96,13 @@ def answers(server: BenchmarkServer) -> Figures:
         "answers: model to reader, p50, ms": median(delays_ms),
         "answers: model to reader, p99, ms": quantile(delays_ms, 99),
     }
+
+
+def most_at_once(spans: list[tuple[float, float]]) -> int:
+    """Returns how many of these periods overlap at most."""
+    steps = [(start, 1) for start, _ in spans] + [(end, -1) for _, end in spans]
+    running = peak = 0
+    for _, step in sorted(steps):
+        running += step
+        peak = max(peak, running)
+    return peak
