@@ -1,6 +1,6 @@
 """Measures Python files: one task for each file, and tasks that add up the results.
 
-Run it with `coordq worker workers/audit.py --processes 4`, then
+Run it with `coordq worker coordq.workers.audit --processes 4`, then
 
     coordq enqueue audit_file path=/usr/lib/python3.11/ast.py --wait
 

@@ -1,7 +1,7 @@
 """Fetches web pages, with retries that depend on the response and respect rate limits.
 
     pip install 'coordq[http]'
-    coordq worker workers/http.py
+    coordq worker coordq.workers.http
     coordq enqueue fetch url=https://example.org --wait
 
 The effect of each status:

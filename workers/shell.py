@@ -1,6 +1,6 @@
 """Runs commands from an allow-list, and writes their output to the log of the task.
 
-    COORDQ_SHELL_ALLOW="git log --oneline -n *,uname -a" coordq worker workers/shell.py
+    COORDQ_SHELL_ALLOW="git log --oneline -n *,uname -a" coordq worker coordq.workers.shell
     coordq enqueue shell command='["git", "log", "--oneline", "-n", "3"]' --wait
 
 The entries of the allow-list are separated by commas; by default nothing is allowed. An entry is a

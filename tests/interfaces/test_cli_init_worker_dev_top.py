@@ -141,7 +141,7 @@ def test_init_creates_workers_and_readme(shell: Shell, tmp_path: Path) -> None:
     result = shell("fleet", "init", str(tmp_path / "shop"))
 
     assert result.exit_code == 0
-    assert (tmp_path / "shop" / "workers" / "echo.py").is_file()
+    assert [file.name for file in (tmp_path / "shop/workers").iterdir()] == ["echo.py"]
     assert "coordq dev" in (tmp_path / "shop" / "README.md").read_text()
     assert "coordq dev" in result.stdout
 
@@ -175,6 +175,20 @@ def test_init_needs_a_writable_folder(shell: Shell, tmp_path: Path) -> None:
 
     assert shell("fleet", "init", str(tmp_path / "file")).exit_code == 2
     assert shell("fleet", "init", "/proc/nowhere").exit_code == 2
+
+
+def test_a_ready_made_agent_runs_from_the_package(shell: Shell, tmp_path: Path) -> None:
+    """A project has no copy of it, which would never get a fix."""
+    task_id = shell.line("enqueue", "shell", 'command=["echo", "hi"]')
+    subprocess.run(
+        [*COORDQ, "worker", "coordq.workers.shell", "--burst"],
+        env={**os.environ, **shell.environment, "COORDQ_SHELL_ALLOW": "echo hi"},
+        cwd=tmp_path,
+        timeout=120,
+        check=True,
+    )
+
+    assert shell.json("show", task_id)["state"] == "succeeded"
 
 
 def test_worker_runs_a_task(shell: Shell, tmp_path: Path) -> None:

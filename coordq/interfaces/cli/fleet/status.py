@@ -34,7 +34,7 @@ SECTIONS: Final = {
         ),
     },
     "Groups of workers on one machine": {
-        "init": CommandSpec("work.init", "Create a project with workers."),
+        "init": CommandSpec("work.init", "Create a project with one example agent."),
         "up": CommandSpec("fleet.spawner", "Run groups of workers, and restart those that crash."),
         "scale": CommandSpec("fleet.spawner", "Set the number of workers in a group."),
         "restart": CommandSpec("fleet.spawner", "Restart the workers of one or all groups."),

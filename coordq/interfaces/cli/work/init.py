@@ -44,7 +44,7 @@ Save this as `workers/greet.py`. It can import the packages in this project's fo
     def greet(name: str) -> str:
         return "Hello, " + name
 
-Then run `coordq enqueue greet name=Ada --wait`. Delete the example agents that you do not need.
+Then run `coordq enqueue greet name=Ada --wait`. Delete `workers/echo.py` once you have your own.
 
 ## Run it in production
 
@@ -76,7 +76,7 @@ drain_timeout = "30s"   # time for running tasks to finish when the fleet ends
 @click.command("init", cls=CLICommand)
 @click.argument("folder", default=".", metavar="[DIR]", type=click.Path(path_type=Path))
 def init_command(cli: GlobalOptions, *, folder: Path) -> None:
-    """Create a project with workers.
+    """Create a project with one example agent.
 
     DIR is the folder of the project, by default the current one. No file is overwritten.
     """
@@ -102,16 +102,13 @@ def _files(folder: Path) -> dict[Path, str]:
     """Returns the text of each file of the project."""
     from coordq.work.worker.executor.loader import builtin_workers
 
-    workers = sorted(builtin_workers().glob("*.py"))
-    files = {
-        folder / "workers" / source.name: source.read_text(encoding="utf-8")
-        for source in workers
-        if source.name != "__init__.py"
-    }
     name = folder.resolve().name
     fleet = re.sub(r"[^A-Za-z0-9_.-]", "-", name).lstrip(".-")[:40] or "fleet"
-    files[folder / "fleet.toml"] = _FLEET.format(name=fleet)
-    return {**files, folder / "README.md": _README.format(name=name)}
+    return {
+        folder / "workers/echo.py": (builtin_workers() / "echo.py").read_text(encoding="utf-8"),
+        folder / "fleet.toml": _FLEET.format(name=fleet),
+        folder / "README.md": _README.format(name=name),
+    }
 
 
 def _check_no_conflict(folder: Path, files: dict[Path, str]) -> None:
