@@ -18,7 +18,6 @@ agent = Agent("hanging")
 impatient = Agent("impatient")
 one_thread = ThreadPoolExecutor(1)
 lock = threading.Lock()
-semaphore = threading.Semaphore()
 
 
 def note_start(path: str) -> None:
@@ -39,23 +38,15 @@ def hang(path: str) -> None:
 
 @agent.task
 def hang_with_locks(path: str) -> None:
-    with lock, semaphore:
+    with lock:
         spin(path)
 
 
 @agent.task(max_attempts=1)
-def take_lock(path: str, how: str) -> None:
+def take_lock(path: str) -> None:
     note_start(path)
-    if how == "acquire":
-        lock.acquire()
-        lock.release()
-    with semaphore if how == "semaphore" else lock:
+    with lock:
         pass
-
-
-@agent.task(max_attempts=1)
-def healthy_in_pool(path: str) -> None:
-    one_thread.submit(asyncio.run, healthy(path)).result()
 
 
 @agent.task

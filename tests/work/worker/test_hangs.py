@@ -14,12 +14,19 @@ from coordq.errors import WaitTimeout
 from coordq.testing import FakeContext
 from coordq.work.worker.child_pool import STUCK_CHILDREN_MAX
 from coordq.work.worker.executor.child_main import WAITS_CHECK_S
-from coordq.work.worker.executor.containment.lock_waits import BLOCKED_AFTER_S
 from tests.fixtures.commands import Shell
 from tests.fixtures.processes import NewWorker
 from tests.waiting import wait_until
 from tests.work.worker.worker_process import started
 
+IMPATIENT = """
+import sys, coordq
+sys.modules["__main__"].NEIGHBOURS_MAX_S = 1
+agent = coordq.Agent("impatient")
+
+@agent.task
+def unused() -> None: ...
+"""
 TARGETS = (str(Path(__file__).with_name("hanging_tasks.py")),)
 
 
@@ -90,27 +97,19 @@ def test_a_task_that_waits_for_the_stuck_one_does_not_keep_their_process(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("preload", [False, True])
 def test_tasks_that_wait_for_a_lock_of_the_stuck_thread_do_not_keep_their_process(
-    new_worker: NewWorker, client: Client, tmp_path: Path, *, preload: bool
+    new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:
-    """A task that waits for a future is healthy, although Python uses a lock for that too."""
-    new_worker(targets=TARGETS, preload=preload, lease_s=600)
-    gate = tmp_path / "gate"
-    healthy = start(client, "healthy_in_pool", gate)
+    """They get an hour, which this application shortens to a second."""
+    (tmp_path / "impatient.py").write_text(IMPATIENT)
+    new_worker(targets=(*TARGETS, str(tmp_path / "impatient.py")), lease_s=600)
     hung = start(client, "hang_with_locks", tmp_path / "hung")
-    ways = ("with", "acquire", "semaphore")
-    waiters = [start(client, "take_lock", tmp_path / how, {"how": how}) for how in ways]
+    waiter = start(client, "take_lock", tmp_path / "waiter")
 
     hung.cancel()
-    with pytest.raises(WaitTimeout):
-        hung.result(2 * BLOCKED_AFTER_S)
-    gate.touch()
 
-    assert ended(hung).state == "cancelled"
-    assert {ended(handle).state for handle in (healthy, *waiters)} == {"succeeded"}
-    assert len(started(gate)) == 1
-    assert "waited for a lock" in client.history.errors(waiters[0].id)[0].message
+    assert (ended(hung).state, ended(waiter).state) == ("cancelled", "succeeded")
+    assert "had not ended an hour later" in client.history.errors(waiter.id)[0].message
 
 
 @pytest.mark.long

@@ -12,7 +12,7 @@ A thread that does not stop when its run is cancelled (`run_threads.py`) ends wi
 
 1. The child claims nothing more and asks for a successor, which gets the slots that are not in use.
 2. The other handlers, its *neighbours*, finish. They are cancelled and given back only if one of
-   them waits for a stuck run, if all wait for locks, or if the parent has too many such children.
+   them waits for a stuck run, after an hour, or if the parent has too many such children.
 3. CancelledError is raised in the remaining threads, so that their `finally` blocks run.
 4. The parent stores the outcomes of those that still run, once the process has ended.
 """
@@ -114,6 +114,8 @@ END_HOOKS_S: Final = 15.0
 INTERRUPTED_EXIT_S: Final = 30.0
 """How long a child may live after interrupting threads, which can leave it in a deadlock."""
 POLL_S: Final = 0.05
+NEIGHBOURS_MAX_S: Final = 3600.0
+"""How long the neighbours of a stuck run may go on. They may need a lock that it holds."""
 WAITS_CHECK_S: Final = 1.5
 """How often a child with a stuck run reads its neighbours' waits, which they renew every second."""
 MEMORY_CHECK_TICKS: Final = 4
@@ -156,6 +158,7 @@ class ChildMain:
         """It drains because of `max_tasks`, `max_rss_mb` or a stuck run, or as it is surplus."""
         self._neighbour_watch: asyncio.Task[None] | None = None
         """It runs from when a run is first stuck."""
+        self._first_stuck_s = 0.0
         self._slots_report: Message | None = None
         """What it has last told its parent about the slots that it uses."""
         self._reservation: Message | None = None
@@ -266,6 +269,8 @@ class ChildMain:
         )
         self._executor.threads.watch_loop()
         await self._executor.boot()
+        if working_directory.at_import:  # a worker in a test's thread leaves the directory alone
+            working_directory.after_boot = str(Path.cwd())
         handlers = self._executor.handlers
         if self._metrics:
             self._metrics.announce(dict.fromkeys(one.name for one in handlers.values()))
@@ -393,10 +398,6 @@ class ChildMain:
                 code_version=self._application.code_version,
             )
             self._consumers.append(TaskConsumer(shard, context=shared, claim_filter=claim_filter))
-
-    def is_running(self, member: str) -> bool:
-        """Returns whether the handler of a claim runs here."""
-        return self._executor.is_running(member)
 
     def _ready_message(self) -> Message:
         profiles = [agent.metadata.to_json() for agent in self._agents]
@@ -567,6 +568,7 @@ class ChildMain:
         self._recycle("a handler is stuck")
         if self._neighbour_watch is None:
             self._neighbour_watch = self._background.keep_running(self._watch_neighbours)
+            self._first_stuck_s = clock.monotonic()
         blocked = self._executor.threads.blocked_keys()
 
         def is_held_up(active: ActiveClaim) -> bool:
@@ -576,8 +578,8 @@ class ChildMain:
         self._runner.cancel_all(SHUTDOWN, where=is_held_up)  # the successor has threads for them
         if self._running_keys() <= blocked:
             self._stopping.set()
-        elif self._executor.threads.all_wait_for_locks(self._running_keys() - blocked):
-            self._stop_for_stuck_run("all other handlers of the process waited for a lock")
+        elif clock.monotonic() - self._first_stuck_s > NEIGHBOURS_MAX_S:
+            self._stop_for_stuck_run("the other handlers had not ended an hour later")
 
     def _stuck_and_neighbours(self) -> tuple[list[Any], list[Any]]:
         """Returns the claims of the stuck runs, and those of the other tasks and messages."""
@@ -888,7 +890,6 @@ def run_child(
             application=application,
             template=template,
         )
-        working_directory.watch(child.is_running)
         return await child.run(start.socket)
 
     return _run_to_exit(run())

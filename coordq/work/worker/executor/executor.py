@@ -62,6 +62,8 @@ from coordq.work.tasks.payload import PAYLOAD_MAX
 from coordq.work.tasks.stored_error import TimedOut, TotalTimeoutExceeded
 from coordq.work.worker.executor import outcomes, result_validation, stop_reasons
 from coordq.work.worker.executor.batcher import TaskBatcher
+from coordq.work.worker.executor.containment import forks
+from coordq.work.worker.executor.containment.process_exit import exit_fork
 from coordq.work.worker.executor.containment.working_directory import working_directory
 from coordq.work.worker.executor.context_backend import ContextBackend
 from coordq.work.worker.executor.execution import Execution
@@ -371,7 +373,11 @@ class Executor:
         try:
             try:
                 outcome = await self._outcome(run, mode)
+                if forks.is_fork:
+                    exit_fork(None)
             except BaseException as error:  # SystemExit and the like end the task, not the worker
+                if forks.is_fork:
+                    exit_fork(error)
                 if isinstance(error, GeneratorExit) and not run.is_current:
                     raise  # nobody awaits this run any more
                 outcome = await self._raised_or_cancelled(run, error)
@@ -389,8 +395,8 @@ class Executor:
             del self._running[claim.key]
             self.threads.calls.pop(claim.key, None)
             run.close()
-            if working_directory.changed_by:
-                working_directory.release(claim.key)
+            if working_directory.after_boot:
+                working_directory.check(is_idle=not self._running and not self._pool.abandoned)
             # Messages share an asyncio task only while its context variables stay as they were.
             try:
                 current_claims.reset(token)
@@ -649,7 +655,7 @@ class Executor:
         # A task that may have crashed its worker runs alone, and a clean-up has to end.
         if claim.crashes >= SUSPECT_CRASHES or claim.stop_reason:
             return False
-        if self.threads.calls.get(claim.key) or claim.key in working_directory.changed_by:
+        if self.threads.calls.get(claim.key):
             return False
         return self._modes[self.handlers.key_of(claim)].may_be_cached
 

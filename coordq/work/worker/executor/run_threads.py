@@ -24,7 +24,6 @@ from typing import Any, Final
 from coordq.base import clock
 from coordq.base.blocking_waits import current_claims
 from coordq.base.import_hooks import when_imported
-from coordq.work.worker.executor.containment.lock_waits import LockWaits
 from coordq.work.worker.executor.execution import Execution
 from coordq.work.worker.executor.stop_reasons import SHUTDOWN
 from coordq.work.worker.executor.thread_pool import PoolJob, ReservedThread, ThreadPool
@@ -105,7 +104,6 @@ class RunThreads:
         """The unfinished calls, by the key of their claim. A batch uses that of its first task."""
         self._stuck: dict[Execution, Sequence[Any]] = {}
         """The stuck runs, each with its claim, or with all claims of its batch."""
-        self._lock_waits = LockWaits()
         self._waits_for_threads = True
         self.waits_only_for_clean_up = False
         """For an isolated process, whose threads end with it before its outcome is reported."""
@@ -276,16 +274,6 @@ class RunThreads:
             if any(call.executor in full and not call.is_cancelled for call in queued):
                 blocked.add(key)
         return blocked
-
-    def all_wait_for_locks(self, keys: set[str]) -> bool:
-        """Returns whether these runs only wait for locks, so that none of them will release one."""
-        calls_by_run = [self._unfinished_calls(key) for key in keys]
-        # A call that has not begun waits for the thread of another.
-        thread_ids = [call.thread_id for calls in calls_by_run for call in calls if call.thread_id]
-        has_other_work = not all(calls_by_run) or any(
-            call.in_other_process for calls in calls_by_run for call in calls
-        )
-        return self._lock_waits.are_all_blocked([] if has_other_work else thread_ids)
 
     # -- before the process ends ---------------------------------------------------------------
 

@@ -20,7 +20,8 @@ from typing import Any, Final, TypeVar
 from coordq.base import features
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.blocking_waits import blocking_call_hook
-from coordq.work.worker.executor.containment.working_directory import working_directory
+from coordq.work.worker.executor.containment import forks
+from coordq.work.worker.executor.containment.process_exit import exit_fork
 
 T = TypeVar("T")
 BLOCKED_S: Final = 0.1
@@ -74,7 +75,7 @@ class ThreadPool:
         """How many threads wait for a job that is not queued yet. The lock keeps it exact: if it
         were too high, a job would be left to a busy thread."""
         self._live = 0
-        self._abandoned = 0
+        self.abandoned = 0
         """How many threads run a call that nobody waits for any more."""
         self._blocked = 0
         """How many threads wait for other work, inside `_make_room`."""
@@ -162,7 +163,7 @@ class ThreadPool:
         """Starts a thread if none is idle and the limit allows it. Under the lock."""
         if self._idle:
             self._idle -= 1
-        elif self._live < self.limit + self._abandoned + self._blocked:
+        elif self._live < self.limit + self.abandoned + self._blocked:
             self._live += 1
             name = f"coordq-{self._live}"
             BackgroundTasks.start_thread(self._work, name=name)
@@ -174,7 +175,7 @@ class ThreadPool:
             if job.abandoned or job.ended or not job.started:
                 return
             job.abandoned = True
-            self._abandoned += 1
+            self.abandoned += 1
             if not self._jobs.empty():
                 self._grow()
 
@@ -207,7 +208,7 @@ class ThreadPool:
     def _leave_if_spare(self) -> bool:
         """Takes this thread out of a pool that is over its limit, and returns whether it did."""
         with self._lock:
-            is_spare = self._live > self.limit + self._abandoned + self._blocked
+            is_spare = self._live > self.limit + self.abandoned + self._blocked
             if is_spare:
                 self._live -= 1
             return is_spare
@@ -224,8 +225,6 @@ class ThreadPool:
         result: Any = None
         # A traceback holds this frame and the job. They lose the error when it leaves the list.
         errors: list[BaseException] = []
-        thread = threading.get_ident()
-        working_directory.pool_threads.add(thread)
         try:
             if "django.db" in sys.modules:
                 with features.loading:
@@ -237,13 +236,12 @@ class ThreadPool:
             errors.append(RuntimeError(repr(stop)))
         except BaseException as raised:  # noqa: BLE001 - it is raised where the call is awaited
             errors.append(raised)
-        working_directory.pool_threads.discard(thread)
-        if working_directory.changed_by:
-            working_directory.release(thread)
+        if forks.is_fork:
+            exit_fork(errors[0] if errors else None)
         with self._lock:
             job.ended = True
             if job.abandoned:
-                self._abandoned -= 1
+                self.abandoned -= 1
             is_first = job.loop not in self._results
             self._results.setdefault(job.loop, []).append((job, result, errors))
         if is_first:  # waking the event loop is slow, so later results go with this one

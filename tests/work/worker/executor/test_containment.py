@@ -150,7 +150,7 @@ def test_pools_find_the_functions_of_the_tasks_file(shared: Client, place: str) 
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("place", [*quick_in("loop", "thread", "subtask"), "process"])
+@pytest.mark.parametrize("place", [*quick_in("loop", "thread"), "process"])
 @pytest.mark.parametrize(
     ("end", "code"),
     [("'forked'", 0), ("sys.exit(7)", 7), ("sys.exit('why')", 1), ("1 / 0", 1)],
@@ -158,12 +158,6 @@ def test_pools_find_the_functions_of_the_tasks_file(shared: Client, place: str) 
 def test_fork_exits_with_its_handler(shared: Client, place: str, end: str, code: int) -> None:
     """It would go on as a second worker, and report an outcome of its own."""
     assert run(shared, place, f"fork(lambda: {end})") == code
-
-
-@pytest.mark.parametrize("place", quick_in("loop", "subtask"))
-def test_fork_never_reaches_the_workers_loop(shared: Client, place: str) -> None:
-    """An await is a second way back into the worker's code."""
-    assert run(shared, place, "fork(lambda: asyncio.sleep(0))") == 1
 
 
 def test_fork_that_waits_runs_no_other_task(

@@ -1,36 +1,25 @@
 """Makes a process that a handler forks an ordinary process, not a copy of the worker.
 
-It has Python's default signal handlers, holds no socket whose end reports a death, and exits where
-it would return to the worker's code. Handlers that do not fork pay nothing for this.
+It has Python's default signal handlers, holds no socket whose end reports a death, and exits when
+the handler returns.
 """
 
 from __future__ import annotations
 
-import dis
 import os
 import signal
 import socket
-import sys
 import threading
 import weakref
 from collections.abc import Collection
 from contextlib import nullcontext
-from types import FrameType
-from typing import Any, Final
+from typing import Final
 
 from coordq.base.blocking_waits import blocking_call_hook, wait_observer
-from coordq.work.worker.executor.containment import event_loop
-from coordq.work.worker.executor.containment.process_exit import exit_fork, flush_output
+from coordq.work.worker.executor.containment.process_exit import flush_output
 
-_CALLERS: Final = (
-    "coordq.work.worker.",
-    "coordq.fleet.bus.listeners.",
-    "coordq.coordination.verdicts.judges.",
-    "coordq.work.handlers.injection",
-    "coordq.work.handlers.middleware",
-)
-"""The modules that call the user's code."""
-
+is_fork = False
+"""Whether a handler has forked this process. The callers of handlers then call `exit_fork`."""
 _sockets: Final[weakref.WeakSet[socket.socket]] = weakref.WeakSet()
 
 
@@ -59,13 +48,14 @@ def install(signals: Collection[signal.Signals] = ()) -> None:
         signal.pthread_sigmask(signal.SIG_SETMASK, forking.mask)
 
     def in_fork() -> None:
+        global is_fork  # noqa: PLW0603 - it describes the process
         if forking.from_worker:
             _reset_signals(signals)
             _close_sockets()
             # or a wait would run the worker's queued handlers here
             blocking_call_hook.set(nullcontext)
             wait_observer.set(None)
-            _exit_on_return(sys._getframe().f_back)  # noqa: SLF001 - documented, despite its name
+            is_fork = True
         unblock()
 
     os.register_at_fork(before=before, after_in_parent=unblock, after_in_child=in_fork)
@@ -85,53 +75,3 @@ def _close_sockets() -> None:
         if sock.fileno() >= 0:
             os.dup2(null, sock.fileno(), inheritable=False)
     os.close(null)
-
-
-def _exit_on_return(frame: FrameType | None) -> None:
-    """Exits when the stack leaves the user's code, by tracing its outermost frame.
-
-    A check after the handler's call would miss an `await`, which returns to the event loop, and
-    the tasks and callbacks that the handler has started.
-    """
-    outermost = None
-    while frame is not None:
-        module = frame.f_globals.get("__name__", "")
-        if module == "multiprocessing.popen_fork":
-            return  # it never returns, and tracing would slow it down
-        if module.startswith(_CALLERS):
-            break
-        if not module.startswith("asyncio."):
-            outermost = frame
-        frame = frame.f_back
-    if frame is None or outermost is None:
-        return
-    # A task or callback that a handler has started is called by the event loop itself, so the
-    # user's outermost frame is traced. Other code returns to the frame of ours that called it.
-    on_loop = frame.f_code is event_loop.run_until_done.__code__
-    traced = outermost if on_loop else frame
-    traced.f_trace = _ExitTracer(is_user_frame=on_loop)
-    sys.settrace(lambda *_: None)  # Python ignores `f_trace` without a global trace function
-
-
-class _ExitTracer:
-    """Exits as soon as a frame of ours goes on, or a frame of the user's is left."""
-
-    def __init__(self, *, is_user_frame: bool) -> None:
-        self._is_user_frame = is_user_frame
-        self._error: BaseException | None = None
-
-    def __call__(self, frame: FrameType, event: str, arg: Any) -> _ExitTracer:
-        if event == "exception":
-            error_type, error, _traceback = arg
-            if error_type is not StopIteration:  # that is how coroutines return
-                self._error = error
-        if event == "return":
-            # This event also comes for an `await` and for an exception that leaves the frame.
-            operation = dis.opname[frame.f_code.co_code[frame.f_lasti]]
-            if operation.startswith("RETURN"):
-                exit_fork(None)
-            advice = "coordq: a forked process cannot await on the worker's loop: use asyncio.run."
-            exit_fork(self._error or SystemExit(advice))
-        if not self._is_user_frame:
-            exit_fork(self._error)
-        return self
