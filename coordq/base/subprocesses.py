@@ -3,6 +3,9 @@
 Python keeps no such record, so `track` wraps the calls that start processes and threads. A process
 belongs to an attempt if that has started it or one of its ancestors. When a shell exits before its
 commands, this chain breaks. Linux then still shows the environment variable that they inherited.
+
+A program whose stdin is still an open pipe is a *helper*, such as a browser or an MCP server. Other
+tasks may be using it, so it outlives the attempt that has started it.
 """
 
 from __future__ import annotations
@@ -50,8 +53,13 @@ _log: Final = logging.getLogger("coordq.worker")
 class _PopenHandle:
     """A process of `subprocess`. Python keeps its `Popen` while it runs, and we keep no output."""
 
-    def __init__(self, process: subprocess.Popen[Any]) -> None:
+    def __init__(self, process: subprocess.Popen[Any], marker: str) -> None:
         self._process = weakref.ref(process)
+        self.marker = marker
+
+    def is_helper(self) -> bool:
+        stdin = getattr(self._process(), "stdin", None)
+        return stdin is not None and not stdin.closed and not self.was_reaped()
 
     def was_reaped(self) -> bool:
         process = self._process()
@@ -73,8 +81,13 @@ class _PopenHandle:
 class _MultiprocessingHandle:
     """A `multiprocessing.Process`, which that module keeps until it has reaped it."""
 
+    marker = ""
+
     def __init__(self, process: Any) -> None:
         self._process = weakref.ref(process)
+
+    def is_helper(self) -> bool:
+        return False
 
     def was_reaped(self) -> bool:
         # `exitcode` would reap it, and so confuse a `join` in the handler's thread.
@@ -92,9 +105,14 @@ class _MultiprocessingHandle:
 class _TransportHandle:
     """A process of asyncio or uvloop."""
 
-    def __init__(self, transport: asyncio.SubprocessTransport) -> None:
+    def __init__(self, transport: asyncio.SubprocessTransport, marker: str) -> None:
         self._transport = transport
         self._loop = asyncio.get_running_loop()
+        self.marker = marker
+
+    def is_helper(self) -> bool:
+        stdin = self._transport.get_pipe_transport(0)
+        return stdin is not None and not stdin.is_closing() and not self.was_reaped()
 
     def was_reaped(self) -> bool:
         return self._transport.get_returncode() is not None
@@ -109,6 +127,7 @@ class _TransportHandle:
 
 
 _Handle = _PopenHandle | _MultiprocessingHandle | _TransportHandle
+"""A process that has started. Its `marker` is the value of `VARIABLE` in its environment."""
 
 
 class SubprocessOwner:
@@ -130,6 +149,7 @@ class SubprocessOwner:
         self._number = next(_numbers)
         self._handles: dict[int, _Handle] = {}
         """By pid. Any thread may change it."""
+        self._helper_markers: frozenset[str] = frozenset()
 
     @classmethod
     def inside_current(cls) -> SubprocessOwner:
@@ -174,9 +194,10 @@ class SubprocessOwner:
             self.outer.add(pid, handle)
 
     async def end(self) -> None:
-        """Ends its processes and all below them, and returns when they have exited."""
+        """Ends its processes and all below them, except helpers. Returns when they have exited."""
         if not self.has_started_any:
             return
+        self._release_helpers()
         handles = self._handles.copy()
         # The pid of a process that was reaped may be another one's by now.
         pids = {pid for pid, handle in handles.items() if not handle.was_reaped()}
@@ -188,6 +209,8 @@ class SubprocessOwner:
             if process.pid in forks or (process.pid in pids and process.parent == os.getpid()):
                 return True
             path = process.variable(VARIABLE)
+            if path in self._helper_markers:
+                return False
             number = path.rpartition("/")[2]
             return path.startswith(self.label) and number.isdecimal() and int(number) < first_spared
 
@@ -206,6 +229,20 @@ class SubprocessOwner:
             signal_each(pids, signal.SIGKILL)
         for handle in handles.values():
             handle.release()
+
+    def _release_helpers(self) -> None:
+        """Gives up its helpers, and what they have started. They end with the child process."""
+        helpers = {pid: one for pid, one in self._handles.copy().items() if one.is_helper()}
+        if not helpers:
+            return
+        _log.info(
+            "these subprocesses outlive their interrupted attempt, since their stdin is an open "
+            "pipe (pids %s). If no other task needs one, end it in a `finally` block",
+            ", ".join(map(str, helpers)),
+        )
+        for pid, handle in helpers.items():
+            self._handles.pop(pid, None)
+            self._helper_markers |= {handle.marker}
 
     def _note_end(self) -> None:
         self.has_ended_any = True
@@ -346,7 +383,7 @@ def _start_process(start: Callable[..., None], process: Any, /, *args: Any, **kw
     if len(args) <= _BEFORE_ENV:
         kwargs["env"] = environment
     start(process, *args, **kwargs)
-    owner.add(process.pid, _PopenHandle(process))
+    owner.add(process.pid, _PopenHandle(process, environment[VARIABLE]))
     if owner.refuses_caller():  # it was interrupted just now, and may have missed this process
         with process:
             process.kill()
@@ -370,7 +407,7 @@ async def _start_transport(start: Callable[..., Any], /, *args: Any, **kwargs: A
         return await start(*args, **kwargs)
     kwargs["env"] = owner.before_start(kwargs.get("env"))
     transport, protocol = await start(*args, **kwargs)
-    owner.add(transport.get_pid(), _TransportHandle(transport))
+    owner.add(transport.get_pid(), _TransportHandle(transport, kwargs["env"][VARIABLE]))
     return transport, protocol
 
 

@@ -87,5 +87,5 @@ async def test_an_abandoned_call_makes_room_once_and_only_while_it_runs() -> Non
     await asyncio.gather(*(job.future for job in jobs))
     pool.close()
 
-    assert pool._abandoned == 0
+    assert pool.abandoned == 0
     assert len({job.result() for job in jobs}) == 1

@@ -13,6 +13,7 @@ import pytest
 
 from coordq import Client
 from coordq.base.process_table import signal_each
+from coordq.errors import TaskFailed
 from tests.fixtures.processes import NewWorker
 from tests.waiting import wait_until
 from tests.work.worker.leftovers.support import alive, state_of
@@ -187,3 +188,42 @@ asyncio.run(main())
 def test_attempts_that_end_together_share_their_listings_of_processes() -> None:
     """A listing for each once blocked the loop until the worker killed its child."""
     subprocess.run([sys.executable, "-c", END_TOGETHER], check=True, start_new_session=True)
+
+
+HELPER = """
+import asyncio, subprocess, coordq
+from asyncio.subprocess import PIPE
+
+agent = coordq.Agent("shared")
+programs = {}
+
+@agent.task(max_attempts=1)
+async def first_user() -> None:
+    # The shell stays the parent of `cat`, which therefore is a helper's own subprocess.
+    programs["popen"] = subprocess.Popen("cat; :", shell=True, stdin=PIPE, stdout=PIPE, bufsize=0)
+    programs["asyncio"] = await asyncio.create_subprocess_exec("cat", stdin=PIPE, stdout=PIPE)
+    programs["closed"] = subprocess.Popen(["sleep", "600"], stdin=PIPE)
+    programs["closed"].stdin.close()
+    await asyncio.wait_for(asyncio.sleep(600), 0.01)
+
+@agent.task(max_attempts=1)
+async def next_user() -> list:
+    programs["popen"].stdin.write(b"a")
+    programs["asyncio"].stdin.write(b"b")
+    answers = programs["popen"].stdout.read(1) + await programs["asyncio"].stdout.read(1)
+    return [answers.decode(), programs["closed"].poll() is not None]
+"""
+
+
+def test_a_program_with_an_open_stdin_outlives_its_attempt(
+    new_worker: NewWorker, client: Client, tmp_path: Path
+) -> None:
+    """One task's timeout would otherwise end a browser that all later tasks need."""
+    (tmp_path / "shared.py").write_text(HELPER)
+    worker = new_worker(targets=[str(tmp_path / "shared.py")])
+
+    with pytest.raises(TaskFailed, match="TimeoutError"):
+        client.tasks.run("first_user", wait_timeout=60)
+
+    assert client.tasks.run("next_user", wait_timeout=60) == ["ab", True]
+    assert "outlive their interrupted attempt" in worker.log()
