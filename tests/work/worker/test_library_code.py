@@ -155,14 +155,20 @@ def test_a_task_ends_only_after_its_thread_of_anyio(
     async def export() -> None:
         await anyio.to_thread.run_sync(block)
 
+    def is_reported() -> bool:
+        # Since 4.17, anyio itself ignores a cancellation until the thread has returned. The worker
+        # then sees a handler that does not stop, and not a thread that its handler has left behind.
+        return "is stuck" in caplog.text or "does not stop" in caplog.text
+
     handle = export.enqueue(client)
     with InProcessWorker(client, agent):
-        wait_until(lambda: "is stuck" in caplog.text or handle.get().state == "cancelled")
+        wait_until(lambda: is_reported() or handle.get().state == "cancelled")
+        state_beside_thread = handle.get().state
         may_return.set()
         with pytest.raises(TaskCancelled):
             handle.result(timeout=60)
 
-    assert "is stuck" in caplog.text
+    assert state_beside_thread == "running"
 
 
 @reads_proc
