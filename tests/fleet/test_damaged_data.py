@@ -52,8 +52,7 @@ SEED = os.environ.get("FUZZ_SEED", "0")
 LISTS = (
     "list, dead-letter list, task events, queue list, fleet workers list, fleet status, "
     "doctor, queue audit, schedule list, flow list, queue limit list, queue tenant list, "
-    "agent list, agent stats, fleet breaker list, bus list, bus groups, bus dead-letter list, "
-    "bus session list"
+    "agent list, agent stats, fleet breaker list, bus list, bus groups, bus dead-letter list"
 )
 NOT_RECORDS = re.compile(rb":(schema|meta|epoch)$")
 """They describe the whole namespace: nothing may go on when they are damaged."""
@@ -114,7 +113,6 @@ def store_agents(client: Client) -> list[str]:
         news.receive_many(1, 60)[0].reject("no")
     client.bus.publish("news", {"n": 2}, sender="ann")
     return [
-        f"bus session show {session.id}",
         "bus show news",
         "agent show ann",
         "fleet breaker show model",
@@ -152,6 +150,15 @@ def register_and_list(client: Client) -> None:
 def receive(client: Client) -> None:
     with client.bus.subscribe("news", group="readers") as news:
         news.receive_many(10, 0.02)
+
+
+def read_sessions(client: Client) -> None:
+    for view in client.sessions.list():
+        try:
+            client.sessions.get(view.id).transcript()
+        except CoordqError as error:  # a reader of one session may refuse it
+            if is_error(error, "script-error"):
+                raise
 
 
 async def lead(url: str, namespace: str) -> None:
@@ -246,6 +253,7 @@ def test_every_reader_survives_every_damaged_value(
             for command in (*LISTS.split(", "), *singles)
         }
         readers["work"], readers["receive"] = partial(work, client), partial(receive, client)
+        readers["sessions"] = partial(read_sessions, client)
         readers["topology history"] = client.topology.history
         readers["lead"] = lambda: asyncio.run(lead(url, namespace))
         restore()

@@ -65,7 +65,7 @@ def test_the_printed_commands_exist(shell: Shell, needs: str) -> None:
     assert commands
     for command in commands:
         parse(shlex.split(command, comments=True))
-    for url in re.findall(r"etcd://\S+", text):
+    for url in re.findall(r'etcd://[^\s"]+', text):
         assert len(parse_store_url(url).addresses) == advice["voters"]
 
 

@@ -308,7 +308,6 @@ def test_ctrl_c_is_quiet(shell: Shell, client: Client) -> None:
         ("fleet topology set --file a.yaml --one-way", "cannot be combined"),
         ("metrics --once --path-prefix queue", "begins with a slash"),
         ("bus capacity --max-entries 5", "Give a CHANNEL"),
-        ("consensus set key {", "For text add --text"),
         ("judges dev x.py", "export COORDQ_JUDGES_FILE"),
     ],
 )

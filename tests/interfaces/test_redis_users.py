@@ -77,7 +77,18 @@ def test_doctor_runs_all_checks(shop: RestrictedShop, role: str) -> None:
 def test_an_admin_audits_and_a_writer_uses_consensus(shop: RestrictedShop) -> None:
     """They need SCAN, and INFO and PUBSUB NUMSUB within a script."""
     Shell(shop.urls["admin"], NAMESPACE).json("queue", "audit")
-    Shell(shop.urls["writer"], NAMESPACE).json("consensus", "set", "mode", "1")
+    with coordq.connect(shop.urls["writer"], namespace=NAMESPACE) as writer:
+        writer.consensus.set("mode", 1)
+
+
+def test_a_reader_reads_sessions_and_consensus(shop: RestrictedShop) -> None:
+    """Reading a transcript or listing keys needs no right to write."""
+    with coordq.connect(shop.urls["reader"], namespace=NAMESPACE) as reader:
+        assert reader.sessions.list()
+        assert reader.sessions.get(shop.session).transcript()
+        reader.consensus.list()
+
+    assert denials(shop.server, NAMESPACE) == []
 
 
 def test_a_reader_runs_the_commands_that_read(shop: RestrictedShop) -> None:
@@ -86,10 +97,10 @@ def test_a_reader_runs_the_commands_that_read(shop: RestrictedShop) -> None:
     lines = [
         f"{verb} {one}" for one in shop.tasks.values() for verb in ("show", "why", "task logs")
     ]
-    lines += [f"flow show {flow}", f"flow graph {flow}", f"bus session show {shop.session}"]
+    lines += [f"flow show {flow}", f"flow graph {flow}"]
     lists = ("dead-letter", "queue limit", "queue tenant", "schedule", "flow")
-    lists2 = ("fleet workers", "fleet breaker", "agent", "bus", "bus dead-letter", "bus session")
-    lines += [f"{group} list" for group in (*lists, *lists2, "plan", "memory", "consensus")]
+    lists2 = ("fleet workers", "fleet breaker", "agent", "bus", "bus dead-letter")
+    lines += [f"{group} list" for group in (*lists, *lists2, "plan", "memory")]
     lines += ["list", "top --once", "task approvals", "task events", "queue show mail"]
     lines += ["schedule show prices", "fleet status", "fleet topology show", "agent show writer"]
     lines += ["agent stats", "bus groups", "memory stats", "memory search battery --no-count-use"]

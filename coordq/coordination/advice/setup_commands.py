@@ -23,14 +23,15 @@ def store(voters: int) -> Lines:
 
 def groups(voters: int) -> Lines:
     """Groups below the top group of a store."""
-    own = f"--consensus etcd://{_hosts('eu', voters)}"
+    own_store = f"etcd://{_hosts('eu', voters)}"
     return (
-        "# a group on the voters of the top group needs no set-up:",
-        "coordq consensus set plan v1 --group us",
+        "# in Python, a group on the voters of the top group needs no set-up:",
+        '#   client.consensus.group("us").set("plan", "v1")',
         f"# a group with its own etcd on eu-1 to eu-{voters}, with --auto-compaction-retention=1h:",
-        f"coordq consensus set plan v1 --group eu {own}",
+        f'#   eu_store = "{own_store}"',
+        '#   client.consensus.group("eu", consensus=eu_store).set("plan", "v1")',
         "# what concerns all goes to the top group:",
-        "coordq consensus set plans/eu v1",
+        '#   client.consensus.set("plans/eu", "v1")',
     )
 
 

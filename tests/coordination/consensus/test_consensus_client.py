@@ -44,6 +44,7 @@ BAD_INPUTS = [
     ("c.set('k', 1, if_version=True)", "invalid-option", "if_version=True"),
     ("c.update('k', 5)", "invalid-option", "no function"),
     ("away.set('k', float('nan'))", "invalid-value", "'k' is not JSON"),
+    ("away.set('k', 1, if_version=-1)", "invalid-option", "if_version"),
     ("away.set('k', b'x')", "invalid-value", "bytes"),
     ("away.set('k', chr(0xD800))", "invalid-value", "surrogates"),
     ("away.set('k', {1: 2})", "invalid-value", "text for dict keys"),

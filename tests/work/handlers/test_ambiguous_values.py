@@ -112,7 +112,7 @@ def test_commands_leave_types_to_the_handler(client: coordq.Client, redis_url: s
 
 
 def test_messages_leave_types_to_the_listener(client: coordq.Client, redis_url: str) -> None:
-    """Whether it takes fields or the whole body, published, asked or said."""
+    """Whether it takes fields or the whole body, published or asked."""
     shell, desk = Shell(redis_url, client.namespace), coordq.Agent("desk")
     heard: list[Any] = []
 
@@ -128,11 +128,9 @@ def test_messages_leave_types_to_the_listener(client: coordq.Client, redis_url: 
         wait_until(lambda: len(client.bus.groups()) >= 2, what="the listeners")
         shell.line("bus", "publish", "orders", "order=7", "price=1.50")
         shell.line("bus", "ask", "@desk", "order=8")
-        session = client.sessions.open("plan", participants=["desk"], agent="me")
-        shell.line("bus", "session", "say", session.id, "order=9", "--as", "me")
-        wait_until(lambda: len(heard) == 3, what="the messages")
+        wait_until(lambda: len(heard) == 2, what="the messages")
 
-    assert set(heard) == {("7", 1.5), "8", "9"}
+    assert set(heard) == {("7", 1.5), "8"}
 
 
 FLOW = """

@@ -46,7 +46,7 @@ def recipients(to: str | Sequence[str] | None) -> list[str]:
 def check_turn_fields(envelope: Mapping[str, Any]) -> None:
     """Raises InvalidInput (invalid-message) for a field that a turn does not have."""
     for name in envelope:
-        if name not in TURN_FIELDS and name != "other_readings":  # the command line adds that one
+        if name not in TURN_FIELDS:
             raise invalid_message(f"A turn has no {name!r}; it has: {', '.join(TURN_FIELDS)}.")
 
 
@@ -85,7 +85,7 @@ def check_session(session_id: object) -> str:
     if not isinstance(session_id, str) or not is_id(session_id):
         raise NotFound(
             f"{session_id!r:.60} is not a session: ids have 22 characters, as "
-            "`coordq bus session list` shows.",
+            "`client.sessions.list()` shows.",
             code="session-not-found",
             id=session_id,
         )

@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+import coordq
 from benchmarks.coordination.ports import reserve_ports
 from coordq.base import settings
 from tests.coordination.consensus.stores import require_etcd
@@ -68,16 +69,17 @@ def test_dev_survives_a_dead_member_and_a_restart(
 ) -> None:
     """Its address and its data stay the same, and no member outlives it, even after a kill."""
     dev, first = start("dev", "--port", str(port))
-    shell.environment["COORDQ_CONSENSUS"] = first["url"]
     os.kill(first["pids"][0], signal.SIGKILL)
-    shell.json("consensus", "set", "model", "v7", "--timeout", "60")
+    with coordq.connect_consensus(first["url"]) as store:
+        store.with_timeout(60).set("model", "v7")
     assert "running already" in shell("consensus", "dev", "--data-dir", str(tmp_path)).stderr
     dev.kill()
     wait_until(lambda: not any(map(is_listening, range(port, port + 6))), what="the members end")
     dev, second = start("dev")
 
     assert second["url"] == first["url"]
-    assert shell.line("consensus", "get", "model", "--timeout", "60") == "v7"
+    with coordq.connect_consensus(second["url"]) as store:
+        assert store.with_timeout(60).get("model").value == "v7"
     dev.terminate()
     assert dev.wait(60) == 0
     assert not is_listening(port)

@@ -489,3 +489,13 @@ def test_a_turn_that_is_no_question_has_no_reply(
         next(iter(mailboxes["bob"])).reply(2)
     assert sessions["eve"].reply(said, 2).turn == 2
     assert said.to_json()["to"] == ["bob"]
+
+
+def test_a_transcript_is_read_in_parts(client: Client) -> None:
+    """`after` and `limit` select the turns."""
+    session = client.sessions.open("plan", participants=["ada", "bob"], agent="ada")
+    for text in "abcde":
+        session.say(text)
+
+    assert [turn.body for turn in session.transcript(after=2, limit=2)] == ["c", "d"]
+    assert session.get().opened_by == "ada"

@@ -8,7 +8,6 @@ from coordq.interfaces.cli.click_base import CommandSpec, LazyGroup, Sections
 from coordq.interfaces.cli.consensus_option import consensus_option
 
 _MEMBERS: Final = "coordination.consensus.members"
-_DATA: Final = "coordination.consensus.data"
 SECTIONS: Final[Sections] = {
     "The store and its voters": {
         "dev": CommandSpec(
@@ -22,13 +21,10 @@ SECTIONS: Final[Sections] = {
         "replace": CommandSpec(_MEMBERS, "Replace a voter by one that catches up before it votes."),
         "remove": CommandSpec(_MEMBERS, "Remove voters, by a decision of the present majority."),
     },
-    "Keys, logs and leaders": {
-        "get": CommandSpec(_DATA, "Print the value of a key; with --json also its version."),
-        "set": CommandSpec(_DATA, "Set the value of a key."),
-        "delete": CommandSpec(_DATA, "Delete a key."),
-        "list": CommandSpec(_DATA, "List the keys that begin with a prefix, or all."),
-        "log": CommandSpec(_DATA, "Print index and value of each entry of a log, in order."),
-        "leader": CommandSpec(_DATA, "Show the last winner of an election, and its epoch."),
+    "Elections": {
+        "leader": CommandSpec(
+            "coordination.consensus.leader", "Show the last winner of an election, and its epoch."
+        ),
     },
     "Planning": {
         "advise": CommandSpec(
@@ -41,8 +37,8 @@ consensus_command = LazyGroup(
     "consensus",
     sections=SECTIONS,
     no_args_is_help=True,
-    help="Show and change the consensus store: its keys, logs, leaders and voters.",
+    help="Show the consensus store and its leaders, and change its voters.",
     epilog="The store is the etcd of --consensus, or else the namespace's Redis. Exit codes: 3 no "
-    "such key or leader, 4 no majority or an unknown outcome, 5 a conflict or another refusal.",
+    "such leader, 4 no majority or an unknown outcome, 5 a conflict or another refusal.",
 )
 consensus_option(consensus_command)

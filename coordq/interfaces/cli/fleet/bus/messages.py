@@ -16,7 +16,6 @@ from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
 from coordq.interfaces.cli.fleet.bus import channels
 from coordq.interfaces.cli.fleet.bus.dead_letters import bus_dead_letter
 from coordq.interfaces.cli.fleet.bus.message_body import body_options, read_bodies, take_body
-from coordq.interfaces.cli.fleet.bus.sessions import session_command
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION
 from coordq.interfaces.cli.views.table import print_text
@@ -51,7 +50,6 @@ bus_command = CLIGroup(
         channels.bus_capacity,
         channels.bus_delivery,
         bus_dead_letter,
-        session_command,
     ],
 )
 
