@@ -170,7 +170,7 @@ def is_uuid(value: object) -> bool:
 
 
 def as_id(value: Any) -> str:
-    """Returns the id for one of our UUIDs, and any other UUID as text, which may name a job of RQ.
+    """Returns the id for one of our UUIDs, and any other UUID as text.
 
     Everything else is returned as it is, for the caller to check.
     """

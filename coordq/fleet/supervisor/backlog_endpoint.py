@@ -44,7 +44,7 @@ class BacklogEndpoint:
     ) -> tuple[list[Queue], Demand]:
         """Adds the jobs that wait in RQ's lists. They become tasks only when a worker is free."""
         with features.loading:
-            from coordq.integrations.rq.views.listing import add_backlog_to_queues
+            from coordq.integrations.rq.backlog import add_backlog_to_queues
 
         ready_tasks = {queue.name: queue.ready for queue in queues}
         queues = [

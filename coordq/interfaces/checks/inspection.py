@@ -6,8 +6,6 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from coordq.interfaces.rq_jobs import stats_with_jobs
-
 if TYPE_CHECKING:
     from coordq._sync.client import Client
     from coordq.work.tasks.queues.calls import NamespaceStats
@@ -40,4 +38,4 @@ class Inspection:
     @property
     def stats(self) -> NamespaceStats:
         """The queues and the live workers."""
-        return self.read(stats_with_jobs, self.client)
+        return self.read(self.client.stats)

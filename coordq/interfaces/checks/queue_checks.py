@@ -89,8 +89,7 @@ def _waited_ms(queue: Queue) -> int:
 def _unserved_names(inspection: Inspection, queues: list[Queue]) -> set[str]:
     """Returns the queues from which neither a worker nor a client takes tasks."""
     workers = inspection.stats.workers
-    # Only RQ's jobs have no size here, and RQ's own workers may run those.
-    names = {queue.name for queue in queues if queue.bytes or not workers}
+    names = {queue.name for queue in queues}
     names -= {name for worker in workers for name in worker.info.get("queues", [])}
     if names:
         claimants = inspection.read(active_claimants, inspection.client.engine)

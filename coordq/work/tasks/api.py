@@ -492,14 +492,14 @@ class AsyncTasksAPI(AsyncAPIBase):
         return await blobs.load_task(self._engine, task, from_store=load_blobs)
 
     async def why(self, task_id: Id) -> str:
-        """Explains in a sentence why a task, a flow or an RQ job is not running.
+        """Explains in a sentence why a task or a flow is not running.
 
         Raises:
             TaskNotFound: There is no such task, or it has expired.
         """
         with features.loading:
-            from coordq.integrations.rq.views.explain import explain_task_or_job
-        return await explain_task_or_job(self._engine, as_id(task_id))
+            from coordq.work.explain.api import explain_task
+        return await explain_task(self._engine, as_id(task_id))
 
     async def deadlocks(self) -> builtins.list[Deadlock]:
         """Finds tasks that wait for a task which cannot start because of their own limits or keys.

@@ -68,6 +68,28 @@ async def test_the_waiting_jobs_of_rq_count(new_server: Callable[..., Server]) -
     assert other["load"] == 0
 
 
+async def test_damaged_or_forbidden_keys_of_rq_are_skipped(
+    new_server: Callable[..., Server],
+) -> None:
+    """The autoscaler still gets the scheduled jobs and the age of the queues that can be read."""
+    server = new_server()
+    server.ask("SADD", "rq:queues", "rq:queue:mail", "rq:queue:text")
+    server.ask("SET", "rq:queue:text", "not a list")
+    server.ask("RPUSH", "rq:queue:mail", "a")
+    server.ask("HSET", "rq:job:a", "enqueued_at", "2020-01-01T00:00:00.000000Z")
+    server.ask("ZADD", "rq:scheduled:mail", 1, "b")
+    server.ask("ACL", "SETUSER", "own", "on", ">pw", "+@all", "~cq:*")
+
+    async with await connect_async(server.url) as client:
+        seen = await BacklogEndpoint(client.engine).page({})
+    async with await connect_async(server.url.replace("://", "://own:pw@")) as client:
+        forbidden = await BacklogEndpoint(client.engine).page({})
+
+    assert (seen["ready"], seen["scheduled"]) == (1, 1)
+    assert seen["oldest_ready_s"] > 3600
+    assert forbidden["queues"] == {}
+
+
 def test_queues_can_be_selected(url: str) -> None:
     """So each deployment scales by its own queues; an unknown queue has no load."""
     assert fetch(url, "/backlog?queue=mail,news")["load"] == 5

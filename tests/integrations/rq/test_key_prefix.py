@@ -42,7 +42,7 @@ def test_a_whole_run_keeps_to_the_prefix(connection: redis.Redis, rq_server: Ser
     for job in ("killed", "dependent", "scheduled"):
         assert connection.hget(f"shop:job:{job}", "status") == b"finished"
     assert connection.keys("rq:*") == []
-    assert "killed" in run_python(*coordq, "list", "--queue", "shop:default").stdout
+    assert "killed" in run_python(*coordq, "list", "--json", "--queue", "shop:default").stdout
 
 
 @pytest.mark.long

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable
 from typing import Any
 from urllib.parse import quote
 
@@ -14,10 +13,8 @@ import coordq
 from coordq import Client, Context
 from coordq.testing import InProcessWorker
 from coordq.work.tasks.calls.finish import TaskOutcome, finish
-from tests.interfaces.dashboard.browsing import DESKTOP, PHONE, NewTab, Tab, expect
-from tests.interfaces.dashboard.conftest import NewDashboard
+from tests.interfaces.dashboard.browsing import DESKTOP, PHONE, Tab, expect
 from tests.interfaces.dashboard.dashboard_process import DashboardProcess
-from tests.servers import Server
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration
@@ -117,24 +114,6 @@ def test_text_from_a_worker_of_another_make(client: Client, tab: Tab, kind: str)
     check_pages(tab, *paths, "/tasks", "/dead-letters")
     tab.follow(tab.rows("Groups of errors").get_by_role("link"))
     expect(tab.rows("Tasks")).to_have_count(1)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("kind", ["script", "megabyte"])
-def test_text_in_a_job_of_rq(
-    new_server: Callable[..., Server], new_dashboard: NewDashboard, new_tab: NewTab, kind: str
-) -> None:
-    """RQ has no rules for the names of its queues and functions."""
-    import redis
-    import rq
-
-    url, text = new_server().url, TEXTS[kind]
-    with redis.Redis.from_url(url) as connection:
-        job = rq.Queue(text[:2000], connection=connection).enqueue(f"a.{text}", description=text)
-        rq.Queue(connection=connection).enqueue(f"a.{text}", description=text)
-    tab = new_tab(new_dashboard(url=url))
-
-    check_pages(tab, "/", "/queues", "/tasks?state=ready", f"/tasks/show?id={job.id}")
 
 
 def hostile_queries() -> list[str]:

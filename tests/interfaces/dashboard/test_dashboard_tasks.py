@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable
-from pathlib import Path
 from urllib.parse import parse_qsl, urlsplit
 
 import pytest
@@ -14,10 +12,7 @@ import coordq
 from coordq import Client
 from coordq.testing import run_burst
 from tests.fixtures.commands import end
-from tests.interfaces.dashboard.browsing import NewTab, Tab, expect
-from tests.interfaces.dashboard.conftest import NewDashboard
-from tests.servers import Server
-from tests.waiting import wait_until
+from tests.interfaces.dashboard.browsing import Tab, expect
 from tests.work.handlers.deploys.refunds import PROBLEM, held_refund
 from tests.work.manual_worker import claim_task
 
@@ -169,35 +164,3 @@ def test_any_id_is_found(client: Client, tab: Tab) -> None:
     with tab.page.expect_response(re.compile("/tasks/json")) as download:
         tab.link("View as JSON").click()
     assert json.loads(download.value.text())["id"] == task_id
-
-
-def test_jobs_of_rq_are_listed_found_and_retried(
-    new_server: Callable[..., Server],
-    new_dashboard: NewDashboard,
-    new_tab: NewTab,
-    tmp_path: Path,
-) -> None:
-    """A job is shown under its own id and function, both before and after a worker has run it."""
-    import redis
-    import rq
-
-    from tests.integrations.rq.support import RQWorkerProcess
-
-    url = new_server().url  # RQ's keys have no namespace
-    tab = new_tab(new_dashboard(url=url))
-    with redis.Redis.from_url(url) as connection:
-        queue = rq.Queue(connection=connection)
-        failing = queue.enqueue("math.sqrt", -1)
-        with RQWorkerProcess(tmp_path, url, "default"), coordq.connect(url) as client:
-            wait_until(lambda: client.tasks.list(state="failed"), what="the job has failed")
-        waiting = queue.enqueue("math.floor", 1.5)
-
-        tab.open("/tasks?state=ready")
-        tab.follow(tab.link("math.floor"))
-        expect(tab.page.locator(".byline")).to_contain_text(f"queued{waiting.id}")
-        search(tab, failing.id)
-        expect(tab.page.get_by_label("Traceback")).to_contain_text("ValueError")
-        tab.check_accessibility()
-        tab.button("Retry").click()
-
-        expect(tab.toast).to_contain_text("The task is ready again.")

@@ -1,1 +1,1 @@
-"""The command and the views for RQ's jobs."""
+"""`coordq rq worker`."""

@@ -28,7 +28,6 @@ from coordq.interfaces.cli.views.tasks import (
     worker_columns,
 )
 from coordq.interfaces.masking import mask_tasks
-from coordq.interfaces.rq_jobs import name_jobs, stats_with_jobs
 from coordq.interfaces.text_format import format_number
 
 if TYPE_CHECKING:
@@ -53,12 +52,12 @@ class TerminalDashboard:
 
     def draw(self) -> RenderableType:
         """Returns the view as it is now."""
-        stats = stats_with_jobs(self._client)
+        stats = self._client.stats()
         fleet = self._client.fleet.status()
         dead = (
             self._client.dead_letters.list(limit=DEAD_LETTERS_SHOWN) if stats.dead_letters else []
         )
-        dead = mask_tasks(self._client, name_jobs(self._client, dead))
+        dead = mask_tasks(self._client, dead)
         self._measure(stats)
         headlines = replica_warnings(self._client) + fleet_lines(fleet)
         parts: list[RenderableType] = [

@@ -39,8 +39,6 @@ class Column(Generic[T]):
     """The column with the highest number is left out first; 0: it always stays."""
     truncate: bool = False
     """Whether long texts are cut; otherwise they continue on the next line."""
-    short_max: int = SHORT_TEXT_MAX
-    """Other columns are left out to keep texts up to this length on one line."""
     truncated_min: int = TRUNCATED_WIDTH_MIN
     """Columns with a higher `drop` are left out so that a text is not cut to less than this."""
 
@@ -226,7 +224,7 @@ def _width(column: Column[T], lengths: Sequence[int]) -> int:
     """Returns the smallest width that a column needs, in characters."""
     if column.truncate:
         return max(len(column.title), TRUNCATED_WIDTH_MIN)
-    short = (length if length <= column.short_max else TRUNCATED_WIDTH_MIN for length in lengths)
+    short = (length if length <= SHORT_TEXT_MAX else TRUNCATED_WIDTH_MIN for length in lengths)
     return max([len(column.title), *short])
 
 

@@ -48,8 +48,8 @@ def state_cell(state: str) -> Cell:
 
 
 def _task_note(task: Task) -> str:
-    """Returns the note of a task; for one of RQ's jobs, after its description."""
-    from coordq.interfaces.rq_jobs import is_job
+    """Returns the note of a task; for the run of an RQ job, after the job's description."""
+    from coordq.integrations.rq.model import job_id_of
 
     if task.held and task.error and "problem" in task.error:
         return one_line(str(task.error["problem"]))
@@ -59,7 +59,7 @@ def _task_note(task: Task) -> str:
     if task.due_in_ms is not None:
         due = _due(task.due_in_ms)
         text = f"{due}; {text}" if text else due
-    if not is_job(task):
+    if not job_id_of(task):
         return text or ("result expired" if task.expired else "")
     return one_line(f"{(task.args or {}).get('description', '')} {text}")
 
@@ -70,7 +70,7 @@ def _due(in_ms: int) -> str:
 
 
 TASK_COLUMNS: Final[Columns[Task]] = (
-    Column("ID", lambda task: task.id, short_max=36),  # RQ's ids are UUIDs
+    Column("ID", lambda task: task.id),
     Column("State", lambda task: state_cell(task.format_state())),
     Column("Name", lambda task: task.name, drop=1),
     Column("Queue", lambda task: task.queue, drop=4),

@@ -21,7 +21,7 @@ INTERVAL_MIN_S: Final = 0.1
 def top_command(cli: GlobalOptions, *, interval: float, once: bool) -> None:
     """Show the leader, queues and workers, live.
 
-    The queue rq:NAME also counts the jobs that wait in RQ's queue NAME. Press q to end.
+    Press q to end.
 
     For the runs, failures, durations and cost of each task name, use `coordq history stats`.
     """
@@ -32,9 +32,7 @@ def top_command(cli: GlobalOptions, *, interval: float, once: bool) -> None:
         watch(TerminalDashboard(cli.client).draw, every_s=max(INTERVAL_MIN_S, interval))
         return
 
-    from coordq.interfaces.rq_jobs import stats_with_jobs
-
-    stats = stats_with_jobs(cli.client)
+    stats = cli.client.stats()
     fleet = cli.client.fleet.status()
     if cli.json:
         print_json({"namespace": cli.client.namespace, **stats.to_json(), "fleet": fleet})

@@ -15,7 +15,6 @@ from coordq.interfaces.dashboard.pages.filters import (
     task_list,
     until_now,
 )
-from coordq.interfaces.rq_jobs import name_jobs
 
 MESSAGES_MAX: Final = 10_000
 """How many messages one action requeues or deletes."""
@@ -38,7 +37,7 @@ def _find(visit: Visit) -> Context:
     if "group" not in filters:
         return context
     page = letters.list(**filters, **paging(visit))
-    return context | task_list(visit, page, filters) | {"tasks": name_jobs(visit.client, page)}
+    return context | task_list(visit, page, filters)
 
 
 def _ask(verb: str, text: str, visit: Visit) -> Question:

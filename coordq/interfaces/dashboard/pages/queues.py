@@ -6,12 +6,11 @@ from typing import Final
 
 from coordq.base.wording import pluralize
 from coordq.interfaces.dashboard.page import Action, Context, Page, Question, Visit
-from coordq.interfaces.rq_jobs import stats_with_jobs
 
 
 def _queues(visit: Visit) -> Context:
     client = visit.client
-    stats = visit.shared(stats_with_jobs, client)
+    stats = visit.shared(client.stats)
     queues = [queue for queue in stats.queues if visit.matches(queue.name)]
     if visit.params["sort"] == "backlog":
         queues.sort(key=lambda queue: -queue.backlog)

@@ -1,4 +1,4 @@
-"""The list of tasks, and the page of one task or one of RQ's jobs."""
+"""The list of tasks, and the page of one task."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from coordq.base.clock import redis_now_ms
 from coordq.base.ids import as_id
 from coordq.base.wording import pluralize
 from coordq.errors import FlowNotFound, NotFound, TaskNotFound, WaitTimeout
-from coordq.interfaces import rq_jobs
 from coordq.interfaces.dashboard.page import Action, Context, Page, Question, Visit
 from coordq.interfaces.dashboard.pages.filters import (
     fixed_times,
@@ -64,7 +63,7 @@ def _tasks(visit: Visit) -> Context:
 
 def _find(visit: Visit) -> Context:
     filters = read_filters(visit.params, "state")
-    page = rq_jobs.list_tasks(visit.client, large_results=False, **filters, **paging(visit))
+    page = visit.client.tasks.list(large_results=False, **filters, **paging(visit))
     is_backlog = filters.get("state") == "ready" and filters.keys() == {"state", "queue"}
     oldest = _oldest(visit, filters["queue"]) if is_backlog else {}
     return task_list(visit, page, filters) | {
@@ -86,24 +85,23 @@ def _oldest(visit: Visit, queue: str) -> Context:
 
 
 def _task(visit: Visit) -> Context:
-    """Reads a task. People paste any id here, so it also looks for a flow and for a job of RQ."""
+    """Reads a task. People paste any id here, so it also looks for a flow."""
     client = visit.client
     task_id = visit.params["id"].strip()
     try:
         task = client.tasks.get(task_id, load_blobs=False)
-    except TaskNotFound as error:
+    except TaskNotFound:
         with suppress(FlowNotFound):
             return {"flow": client.flows.get(task_id, nodes=False)}
         if summary := find_summary(client, task_id):
             return {"expired": summary}
-        job = rq_jobs.find_rq_job(client, task_id, error)
-        return {"job": job, "why": client.tasks.why(task_id)}
+        raise
     is_waiting = task.held or (not task.state.ended and task.state != "running")
     mask = TaskMask(client, task)
     timeline = _timeline(visit, task, mask)
     # Of a failed task with steps, the reason tells whether a plain retry would help.
     may_need_rewind = task.state == "failed" and timeline["timeline"].total
-    needs_reason = is_waiting or may_need_rewind or rq_jobs.is_job(task)
+    needs_reason = is_waiting or may_need_rewind
     may_ask = task.state == "suspended" or task.held
     summary, errors = read_summary_and_errors(client, task, mask)
     return {
@@ -221,14 +219,6 @@ def _output(visit: Visit) -> Context:
     return {"items": items, "cursor": cursor, "has_ended": has_ended}
 
 
-def _task_id(visit: Visit, *, cancel: bool) -> str:
-    """Returns the task to cancel or retry: for one of RQ's jobs, the task that runs it."""
-    try:
-        return visit.client.tasks.get(visit.params["id"], load_blobs=False).id
-    except TaskNotFound as error:
-        return rq_jobs.find_task_of_job(visit.client, visit.params["id"], error, cancel=cancel)
-
-
 def _ask_cancel(visit: Visit) -> Question:
     if visit.params["force"]:
         text = "It ends now, without its clean-up steps, and without waiting for its worker."
@@ -239,7 +229,7 @@ def _ask_cancel(visit: Visit) -> Question:
 
 def _cancel(visit: Visit) -> str:
     done = visit.client.tasks.cancel(
-        _task_id(visit, cancel=True),
+        visit.params["id"],
         reason=f"cancelled by {visit.user}",
         force=bool(visit.params["force"]),
     )
@@ -251,7 +241,7 @@ def _cancel(visit: Visit) -> str:
 
 
 def _retry(visit: Visit) -> str:
-    return f"The task is {visit.client.tasks.retry(_task_id(visit, cancel=False)).state} again."
+    return f"The task is {visit.client.tasks.retry(visit.params['id']).state} again."
 
 
 def _ask_rewind(visit: Visit) -> Question:

@@ -9,7 +9,6 @@ from coordq.base.untrusted_data import has_shape
 from coordq.errors import NotFound
 from coordq.interfaces.dashboard.page import Action, Context, Page, Question, Visit
 from coordq.interfaces.dashboard.pages.filters import paging, task_list
-from coordq.interfaces.rq_jobs import name_jobs
 from coordq.work.tasks.listing._sync.search import TaskSearch
 from coordq.work.tasks.listing.model import Selection
 from coordq.work.tasks.model import TaskState
@@ -62,7 +61,7 @@ def _worker(visit: Visit) -> Context:
         "info": info,
         "children": visit.slice(children, "children"),
         "memory": sum(sizes) if all(sizes) else 0,  # a part would pass for the whole
-        "found": found | {"tasks": name_jobs(client, found["tasks"])},
+        "found": found,
     }
 
 

@@ -490,14 +490,14 @@ class TasksAPI(APIBase):
         return blobs.load_task(self._engine, task, from_store=load_blobs)
 
     def why(self, task_id: Id) -> str:
-        """Explains in a sentence why a task, a flow or an RQ job is not running.
+        """Explains in a sentence why a task or a flow is not running.
 
         Raises:
             TaskNotFound: There is no such task, or it has expired.
         """
         with features.loading:
-            from coordq.integrations.rq.views._sync.explain import explain_task_or_job
-        return explain_task_or_job(self._engine, as_id(task_id))
+            from coordq.work.explain._sync.api import explain_task
+        return explain_task(self._engine, as_id(task_id))
 
     def deadlocks(self) -> builtins.list[Deadlock]:
         """Finds tasks that wait for a task which cannot start because of their own limits or keys.

@@ -54,8 +54,8 @@ async def read_specs(engine: AsyncEngine, ids: Sequence[str]) -> dict[str, Task]
 class AsyncTaskSearch:
     """One search through several sources.
 
-    A source is the index of a state on a shard. Its name is `<letters of states> <shard>`, followed
-    by the name of a queue if that replaces the filter's. The held tasks have the letter FLAG.HELD.
+    A source is the index of a state on a shard. Its name is `<letters of states> <shard>`.
+    The held tasks have the letter FLAG.HELD.
     """
 
     def __init__(
@@ -150,10 +150,9 @@ class AsyncTaskSearch:
         return taken
 
     async def _scan(self, source: str, position: str, want: int) -> Scan:
-        letters, shard, *queue = source.split(" ", 2)
-        wanted = replace(self._wanted, queue=queue[0]) if queue else self._wanted
+        letters, shard = source.split(" ")
         call = calls.list_tasks(
-            int(shard), letters, wanted, position=position, want=want + 1, errors=self._errors
+            int(shard), letters, self._wanted, position=position, want=want + 1, errors=self._errors
         )
         return await self._engine.run(call)
 

@@ -66,8 +66,8 @@ def cancel_command(
 ) -> None:
     """Cancel tasks; running ones are interrupted.
 
-    The tasks that they have spawned are cancelled too, unless they are detached. The id of one
-    of RQ's jobs stops that job, if a coordq worker runs it. Instead of ids, you can give filters.
+    The tasks that they have spawned are cancelled too, unless they are detached. Instead of ids,
+    you can give filters.
     """
     ask = partial(confirm_count, cli, "Cancel", "task", dry_run=dry_run)
     filters = read_filters(cli, options)
@@ -89,14 +89,8 @@ def cancel_command(
     ask(len(set(ids)), yes=yes or len(set(ids)) == 1)
 
     def cancel(client: Client, task_id: str) -> Outcome:
-        try:
-            with explaining_missing_task(client, task_id, "cancel"):
-                result = client.tasks.cancel(task_id, reason=reason, force=force)
-        except TaskNotFound as error:
-            from coordq.interfaces.rq_jobs import find_task_of_job
-
-            running = find_task_of_job(client, task_id, error, cancel=True)
-            result = client.tasks.cancel(running, reason=reason, force=force)
+        with explaining_missing_task(client, task_id, "cancel"):
+            result = client.tasks.cancel(task_id, reason=reason, force=force)
         if result.requested and result.worker is None:
             text = "cancellation requested, it ends after its clean-up steps, or now with --force"
         elif result.requested:
@@ -140,8 +134,7 @@ def retry_command(
 ) -> None:
     """Run failed, cancelled or scheduled tasks now, with all their attempts.
 
-    The id of a flow retries that flow. The id of one of RQ's jobs retries that job, if it has
-    failed or was stopped on a coordq worker.
+    The id of a flow retries that flow.
 
     With --from, the task must be held or have ended, and may have succeeded. The command first
     prints what will run again, and asks you if it runs in a terminal. Without --from, a held task
@@ -171,20 +164,14 @@ def _retry(client: Client, task_id: str, *, budget: float | None, current_option
             task = client.tasks.retry(task_id, budget=budget, current_options=current_options)
         state: str = task.state.value
     except TaskNotFound as error:
-        from coordq.interfaces.rq_jobs import find_task_of_job
-
         if current_options and "flow" in error.facts:
             raise click.UsageError(
                 f"{task_id} is a flow, and --current-options is for tasks. Give the ids of its "
                 f"failed nodes from `coordq flow show {task_id}`."
             ) from None
-        if budget is not None or current_options:
+        if budget is not None or "flow" not in error.facts:
             raise
-        if "flow" in error.facts:
-            state = client.flows.retry(task_id).state
-        else:
-            ended = find_task_of_job(client, task_id, error, cancel=False)
-            state = client.tasks.retry(ended).state.value
+        state = client.flows.retry(task_id).state
     return state, {"state": state, "worker": None}
 
 

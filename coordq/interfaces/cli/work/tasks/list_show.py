@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from datetime import datetime, timedelta
-from functools import partial
 from threading import Event
 from typing import TYPE_CHECKING, Any, Final
 
@@ -44,11 +43,10 @@ from coordq.interfaces.task_history import (
     read_summary_and_errors,
     with_plan_items,
 )
-from coordq.interfaces.text_format import format_time, one_line, value_text
+from coordq.interfaces.text_format import format_time, value_text
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
-    from coordq.integrations.rq.model import RQJob
     from coordq.work.tasks.history.model import TaskSummary
     from coordq.work.tasks.journal.model import StepRecord
     from coordq.work.tasks.listing.model import TaskPage
@@ -86,15 +84,12 @@ def list_command(cli: GlobalOptions, **options: Any) -> None:
     """List tasks.
 
     The states share each page. Running tasks come first, then suspended, ready, scheduled and
-    waiting ones, dead letters, and the tasks in the history, whose results may have expired. RQ's
-    jobs have RQ's id, and the name of their function.
+    waiting ones, dead letters, and the tasks in the history, whose results may have expired.
 
     A scheduled task is shown as held if it waits for code that fits its journal. --state held lists
     these tasks, also while a worker tries them.
     """
-    from coordq.interfaces.rq_jobs import list_tasks
-
-    print_page(cli, partial(list_tasks, cli.client), read_filters(cli, options))
+    print_page(cli, cli.client.tasks.list, read_filters(cli, options))
     if not cli.json and (since_ms := history_start_ms(cli.client, options["state"])):
         print_text(f"The history of ended tasks reaches back to {format_time(since_ms)}.", err=True)
 
@@ -140,30 +135,27 @@ def print_page(cli: GlobalOptions, find: Callable[..., TaskPage], options: dict[
 def show_command(cli: GlobalOptions, *, task_id: str) -> None:
     """Show everything about a task.
 
-    After a task's result has expired, it shows what the history has. ID may also be that of one of
-    RQ's jobs. Secret arguments are masked, also with --json.
+    After a task's result has expired, it shows what the history has. Secret arguments are masked,
+    also with --json.
     """
-    from coordq.interfaces.rq_jobs import find_rq_job
-
     try:
         task = cli.client.tasks.get(task_id, load_blobs=False)
-    except TaskNotFound as error:
+    except TaskNotFound:
         if summary := find_summary(cli.client, task_id):
             _print_expired(cli, summary)
         else:
             refuse_id_of_flow(cli.client, task_id, "show")
-            _print_job(cli, find_rq_job(cli.client, task_id, error))
+            raise
     else:
         _print_task(cli, task)
 
 
 def _print_task(cli: GlobalOptions, task: Task) -> None:
     from coordq.interfaces.masking import TaskMask
-    from coordq.interfaces.rq_jobs import is_job
     from coordq.work.tasks.journal._sync.api import describe_answers
 
     task_id = task.id
-    needs_reason = task.state in WAITING or task.held or is_job(task)
+    needs_reason = task.state in WAITING or task.held
     reason = cli.client.tasks.why(task_id) if needs_reason else ""
     mask = TaskMask(cli.client, task)
     task = mask.task()
@@ -226,37 +218,6 @@ def _print_expired(cli: GlobalOptions, summary: TaskSummary) -> None:
         print_block("attempts", "\n".join(map(attempt_line, summary.errors)))
 
 
-def _print_job(cli: GlobalOptions, job: RQJob) -> None:
-    """Print everything about a job but its arguments and its result, which may be pickled."""
-    from coordq.integrations.rq.views._sync.explain import explain_job
-
-    why = explain_job(cli.client.engine, job)
-    if cli.json:
-        print_json(job.to_json() | {"why": why})
-        return
-    times = {
-        "created": job.created_ms,
-        "enqueued": job.enqueued_ms,
-        "started": job.started_ms,
-        "ended": job.ended_ms,
-    }
-    fields = {
-        "id": job.id,
-        "function": job.function,
-        "description": one_line(job.description),
-        "queue": job.queue,
-        "status": job.status,
-        **{name: format_time(ms) for name, ms in times.items() if ms},
-        "worker": job.worker,
-        "retries left": job.retries_left,
-        "task": job.task,
-        "why": why,
-    }
-    print_fields((name, text) for name, text in fields.items() if text)
-    if job.error:
-        print_block("traceback", printable(job.error, keep="\n"))
-
-
 def _print_outcome(task: Task, steps: list[StepRecord]) -> None:
     if task.state == "succeeded":
         print_block("result", value_text(task.result))
@@ -292,7 +253,7 @@ def result_command(cli: GlobalOptions, *, task_id: str, timeout: float | None) -
 def why_command(cli: GlobalOptions, *, task_id: str) -> None:
     """Explain why a task is not running.
 
-    ID may also be that of a flow, or of one of RQ's jobs.
+    ID may also be that of a flow.
     """
     reason = cli.client.tasks.why(task_id)
     cli.print({"id": task_id, "why": reason}, printable(reason))

@@ -53,8 +53,8 @@ def read_specs(engine: Engine, ids: Sequence[str]) -> dict[str, Task]:
 class TaskSearch:
     """One search through several sources.
 
-    A source is the index of a state on a shard. Its name is `<letters of states> <shard>`, followed
-    by the name of a queue if that replaces the filter's. The held tasks have the letter FLAG.HELD.
+    A source is the index of a state on a shard. Its name is `<letters of states> <shard>`.
+    The held tasks have the letter FLAG.HELD.
     """
 
     def __init__(
@@ -149,10 +149,9 @@ class TaskSearch:
         return taken
 
     def _scan(self, source: str, position: str, want: int) -> Scan:
-        letters, shard, *queue = source.split(" ", 2)
-        wanted = replace(self._wanted, queue=queue[0]) if queue else self._wanted
+        letters, shard = source.split(" ")
         call = calls.list_tasks(
-            int(shard), letters, wanted, position=position, want=want + 1, errors=self._errors
+            int(shard), letters, self._wanted, position=position, want=want + 1, errors=self._errors
         )
         return self._engine.run(call)
 

@@ -1,0 +1,79 @@
+"""Counts the jobs that wait in RQ's queues, for autoscalers. It does not need the package rq."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import replace
+from datetime import datetime
+from typing import Any
+
+from coordq.base import settings
+from coordq.base.clock import redis_now_ms
+from coordq.base.untrusted_data import READ_ERRORS, read_ms
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import Call
+from coordq.engine.scan import scan_set
+from coordq.errors import RedisAccessDenied, UnrecognizedData
+from coordq.integrations.rq import keys
+from coordq.integrations.rq.calls import task_queue
+from coordq.work.tasks.queues.calls import Queue, merge_queues, read_queue
+
+
+async def add_backlog_to_queues(engine: AsyncEngine, known: Iterable[Queue]) -> tuple[Queue, ...]:
+    """Returns the queues with RQ's jobs counted in, and those that have only such jobs."""
+    queues = {queue.name: queue for queue in known}
+    for rq_queue in await _queue_names(engine):
+        name = task_queue(rq_queue, settings.rq_key_prefix())
+        key = keys.queue(rq_queue)
+        ready = await _try_command(engine, "LLEN", key) or 0
+        scheduled = await _try_command(engine, "ZCARD", keys.scheduled(rq_queue)) or 0
+        oldest_ms = await _age_of_first_job_ms(engine, key) if ready else -1
+        backlog = replace(read_queue(name, [], oldest_ms), ready=ready, scheduled=scheduled)
+        queues[name] = merge_queues([queues[name], backlog]) if name in queues else backlog
+    return tuple(queues[name] for name in sorted(queues))
+
+
+async def _age_of_first_job_ms(engine: AsyncEngine, queue_key: str) -> int:
+    """Returns how long the first job of one of RQ's queues has waited; -1 if that is unknown."""
+    job_id = await _try_command(engine, "LINDEX", queue_key, 0)
+    if not job_id:
+        return -1
+    job_key = keys.job(job_id.decode(errors="replace"))
+    enqueued_ms = _read_time(await _try_command(engine, "HGET", job_key, "enqueued_at"))
+    return max(0, redis_now_ms() - enqueued_ms) if enqueued_ms else -1
+
+
+async def _queue_names(engine: AsyncEngine) -> list[str]:
+    names = await scan_set(engine, 0, keys.queues()) if await _has_rq(engine) else set()
+    return sorted({name.removeprefix(keys.queue("")) for name in names})
+
+
+async def _has_rq(engine: AsyncEngine) -> bool:
+    """Returns whether this Redis has queues of RQ; false on a Cluster.
+
+    It adds nothing to ACL LOG.
+    """
+    if engine.address.kind == "cluster":
+        return False
+    is_denied = await engine.run(Call("engine/check_rights", 0, (keys.queues(), "scard"), bool))
+    if is_denied:
+        return False
+    return bool(await _try_command(engine, "SCARD", keys.queues()))
+
+
+async def _try_command(engine: AsyncEngine, *words: str | int) -> Any:
+    """Runs a command on RQ's keys. Returns None if a key has another type, or is not allowed."""
+    encoded = tuple(str(word).encode(errors="replace") for word in words[1:])
+    try:
+        return await engine.execute(0, words[0], *encoded)
+    except (UnrecognizedData, RedisAccessDenied):
+        return None
+
+
+def _read_time(text: bytes | None) -> int:
+    """Reads one of RQ's times as milliseconds since 1970. Returns 0 if it is not a time."""
+    with suppress(*READ_ERRORS):
+        moment = datetime.fromisoformat((text or b"").decode())
+        return read_ms(int(moment.timestamp() * 1000))
+    return 0

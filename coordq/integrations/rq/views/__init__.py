@@ -1,1 +1,0 @@
-"""Shows RQ's jobs in `why`, `list`, `show` and `top`."""
