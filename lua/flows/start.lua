@@ -8,7 +8,7 @@ ARGV[2]  name      for people
 ARGV[3]  total     how many tasks it has
 ARGV[4]  ttl_s     how long it is kept after its end
 ARGV[5]  mailbox   "" or who is told of its end: "<id>\n<JSON: id, name, state>"
-ARGV[6]  about     JSON: description, labels, milestones
+ARGV[6]  about     JSON: description, labels, returns, callbacks
 ARGV[7]  force     "!" also while the fleet is read-only, else ""
 ARGV[8]  needs     see flows/lib/admit_flow
 

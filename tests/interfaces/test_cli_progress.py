@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -15,7 +14,7 @@ from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.task_data import append_output
 from coordq.work.tasks.progress import make_progress
 from tests.fixtures.commands import Shell
-from tests.work.manual_worker import claim_task, fail, succeed
+from tests.work.manual_worker import claim_task, succeed
 
 
 def make_flow() -> Flow:
@@ -24,8 +23,6 @@ def make_flow() -> Flow:
     parts = [flow.task("read", {"n": n}, key=f"read.{n}") for n in range(3)]
     done = flow.task("report", {"parts": parts}, key="report")
     flow.approval("publish", after=[done])
-    tomorrow = datetime.now(UTC) + timedelta(days=1)
-    flow.milestone("all read", needs=parts, by=tomorrow)
     return flow
 
 
@@ -36,7 +33,7 @@ def report_progress(client: Client, held: Claim, done: float, total: float) -> N
 
 
 def test_progress_of_a_flow(shell: Shell, client: Client) -> None:
-    """It shows counts, running nodes and milestones."""
+    """It shows counts and running nodes."""
     flow = client.flows.run(make_flow())
     succeed(client, claim_task(client, "read"), 1)
     report_progress(client, claim_task(client, "read"), 3, 4)
@@ -46,7 +43,6 @@ def test_progress_of_a_flow(shell: Shell, client: Client) -> None:
     assert lines[0].startswith(f"audit {flow.id}   20 %  1 of 5 have ended: 1 succeeded, ")
     assert "waits for publish" in lines[0]
     assert lines[1].startswith("  read.1   75 %  3 of 4 files (75 %): parsing, about ")
-    assert lines[2].startswith("  milestone all read   33 %  1 of 3 by ")
 
 
 def test_progress_without_ids(shell: Shell, client: Client) -> None:
@@ -80,16 +76,6 @@ def test_time_left_is_estimated_from_earlier_tasks(client: Client) -> None:
     assert busy.left_s is not None
     assert 50 < busy.left_s <= 60
     assert "report" in seen.forecast.estimated
-
-
-def test_milestone_with_a_failed_node(shell: Shell, client: Client) -> None:
-    """The output names the node."""
-    flow = client.flows.run(make_flow())
-    fail(client, claim_task(client, "read"), "unreadable")
-
-    told = shell("task", "progress", flow.id).stdout
-
-    assert "missed: read.0" in told
 
 
 def test_progress_of_an_ended_flow(shell: Shell, client: Client) -> None:
@@ -147,11 +133,10 @@ def test_a_flow_shows_a_dozen_nodes_and_counts_the_rest(shell: Shell, client: Cl
 def test_a_slow_flow_has_a_rate_per_minute_and_names_its_approval(client: Client) -> None:
     """A rate per second says little about slow work, and a person may be what it waits for."""
     flow = Flow("slow")
-    flow.milestone("decided", needs=[flow.approval("publish")])
+    flow.approval("publish")
     progress = client.flows.progress(client.flows.run(flow).id)
 
-    whole, approval, milestone, *_ = flow_bars(replace(progress, tasks_per_s=0.5))
+    whole, approval, *_ = flow_bars(replace(progress, tasks_per_s=0.5))
 
     assert "30.0/min" in whole.note
     assert approval.note.startswith("coordq approve ")
-    assert milestone.note.startswith("0 of 1, ")

@@ -18,7 +18,7 @@ from typing import Any, Final
 from coordq.base.durations import format_duration
 from coordq.base.json_fields import JSONFields
 from coordq.base.untrusted_data import check_shape, read_each, read_ms
-from coordq.work.flows.milestones import Milestone, milestones
+from coordq.coordination.plans.milestones import Milestone, milestones
 
 MILESTONES_MAP: Final = "coordq.milestones"
 """The shared map of a plan that holds its milestones: {needs, by in ms} by name."""
@@ -86,10 +86,9 @@ def compute_plan_progress(
     weights = [item.estimate_ms or usual for item in counted.values()]
     shares = [1 if item.status == "done" else item.fraction for item in counted.values()]
     ends = [forecast.expected.get(key, 0) for key, item in counted.items() if item.status != "done"]
-    states = {key: item.status for key, item in items.items() if item.status in _LOST}
-    states |= {key: "succeeded" for key, item in items.items() if item.status == "done"}
+    states = {key: item.status for key, item in items.items()}
     listed = read_each("milestone", _read_milestone, sorted(declared.items()))
-    dated = milestones({"milestones": listed}, states, now_ms=now_ms, expected_ms=forecast.expected)
+    dated = milestones(listed, states, now_ms=now_ms, expected_ms=forecast.expected)
     return PlanProgress(
         total=len(counted),
         done=len(counted) - len(ends),

@@ -7,7 +7,6 @@ the wrong form is skipped here, and refused by the parser.
 from __future__ import annotations
 
 import json
-from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final
@@ -18,8 +17,6 @@ from coordq.work.flows.model import EDGES_INTO_MAX
 
 EXPANDED_BYTES_MAX: Final = 16 << 20
 EXPANDED_TASKS_MAX: Final = 10_000
-MILESTONES_MAX: Final = 100
-"""The parser compares each milestone with all others."""
 _TASK_BYTES: Final = 200
 _EDGE_BYTES: Final = 100
 _INPUT_BYTES: Final = 25
@@ -103,20 +100,17 @@ def _fallbacks(node: FlowEntry, tasks: Mapping[str, Any]) -> Iterator[FlowEntry]
             yield replace(node, place=place, name=str(fields["task"]), fields=fields, call=call)
 
 
-def expanded_sizes(entries: list[FlowEntry], defaults: object, milestones: object) -> list[int]:
+def expanded_sizes(entries: list[FlowEntry], defaults: object) -> list[int]:
     """Estimates the bytes that each entry needs in Redis. Raises PayloadTooLarge.
 
     Args:
         defaults: The flow's options, of which each task gets a copy.
-        milestones: Those of the flow. Each stores the keys of all tasks that it needs.
     """
     if sum(max(1, entry.copies) for entry in entries) > EXPANDED_TASKS_MAX:
         raise PayloadTooLarge(
             f"The flow has more than the {EXPANDED_TASKS_MAX:,} tasks that a request may make. "
             "Split it into several flows."
         )
-    if isinstance(milestones, list) and len(milestones) > MILESTONES_MAX:
-        raise PayloadTooLarge(f"The flow has too many milestones. Give at most {MILESTONES_MAX}.")
     widths: dict[str, int] = {}
     copies: dict[str, int] = {}
     for entry in entries:
@@ -125,14 +119,12 @@ def expanded_sizes(entries: list[FlowEntry], defaults: object, milestones: objec
     base_size = _TASK_BYTES + _size(defaults)
     sizes = []
     total = 0
-    needed = Counter(f"tasks.{key}" for key in _words(milestones))
     for entry in entries:
         shared = {**entry.call, **entry.fields, "map": entry.map.get("into"), "fallback": None}
         parents = _words([shared.get(name) for name in _NAMING_PARENTS])
         edges = sum(widths.get(f"tasks.{key}", 1) for key in parents)
         size = _most_tasks(entry) * (base_size + len(entry.place) + _size(shared))
         size += _size(entry.map) + entry.copies * edges * _EDGE_BYTES
-        size += needed[entry.place] * entry.copies * (_EDGE_BYTES + len(entry.place))
         if entry.maps_over_result:  # each of its tasks gets the ids of all its inputs
             inputs = sum(copies.get(f"tasks.{key}", 1) for key in _words(shared.get("inputs")))
             size += EDGES_INTO_MAX * inputs * _INPUT_BYTES

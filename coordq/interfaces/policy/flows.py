@@ -82,7 +82,7 @@ async def check_flow(
     own_options = _READER.mapping("options", data.get("options", {}))
     defaults = merge_options(item_options, _READER.options("options", own_options, NAMES))
     entries = find_entries(data)
-    sizes = expanded_sizes(entries, defaults, data.get("milestones"))
+    sizes = expanded_sizes(entries, defaults)
     demand = QueueDemand(expanded_bytes=sum(sizes))
     for entry, size in zip(entries, sizes, strict=True):
         with _READER.errors_at(entry.place):

@@ -256,7 +256,7 @@ class AsyncFlowsAPI(AsyncAPIBase):
         return sorted(flows, key=lambda view: view.created_ms, reverse=True)[:limit]
 
     async def progress(self, flow_id: Id) -> FlowProgress:
-        """Returns running tasks and how far they are, milestones, and the expected end.
+        """Returns running tasks and how far they are, and the expected end.
 
         Raises:
             FlowNotFound: There is no such flow, or it has expired.

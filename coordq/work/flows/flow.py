@@ -18,7 +18,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import fields
-from datetime import datetime
 from typing import Any, Final, Unpack
 
 from coordq.base.durations import Duration
@@ -59,7 +58,7 @@ from coordq.work.flows.typed_options import (
     NodeStartOptionsDict,
 )
 from coordq.work.tasks.builtin_names import APPROVAL, EXPAND, SIGNAL, SYNTHESIZE, TIMER
-from coordq.work.tasks.option_values import to_seconds, to_unix_ms
+from coordq.work.tasks.option_values import to_seconds
 from coordq.work.tasks.options import merge_options
 
 EDGE_OPTIONS: Final = tuple(field.name for field in fields(EdgeOptions))
@@ -547,23 +546,6 @@ class Flow:
             )
         self.about["returns"] = node.key
 
-    def milestone(self, name: str, /, *, needs: Any, by: datetime | float | None = None) -> None:
-        """Adds a milestone, which is reached when some nodes have succeeded.
-
-        Args:
-            needs: Nodes or groups.
-            by: The deadline, an aware datetime or seconds since 1970.
-        """
-        if not isinstance(name, str) or not name.strip():
-            refuse(self.name, "", f"milestone {name!r:.60}: give it a name")
-        if any(milestone["name"] == name for milestone in self.about["milestones"]):
-            refuse(self.name, "", f"there is a milestone {name!r} already")
-        keys = [link.node.key for link in links(self, name, needs)]
-        if not keys:
-            refuse(self.name, "", f"milestone {name!r} needs nodes")
-        due = {"by": to_unix_ms(by)} if by is not None else {}
-        self.about["milestones"].append({"name": name, "needs": keys, **due})
-
     def compile(self, shard: int = 0) -> CompiledFlow:
         """Compiles the flow for submission. Each result has new ids, and so is a new flow.
 
@@ -801,4 +783,4 @@ def new_metadata(name: str, description: Any, labels: Any) -> dict[str, Any]:
     texts = [*pairs, *pairs.values()]
     if not all(isinstance(text, str) for text in texts) or sum(map(len, texts)) > ABOUT_MAX:
         refuse(name, "", advice)
-    return {"description": description, "labels": pairs, "milestones": [], "returns": ""}
+    return {"description": description, "labels": pairs, "returns": ""}

@@ -110,8 +110,8 @@ class CompiledFlow:
     nodes: tuple[CompiledNode, ...]
     """Each after its parents, and each fallback after the node that it belongs to."""
     about: dict[str, Any] = field(default_factory=dict)
-    """description (text), labels (texts by name), milestones (a list of {name, needs: keys, by:
-    ms}), returns (the key of a node), callbacks (keys of nodes)."""
+    """description (text), labels (texts by name), returns (the key of a node), callbacks (keys
+    of nodes)."""
     ttl_s: int = 3600
     """How long the flow and its tasks are kept after its end."""
 

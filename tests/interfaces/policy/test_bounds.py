@@ -15,8 +15,8 @@ OVER_RESULT = {"map": {"over": "other"}}
 KILOBYTE = {"text": "x" * 1000}
 
 
-def sizes(tasks: dict[str, Any], defaults: object = None, milestones: object = None) -> list[int]:
-    return expanded_sizes(find_entries({"tasks": tasks}), defaults, milestones)
+def sizes(tasks: dict[str, Any], defaults: object = None) -> list[int]:
+    return expanded_sizes(find_entries({"tasks": tasks}), defaults)
 
 
 def test_json_is_bounded_in_its_depth_and_in_the_length_of_its_paths() -> None:
@@ -77,7 +77,6 @@ def test_each_task_that_a_flow_names_is_found_with_its_arguments() -> None:
         ({"m": OVER_RESULT, "a": {"synthesize": "m"}}, {}, 1000),
         ({"m": {}, "a": {**THOUSAND, "after": ["m"]}}, {}, 360),
         ({"m": {"map": {"over": [0] * 10}}, "a": {**OVER_RESULT, "inputs": {"x": "m"}}}, {}, 5100),
-        ({"a": THOUSAND}, {"milestones": [{"needs": ["a"]}] * 10}, 1310),
     ],
     ids=lambda value: f"{value!s:.50}",
 )
@@ -91,12 +90,9 @@ def test_the_size_of_a_node_counts_its_copies_and_its_edges(
 def test_a_flow_is_accepted_up_to_each_bound() -> None:
     """An empty map counts as a task."""
     wide: dict[str, Any] = {"a": {"map": {"over": [0] * 9999}}}
-    sizes(wide | {"b": {}}, milestones=[{}] * 100)
-    sizes({}, milestones="x" * 101)
+    sizes(wide | {"b": {}})
     with pytest.raises(PayloadTooLarge, match="10,000 tasks"):
         sizes(wide | {"b": {}, "c": {"map": {"over": []}}})
-    with pytest.raises(PayloadTooLarge, match="milestones"):
-        sizes({}, milestones=[{}] * 101)
 
     def padded(length: int) -> dict[str, Any]:
         return {"a": {**OVER_RESULT, "args": {"text": "x" * 1400}}, "b": {"args": "x" * length}}

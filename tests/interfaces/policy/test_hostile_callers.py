@@ -27,7 +27,6 @@ from tests.interfaces.policy.test_forbidden_actions import (  # noqa: E402
     HI,
     SECRET,
     TOO_LARGE,
-    WIDE,
     GuardedFleet,
 )
 from tests.interfaces.policy.ways_in import (  # noqa: E402
@@ -109,7 +108,6 @@ def node(task: str, args: Any = HI, **options: Any) -> Callable[[NetworkCaller],
 
 
 LONG_PATHS = {"text": {"k" * 10_000: [0] * 10_000}}
-MILESTONES = [{"name": f"m{number}", "needs": ["a", "a"]} for number in range(100)]
 # The caller, a part of the answer, and the attempt.
 DETOURS: dict[str, tuple[str, str, Callable[[NetworkCaller], str]]] = {
     "shell with a shared name": ("acme", DENIED, node("build", {"command": ["true"]})),
@@ -120,7 +118,6 @@ DETOURS: dict[str, tuple[str, str, Callable[[NetworkCaller], str]]] = {
     "made-up queue": ("acme", "'queue'", node("review", queue="new")),
     "queue of plans": ("writer", "'queue'", node("review", queue="plan-items")),
     "long paths": ("acme", TOO_LARGE, lambda me: me.post("/tasks/echo", args=LONG_PATHS)),
-    "milestones": ("acme", TOO_LARGE, lambda me: me.flow({"a": WIDE}, milestones=MILESTONES)),
     "many fallbacks": ("acme", TOO_LARGE, node("echo", fallback=["echo"] * 101)),
     "list for a name": (
         "acme",

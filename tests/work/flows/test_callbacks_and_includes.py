@@ -1,9 +1,9 @@
-"""Waits, callbacks, milestones and included flows."""
+"""Waits, callbacks and included flows."""
 
 from __future__ import annotations
 
 import json
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 
 from coordq.work.flows.flow import Flow
 from tests.work.flows.read_plan import edges, inputs
@@ -55,21 +55,16 @@ def test_callbacks_are_named_in_the_plan() -> None:
     assert flow.compile().about == {"callbacks": ["hooray"]}
 
 
-def test_milestones_have_keys_and_a_deadline() -> None:
-    """In milliseconds."""
+def test_a_compiled_flow_keeps_its_description_labels_and_ttl() -> None:
+    """The ttl is in seconds."""
     flow = Flow("f", description="d", labels={"team": "x"}, ttl=timedelta(hours=2))
-    flow.milestone("half", needs=flow.group("a", "b"), by=datetime(2026, 1, 1, tzinfo=UTC))
-    flow.milestone("all", needs=[flow.task("c")])
+    flow.task("a")
     plan = flow.compile()
 
     assert plan.ttl_s == 7200
     assert plan.about == {
         "description": "d",
         "labels": {"team": "x"},
-        "milestones": [
-            {"name": "half", "needs": ["a", "b"], "by": 1_767_225_600_000},
-            {"name": "all", "needs": ["c"]},
-        ],
     }
 
 

@@ -41,7 +41,6 @@ tasks:
   heard: {signal: deploy, after: pause}
 on_failure: page
 on_success: {task: cheer, args: {loud: true}, key: hooray}
-milestones: [{name: shipped, needs: [ship, two], by: "2026-12-01T00:00:00+00:00"}]
 """
 
 
@@ -59,9 +58,6 @@ def test_all_keys_of_a_file() -> None:
 
     assert (plan.name, plan.ttl_s) == ("audit", 7200)
     assert plan.about["description"] == "nobody's audit costs 5$"
-    assert plan.about["milestones"] == [
-        {"name": "shipped", "needs": ["ship", "two.0", "two.1"], "by": 1_796_083_200_000}
-    ]
     assert json.loads(nodes["list_files"].args) == {"repository": "r/9"}
     assert (deep.queue, deep.timeout_ms, deep.capabilities) == ("audits", 300_000, ("http", "llm"))
     assert deep.backoff is not None
@@ -188,10 +184,3 @@ def test_alternative_inputs_may_have_paths() -> None:
 
     assert [edge.parent for edge in nodes["c"].parents] == [nodes["a"].id, nodes["b"].id]
     assert "/n" in json.dumps(json.loads(nodes["c"].args)["$from"]["x"])
-
-
-def test_a_milestone_needs_no_deadline() -> None:
-    """It is then only reached, and never late."""
-    flow = parse_file("name: f\ntasks: {a: }\nmilestones: [{name: m, needs: a}]", Path("f.yaml"))
-
-    assert flow.compile().about["milestones"] == [{"name": "m", "needs": ["a"]}]

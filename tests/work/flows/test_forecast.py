@@ -40,7 +40,7 @@ def test_the_critical_path_is_the_longest_one() -> None:
     assert forecast.path == ("fetch", "slow", "sum")
     assert forecast.finish_ms == 510
     assert forecast.timings["parse"].start_ms == 100
-    assert forecast.expected["sum"] == 510
+    assert forecast.timings["sum"].finish_ms == 510
 
 
 def test_ended_and_running_tasks_shorten_the_forecast() -> None:
@@ -77,7 +77,6 @@ def test_unknown_durations_are_estimated() -> None:
     assert compute_forecast(graph, {"fetch": 100.0, "sum": 300.0}).estimated == ("parse", "slow")
     assert compute_forecast(graph, {"fetch": 100.0, "sum": 300.0}).finish_ms == 100 + 200 + 300
     assert compute_forecast(graph, {}).finish_ms is None
-    assert compute_forecast(graph, {}).expected == {}
     assert compute_forecast(graph, {}, given_ms=dict.fromkeys(PACE, 1.0)).finish_ms == 3
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -268,19 +267,6 @@ BAD_FLOWS: list[tuple[Callable[[Flow], object], str, str]] = [
         "invalid-flow",
         "the flow returns 'a' already",
     ),
-    (lambda f: f.milestone("", needs=[f.task("a")]), "invalid-flow", "give it a name"),
-    (lambda f: f.milestone(7, needs=f.task("a")), "invalid-flow", "milestone 7: give it a name"),  # type: ignore[arg-type]
-    (
-        lambda f: [f.milestone(name, needs=f.task("a")) for name in "mnn"],  # type: ignore[func-returns-value]
-        "invalid-flow",
-        "there is a milestone 'n' already",
-    ),
-    (lambda f: f.milestone("m", needs=[]), "invalid-flow", "milestone 'm' needs nodes"),
-    (
-        lambda f: f.milestone("m", needs=f.task("a"), by=datetime(2026, 1, 1)),  # noqa: DTZ001
-        "invalid-time",
-        "has no time zone",
-    ),
 ]
 
 
@@ -434,9 +420,6 @@ BAD_FILES: list[tuple[str, str]] = [
     ("parameters: {x: [1]}\n" + HEAD + "  a: {}", "parameters: write names with texts"),
     ("parameters: {x: y}\n" + HEAD + "  a: {}", "it does not use ${x}: leave out --set x=..."),
     (HEAD + "  a: {}\non_failure: {args: {}}", "on_failure: it has no task"),
-    (HEAD + "  a: {}\nmilestones: 3", "milestones: write a list, not 3"),
-    (HEAD + "  a: {}\nmilestones: [{name: m, needs: [b]}]", "milestones[0]: there is no task 'b'"),
-    (HEAD + "  a: {}\nmilestones: [{name: m, needs: a, by: noon}]", "[0].by: write a moment"),
     (HEAD + "  a: {args: " + "[" * 60 + "]" * 60 + "}", "nested more than 50 levels deep"),
 ]
 

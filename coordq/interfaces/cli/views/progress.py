@@ -11,7 +11,7 @@ from coordq.base.durations import format_duration
 from coordq.base.terminal import printable
 from coordq.interfaces.cli.views.flows import outcome_counts
 from coordq.interfaces.cli.views.tasks import progress_line, state_cell
-from coordq.interfaces.text_format import format_number, format_time, one_line
+from coordq.interfaces.text_format import format_number, one_line
 from coordq.work.tasks.progress import read_progress
 
 if TYPE_CHECKING:
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
 ACTIVE_SHOWN: Final = 12
 """Running and suspended nodes of a flow that are shown; the others are counted."""
 BAR_WIDTH: Final = 24
-_STYLES: Final = {"reached": "green", "on-time": "green", "late": "yellow", "missed": "red"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +44,7 @@ class Bar:
 
 
 def flow_bars(progress: FlowProgress) -> list[Bar]:
-    """Lines for a flow, its active nodes, its milestones and its bottlenecks."""
+    """Lines for a flow, its active nodes and its bottlenecks."""
     flow = progress.flow
     style = state_cell(flow.state).style
     bars = [Bar(f"{flow.name} {flow.id}", flow.fraction, _flow_note(progress), style=style)]
@@ -53,23 +52,6 @@ def flow_bars(progress: FlowProgress) -> list[Bar]:
     if len(progress.active_tasks) > ACTIVE_SHOWN:
         more = format_number(len(progress.active_tasks) - ACTIVE_SHOWN)
         bars.append(Bar(f"and {more} more", depth=1, style="dim"))
-    for milestone in progress.milestones:
-        reached = f"{milestone.done} of {len(milestone.needs)}"
-        by = f" by {format_time(milestone.by_ms)}" if milestone.by_ms else ""
-        blocked = (
-            f": {', '.join(milestone.blockers[:3])}"
-            if milestone.status in ("late", "missed")
-            else ""
-        )
-        bars.append(
-            Bar(
-                f"milestone {one_line(milestone.name)}",
-                milestone.done / len(milestone.needs) if milestone.needs else 1.0,
-                f"{reached}{by}, {milestone.status}{one_line(blocked)}",
-                depth=1,
-                style=_STYLES.get(milestone.status, ""),
-            )
-        )
     if not flow.ended and (bottlenecks := progress.forecast.bottlenecks[:3]):
         names = ", ".join(
             f"{group.name} ({format_duration(group.total_ms)})" for group in bottlenecks

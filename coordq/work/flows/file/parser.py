@@ -32,7 +32,6 @@ answers of several tasks.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from datetime import datetime
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
@@ -56,7 +55,7 @@ from coordq.work.tasks.options import merge_options
 
 _FLOW_KEYS: Final = (
     "name", "description", "labels", "ttl", "options", "parameters", "tasks", "returns",
-    "on_success", "on_failure", "milestones",
+    "on_success", "on_failure",
 )  # fmt: skip
 _KINDS: Final = ("approval", "signal", "timer", "map", "synthesize")
 _TASK_KEYS: Final = ("task", "args", "inputs", "fallback", *_KINDS, *EDGE_OPTIONS, *NAMES)
@@ -64,7 +63,6 @@ _FALLBACK_KEYS: Final = ("task", "args", "inputs", "key", *NAMES)
 """Also those of callbacks."""
 _LINK_KEYS: Final = ("task", "on", "if_failed", "when")
 _MAP_KEYS: Final = ("over", "into")
-_MILESTONE_KEYS: Final = ("name", "needs", "by")
 _SYNTHESIZE_KEYS: Final = ("of", "same", "at_least")
 _MARKS: Final = ("?", "!", "=")
 _ERROR_INPUT: Final = "$error"
@@ -164,15 +162,13 @@ class _FlowFileParser(FieldReader):
         )
 
     def _add_rest(self, flow: Flow, data: dict[str, Any]) -> None:
-        """Adds callbacks and milestones, which refer to tasks, and sets what the flow returns."""
+        """Adds callbacks, which refer to tasks, and sets what the flow returns."""
         for name, add in (("on_success", flow.on_success), ("on_failure", flow.on_failure)):
             if name in data:
                 callback = {"task": data[name]} if isinstance(data[name], str) else data[name]
                 with self.errors_at(name):
                     task, args, options = self._named_task(name, callback)
                     add(task, args, **options)
-        for index, milestone in enumerate(self.sequence("milestones", data.get("milestones", []))):
-            self._add_milestone(flow, f"milestones[{index}]", milestone)
         if data.get("returns") is not None:
             returned: Any = self.nodes[self._key("returns", data["returns"])]
             with self.errors_at("returns"):
@@ -293,21 +289,6 @@ class _FlowFileParser(FieldReader):
         if "key" in task:
             options["key"] = task["key"]
         return task["task"], self._args(place, task), options
-
-    def _add_milestone(self, flow: Flow, place: str, value: Any) -> None:
-        milestone = self.mapping(place, value)
-        self.check_keys(place, milestone, _MILESTONE_KEYS)
-        needs = [
-            self.nodes[self._key(place, needed)] for needed in as_list(milestone.get("needs", ()))
-        ]
-        by = as_value(milestone.get("by"))
-        if isinstance(by, str):
-            try:
-                by = datetime.fromisoformat(by)
-            except ValueError:
-                self.refuse(f"{place}.by", "write a moment with a zone: 2026-01-31T18:00:00+01:00")
-        with self.errors_at(place):
-            flow.milestone(milestone.get("name", ""), needs=needs, by=by)
 
     # -- values --------------------------------------------------------------------------------
 

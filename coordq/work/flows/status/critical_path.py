@@ -74,13 +74,6 @@ class Forecast(JSONFields):
     waits_for: tuple[str, ...]
     """Keys of approvals and signals that the flow waits for, now or later."""
 
-    @property
-    def expected(self) -> dict[str, int]:
-        """The expected end of each unfinished task, by key; for milestones."""
-        if self.finish_ms is None:
-            return {}
-        return {key: round(timing.finish_ms) for key, timing in self.timings.items()}
-
     def to_json(self) -> dict[str, Any]:
         """As plain JSON, in whole milliseconds."""
         timings = [timing.to_json() for timing in self.timings.values()]

@@ -1,4 +1,4 @@
-"""The progress of a flow: its active tasks, milestones and forecast."""
+"""The progress of a flow: its active tasks and forecast."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, Final
 
 from coordq.base.json_fields import JSONFields
-from coordq.work.flows.milestones import Milestone, milestones
 from coordq.work.flows.render.graph import graph_of_view
 from coordq.work.flows.status.critical_path import Forecast, compute_forecast
 from coordq.work.flows.status.view import FlowView, NodeView
@@ -49,7 +48,6 @@ class FlowProgress(JSONFields):
     flow: FlowView
     active_tasks: tuple[ActiveTask, ...]
     forecast: Forecast
-    milestones: tuple[Milestone, ...]
     tasks_per_s: float | None
     """Tasks that ended per second since the start; None before the first."""
 
@@ -99,7 +97,6 @@ def compute_progress(
     forecast = compute_forecast(
         graph_of_view(view), durations_ms, now_ms=now_ms, since_ms=since_ms, given_ms=estimates_ms
     )
-    states = {node.key: view.effective_node(node).state for node in view.nodes}
     busy = tuple(
         _active_task(node, progress.get(node.id), forecast, now_ms)
         for node in view.nodes
@@ -111,7 +108,6 @@ def compute_progress(
         flow=view,
         active_tasks=busy,
         forecast=forecast,
-        milestones=milestones(view.about, states, now_ms=now_ms, expected_ms=forecast.expected),
         tasks_per_s=ended / elapsed_s if ended and elapsed_s > 0 else None,
     )
 

@@ -1,14 +1,13 @@
-"""Milestones of a flow: the tasks that they need, their dates and their status."""
+"""Milestones of a plan: the items that they need, their dates and their status."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, Literal
 
 MilestoneStatus = Literal["reached", "on-time", "late", "open", "missed"]
 
-_REACHED: Final = ("succeeded", "skipped")
 _LOST: Final = ("failed", "cancelled")
 
 
@@ -18,18 +17,18 @@ class Milestone:
 
     name: str
     needs: tuple[str, ...]
-    """The keys of the tasks that it needs."""
+    """The ids of the items that it needs."""
     done: int
-    """How many of these succeeded or were skipped."""
+    """How many of these are done."""
     status: MilestoneStatus
     """reached; on-time or late, by the expected time; open without a date or an expected time;
-    missed when the date has passed, or a task that it needs has become a dead letter."""
+    missed when the date has passed, or an item that it needs has failed or was cancelled."""
     by_ms: int = 0
     """Its date, in milliseconds since 1970; 0: none."""
     expected_ms: int = 0
     """When it is expected to be reached; 0: unknown."""
     blockers: tuple[str, ...] = ()
-    """The keys of the tasks that failed, else of those that are not done."""
+    """The ids of the items that failed, else of those that are not done."""
 
     def to_json(self) -> dict[str, Any]:
         """As plain JSON."""
@@ -46,22 +45,20 @@ class Milestone:
 
 
 def milestones(
-    about: Mapping[str, Any],
+    declared: Iterable[Mapping[str, Any]],
     states: Mapping[str, str],
     *,
     now_ms: int,
     expected_ms: Mapping[str, int] | None = None,
 ) -> tuple[Milestone, ...]:
-    """Returns the milestones of a flow, the earliest date first.
+    """Returns the milestones of a plan, the earliest date first.
 
     Args:
-        about: The flow's metadata, see CompiledFlow.
-        states: By task key; "skipped" for a task that a condition left out.
-        expected_ms: When each unfinished task is expected to end.
+        declared: The `name`, `needs` and `by` of each milestone.
+        states: The status of each item, by id.
+        expected_ms: When each unfinished item is expected to end.
     """
-    stored = about.get("milestones")
-    listed = stored if isinstance(stored, list) else []
-    reports = [_milestone(milestone, states, now_ms, expected_ms or {}) for milestone in listed]
+    reports = [_milestone(milestone, states, now_ms, expected_ms or {}) for milestone in declared]
     return tuple(sorted(reports, key=lambda milestone: (milestone.by_ms == 0, milestone.by_ms)))
 
 
@@ -70,7 +67,7 @@ def _milestone(
 ) -> Milestone:
     needs = tuple(facts["needs"])
     by_ms = int(facts.get("by") or 0)
-    unreached = [key for key in needs if states.get(key) not in _REACHED]
+    unreached = [key for key in needs if states.get(key) != "done"]
     lost = tuple(key for key in unreached if states.get(key) in _LOST)
     known = all(key in expected for key in unreached)
     when_ms = max((expected[key] for key in unreached), default=0) if known else 0
