@@ -5,7 +5,7 @@ The copies are only for showing. Actions pass ids to the client, so nothing mask
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -22,7 +22,6 @@ from coordq.work.tasks.spec import read_spec
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
-    from coordq.interfaces.policy.flow_tasks import FlowEntry
     from coordq.work.schedules.calls import ScheduleView
     from coordq.work.tasks.catalog.model import TaskDefinition
     from coordq.work.tasks.journal.model import StepRecord
@@ -105,38 +104,24 @@ def mask_schedule(client: Client, view: ScheduleView) -> ScheduleView:
     return replace(view, schedule=replace(schedule, args=mask_fields(schedule.args, names)))
 
 
-class ItemMask:
-    """Masks the arguments of a plan's item: those of its task, and of the tasks in its flow."""
+def item_task_name(item: Mapping[str, Any]) -> str | None:
+    """Returns the name of the task of a plan's item, or None if it has no valid one."""
+    name = item.get("task")
+    return name if isinstance(name, str) and NAME.match(name) else None
 
-    def __init__(self, item: Mapping[str, Any]) -> None:
-        self._item = item
-        self._entries: list[FlowEntry] = []
-        if isinstance(item.get("flow"), str | dict):
-            from coordq.interfaces.policy.flow_tasks import find_entries
-            from coordq.interfaces.policy.flows import flow_data
 
-            with suppress(InvalidInput):  # its author has to see it to correct it
-                self._entries = find_entries(flow_data(item["flow"]))
-        names = [item.get("task"), *(entry.name for entry in self._entries)]
-        self.task_names = {name for name in names if isinstance(name, str) and NAME.match(name)}
-        """The tasks whose definitions `fields` needs."""
-
-    def fields(self, definitions: Iterable[TaskDefinition | None]) -> dict[str, Any]:
-        """Returns the masked fields of the item."""
-        names = {name for task in definitions for name in _declared_secret_names(task)}
-        shown = dict(self._item)
-        if shown.get("args"):
-            shown["args"] = mask_fields(shown["args"], names)
-        arguments = [args for entry in self._entries for args in entry.arguments()]
-        if secrets := secret_texts(arguments, names):
-            shown["flow"] = mask_texts(shown["flow"], secrets)  # it may be the text of a file
-        return shown
+def mask_item_arguments(item: Mapping[str, Any], task: TaskDefinition | None) -> dict[str, Any]:
+    """Returns the fields of a plan's item, masked according to the definition of its task."""
+    shown = dict(item)
+    if shown.get("args"):
+        shown["args"] = mask_fields(shown["args"], _declared_secret_names(task))
+    return shown
 
 
 def mask_item(client: Client, item: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the fields of a plan's item, with masked arguments."""
-    mask = ItemMask(item)
-    return mask.fields(map(client.catalog.find, mask.task_names))
+    name = item_task_name(item)
+    return mask_item_arguments(item, client.catalog.find(name) if name else None)
 
 
 def mask_edits(edits: list[Any]) -> list[Any]:
@@ -146,6 +131,6 @@ def mask_edits(edits: list[Any]) -> list[Any]:
     """
     masked = []
     for edit in edits:
-        sides = ("value", "kept", "lost") if edit.field in {"args", "flow"} else ()
+        sides = ("value", "kept", "lost") if edit.field == "args" else ()
         masked.append(replace(edit, **{side: MASK for side in sides if getattr(edit, side, None)}))
     return masked

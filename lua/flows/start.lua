@@ -21,15 +21,38 @@ Returns  "ok"      also when an earlier call did it
 --- @once
 --- @include lib/layout
 --- @include durability/lib/require_replica
---- @include flows/lib/start_flow
-return start_flow(
-  nil,
-  ARG.flow,
-  ARG.name,
-  ARG.total,
-  ARG.ttl_s,
-  ARG.mailbox,
-  ARG.about,
-  ARG.force,
-  ARG.needs
+--- @include tasks/lib/finalize_task
+--- @include lib/read_only
+--- @include flows/lib/admit_flow
+local flow = ARG.flow
+local key = KEYS[1] .. 'flow:' .. flow
+local state = redis.call('HGET', key, 'state')
+if not state or state == 'swept' then return 'missing' end
+if state ~= 'building' then return 'ok' end
+local refused = ARG.force == '' and read_only_error()
+if refused then return refused end
+if redis.call('LLEN', key .. ':ids') ~= tonumber(ARG.total) then return 'gap' end
+refused = admit_flow(ARG.needs)
+if refused then return refused end
+-- stylua: ignore
+redis.call(
+  'HSET', key,
+  'state', 'running',
+  'started', now_text,
+  'name', ARG.name,
+  'ttl_s', ARG.ttl_s,
+  'mailbox', ARG.mailbox,
+  'about', ARG.about
 )
+redis.call('ZADD', KEYS[1] .. 'flows:open', now_text, flow)
+redis.call('ZREM', KEYS[1] .. 'flows:ended', flow)
+add_event(
+  flow,
+  'flow-started',
+  { version = 1, fence = '0', queue = '-', name = ARG.name },
+  ARG.total
+)
+get_flows().start(flow)
+flush_changes()
+reserve_room(flow, ARG.needs)
+return 'ok'

@@ -1,5 +1,5 @@
 --[[
-plan_runs/detach: forgets the run of an item of a plan; the task or flow itself is not changed.
+plan_runs/detach: forgets the run of an item of a plan; the task itself is not changed.
 
 KEYS[1]  root      prefix of every key of the shard
 

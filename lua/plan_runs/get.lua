@@ -1,17 +1,15 @@
 --[[
-plan_runs/get: returns the tasks and flows that were started for items of a plan, with their states.
+plan_runs/get: returns the tasks that were started for items of a plan, with their states.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  plan      its name
 ARGV[2...] items   at most 100
 
-Returns  {{item, entry, outcome, status, progress, due_ms, state, total, left, cost}, ...}  for
-         those that have a run
+Returns  {{item, entry, outcome, status, progress, due_ms, cost}, ...}  for those that have a run
          entry, outcome      see plan_runs/lib/plan_runs, also for cost
-         status, progress    of a task: the first bytes of its record, and what it has reported
+         status, progress    the first bytes of the task's record, and what it has reported
          due_ms              when a delayed task becomes ready
-         state, total, left  of a flow
          each is "" when it does not exist
 ]]
 --- @include plan_runs/lib/plan_runs
@@ -23,7 +21,6 @@ local reply = {}
 for i = ARG_INDEX.items, #ARGV do
   local id, entry = run_of(ARG.plan, ARGV[i])
   if id then
-    local flow = redis.pcall('HMGET', KEYS[1] .. 'flow:' .. id, 'state', 'total', 'left')
     reply[#reply + 1] = {
       ARGV[i],
       entry,
@@ -31,9 +28,6 @@ for i = ARG_INDEX.items, #ARGV do
       text_of(redis.pcall('GETRANGE', KEYS[1] .. 't:' .. id, 0, 400)),
       text_of(redis.pcall('GET', KEYS[1] .. 'progress:' .. id)),
       text_of(redis.pcall('ZSCORE', KEYS[1] .. 'due', id)),
-      text_of(flow[1]),
-      text_of(flow[2]),
-      text_of(flow[3]),
       text_of(redis.call('HGET', runs_key(ARG.plan), 'cost:' .. id)),
     }
   end

@@ -40,7 +40,7 @@ FAILURE = AttemptFailure(0, 0, 0, "", "", "E", "no", "", "")
 FLOW = FlowView("F", "audit", "running", 0, 1000, 0, 4, 4, 0, 0, 0, 0, 0, progressed_ms=0, ttl_s=60)
 NODE = NodeView("N", "fetch", "send", "mail", state="running")
 FORECAST = Forecast(None, (), {}, (), (), ())
-PROGRESS = FlowProgress(FLOW, (), FORECAST, (), None)
+PROGRESS = FlowProgress(FLOW, (), FORECAST, None)
 
 
 def test_a_plain_record_has_no_optional_field() -> None:

@@ -133,7 +133,6 @@ def test_secrets_reach_the_handler_and_no_output(
     task_id = shell.line("enqueue", "pay", "--args", json.dumps(ARGS))
     with client.plans.open("plan", me="ada") as plan:
         plan.update({"item": {"title": "Pay", "task": "pay", "args": ARGS}})
-        plan.update({"all": {"title": "All", "flow": {"tasks": {"pay": {"args": ARGS}}}}})
     client.tasks.enqueue("delegate")
     run_burst(client, agent)
 

@@ -103,7 +103,7 @@ class AsyncPlansAPI(AsyncAPIBase):
     async def run(
         self, name: str, /, *, again: bool = False, **options: Unpack[TaskOptionsDict]
     ) -> AsyncTaskHandle[dict[str, str]]:
-        """Has the workers run a plan: each item with a task or flow starts when it is ready.
+        """Has the workers run a plan: each item with a task starts when it is ready.
 
         That includes items which are added meanwhile. Items without a task are left to agents that
         claim them. In a task, call `ctx.run_plan` instead.

@@ -74,8 +74,6 @@ class PlanItem(StateHandle):
     capabilities = _ItemField[list[str]]([])
     task = _ItemField[Any](None)
     """The name of the task that `plan.start` enqueues."""
-    flow = _ItemField[Any](None)
-    """The flow that `plan.start` runs: the text of a flow file, or its data as a dict."""
     args = _ItemField[dict[str, Any]]({})
     """The arguments of its task."""
     options = _ItemField[dict[str, Any]]({})
@@ -83,7 +81,7 @@ class PlanItem(StateHandle):
     after = _ItemField[list[str]]([])
     """The items that must be done before it starts. Concurrent changes merge as in a set."""
     run = _ItemField[str | None](None)
-    """The id of the task or flow that it follows; `plan.start` sets it."""
+    """The id of the task that it follows; `plan.start` sets it."""
 
     @property
     def id(self) -> str:
@@ -92,7 +90,7 @@ class PlanItem(StateHandle):
 
     @property
     def is_assigned(self) -> bool:
-        """Whether somebody chose the `assignee`. Then only that agent gets its task or flow."""
+        """Whether somebody chose the `assignee`. Then only that agent gets its task."""
         with self._state() as state:
             return state.is_assigned
 

@@ -24,7 +24,7 @@ def plan_conflicts(root: str, name: str) -> str:
 
 
 def plan_runs(root: str, name: str) -> str:
-    """The tasks and flows of a plan's items, with their outcomes: HASH, plan_runs/lib/plan_runs."""
+    """The tasks of a plan's items, with their outcomes: HASH, plan_runs/lib/plan_runs."""
     return f"{root}plan-runs:{name}"
 
 

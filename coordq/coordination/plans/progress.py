@@ -37,7 +37,7 @@ class ItemForecast:
     """How long it still takes once it can run; None: unknown."""
     after: tuple[str, ...] = ()
     waits_for: tuple[str, ...] = ()
-    """The blockers that its task reports, or the approvals and signals of its flow."""
+    """The blockers that its task reports."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,11 +153,9 @@ class _PlanForecast:
             seen.update(self._before.get(key, ()))
         risks = list(islice(self._risks(milestone.by_ms, needed), REASONS_MAX))
         unknown = [
-            f"{key} will wait for {', '.join(item.waits_for)}"
-            if item.waits_for
-            else f"{key} has no estimate"
+            f"{key} has no estimate"
             for key in needed
-            if not self._obstacle(key) and (item := self._items[key]).left_ms is None
+            if not self._obstacle(key) and self._items[key].left_ms is None
         ]
         return PlanMilestone(
             **asdict(milestone), at_risk=bool(risks), reasons=(*risks, *unknown)[:REASONS_MAX]

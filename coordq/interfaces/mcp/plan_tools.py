@@ -20,11 +20,11 @@ from coordq.coordination.plans.plan_view import PlanView
 from coordq.coordination.plans.runs.model import ENDED_STATUSES, FREE_STATUSES
 from coordq.coordination.plans.runs.readiness import find_obstacle, waits_for
 from coordq.errors import Conflict, CoordqError, InvalidInput, NotFound
-from coordq.interfaces.masking import ItemMask, mask_edits
+from coordq.interfaces.masking import item_task_name, mask_edits, mask_item_arguments
 from coordq.interfaces.mcp.context import ToolContext
 from coordq.interfaces.mcp.task_tools import task_result
 from coordq.interfaces.mcp.tool import AgentName, Answer, Tool, without_empty
-from coordq.interfaces.policy.plans import ItemChecker, edit_lock
+from coordq.interfaces.policy.plans import check_edit, check_start, edit_lock
 from coordq.interfaces.policy.reporting import log_call
 
 if TYPE_CHECKING:
@@ -73,8 +73,9 @@ async def plan_show(
 
 async def _masked_fields(ctx: ToolContext, item: PlanItem) -> Answer:
     """Returns the fields of an item. The catalog refuses an edit that sends the masks back."""
-    mask = ItemMask(item.to_dict())
-    return mask.fields([await ctx.client.catalog.find(name) for name in mask.task_names])
+    fields = item.to_dict()
+    name = item_task_name(fields)
+    return mask_item_arguments(fields, await ctx.client.catalog.find(name) if name else None)
 
 
 async def _outcome(ctx: ToolContext, item: PlanItem) -> Answer:
@@ -131,12 +132,12 @@ async def _edit_and_start(
         # The edit is tried on a local draft first, so that a wrong edit creates no plan.
         draft = PlanView(Replica(me=me, peer=1, now_ms=lambda: 0))
         _check_after(draft, items)
-        await ItemChecker(ctx.policy).check_edit(draft, items)
+        await check_edit(ctx.policy, draft, items)
         draft.update(items)
         replica = await ctx.client.plans.open(plan, me=me)
     async with replica:
         _check_after(replica, items)
-        await ItemChecker(ctx.policy).check_edit(replica, items)
+        await check_edit(ctx.policy, replica, items)
         statuses = _new_statuses_of_started_items(replica, items)
         replica.update(items)
         for name, status in statuses.items():
@@ -148,13 +149,12 @@ async def _edit_and_start(
         await replica.sync()
         started = {}
         refused = {}
-        checker = ItemChecker(ctx.policy)
         for name in dict.fromkeys(start):
             try:
                 item = replica[name]
                 if item.status in ENDED_STATUSES:
                     raise Conflict(f"Item {name!r} is {item.status}. To repeat it, set it to todo.")
-                options = await checker.check_start(item.to_dict())
+                options = await check_start(ctx.policy, item.to_dict())
                 started[name] = (await replica.start(item, **options)).id
             except CoordqError as error:  # the edits and the other starts stay
                 log_call(ctx.caller, "plan_edit", error.code, plan=plan, start=name)
@@ -259,7 +259,7 @@ def _why_not(plan: AsyncPlan, name: str, me: AgentView) -> str:
         return f"It waits for a retry or a worker. Ask task_why about {item.run}."
     is_withheld = item.status not in FREE_STATUSES and not item.run
     if obstacle and item.status not in ENDED_STATUSES and not is_withheld:
-        has_task = "It has a task or flow: enqueue that with `start` of plan_edit."
+        has_task = "It has a task: enqueue that with `start` of plan_edit."
         return obstacle.message if isinstance(obstacle, Conflict) else has_task
     return _advice_for_status(item)
 

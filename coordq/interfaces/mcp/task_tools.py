@@ -1,4 +1,4 @@
-"""The tools that give work to others: tasks and flows."""
+"""The tools that give work to others, and that read or cancel tasks and flows."""
 
 # ruff: noqa: A002 - `id` is what a model expects
 
@@ -21,7 +21,7 @@ from coordq.errors import (
 )
 from coordq.interfaces.mcp.context import ToolContext
 from coordq.interfaces.mcp.tool import Answer, Tool, Wait, shortened, without_empty
-from coordq.interfaces.policy.flows import get_task_or_flow, run_flow, visible_result
+from coordq.interfaces.policy.flows import get_task_or_flow
 from coordq.interfaces.policy.reporting import public_task_error
 from coordq.work.flows.status.view import FlowView
 from coordq.work.tasks.model import Task
@@ -62,20 +62,6 @@ async def task_enqueue(
     return {"id": handle.id, "created": handle.created}
 
 
-async def flow_run(
-    ctx: ToolContext,
-    *,
-    flow: Annotated[
-        dict[str, Any],
-        'Example: {"name": "audit", "tasks": {"scan": {"args": {"repo": "shop"}}, "report": '
-        '{"inputs": {"findings": "scan"}, "capabilities": ["writing"]}}}. A key is the name of its '
-        "task, unless `task` gives one. `inputs` passes results on, and `after` only waits.",
-    ],
-) -> Answer:
-    """Run tasks that depend on each other. task_result, task_why and task_cancel take its id."""
-    return {"id": await run_flow(ctx.policy, flow)}
-
-
 async def _has_ended_after(ctx: ToolContext, id: str, pause_s: float) -> bool:
     await asyncio.sleep(pause_s)
     subject = await get_task_or_flow(ctx.policy, id)
@@ -86,11 +72,10 @@ async def _result(ctx: ToolContext, subject: Task | FlowView, wait: float) -> An
     if isinstance(subject, Task):
         return await ctx.client.tasks.result(subject.id, timeout=wait)
     result = await ctx.client.flows.result(subject.id, timeout=wait)
-    if not ctx.caller.is_restricted:
-        return result
-    flow = await get_task_or_flow(ctx.policy, subject.id)  # it may have grown during the wait
-    assert isinstance(flow, FlowView)
-    return visible_result(ctx.caller, flow, result)
+    if ctx.caller.is_restricted:
+        # During the wait, a node may have spawned a task that the caller must not see.
+        await get_task_or_flow(ctx.policy, subject.id)
+    return result
 
 
 async def task_result(
@@ -219,7 +204,6 @@ async def task_cancel(
 
 TOOLS: Final = (
     Tool(task_enqueue, "adds", for_tenants=True),
-    Tool(flow_run, "adds", for_tenants=True),
     Tool(task_result, "reads", for_tenants=True),
     Tool(task_list, "reads", for_tenants=True),
     Tool(task_why, "reads", for_tenants=True),

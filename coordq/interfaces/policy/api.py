@@ -63,7 +63,7 @@ class CallerPolicy:
     named_agents: Collection[str] = ()
     """The agents that the operator has named for this server. They may be shell agents."""
 
-    # A flow may need these for thousands of tasks, so a request reads them only once.
+    # An edit of a plan may need these for many items, so a request reads them only once.
     _declared: list[TaskDefinition] | None = field(default=None, init=False)
     _agents: list[AgentView] | None = field(default=None, init=False)
     _checked_values: int = field(default=0, init=False)
@@ -152,7 +152,7 @@ class CallerPolicy:
             queue = merge_options(declared, options).get("queue", DEFAULTS.queue)
             size = len(dump_args(name, args, VALUE_MAX))
             size_in_redis = size if size <= INLINE_MAX else 1
-            await check_room(self.client.engine, check_name("queue", queue), 0, size_in_redis)
+            await check_room(self.client.engine, check_name("queue", queue), size_in_redis)
         declared = fill_keys(name, args, declared)
         return for_enqueue(self.caller, merge_options(options, server_options), declared)
 
@@ -162,8 +162,7 @@ class CallerPolicy:
         if self._checked_values > EXPANDED_VALUES_MAX:
             raise PayloadTooLarge(
                 f"The tasks of a request may have {EXPANDED_VALUES_MAX:,} JSON values in their "
-                "arguments, and each task of a map gets a copy of its `args`. Pass large values "
-                "through `inputs`, or pass a reference to them."
+                "arguments. Pass a reference to large values, or send fewer tasks at once."
             )
 
     async def check_task(

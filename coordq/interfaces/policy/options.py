@@ -126,7 +126,7 @@ def _headers_problem(headers: Any, declared: Mapping[str, str]) -> str:
 def for_enqueue(
     caller: Caller, options: Mapping[str, Any], declared: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Returns the options with all that the policy adds for a task outside a flow."""
+    """Returns the options with all that the policy adds."""
     completed = dict(options)
     completed.pop("tenant", None)  # an explicit None would remove a declared tenant
     if caller.tenant:

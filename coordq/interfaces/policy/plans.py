@@ -20,15 +20,13 @@ from coordq.coordination.plans.plan_view import PlanView
 from coordq.coordination.plans.runs.item_tasks import options_of
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import CoordqError, InvalidInput, PayloadTooLarge
+from coordq.errors import CoordqError
 from coordq.interfaces.policy.api import CallerPolicy
-from coordq.interfaces.policy.flow_tasks import EXPANDED_BYTES_MAX, find_entries
-from coordq.interfaces.policy.flows import QueueDemand, check_flow, flow_data
 from coordq.interfaces.policy.options import check_options
 from coordq.interfaces.policy.tokens import permission_denied
 from coordq.work.claims.model import PLAN_ITEM_KEPT_S
 
-_RUN_FIELDS: Final = ("task", "flow", "args", "options", "role", "capabilities", "assignee")
+_RUN_FIELDS: Final = ("task", "args", "options", "role", "capabilities", "assignee")
 """The fields that decide what an item runs."""
 LOCK_MS: Final = 10_000
 """How long a server that has died during an edit holds up the others."""
@@ -60,67 +58,40 @@ async def edit_lock(engine: AsyncEngine, plan: str) -> AsyncIterator[None]:
                 await engine.execute(shard, "DEL", key)
 
 
-class ItemChecker:
-    """Checks the edits or the starts of one request, whose flows share one bound on their size."""
-
-    def __init__(self, policy: CallerPolicy) -> None:
-        self._policy = policy
-        self._expanded_bytes = 0
-
-    async def check_edit(
-        self, plan: PlanView, items: Mapping[str, Mapping[str, Any] | None]
-    ) -> None:
-        """Checks the items as they would be after `plan.update(items)`."""
-        for name, fields in items.items():
-            before = plan[name].to_dict() if name in plan else {}
-            if fields and fields.get("run") not in (None, before.get("run")):
-                raise permission_denied(
-                    f"Item {name!r:.80} gets its `run` when it is started or claimed. Leave it out."
-                )
-            if before:
-                await self._check_is_own(before)
-            if fields and not fields.keys().isdisjoint(_RUN_FIELDS):
-                after = {**before, **fields}
-                is_assigned = "assignee" in fields or before.get("is_assigned")
-                if not (is_assigned and (after.get("task") or after.get("flow"))):
-                    after["assignee"] = None  # it routes nothing, and may be the name of a person
-                draft = PlanView(Replica(me="draft", peer=1, now_ms=lambda: 0))
-                draft.update({name: {field: after.get(field) for field in _RUN_FIELDS}})
-                await self._check(draft[name].to_dict())
-
-    async def check_start(self, item: Mapping[str, Any]) -> dict[str, Any]:
-        """Checks an item, given as `to_dict()`, and returns the options for `plan.start`."""
-        options, demand = await self._check(item)
-        if "result_ttl" in options and "result_ttl" not in options_of(item):  # only a default
-            options["result_ttl"] = PLAN_ITEM_KEPT_S
-        if not item["run"]:  # otherwise nothing is enqueued
-            await demand.check_room(self._policy)
-        return options
-
-    async def _check_is_own(self, item: Mapping[str, Any]) -> None:
-        """Refuses an item with a forbidden task: a new `status` or `after` could make that run."""
-        names = {item["task"]} if isinstance(item["task"], str) else set()
-        if isinstance(item["flow"], str | dict):
-            with suppress(InvalidInput):  # it cannot run, and a caller may correct it
-                entries = find_entries(flow_data(item["flow"]))
-                names |= {entry.name for entry in entries if entry.name}
-        for name in names:
-            await self._policy.find_allowed(name, {})
-
-    async def _check(self, item: Mapping[str, Any]) -> tuple[dict[str, Any], QueueDemand]:
-        options = options_of(item)
-        prepared: dict[str, Any] = {}
-        demand = QueueDemand()
-        if item["task"] is not None:
-            prepared = await self._policy.prepare(str(item["task"]), item["args"], options)
-        if isinstance(item["flow"], str | dict):
-            _, demand = await check_flow(self._policy, item["flow"], options)
-        elif item["task"] is None:  # somebody else may add the task
-            check_options(self._policy.caller, item["id"], options, None)
-        self._expanded_bytes += demand.expanded_bytes
-        if self._expanded_bytes > EXPANDED_BYTES_MAX:
-            raise PayloadTooLarge(
-                f"The flows of these items expand to more than the {EXPANDED_BYTES_MAX:,} bytes "
-                "that a request may make. Send fewer items at once."
+async def check_edit(
+    policy: CallerPolicy, plan: PlanView, items: Mapping[str, Mapping[str, Any] | None]
+) -> None:
+    """Checks the items as they would be after `plan.update(items)`."""
+    for name, fields in items.items():
+        before = plan[name].to_dict() if name in plan else {}
+        if fields and fields.get("run") not in (None, before.get("run")):
+            raise permission_denied(
+                f"Item {name!r:.80} gets its `run` when it is started or claimed. Leave it out."
             )
-        return prepared, demand
+        if isinstance(before.get("task"), str):
+            # A new `status` or `after` could make a forbidden task run.
+            await policy.find_allowed(before["task"], {})
+        if fields and not fields.keys().isdisjoint(_RUN_FIELDS):
+            after = {**before, **fields}
+            is_assigned = "assignee" in fields or before.get("is_assigned")
+            if not (is_assigned and after.get("task")):
+                after["assignee"] = None  # it routes nothing, and may be the name of a person
+            draft = PlanView(Replica(me="draft", peer=1, now_ms=lambda: 0))
+            draft.update({name: {field: after.get(field) for field in _RUN_FIELDS}})
+            await _check_item(policy, draft[name].to_dict())
+
+
+async def check_start(policy: CallerPolicy, item: Mapping[str, Any]) -> dict[str, Any]:
+    """Checks an item, given as `to_dict()`, and returns the options for `plan.start`."""
+    options = await _check_item(policy, item)
+    if "result_ttl" in options and "result_ttl" not in options_of(item):  # only a default
+        options["result_ttl"] = PLAN_ITEM_KEPT_S
+    return options
+
+
+async def _check_item(policy: CallerPolicy, item: Mapping[str, Any]) -> dict[str, Any]:
+    options = options_of(item)
+    if item["task"] is None:  # somebody else may add the task
+        check_options(policy.caller, item["id"], options, None)
+        return {}
+    return await policy.prepare(str(item["task"]), item["args"], options)

@@ -12,10 +12,10 @@ from coordq.work.tasks.shards.api import read_backlog
 from coordq.work.tasks.shards.calls import full_error
 
 
-async def check_room(engine: AsyncEngine, queue: str, tasks: int, size: int) -> None:
-    """Raises QueueFull unless so many more tasks and bytes fit."""
+async def check_room(engine: AsyncEngine, queue: str, size: int) -> None:
+    """Raises QueueFull unless so many more bytes fit."""
     backlog = await read_backlog(engine, queue)
     if backlog.max_bytes and (counters := await find_queue(engine, queue)):
         backlog = backlog._replace(bytes=backlog.bytes + counters.waiting_bytes)
-    if not backlog.has_room(tasks, size):
+    if not backlog.has_room(0, size):
         raise full_error(backlog, queue)

@@ -10,7 +10,7 @@ from typing import Any, Final, NoReturn, TypeVar
 
 from pydantic_core import to_json
 
-from coordq.base.ids import child_id, new_id
+from coordq.base.ids import new_id
 from coordq.errors import too_large
 from coordq.work.flows.model import (
     CALLBACKS_MAX,
@@ -58,13 +58,8 @@ class FlowCompiler:
         self.occurrences: dict[Node, int] = {}
         """See `CompiledNode.occurrence`."""
 
-    def compile_flow(
-        self, about: dict[str, Any], ttl_s: int, shard: int, flow_id: str = ""
-    ) -> CompiledFlow:
-        """Returns the compiled flow. Raises InvalidFlow, PayloadTooLarge.
-
-        With a `flow_id`, the nodes get the same ids each time too.
-        """
+    def compile_flow(self, about: dict[str, Any], ttl_s: int, shard: int) -> CompiledFlow:
+        """Returns the compiled flow. Raises InvalidFlow, PayloadTooLarge."""
         if not self.specs:
             refuse(self.flow, "", "it has no tasks")
         if len(self.specs) > NODES_MAX:
@@ -73,11 +68,8 @@ class FlowCompiler:
         parents = self._parents()
         order = ordered(self.flow, parents, lambda node: node.key)
         self._number_signals(order, parents)
-        if flow_id:
-            self.ids = {node: child_id(flow_id, node.key) for node in order}
-        else:
-            flow_id = new_id(shard)
-            self.ids = {node: new_id(shard) for node in order}
+        flow_id = new_id(shard)
+        self.ids = {node: new_id(shard) for node in order}
         nodes = tuple(self._compiled_node(self.specs[node]) for node in order)
         callbacks = [spec.node.key for spec in self.specs.values() if spec.callback_on]
         if len(callbacks) > CALLBACKS_MAX:

@@ -553,11 +553,8 @@ class Flow:
             InvalidFlow: The flow is not valid. For a cycle, the error has its path.
             PayloadTooLarge: The value is too large.
         """
-        return self._compile(shard)
-
-    def _compile(self, shard: int, flow_id: str = "") -> CompiledFlow:
         about = {name: value for name, value in self.about.items() if value}
-        return FlowCompiler(self.name, self._specs).compile_flow(about, self.ttl_s, shard, flow_id)
+        return FlowCompiler(self.name, self._specs).compile_flow(about, self.ttl_s, shard)
 
     def _callback(self, outcome: str, task: Task, args: Any, options: Mapping[str, Any]) -> Node:
         label = self._label(options.get("key"), task)

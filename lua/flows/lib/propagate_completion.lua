@@ -300,10 +300,8 @@ local function make_flows()
 
   local function write_end(flow, state)
     local key = KEYS[1] .. 'flow:' .. flow
-    local name, mailbox, ttl_s, plan =
-      unpack(redis.call('HMGET', key, 'name', 'mailbox', 'ttl_s', 'plan'))
+    local name, mailbox, ttl_s = unpack(redis.call('HMGET', key, 'name', 'mailbox', 'ttl_s'))
     redis.call('HSET', key, 'state', state, 'ended', now_text)
-    store_plan_outcome(plan, flow, string.sub(state, 1, 1))
     redis.call('ZREM', KEYS[1] .. 'flows:open', flow)
     redis.call('ZADD', KEYS[1] .. 'flows:ended', now + 1000 * (tonumber(ttl_s) or 0), flow)
     notify_mailboxes(

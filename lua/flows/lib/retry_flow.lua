@@ -306,7 +306,7 @@ local function make_retry(flow, flows)
     -- stylua: ignore
     redis.call(
       'HDEL', key, 'cancel', 'ended', 'firing', 'outcome', 'requeued', 'partial', 'edges_at',
-      'undecided', 'cancel_with_parent'
+      'undecided'
     )
     redis.call('ZREM', KEYS[1] .. 'due', DUE.FLOW_RETRY .. flow)
     clear_edge_progress(flow)

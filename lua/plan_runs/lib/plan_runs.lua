@@ -1,7 +1,7 @@
 --[[
-plan_runs/lib/plan_runs: which task or flow, its run, was started for an item of a plan.
+plan_runs/lib/plan_runs: which task, its run, was started for an item of a plan.
 
-  HASH plan-runs:<plan>    item:<item> -> "<id> <task or flow> <name> <estimate_ms> <incarnation>"
+  HASH plan-runs:<plan>    item:<item> -> "<id> task <name> <estimate_ms> <incarnation>"
                            <id>        -> "" until it has ended, see store_plan_outcome of
                                        tasks/lib/finalize_task
                            cost:<id>   -> the units that it has spent, see plan_runs/lib/run_cost
@@ -33,10 +33,7 @@ end
 
 local function is_unfinished(id)
   local letter = redis.pcall('GETRANGE', KEYS[1] .. 't:' .. id, 0, 0)
-  local state = redis.pcall('HGET', KEYS[1] .. 'flow:' .. id, 'state')
-  return state == 'running'
-    or state == 'retrying'
-    or type(letter) == 'string' and string.find(letter, '[' .. STATES.UNFINISHED .. ']') ~= nil
+  return type(letter) == 'string' and string.find(letter, '[' .. STATES.UNFINISHED .. ']') ~= nil
 end
 
 -- The key names the item, since one edit can add several.

@@ -81,19 +81,19 @@ local function update_schedule_run(task, name, state)
   if times > 0 then redis.pcall('HSET', key, 'runs', updated) end
 end
 
--- Keeps "<state> <worker>" for the plan that started a task or flow, since records expire; see
+-- Keeps "<state> <worker>" for the plan that started a task, since records expire; see
 -- plan_runs/lib/plan_runs. If a running `task` succeeds, its duration is stored for forecasts.
 local function store_plan_outcome(plan, id, state, task)
   local key = plan and KEYS[1] .. 'plan-runs:' .. plan
   if not key or redis.pcall('HEXISTS', key, id) ~= 1 then return end
-  redis.pcall('HSET', key, id, state .. ' ' .. (task and task.worker or '-'))
+  redis.pcall('HSET', key, id, state .. ' ' .. (task.worker or '-'))
   -- The leader takes snapshots of changed plans, and there may be no replica to write this change.
   if redis.pcall('HEXISTS', KEYS[1] .. 'plan:' .. plan, 'updated') == 1 then
     redis.pcall('HSET', KEYS[1] .. 'plan:' .. plan, 'updated', string.format('%.0f', now))
   end
   --- @include plan_runs/lib/plan_changed
   note_plan_change(plan)
-  if not task or state ~= STATE.SUCCEEDED or task.state ~= STATE.RUNNING then return end
+  if state ~= STATE.SUCCEEDED or task.state ~= STATE.RUNNING then return end
   if has_flag(task, FLAG.HAS_JOURNAL) then add_flag(task, FLAG.OUTCOME_USED) end -- its item is done
   redis.pcall('HINCRBY', KEYS[1] .. 'task-durations', task.name .. ':n', 1)
   redis.pcall(

@@ -250,32 +250,12 @@ local function get_retention()
     retention.review(task.id)
   end
 
-  -- The flow of a plan's item is cancelled as a whole, with the nodes that it has added itself.
-  -- Its field cancel_with_parent lets a driver that is retried go on with it.
-  -- Returns whether the child is in such a flow.
-  local function cancel_flow_of_item(parent, child)
-    local flow = option(child, OPTION.FLOW)
-    if not flow or flow == option(load_record(parent.id) or { options = '' }, OPTION.FLOW) then
-      return false
-    end
-    local flow_key = key('flow:', flow)
-    local state, cancelled_at = unpack(redis.pcall('HMGET', flow_key, 'state', 'cancel'))
-    if cancelled_at or state ~= 'running' and state ~= 'building' then return true end
-    local reason = 'task ' .. parent.id .. ', which started its flow, or an ancestor was cancelled'
-    redis.call('HSETNX', flow_key, 'name', '-')
-    redis.call('HSET', flow_key, 'state', 'running', 'cancel', now_text, 'cancel_with_parent', 1)
-    redis.call('HSET', flow_key, 'cancel_at', 0, 'cancel_reason', reason)
-    redis.call('ZADD', KEYS[1] .. 'due', now, DUE.FLOW_CANCEL .. flow)
-    add_markers(child.queue, '*', 1)
-    return true
-  end
-
   local function cancel_child(parent, id, cancel)
     local needed_as = tonumber(redis.pcall('ZSCORE', key('needed-by:', id), parent.id))
     if needed_as ~= NEEDED_AS.CHILD then return end
     if is_on_other_shard(id) then return send_to_shard(id, 'cancel-child', id, parent.id) end
     local child = load_record(id)
-    if not child or cancel_flow_of_item(parent, child) then return end
+    if not child then return end
     if not has_ended(child) then
       add_flag(child, FLAG.CANCELLED_WITH_PARENT)
       return cancel(

@@ -13,7 +13,6 @@ from coordq.coordination.memory.model import StoredEntry
 from coordq.coordination.memory.tiers import calls as tiers
 from coordq.coordination.memory.work_history.recorder_settings import forget_summary
 from coordq.coordination.plans import calls as plan_calls
-from coordq.coordination.plans.runs.parent import ItemParent
 from coordq.coordination.plans.runs.runner import ItemRuns
 from coordq.engine.call import Call
 from coordq.engine.durability import skip_replica_wait
@@ -295,17 +294,16 @@ async def plans(run: ScenarioRun) -> None:
     async with await run.client.plans.open(run.name, me="planner") as plan:
         for number in run.batch:
             plan.add(f"item-{number}", title=str(number), description=run.value(200_000))
-        plan.add("task", task="echo", options={"queue": run.name})
-        plan.add("flow", flow={"name": "one", "tasks": {"only": {"task": "other"}}})
+        for item in ("task", "lead"):
+            plan.add(item, task="echo", options={"queue": run.name})
         await plan.sync()
         await plan.trim()
         await plan.start("task")
-        await plan.start("flow")
+        await plan.start("lead")
         await plan.refresh()
         await plan.detach("task")
-    lead, node, *_ = await run.claim(f"{run.name}/0.0:a")
+    lead, *_ = await run.claim(f"{run.name}/0.0:a")
     await run.call(ItemRuns(run.client.engine, run.name, 0).drive_call(lead.id, wake_after="0"))
-    await run.call(ItemParent(run.client.engine, lead, 0).adopt_call("flow/only", node.id))
     await run.client.tasks.cancel_many(queue=run.name, force=True)
     cursor = plan_calls.PlanCursor(run.name, 0)
     cursor = (await run.call(plan_calls.exchange(cursor))).cursor

@@ -11,13 +11,11 @@ from coordq.coordination.plans.progress import ItemForecast
 from coordq.coordination.plans.runs.forecast import forecast_item, with_task
 from coordq.coordination.plans.runs.model import ItemRun
 from coordq.work.tasks.progress import Progress
-from tests.coordination.plans.replicas import new_replica
 
 NOW_MS = 100_000
 RUN = ItemRun(
     "a",
     "id",
-    is_flow=False,
     name="build",
     estimate_ms=8000,
     status="running",
@@ -33,7 +31,7 @@ def test_an_item_takes_the_rest_of_its_duration(
     estimate_s: int | None, measured_ms: dict[str, float], left_ms: int | None
 ) -> None:
     """Estimates are in seconds, progress is in percent, and a measurement beats an estimate."""
-    item = {"status": "todo", "task": "build", "flow": None, "after": (), "progress": 25}
+    item = {"status": "todo", "task": "build", "after": (), "progress": 25}
 
     assert forecast_item({**item, "estimate": estimate_s}, measured_ms).left_ms == left_ms
 
@@ -57,22 +55,3 @@ def test_a_run_corrects_the_forecast(changes: dict[str, Any], left_ms: int | Non
     run = replace(RUN, **changes)
 
     assert with_task(ItemForecast(run.status), run, {"measured": 3000}, NOW_MS).left_ms == left_ms
-
-
-@pytest.mark.parametrize(
-    ("status", "second", "measured_ms", "left_ms"),
-    [
-        ("todo", {"estimate": 2}, {}, 3000),
-        ("todo", {"estimate": 2}, {"test": 500}, 1500),
-        ("todo", {}, {}, 9000),
-        ("failed", {"estimate": 2}, {}, 9000),
-    ],
-)
-def test_an_item_with_a_flow_takes_its_critical_path_if_all_of_that_is_known(
-    status: str, second: dict[str, Any], measured_ms: dict[str, float], left_ms: int
-) -> None:
-    """Otherwise its own estimate counts."""
-    flow = {"name": "f", "tasks": {"build": {"estimate": 1}, "test": {"after": "build", **second}}}
-    item = new_replica("ada").plan.add("a", flow=flow, estimate=9, status=status)
-
-    assert forecast_item(item.to_dict(), measured_ms).left_ms == left_ms

@@ -36,16 +36,15 @@ def claimed(plan: Plan, **options: Any) -> coordq.ClaimedTask:
 
 
 @pytest.mark.parametrize("between", ["nothing", "sync", "trim"])
-@pytest.mark.parametrize("work", [{"task": "t"}, {"flow": {"name": "f", "tasks": {"t": {}}}}])
-def test_an_item_that_is_added_again_runs_again(fleet: PlanFleet, work: Any, between: str) -> None:
+def test_an_item_that_is_added_again_runs_again(fleet: PlanFleet, between: str) -> None:
     """Also when it has the same fields, and a trim has dropped the removal."""
     ada = fleet.open("ada")
-    first = ada.start(ada.add("a", **work))
+    first = ada.start(ada.add("a", task="t"))
     finish_next(fleet)
     ada.refresh()
     ada.remove("a")
     getattr(ada, between, lambda: None)()
-    ada.add("a", **work)
+    ada.add("a", task="t")
     ada.add("b", task="t", after=["a"])
     ada.refresh()
 
@@ -388,7 +387,7 @@ def test_an_item_with_an_assignee_is_left_to_that_agent_who_takes_it_first(
 def test_an_item_that_workers_run_cannot_be_claimed(fleet: PlanFleet) -> None:
     """Nor while it still has such a run. Once that has ended, `again` replaces it."""
     ada = fleet.open("ada")
-    ada.add("flow", flow={"name": "f", "tasks": {"t": {}}})
+    ada.add("unstarted", task="t")
     ada.add("a", task="t")
     ada.sync()
     bob = fleet.open("bob")
@@ -396,7 +395,7 @@ def test_an_item_that_workers_run_cannot_be_claimed(fleet: PlanFleet) -> None:
     ada.start("a")
     bob["a"].update(task=None)
     bob.go_online()
-    for item in ("flow", "a"):
+    for item in ("unstarted", "a"):
         with raises_code("invalid-plan-edit", match="cannot be claimed"):
             ada.claim(item)
 
@@ -417,11 +416,10 @@ def test_a_cycle_is_named_only_where_it_is_the_obstacle(fleet: PlanFleet) -> Non
             ada.claim(item)
 
 
-@pytest.mark.parametrize("work", [{"task": "t"}, {"flow": {"name": "f", "tasks": {"t": {}}}}])
-def test_a_run_that_was_retried_meanwhile_is_not_replaced(fleet: PlanFleet, work: Any) -> None:
+def test_a_run_that_was_retried_meanwhile_is_not_replaced(fleet: PlanFleet) -> None:
     """The agent saw it failed. The item follows it again, and no second run is made."""
     ada, runs = fleet.open("ada"), ItemRuns(fleet.engine, "p", 0)
-    handle = ada.start(ada.add("a", options={"max_attempts": 1}, **work))
+    handle = ada.start(ada.add("a", options={"max_attempts": 1}, task="t"))
     claim = fleet.client.tasks.claim(me="eve")
     assert claim
     claim.fail("broken")
@@ -429,7 +427,7 @@ def test_a_run_that_was_retried_meanwhile_is_not_replaced(fleet: PlanFleet, work
     assert ada["a"].status == "failed"
     slow = ItemStart("a", ada.history("a")[0].edit, replaces=handle.id)
 
-    (fleet.client.tasks if "task" in work else fleet.client.flows).retry(handle.id)
+    fleet.client.tasks.retry(handle.id)
     result = runs.start_task(slow, runs.task_request("t", None, {}))
 
     assert (result.id, result.created) == (handle.id, False)
@@ -444,37 +442,6 @@ def test_a_slow_start_in_a_deleted_plan_is_refused(fleet: PlanFleet) -> None:
     with raises_code("plan-not-found", match="was deleted"):
         runs.start_task(ItemStart("a", "w#1"), runs.task_request("t", None, {}))
     assert not fleet.client.tasks.list()
-
-
-def test_the_priority_of_an_item_is_no_obstacle_to_a_flow_with_its_own_options(
-    fleet: PlanFleet,
-) -> None:
-    """It orders the plan too. One that is given to the start would be ignored, and is refused."""
-    ada, flow = fleet.open("ada"), coordq.Flow("f")
-    flow.task("t")
-    ada.add("a", priority="high")
-
-    with raises_code("invalid-option", match="give priority to the Flow"):
-        ada.start("a", flow=flow, priority="low")
-    assert ada.start("a", flow=flow).created
-
-
-def test_an_item_is_blocked_when_only_an_approval_is_left_of_its_flow(fleet: PlanFleet) -> None:
-    """Until then its assignee is who works on it now, and not who finished last."""
-    ada, flow = fleet.open("ada"), coordq.Flow("f")
-    flow.approval("ship")
-    for key in "xy":
-        flow.task("t", key=key)
-    ada.start(ada.add("a"), flow=flow)
-    slow = fleet.client.tasks.claim(me="bob")
-    assert slow
-    finish_next(fleet)
-    ada.refresh()
-    assert (ada["a"].status, ada["a"].assignee) == ("running", "bob")
-
-    slow.finish()
-    ada.refresh()
-    assert ada["a"].status == "blocked"
 
 
 def test_all_runs_are_found_across_pages(fleet: PlanFleet, monkeypatch: pytest.MonkeyPatch) -> None:

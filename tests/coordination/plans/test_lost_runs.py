@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
-from typing import Any
 
 import pytest
 
@@ -15,7 +13,6 @@ from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 
-FLOW = {"name": "one", "tasks": {"build": {}}}
 
 agent = Agent("team")
 
@@ -126,11 +123,10 @@ def test_starting_an_item_does_not_reopen_the_earlier_work_before_it(fleet: Plan
     assert (plan["earlier"].status, plan["next"].status) == ("done", "queued")
 
 
-@pytest.mark.parametrize("work", [{"task": "build"}, {"flow": FLOW}])
-def test_a_repeated_start_has_the_same_idempotency_key(fleet: PlanFleet, work: Any) -> None:
+def test_a_repeated_start_has_the_same_idempotency_key(fleet: PlanFleet) -> None:
     """Other systems can then refuse the second effect."""
     with fleet.open("ada") as plan:
-        plan.add("a", **work)
+        plan.add("a", task="build")
     handle = fleet.client.plans.run("p")
     roll_back = fleet.save("*")
     keys = set()
@@ -143,31 +139,6 @@ def test_a_repeated_start_has_the_same_idempotency_key(fleet: PlanFleet, work: A
         roll_back()
 
     assert len(keys) == 1
-
-
-@agent.task(max_attempts=1)
-async def start_together(ctx: Context) -> list[str]:
-    """Starts one item from several branches, with flows that are stored in several pages."""
-    flows: list[Any] = [
-        {"name": name, "tasks": {f"{name}{n}": {"task": "build"} for n in range(size)}}
-        for name, size in (("x", 110), ("y", 210))
-    ]
-    async with await ctx.client.plans.open("p", me="ada") as plan:
-        runs = await asyncio.gather(*(plan.start("a", flow=flow) for flow in flows))
-    return [run.id for run in runs]
-
-
-def test_starts_that_race_with_the_same_ids_make_one_flow(fleet: PlanFleet) -> None:
-    """Neither may delete or add to what the other has staged."""
-    with fleet.open("ada") as plan:
-        plan.add("a", flow=FLOW)
-
-    with InProcessWorker(fleet.client, agent):
-        (flow_id,) = set(start_together.enqueue(fleet.client).result(50))
-
-        results = fleet.client.flows.result(flow_id, timeout=50)
-
-    assert "".join(key[0] for key in results) in {"x" * 110, "y" * 210}
 
 
 def test_an_item_waits_for_the_run_before_it_whatever_an_edit_says(fleet: PlanFleet) -> None:

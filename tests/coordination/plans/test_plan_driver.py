@@ -52,9 +52,8 @@ async def urgent() -> None:
 
 
 @agent.task
-async def names() -> list[str]:
-    """The input of a map."""
-    return ["mapped", "held mapped"]
+async def filler() -> None:
+    """A task that takes room in a queue."""
 
 
 @agent.task
@@ -69,25 +68,9 @@ def lead_sync(ctx: Context[Client]) -> Any:
     return ctx.run_plan("release")
 
 
-@agent.task
-def start_flow(ctx: Context[Client], *, stays: bool = True) -> None:
-    """Starts one item by hand, whose flow grows."""
-    flow = Flow("grows")
-    flow.map(work, flow.task(names), into="name")
-    with ctx.client.plans.open("release", me="lead") as plan:
-        plan.start("a", flow=flow)
-    if stays:
-        ctx.wait_signal("never")
-
-
 def item(name: str, *after: str, **fields: Any) -> dict[str, Any]:
     """Returns the fields of an item with a task."""
     return {"task": "work", "args": {"name": name}, "after": after} | fields
-
-
-def flow_item(name: str) -> dict[str, Any]:
-    """Returns the fields of an item with a flow."""
-    return {"flow": {"name": "one", "tasks": {"only": {"task": "work", "args": {"name": name}}}}}
 
 
 def edit(client: Client, **items: dict[str, Any]) -> None:
@@ -206,28 +189,9 @@ def test_a_budget_stops_the_plan_until_it_is_raised(client: Client, after: tuple
     assert worked == ["a", "b"]
 
 
-def test_a_higher_budget_reaches_the_plan_through_the_nodes_of_a_map(client: Client) -> None:
-    """Their parent is the node that has added them, which has succeeded."""
-    nodes = {"names": {}, "work": {"map": {"over": "names", "into": "name"}}}
-    edit(client, a={"flow": {"name": "grows", "tasks": nodes}})
-    handle = client.tasks.enqueue("lead", budget=100)
-    wait_until(lambda: client.tasks.budgets(handle.id)[0].spent == 100)
-    client.tasks.signal("go", ttl=600)
-    with pytest.raises(TaskFailed, match="budget"):
-        handle.result(WITHOUT_POLLING_S)
-
-    client.tasks.retry(handle.id, budget=1000)
-
-    handle.result(WITHOUT_POLLING_S)
-    assert worked == ["mapped", "held mapped"]
-
-
-@pytest.mark.parametrize("held", [item("held"), flow_item("held")], ids=["task", "flow"])
-def test_items_are_cancelled_and_retried_with_their_orchestrator(
-    client: Client, held: dict[str, Any]
-) -> None:
+def test_items_are_cancelled_and_retried_with_their_orchestrator(client: Client) -> None:
     """Those that have not begun stay as they are."""
-    edit(client, a=held, b=item("b", "a"))
+    edit(client, a=item("held"), b=item("b", "a"))
     handle = client.tasks.enqueue("lead")
     expect(client, a="blocked")
     (driver,) = client.tasks.children(handle.id).values()
@@ -249,17 +213,6 @@ def test_items_are_cancelled_with_the_flow_of_their_orchestrator(client: Client)
     flow.task(lead)
     handle = client.flows.run(flow)
     expect(client, a="blocked")
-
-    handle.cancel()
-
-    expect(client, a="cancelled")
-
-
-def test_the_flow_of_an_item_belongs_to_the_task_that_starts_it(client: Client) -> None:
-    """That includes the nodes which its map adds later."""
-    edit(client, a={})
-    handle = client.tasks.enqueue("start_flow", budget=1000)
-    wait_until(lambda: client.tasks.budgets(handle.id)[0].spent == 100)
 
     handle.cancel()
 
@@ -324,7 +277,7 @@ def test_an_item_whose_task_declares_force_enters_a_full_queue(client: Client) -
     """What a task declares holds however it is enqueued."""
     edit(client, a={"task": "urgent", "options": {"queue": "small"}})
     client.queues.set("small", max_backlog=1)
-    client.tasks.enqueue("names", queue="small", delay="1d")
+    client.tasks.enqueue("filler", queue="small", delay="1d")
 
     with InProcessWorker(client, agent, queues=["small"]):
         assert set(client.plans.run("release").result(WITHOUT_POLLING_S)) == {"a"}
@@ -355,7 +308,7 @@ def test_again_waits_for_room_in_a_queue(client: Client) -> None:
     with client.plans.open("release", me="test") as plan:
         plan.start("a").cancel()
     client.queues.set("small", max_backlog=1)
-    client.tasks.enqueue("names", queue="small")
+    client.tasks.enqueue("filler", queue="small")
 
     handle = client.plans.run("release", again=True, max_attempts=1)
     wait_until(lambda: worked == ["b"] and handle.get().state == "scheduled")
@@ -366,15 +319,12 @@ def test_again_waits_for_room_in_a_queue(client: Client) -> None:
 
 def test_the_results_of_early_items_outlive_a_long_plan(client: Client) -> None:
     """The defaults of other tasks and flows are over within a day."""
-    edit(client, a=item("a"), b=item("b", options={"result_ttl": 900}), c=flow_item("c"))
+    edit(client, a=item("a"), b=item("b", options={"result_ttl": 900}), c=item("c"))
 
     runs = client.plans.run("release", tenant="acme").result(WITHOUT_POLLING_S)
 
     assert [client.tasks.get(runs[name]).spec.result_ttl for name in "ab"] == [90 * 86_400, 900]
-    shard = shard_of(runs["c"])
-    flow_key = keys.flow(keys.root(client.namespace, shard), runs["c"])
-    assert int(client.engine.execute(shard, "HGET", flow_key, "ttl_s")) == 90 * 86_400
-    assert client.tasks.result(client.flows.get(runs["c"]).nodes[0].id) == "acme"
+    assert client.tasks.result(runs["c"]) == "acme"
 
 
 def test_why_says_what_a_suspended_item_waits_for(client: Client) -> None:
@@ -427,7 +377,7 @@ def test_a_plan_runs_in_a_test_without_a_worker() -> None:
 def test_an_item_cannot_name_another_tenant(client: Client) -> None:
     """Any agent may edit the plan."""
     rival = {"options": {"tenant": "rival"}}
-    edit(client, task=item("task", **rival), flow=flow_item("flow") | rival, own=flow_item("own"))
+    edit(client, task=item("task", **rival), own=item("own"))
 
     with pytest.raises(TaskFailed, match="cannot have the tenant 'rival'"):
         client.plans.run("release", tenant="acme").result(WITHOUT_POLLING_S)
@@ -446,20 +396,3 @@ def test_a_worker_without_loro_leaves_the_plan_to_others(
         wait_until(lambda: "coordq[plans]" in client.tasks.why(handle.id))
 
     assert handle.result(WITHOUT_POLLING_S)
-
-
-def test_a_budget_lasts_as_long_as_the_flow_of_its_item(client: Client) -> None:
-    """The nodes that a map has added go on after the task with the budget has ended."""
-    edit(client, a={})
-    owner = client.tasks.enqueue("start_flow", {"stays": False}, budget=1000)
-    owner.result(WITHOUT_POLLING_S)
-    (node,) = wait_until(lambda: client.tasks.list(state="suspended"))
-    shard = shard_of(owner.id)
-    key = keys.task(keys.root(client.namespace, shard), owner.id)
-
-    assert client.engine.execute(shard, "PTTL", key) == -1
-
-    client.tasks.signal("go", ttl=600)
-    client.flows.result(node.spec.flow, timeout=WITHOUT_POLLING_S)
-    client.flows.delete(node.spec.flow)
-    wait_until(lambda: client.engine.execute(shard, "PTTL", key) > 0)

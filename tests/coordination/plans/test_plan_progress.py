@@ -58,12 +58,3 @@ def test_progress_is_weighted_by_estimates() -> None:
     assert (found.done, found.total, found.fraction) == (1, 2, 0.625)
     assert found.expected_ms == NOW_MS + 1500
     assert compute_plan_progress({}, {}, now_ms=NOW_MS).fraction == 0
-
-
-def test_a_milestone_names_the_approval_that_its_date_depends_on() -> None:
-    """An estimate would not help there."""
-    items = {"a": ItemForecast("todo", waits_for=("sign-off",))}
-
-    progress = compute_plan_progress(items, {"beta": {"needs": ["a"], "by": 0}}, now_ms=NOW_MS)
-
-    assert progress.milestones[0].reasons == ("a will wait for sign-off",)

@@ -1,4 +1,4 @@
-"""Items that carry tasks and flows: each is started once, and the item follows it."""
+"""Items that carry tasks: each is started once, and the item follows it."""
 
 from __future__ import annotations
 
@@ -13,14 +13,13 @@ from typing import Any
 import pytest
 
 import coordq
-from coordq import Client, Flow, Plan, TaskOptions
+from coordq import Client, Flow, Plan
 from coordq.coordination.plans import keys as plan_keys
 from coordq.coordination.plans.runs._sync.parent import ItemParent
 from coordq.coordination.plans.runs._sync.runner import ItemRuns
 from coordq.coordination.plans.runs.model import ItemStart
 from coordq.engine import keys, scripts
 from coordq.errors import Conflict, CoordqError, QueueFull, ReadOnly
-from coordq.work.flows.calls import stage_pages
 from coordq.work.tasks.calls.claim import ClaimRequest
 from coordq.work.tasks.calls.claim import claim as claim_call
 from tests.fixtures.commands import end
@@ -28,13 +27,6 @@ from tests.lost_reply import ENGINES
 from tests.proxy import LossyProxy
 from tests.servers import Server
 from tests.waiting import wait_until
-
-FLOW = {"name": "ship", "tasks": {"build": {}, "test": {"after": "build"}}}
-each_kind = pytest.mark.parametrize(
-    "work",
-    [{"task": "build"}, {"flow": {"name": "f", "tasks": {"build": {}}}}],
-    ids=["task", "flow"],
-)
 
 
 @pytest.fixture
@@ -96,31 +88,15 @@ def test_an_item_follows_its_task_also_through_a_retry(client: Client, plan: Pla
     assert followed(plan) == ("done", 100, "bob")
 
 
-def test_an_item_follows_its_flow(client: Client, plan: Plan) -> None:
-    """The item's role holds for the nodes."""
-    plan.add("a", flow=FLOW, role="coder")
-    plan.start("a")
-    assert followed(plan) == ("queued", 0, None)
-    assert client.tasks.claim(me="eve") is None
-    claim(client, role="coder").finish()
-    assert followed(plan) == ("running", 50, "bob")
-    claim(client, role="coder").finish()
-    assert followed(plan) == ("done", 100, "bob")
-
-
-@each_kind
 def test_the_outcome_outlives_replicas_and_records(
-    client: Client, plan: Plan, redis_server: Server, work: Any
+    client: Client, plan: Plan, redis_server: Server
 ) -> None:
     """Nobody had the plan open while it ran. It is done all the same, and does not run twice."""
-    plan.add("a", **work)
+    plan.add("a", task="build")
     run = plan.start("a").id
     plan.close()
     claim(client).finish()
-    if "flow" in work:
-        client.flows.delete(run)
-    else:
-        assert redis_server.ask("PEXPIREAT", f"{keys.root(client.namespace, 0)}t:{run}", 1)
+    assert redis_server.ask("PEXPIREAT", f"{keys.root(client.namespace, 0)}t:{run}", 1)
 
     later = client.plans.open("release", me="cy")
 
@@ -128,10 +104,9 @@ def test_the_outcome_outlives_replicas_and_records(
     assert (later.start("a").id, later.start("a").created) == (run, False)
 
 
-@each_kind
-def test_replicas_that_start_at_once_make_one_run(client: Client, plan: Plan, work: Any) -> None:
+def test_replicas_that_start_at_once_make_one_run(client: Client, plan: Plan) -> None:
     """Also when they start it again; the losers leave nothing behind, and there is no conflict."""
-    plan.add("a", **work)
+    plan.add("a", task="build")
     plan.sync()
     replicas = [client.plans.open("release", me=f"agent-{number}") for number in range(4)]
     barrier = Barrier(len(replicas))
@@ -145,38 +120,33 @@ def test_replicas_that_start_at_once_make_one_run(client: Client, plan: Plan, wo
             handles = list(pool.map(start, replicas))
         assert len({one.id for one in handles}) == sum(one.created for one in handles) == 1
         assert len(client.tasks.list()) == runs
-        assert len(client.flows.list()) == (runs if "flow" in work else 0)
         claim(client).finish()
     assert {followed(one) for one in replicas} == {("done", 100, "bob")}
     assert not plan.conflicts()
 
 
-@pytest.mark.parametrize(
-    "script",
-    ["flows/stage_page", pytest.param("plan_runs/start_flow", marks=pytest.mark.integration)],
-)
+@pytest.mark.integration
 def test_a_starter_that_is_killed_midway_leaves_one_run(
-    client: Client, plan: Plan, redis_url: str, script: str
+    client: Client, plan: Plan, redis_url: str
 ) -> None:
     """The process kills itself when the script has answered, before it can edit the item."""
-    plan.add("a", flow=FLOW)
+    plan.add("a", task="build")
     plan.sync()
     program = f"""
 import os, sys, coordq
 def kill_after_script(frame, event, value):
     call = frame.f_locals.get("call") if event == "return" and frame.f_code.co_name == "run" else 0
-    if getattr(call, "script", "") == {script!r}:
+    if getattr(call, "script", "") == "plan_runs/start_task":
         os.kill(os.getpid(), 9)
 plan = coordq.connect({redis_url!r}, namespace={client.namespace!r}).plans.open("release", me="x")
 sys.setprofile(kill_after_script)
 plan.start("a")
 """
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == -9
-    has_started = script == "plan_runs/start_flow"
 
-    assert followed(plan)[0] == ("queued" if has_started else "todo")
-    assert plan.start("a").created is not has_started
-    assert [one.id for one in client.flows.list(state="running")] == [plan["a"].run]
+    assert followed(plan)[0] == "queued"
+    assert not plan.start("a").created
+    assert [one.id for one in client.tasks.list()] == [plan["a"].run]
 
 
 @pytest.mark.parametrize("engine", ENGINES)
@@ -184,21 +154,20 @@ def test_each_script_has_one_effect_after_a_lost_reply(
     client: Client, plan: Plan, redis_server: Server, proxy: LossyProxy, engine: str
 ) -> None:
     """The caller still learns that it was the one that started the run."""
-    runs, flow = ItemRuns(client.engine, plan.name, 0), Flow("f")
+    runs = ItemRuns(client.engine, plan.name, 0)
     plan.close()
-    flow.task("build")
-    request, staged = runs.task_request("build", None, {}), flow.compile()
-    client.engine.run(next(stage_pages(staged)))
+    request, child = (runs.task_request("build", None, {}) for _ in range(2))
     client.tasks.enqueue("lead")
     (lead,) = client.engine.run(
         claim_call(0, ClaimRequest("w/0:a", "1", 1, "default", " lead "))
     ).claims
     calls: list[Any] = [
         runs.start_task_call(ItemStart("a", "w#1"), request),
-        runs.start_flow_call(ItemStart("b", "w#2"), staged, TaskOptions()),
+        runs.start_task_call(
+            ItemStart("b", "w#2"), child, parent=ItemParent(client.engine, lead, 0)
+        ),
         runs.detach_call("a", request.id, removed=True),
         runs.get_call(["a", "b"]),
-        ItemParent(client.engine, lead, 0).adopt_call("b/build", staged.nodes[0].id),
         runs.drive_call(lead.id, wake_after="0"),
     ]
     replies = []
@@ -209,12 +178,12 @@ def test_each_script_has_one_effect_after_a_lost_reply(
     assert {call.script for call in calls} == {
         one for one in scripts.names() if "plan_runs/" in one
     }
-    assert (proxy.dropped, replies[0].created, replies[1].created) == (6, True, True)
-    assert (list(client.tasks.children(lead.id).values()), replies[5]) == (
-        [staged.nodes[0].id],
+    assert (proxy.dropped, replies[0].created, replies[1].created) == (5, True, True)
+    assert (list(client.tasks.children(lead.id).values()), replies[4]) == (
+        [child.id],
         "0",
     )
-    assert [run.id for run in replies[3]] == [staged.id]
+    assert [run.id for run in replies[3]] == [child.id]
     assert len(client.tasks.list(state="ready")) == 2
 
 
@@ -368,30 +337,18 @@ def test_a_forecast_prefers_history_to_estimates(client: Client, plan: Plan) -> 
     assert plan.milestones()[0].status == "on-time"
 
 
-def test_a_flow_is_expected_by_the_estimates_of_its_nodes(plan: Plan) -> None:
-    """Before it is started, and after."""
-    plan.add("a", flow={**FLOW, "options": {"estimate": "10h"}})
-    before = plan.progress().expected_ms
-    plan.start("a")
-
-    expected: Any = pytest.approx(1000 * (time.time() + 20 * 3600), abs=600_000)
-    assert (before, plan.progress().expected_ms) == (expected, expected)
-
-
 @pytest.mark.parametrize("engine", ["shards", "fake"])
 async def test_the_async_client_on_other_engines(
     redis_url: str, namespace: str, engine: str
 ) -> None:
     """Runs are on the shard of their plan."""
     url = f"fake://{namespace}" if engine == "fake" else f"{redis_url}?shards=4"
-    flow = Flow("f")
-    flow.task("build")
     async with coordq.connect_async(url, namespace=namespace) as client:
         plan = await client.plans.open("release", me="ada")
         plan.add("a", task="build")
-        plan.add("b")
+        plan.add("b", task="build")
         await (await plan.start("a")).cancel()
-        await plan.start("b", flow=flow)
+        await plan.start("b")
         assert await plan.claim(plan.add("c"))
 
         assert (await plan.progress()).statuses == {"cancelled": 1, "queued": 1, "running": 1}
@@ -404,18 +361,15 @@ def starts(options: Any = None, /, **fields: Any) -> Callable[[Plan], object]:
 
 BAD_INPUTS: list[tuple[str, str, Callable[[Any], object]]] = [
     ("plan-item-not-found", "'x'", lambda plan: plan.start("x")),
-    ("invalid-plan-edit", "neither a task nor a flow", starts()),
-    ("invalid-plan-edit", "both a task and a flow", starts(task="t", flow=FLOW)),
+    ("invalid-plan-edit", "has no task", starts()),
+    ("invalid-plan-edit", "flow", lambda plan: plan.add("b", flow={"name": "f"})),
     ("invalid-name", "two words", starts(task="two words")),
     ("invalid-plan-edit", "args", starts(task="t", args=[1])),
     ("invalid-option", "timeout", starts(task="t", options={"timeot": 1})),
     ("invalid-option", "unique='k'", starts({"unique": "k"}, task="t")),
     ("invalid-option", "on_full='shed'", starts({"on_full": "shed"}, task="t")),
     ("invalid-option", "again=", starts({"again": "yes"}, task="t")),
-    ("invalid-flow", "is not a flow", starts({"flow": 3})),
-    ("invalid-option", "give role to the Flow", starts({"flow": Flow("f")}, role="coder")),
-    ("invalid-flow", "tasks.a", starts(flow={"name": "f", "tasks": {"a": {"flow": "x.yaml"}}})),
-    ("invalid-flow", "at least one task", starts(flow="name: f")),
+    ("invalid-option", "flow", starts({"flow": Flow("f")}, task="t")),
     ("invalid-plan-edit", "needs=", lambda plan: plan.set_milestone("m", needs=[])),
     ("invalid-plan-edit", "needs=", lambda plan: plan.set_milestone("m", needs="a")),
     ("invalid-plan-edit", "name", lambda plan: plan.set_milestone(" ", needs=["a"])),
@@ -448,15 +402,3 @@ def test_a_milestone_keeps_its_date_when_its_items_change(client: Client) -> Non
         assert plan.milestones()[0].at_risk
         plan.set_milestone("beta", needs=["a", "b"], by=None)
         assert not plan.milestones()[0].at_risk
-
-
-def test_a_full_queue_holds_back_the_flow_of_an_item(client: Client, plan: Plan) -> None:
-    """As it does for the task of an item."""
-    client.queues.set("default", max_backlog=1)
-    client.tasks.enqueue("job")
-    plan.add("a", flow=FLOW)
-
-    with pytest.raises(coordq.errors.QueueFull):
-        plan.start("a", on_full="reject")
-
-    assert plan.start("a", on_full="force").created

@@ -63,7 +63,9 @@ def test_a_plan_of_any_shape_has_a_usable_page(client: Client, tab: Tab) -> None
     expect(tab.content).to_contain_text("This plan has no items.")
 
 
-def test_spending_counts_tasks_and_flows(client: Client, dashboard: DashboardProcess) -> None:
+def test_spending_counts_the_tasks_of_all_items(
+    client: Client, dashboard: DashboardProcess
+) -> None:
     """Workers report it, and it is still known when the record of a task has expired."""
     agent = Agent("writer")
 
@@ -74,7 +76,7 @@ def test_spending_counts_tasks_and_flows(client: Client, dashboard: DashboardPro
     with client.plans.open("book", me="ada") as plan:
         expired = plan.start(plan.add("a", task="write"))
         plan.start(plan.add("b", task="write", options={"budget": 1000}))
-        plan.start(plan.add("c", flow={"name": "f", "tasks": {"write": {}}}))
+        plan.start(plan.add("c", task="write"))
     run_burst(client, agent)
     client.engine.execute(0, "DEL", keys.task(keys.root(client.namespace, 0), expired.id))
 
@@ -82,12 +84,11 @@ def test_spending_counts_tasks_and_flows(client: Client, dashboard: DashboardPro
 
     assert "<dd>900 units" in content
     assert "300 of 1,000 units" in content
-    assert "/flows/show?id=" in content
 
 
 @pytest.mark.parametrize("shards", [1, 4])
 def test_spending_counts_each_descendant_once(redis_url: str, shards: int) -> None:
-    """Children may be on other shards, be added to a flow, or be items themselves."""
+    """Children may be on other shards, or be items themselves."""
     agent = Agent("writer")
 
     @agent.task
@@ -100,29 +101,23 @@ def test_spending_counts_each_descendant_once(redis_url: str, shards: int) -> No
         await ctx.wait_for([await ctx.spawn(pay, unique=f"{ctx.task_id}-{n}") for n in range(3)])
 
     @agent.task
-    async def split() -> list[int]:
-        return [100, 200]
-
-    @agent.task
     async def lead(ctx: Context) -> None:
         await ctx.run_plan("chapter")
         async with await ctx.client.plans.open("book", me="lead") as own:
             await own.start("sibling")
 
-    nodes = {"split": {}, "pay": {"map": {"over": "split", "into": "units"}}}
     with connect(f"{redis_url}?shards={shards}", namespace=new_id()) as client:
         with client.plans.open("chapter", me="ada") as plan:
             plan.add("inner", task="delegate")
         with client.plans.open("book", me="ada") as plan:
             plan.add("sibling", task="pay")
             plan.start(plan.add("nested", task="lead"))
-            plan.start(plan.add("flow", flow={"name": "parts", "tasks": nodes}))
 
         def costs(name: str) -> dict[str, float]:
             return {item: run.cost for item, run in client.plans.get(name)._runs.items()}
 
         with InProcessWorker(client, agent):
-            wait_until(lambda: costs("book") == {"sibling": 1, "nested": 13, "flow": 300})
+            wait_until(lambda: costs("book") == {"sibling": 1, "nested": 13})
             wait_until(lambda: costs("chapter") == {"inner": 13})
 
 

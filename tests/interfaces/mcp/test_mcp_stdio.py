@@ -18,7 +18,6 @@ import pytest
 
 import coordq
 from coordq import Client
-from coordq.work.flows.file.parser import parse_standalone
 from tests.interfaces.mcp.support import command, over_stdio
 from tests.pages import read_example, read_page
 from tests.proxy import LossyProxy
@@ -233,7 +232,6 @@ async def test_an_agent_goes_on_when_another_client_of_its_name_exits(
 async def test_an_answer_with_half_a_surrogate_pair_does_not_end_the_server(url: str) -> None:
     """It cannot be written as UTF-8, and errors repeat what the caller has sent."""
     async with over_stdio(url) as call, asyncio.timeout(60):
-        assert (await call.error("flow_run", flow=r'{"\ud800": 1}')).startswith("invalid-flow")
         assert "?" in (await call("plan_edit", plan="p", start=r'["\ud800"]'))["not_started"]
 
 
@@ -262,7 +260,9 @@ async def test_the_tools_that_read_need_no_right_to_write_in_redis(
             claim, waiting = plan.claim("a"), plan.start("b")
         assert claim
         claim.finish("merged")
-        flow = client.flows.run(parse_standalone({"name": "f", "tasks": {"a": {}}}, "flow"))
+        one_node = coordq.Flow("f")
+        one_node.task("a")
+        flow = client.flows.run(one_node)
         client.memory.add("Fridays are busy.")
 
     async with over_stdio(redis.url.replace("//", "//viewer:secret@"), "--read-only") as call:

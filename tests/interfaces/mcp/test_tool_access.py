@@ -22,7 +22,7 @@ from tests.interfaces.mcp.in_process import CALLERS, ToolCaller, tools
 from tests.raising import raises_code
 
 READING = "memory_search memory_search_expert_consensus task_result task_list task_why agent_list"
-WRITING = "memory_create memory_create_refinement_trace memory_forget task_enqueue flow_run"
+WRITING = "memory_create memory_create_refinement_trace memory_forget task_enqueue"
 
 
 async def test_a_caller_is_offered_only_the_tools_that_it_may_call(url: str) -> None:
@@ -71,9 +71,9 @@ async def test_a_restricted_token_hears_neither_exceptions_nor_explanations(
     url: str, client: Client
 ) -> None:
     """They can name hosts, and the tasks of others."""
-    flow = coordq.Flow("mixed", labels={"coordq-caller": "narrow"})
+    flow = coordq.Flow("scans")
     flow.task("scan", queue="flow")
-    flow.task("pay", queue="flow")
+    flow.task("scan", key="again", queue="flow")
     flow_id = client.flows.run(flow).id
     failed = client.tasks.enqueue("scan", max_attempts=1).id
     end(client, failed, "failed", "db.internal")
@@ -89,8 +89,7 @@ async def test_a_restricted_token_hears_neither_exceptions_nor_explanations(
 
         while claim := client.tasks.claim(me="hand", queues=["flow"]):
             claim.finish(1)
-        assert (await narrow("task_result", id=flow_id))["result"] == {"scan": 1}
-        assert (await ada("task_result", id=flow_id))["result"] == {"scan": 1, "pay": 1}
+        assert (await narrow("task_result", id=flow_id))["result"] == {"scan": 1, "again": 1}
 
         await (await ada.runner.client()).close()
         assert "error id" in await narrow.error("task_list")

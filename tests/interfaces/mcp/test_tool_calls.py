@@ -174,11 +174,13 @@ async def test_a_cancelled_task_stops_its_agent(url: str) -> None:
 
 async def test_a_flow_passes_results_on_and_waits_for_a_person(url: str) -> None:
     """An approval node must not be something that an agent can claim and finish."""
-    nodes = {"scan": {}, "report": {"inputs": {"found": "scan"}}}
-    flow = {"name": "audit", "options": {"queue": "q4"}, "tasks": nodes}
+    audit, release = coordq.Flow("audit", queue="q4"), coordq.Flow("release", queue="q4")
+    audit.task("report", {"found": audit.task("scan")})
+    release.approval("ship", "Ship?")
+    with coordq.connect(url) as client:
+        first, second = client.flows.run(audit).id, client.flows.run(release).id
     async with tools(url, "ada") as call:
         await call("agent_register")
-        first = (await call("flow_run", flow=flow))["id"]
         assert (await call("task_result", id=first))["nodes_left"] == 2
         for expected, result in (({}, [1, 2]), ({"found": [1, 2]}, "fine")):
             claim = await call("task_claim", queues=["q4"])
@@ -186,9 +188,6 @@ async def test_a_flow_passes_results_on_and_waits_for_a_person(url: str) -> None
             await call("task_finish", token=claim["token"], result=result)
         assert (await call("task_result", id=first))["result"] == {"report": "fine"}
 
-        second = (await call("flow_run", flow=flow | {"tasks": {"ship": {"approval": "Ship?"}}}))[
-            "id"
-        ]
         assert not (await call("task_claim", queues=["q4", "default"]))["claimed"]
         assert "approv" in (await call("task_why", id=second))["why"]
         assert await call("task_cancel", id=second) == {"state": "cancelled"}
@@ -299,7 +298,7 @@ async def test_a_wrong_call_says_why_and_changes_nothing(
         ("ada", "task_enqueue", {"name": "a", "args": {"a": "x" * 1_100_000}}, "payload-too-large"),
         ("ada", "task_result", {"id": "nonsense"}, "task-not-found"),
         ("ada", "task_finish", {"token": "nonsense"}, "invalid-option"),
-        ("ada", "flow_run", {"flow": {"tasks": {"a": {"after": "b"}}}}, "invalid-flow"),
+        ("ada", "plan_edit", {"plan": "new", "items": {"a": {"flow": {}}}}, "invalid-plan-edit"),
         ("ada", "message_send", {"to": "nobody", "body": "x"}, "agent-not-found"),
         ("ada", "plan_show", {"plan": "nothing"}, "plan-not-found"),
         ("ada", "plan_edit", {"plan": "new", "items": {"a": {"titel": 1}}}, "invalid-plan-edit"),

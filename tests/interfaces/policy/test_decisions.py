@@ -11,7 +11,7 @@ import pytest
 
 from coordq import Agent, AsyncClient, connect, connect_async, errors, new_id
 from coordq.interfaces.policy.api import CallerPolicy
-from coordq.interfaces.policy.flows import check_flow, get_task_or_flow, run_flow
+from coordq.interfaces.policy.flows import get_task_or_flow
 from coordq.interfaces.policy.memory import CallerMemory, hidden_tags
 from coordq.interfaces.policy.reporting import log_call, public_error, public_task_error
 from coordq.interfaces.policy.tokens import Caller
@@ -86,16 +86,14 @@ async def who_may(
     ],
     ids=str,
 )
-async def test_a_token_starts_only_its_tasks_alone_or_in_a_flow(
+async def test_a_token_starts_only_its_tasks(
     url: str, name: str, options: dict[str, Any], server: dict[str, Any], starters: str
 ) -> None:
-    """Each server starts tasks through these two calls, so a flow must be no way round."""
-    flow = {"name": "f", "tasks": {name: options}}
+    """Each server starts tasks through this call."""
     async with connect_async(url) as client:
-        alone = await who_may(client, lambda policy: policy.prepare(name, {}, options), **server)
-        in_flow = await who_may(client, lambda policy: check_flow(policy, flow, {}), **server)
+        allowed = await who_may(client, lambda policy: policy.prepare(name, {}, options), **server)
 
-    assert (alone, in_flow) == (starters, starters)
+    assert allowed == starters
 
 
 @pytest.mark.parametrize(
@@ -185,47 +183,15 @@ async def test_an_approval_needs_its_own_scope_and_a_visible_task(url: str) -> N
                 await CallerPolicy(client, caller).answer_approval(task_id, approved=True)
 
 
-@pytest.mark.parametrize(
-    ("content", "starters"),
-    [
-        ({"tasks": {"scan": {"fallback": "pay"}}}, "admin acme"),
-        ({"tasks": {"scan": {}}, "on_success": "pay"}, "admin acme"),
-        ({"tasks": {"scan": {}}, "on_failure": {"task": "pay"}}, "admin acme"),
-        ({"tasks": {"scan": {"task": "pay"}}}, "admin acme"),
-        ({"tasks": {"pay": {}}, "options": {"budget": 3}}, ""),
-        ({"tasks": {"scan": {}}, "ttl": 86_400}, "admin acme narrow both"),
-        ({"tasks": {"scan": {}}, "ttl": 86_401}, ""),
-        ({"tasks": {"wait": {"signal": "go"}}}, "admin"),
-        ({"tasks": {"scan": {}, "all": {"synthesize": ["scan"]}}}, "admin acme narrow both"),
-        ({"tasks": {"wait": {"timer": 1}}}, "admin acme narrow both"),
-        ({"tasks": {"wait": {"timer": 1, "tenant": "rival"}}}, ""),
-        ({"tasks": {"a": {"task": "scan"}, "scan": {"inputs": {"text": "a!"}}}}, "admin"),
-        (
-            {"tasks": {"a": {"task": "scan"}, "scan": {"inputs": {"text": "a"}}}},
-            "admin acme narrow both",
-        ),
-    ],
-    ids=str,
-)
-async def test_every_part_of_a_flow_is_checked(
-    url: str, content: dict[str, Any], starters: str
-) -> None:
-    """Fallbacks and callbacks start tasks too, and signals and errors can show others' data."""
-    flow = {"name": "f", **content}
-    async with connect_async(url) as client:
-        assert await who_may(client, lambda policy: check_flow(policy, flow, {})) == starters
-
-
 async def test_what_a_tenant_starts_belongs_to_it(url: str) -> None:
     """Otherwise it could not read its own results, and would avoid its tenant's limits."""
     async with connect_async(url) as client:
         policy = CallerPolicy(client, ACME)
         task = await (await policy.enqueue("scan", {})).get()
-        flow_id = await run_flow(policy, {"name": "f", "tasks": {"pay": {}}})
 
         assert task.spec.tenant == "acme"
-        readers = await who_may(client, lambda other: get_task_or_flow(other, flow_id))
-        assert readers == "admin reader acme"
+        readers = await who_may(client, lambda other: get_task_or_flow(other, task.id))
+        assert readers == "admin reader acme narrow both"
 
 
 async def test_a_token_lists_and_claims_only_its_tasks(url: str) -> None:

@@ -156,9 +156,6 @@ class Entrances:
     def mcp(self, name: str) -> str:
         return self._caller.mcp("task_enqueue", name=name, args=ARGS)
 
-    def mcp_flow(self, name: str) -> str:
-        return self._caller.flow({name: {"args": ARGS}})
-
     def mcp_plan(self, name: str) -> str:
         items = {"item": {"task": name, "args": ARGS}}
         return self._caller.mcp("plan_edit", plan=f"mcp-{name}", items=items, start=["item"])

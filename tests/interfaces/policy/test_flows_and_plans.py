@@ -13,8 +13,8 @@ from coordq.coordination.plans.crdt.replica import Replica
 from coordq.coordination.plans.plan_view import PlanView
 from coordq.engine import keys
 from coordq.interfaces.policy.api import CallerPolicy
-from coordq.interfaces.policy.flows import check_flow, get_task_or_flow, run_flow, visible_result
-from coordq.interfaces.policy.plans import ItemChecker
+from coordq.interfaces.policy.flows import get_task_or_flow
+from coordq.interfaces.policy.plans import check_edit, check_start
 from coordq.interfaces.policy.routing import check_choice
 from coordq.interfaces.policy.tokens import Caller
 from coordq.testing import run_burst
@@ -70,10 +70,6 @@ async def code(action: Awaitable[object]) -> str:
     except errors.CoordqError as error:
         return error.code
     return ""
-
-
-def flow_of(**tasks: Any) -> dict[str, Any]:
-    return {"name": "f", "tasks": tasks}
 
 
 def plan_with(**items: Any) -> PlanView:
@@ -155,90 +151,34 @@ def test_a_call_cannot_pick_the_options_of_one_agent_and_run_on_a_stricter_one()
     assert not is_refused({}, {"budget": 5})
 
 
-async def test_the_nodes_of_a_flow_are_checked_up_to_their_bounds(url: str) -> None:
-    """Arguments that come from other tasks are checked only when the flow runs."""
-    over_result = {"over": "scan", "into": "cents"}
-    cases: list[tuple[Caller, dict[str, Any], str]] = [
-        (ADMIN, {"pay": {}}, "invalid-arguments"),
-        (ADMIN, {"pay": {"inputs": {"cents": "scan"}}}, ""),
-        (ADMIN, {"pay": {"map": over_result}}, ""),
-        (ADMIN, {"pay": {"map": {"over": "scan"}}}, ""),
-        (ADMIN, {"pay": {"map": over_result | {"into": "other"}}}, "invalid-arguments"),
-        (ADMIN, {"pay": {"map": over_result | {"over": [1, "x"]}}}, "invalid-arguments"),
-        (ADMIN, {"a": {"task": "scan", "inputs": {"text": ["scan"] * 32}}}, ""),
-        (ADMIN, {"a": {"task": "scan", "inputs": {"text": ["scan"] * 33}}}, TOO_LARGE),
-        (ADMIN, {"a": {"task": "scan", "fallback": [{"task": "scan"} for _ in range(100)]}}, ""),
-        (
-            ADMIN,
-            {"a": {"task": "scan", "fallback": [{"task": "scan"} for _ in range(101)]}},
-            TOO_LARGE,
-        ),
-        (ADMIN, {"a": {"timer": {"k" * 100_000: [0] * 1000}}}, TOO_LARGE),
-        (ACME, {"a": {"synthesize": "scan", "role": "made-up"}}, DENIED),
-    ]
-    async with connect_async(url) as client:
-        for caller, tasks, expected in cases:
-            check = check_flow(CallerPolicy(client, caller), flow_of(scan={}, **tasks), {})
-            assert await code(check) == expected, f"{tasks!s:.200}"
-
-
-async def test_a_flow_needs_room_in_each_queue_for_all_its_tasks(url: str) -> None:
-    """Later nodes enter their queues without a check. Waits and unknown items take no room."""
-
-    def paying(over: object) -> dict[str, Any]:
-        return flow_of(scan={}, pay={"map": {"over": over, "into": "cents"}}, wait={"timer": 9})
-
-    async with connect_async(url) as client:
-        policy = CallerPolicy(client, ADMIN)
-        _, demand = await check_flow(policy, paying([1, 2, 3]), {})
-        await client.queues.set("bank", max_backlog=2, max_bytes=10_000)
-
-        assert demand.tasks == {"default": 1, "bank": 3}
-        assert await code(run_flow(policy, paying([1, 2, 3]))) == "queue-full"
-        large = flow_of(scan={"args": {"text": "x" * 10_000}, "queue": "bank"})
-        assert await code(run_flow(policy, large)) == "queue-full"
-        assert await code(run_flow(policy, paying("scan"))) == ""
-
-        item = plan_with(a={"flow": paying([1, 2, 3])})["a"].to_dict()
-        assert await code(ItemChecker(policy).check_start(item)) == "queue-full"
-        assert await code(ItemChecker(policy).check_start(item | {"run": new_id()})) == ""
-
-
-async def test_the_result_of_a_flow_has_only_what_listed_tasks_returned(url: str) -> None:
-    """Its nodes can spawn tasks that the caller could not start."""
-    flow = Flow("mixed")
-    for key, name in {"own": "scan", "failed": "scan", "hidden": "pay"}.items():
-        flow.task(name, {"cents": 1} if name == "pay" else {}, key=key, queue="other")
-    flow.timer(9, key="wait")
-    result = {"own": 1, "hidden": 2, "wait": 3}
-    async with connect_async(url) as client:
-        view = await client.flows.get((await client.flows.run(flow)).id, nodes=True)
-
-    assert visible_result(NARROW, view, result) == {"own": 1, "wait": 3}
-    assert visible_result(NARROW, replace(view, about={"returns": "own"}), 1) == 1
-
-
-@pytest.mark.parametrize(("tasks", "expected"), [({}, []), ({"scan": {}}, ["narrow"])], ids=str)
+@pytest.mark.parametrize(("tasks", "expected"), [([], []), (["scan"], ["acme", "narrow"])], ids=str)
 async def test_waits_count_only_in_a_flow_without_other_tasks(
-    url: str, tasks: dict[str, Any], expected: list[str]
+    url: str, tasks: list[str], expected: list[str]
 ) -> None:
     """No token lists them, and a flow of waits alone must not be everybody's."""
+    flow = Flow("f")
+    flow.timer(9)
+    for name in tasks:
+        flow.task(name, tenant="acme")
     async with connect_async(url) as client:
-        flow_id = await run_flow(CallerPolicy(client, ACME), flow_of(wait={"timer": 9}, **tasks))
+        flow_id = (await client.flows.run(flow)).id
         readers = [
             caller.name
             for caller in (ADMIN, ACME, NARROW, replace(ACME, name="rival", tenant="rival"))
             if not await code(get_task_or_flow(CallerPolicy(client, caller), flow_id))
         ]
 
-    assert readers == ["admin", "acme", *expected]
+    assert readers == ["admin", *expected]
 
 
 async def test_a_flow_stays_visible_to_its_tenant_when_a_node_is_gone(url: str) -> None:
     """Such a node no longer says whose it was."""
+    started = Flow("f", tenant="acme")
+    for key in "ab":
+        started.task("scan", key=key)
     async with connect_async(url) as client:
         policy = CallerPolicy(client, ACME)
-        flow_id = await run_flow(policy, flow_of(scan={}, other={"task": "scan"}))
+        flow_id = (await client.flows.run(started)).id
         node, _ = (await client.flows.get(flow_id, nodes=True)).nodes
         await client.engine.execute(0, "DEL", keys.task(keys.root(client.namespace, 0), node.id))
 
@@ -250,48 +190,30 @@ async def test_a_flow_stays_visible_to_its_tenant_when_a_node_is_gone(url: str) 
 
 async def test_an_edit_is_checked_as_its_item_would_be_afterwards(url: str) -> None:
     """A program with access to Redis may start the item later, without the policy."""
-    foreign_flow = "name: f\ntasks: {wait: {timer: 1}, pay: {args: {cents: 1}}}"
     plan = plan_with(
         own={"task": "scan"},
         foreign={"task": "pay", "args": {"cents": 1}},
-        own_flow={"flow": flow_of(scan={}, wait={"timer": 1})},
-        foreign_flow={"flow": foreign_flow},
     )
     cases: list[tuple[str, dict[str, Any] | None, str]] = [
         ("new", {"title": "x"}, ""),
         ("new", None, ""),
         ("new", {"task": "scan"}, ""),
         ("new", {"task": "pay", "args": {"cents": 1}}, DENIED),
-        ("new", {"flow": foreign_flow}, DENIED),
         ("new", {"options": {"priority": "high"}}, ""),
         ("new", {"options": {"budget": 1}}, DENIED),
-        ("new", {"flow": flow_of(scan={}), "options": {"budget": 1}}, ""),
-        ("new", {"flow": flow_of(scan={}), "options": {"tenant": "rival"}}, DENIED),
         ("own", {"options": {"budget": 1}}, ""),
         ("own", {"args": {"unknown": 1}}, "invalid-arguments"),
         ("own", {"run": None}, ""),
         ("own", {"run": new_id()}, DENIED),
-        ("own_flow", {"status": "todo"}, ""),
         ("foreign", {"status": "todo"}, DENIED),
         ("foreign", None, DENIED),
-        ("foreign_flow", {"after": []}, DENIED),
     ]
     async with connect_async(url) as client:
         for name, fields, expected in cases:
-            checker = ItemChecker(CallerPolicy(client, NARROW))
-            assert await code(checker.check_edit(plan, {name: fields})) == expected, (name, fields)
+            policy = CallerPolicy(client, NARROW)
+            assert await code(check_edit(policy, plan, {name: fields})) == expected, (name, fields)
         stale = plan_with(a={"task": "scan", "args": {"unknown": 1}})
-        assert await code(checker.check_edit(stale, {"a": {"title": "Only the title"}})) == ""
-
-
-async def test_the_flows_of_one_request_share_the_bound_on_their_size(url: str) -> None:
-    """Otherwise a request could bring it once for each item."""
-    large = {"task": "scan", "map": {"over": "scan"}, "args": {"text": "x" * 700}}
-    item = {"flow": flow_of(scan={}, large=large)}
-    async with connect_async(url) as client:
-        for items, expected in [({"a": item}, ""), ({"a": item, "b": item}, TOO_LARGE)]:
-            checker = ItemChecker(CallerPolicy(client, ADMIN))
-            assert await code(checker.check_edit(plan_with(), items)) == expected
+        assert await code(check_edit(policy, stale, {"a": {"title": "Only the title"}})) == ""
 
 
 async def test_the_result_of_an_item_is_kept_long_unless_somebody_has_chosen(url: str) -> None:
@@ -302,7 +224,7 @@ async def test_the_result_of_an_item_is_kept_long_unless_somebody_has_chosen(url
         declared={"task": "pay", "args": {"cents": 1}},
     )
     async with connect_async(url) as client:
-        checker = ItemChecker(CallerPolicy(client, ADMIN))
-        options = [await checker.check_start(plan[name].to_dict()) for name in plan.ids()]
+        policy = CallerPolicy(client, ADMIN)
+        options = [await check_start(policy, plan[name].to_dict()) for name in plan.ids()]
 
     assert [one.get("result_ttl") for one in options] == [PLAN_ITEM_KEPT_S, 5, None]

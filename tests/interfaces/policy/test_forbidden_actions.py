@@ -21,7 +21,6 @@ for _package in ("a2a", "mcp", "jinja2", "httpx"):
 
 from tests.interfaces.policy.ways_in import (  # noqa: E402
     COMMANDS,
-    ECHO,
     WAYS_TO_START,
     NetworkCaller,
     TokenServerProcess,
@@ -97,7 +96,9 @@ def fleet(redis_url: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
             wait_until(lambda: len(client.agents.list()) == 2, what="the agents")
             answer = json.loads(globex.message("refund", {"text": SECRET}, wait=True))
             fleet.task = answer["result"]["task"]["id"]
-        fleet.flow = json.loads(globex.flow({"research": {"args": {"text": SECRET}}}))["id"]
+        flow = coordq.Flow("probe", tenant="globex")
+        flow.task("research", {"text": SECRET})
+        fleet.flow = client.flows.run(flow).id
         fleet.memory = json.loads(globex.mcp("memory_create", content=SECRET))["id"]
         fleet.caller("admin").mcp("agent_register")
         fleet.private_memory = client.memory.add(SECRET, scope="agent:admin").id
@@ -151,7 +152,7 @@ STARTS = [
     for case, (_, _, _, options, _) in FORBIDDEN_STARTS.items()
     for way in WAYS_TO_START
     if not (way == "a2a" and options)  # a message has no options
-    if not (way.startswith("plan") and case == "full queue")  # an edit needs no room
+    if not (way == "plan" and case == "full queue")  # an edit needs no room
 ]
 
 
@@ -169,8 +170,6 @@ def test_a_forbidden_start_stores_nothing(fleet: GuardedFleet, case: str, way: s
 
 Attempt = Callable[[NetworkCaller, GuardedFleet], str]
 STRANGERS = "acme narrow"
-BIG = {**ECHO, "args": {"text": "x" * 100_000}}
-WIDE = {**ECHO, "map": {"over": [{}] * 1000}}
 TOO_LARGE = "payload-too-large"
 
 
@@ -240,35 +239,6 @@ FORBIDDEN_ACTIONS: dict[str, tuple[str, str, Attempt]] = {
     "mcp message": ("acme", DENIED, lambda me, _: me.mcp("message_send", to="*", body="hi")),
     "flow get": (STRANGERS, MISSING, lambda me, f: me.mcp("task_result", id=f.flow)),
     "flow cancel": (STRANGERS, MISSING, lambda me, f: me.mcp("task_cancel", id=f.flow)),
-    "flow signal": (STRANGERS, DENIED, lambda me, _: me.flow({"a": {"signal": "paid"}})),
-    "flow wait tenant": ("acme", DENIED, lambda me, _: me.flow({"a": {"timer": 1, "tenant": "b"}})),
-    "flow short fallback": (
-        "acme",
-        DENIED,
-        lambda me, _: me.flow({"a": ECHO | {"fallback": "run"}}),
-    ),
-    "flow short callback": ("acme", DENIED, lambda me, _: me.flow({"a": ECHO}, on_success="run")),
-    "flow echoes error": (
-        STRANGERS,
-        DENIED,
-        lambda me, _: me.flow({"a": ECHO, "echo": {"inputs": {"text": "a!.message"}}}),
-    ),
-    "flow big map": ("writer", TOO_LARGE, lambda me, _: me.flow({"a": {**WIDE, **BIG}})),
-    "flow big result map": (
-        "writer",
-        TOO_LARGE,
-        lambda me, _: me.flow({"a": ECHO, "b": {**BIG, "map": {"over": "a"}}}),
-    ),
-    "flow many fallbacks": (
-        "writer",
-        TOO_LARGE,
-        lambda me, _: me.flow({key: {**BIG, "fallback": ["echo"] * 100} for key in "ab"}),
-    ),
-    "flow many edges": (
-        "writer",
-        TOO_LARGE,
-        lambda me, _: me.flow({"a": WIDE, "b": {**WIDE, "after": "a"}}),
-    ),
     "plan show": ("acme", DENIED, lambda me, _: me.mcp("plan_show", plan="ops")),
     "plan start unlisted": (STRANGERS, DENIED, start_item("plain")),
     "plan start shell": ("writer", DENIED, start_item("shell")),
@@ -332,7 +302,7 @@ def test_a_forbidden_action_shows_and_changes_nothing(fleet: GuardedFleet, case:
     assert fleet.snapshot() == before
 
 
-@pytest.mark.parametrize("way", [way for way in WAYS_TO_START if not way.startswith("plan")])
+@pytest.mark.parametrize("way", [way for way in WAYS_TO_START if way != "plan"])
 def test_an_allowed_start_has_the_tenant_and_declared_options(
     fleet: GuardedFleet, way: str
 ) -> None:

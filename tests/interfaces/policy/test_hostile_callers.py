@@ -31,7 +31,6 @@ from tests.interfaces.policy.test_forbidden_actions import (  # noqa: E402
 )
 from tests.interfaces.policy.ways_in import (  # noqa: E402
     COMMANDS,
-    ECHO,
     WAYS_TO_START,
     NetworkCaller,
     TokenServerProcess,
@@ -103,27 +102,25 @@ def fleet(redis_url: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
         yield fleet
 
 
-def node(task: str, args: Any = HI, **options: Any) -> Callable[[NetworkCaller], str]:
-    return lambda me: WAYS_TO_START["node"](me, task, args, options)
+def start(task: str, args: Any = HI, **options: Any) -> Callable[[NetworkCaller], str]:
+    return lambda me: WAYS_TO_START["mcp"](me, task, args, options)
 
 
 LONG_PATHS = {"text": {"k" * 10_000: [0] * 10_000}}
 # The caller, a part of the answer, and the attempt.
 DETOURS: dict[str, tuple[str, str, Callable[[NetworkCaller], str]]] = {
-    "shell with a shared name": ("acme", DENIED, node("build", {"command": ["true"]})),
-    "another agent's options": ("acme", "its 'budget'", node("research", queue="default")),
-    "undeclared name": ("acme", "unknown-task", node("later", role="new")),
-    "limits that come later": ("writer", "'limits'", node("later", role="new", limits=[])),
-    "job of RQ": ("writer", "unknown-task", node("rq.job", role="new")),
-    "made-up queue": ("acme", "'queue'", node("review", queue="new")),
-    "queue of plans": ("writer", "'queue'", node("review", queue="plan-items")),
-    "long paths": ("acme", TOO_LARGE, lambda me: me.post("/tasks/echo", args=LONG_PATHS)),
-    "many fallbacks": ("acme", TOO_LARGE, node("echo", fallback=["echo"] * 101)),
-    "list for a name": (
-        "acme",
-        "invalid-flow",
-        lambda me: me.flow({"a": ECHO, "b": {"synthesize": {"of": "a", "same": []}}}),
+    "shell with a shared name": ("acme", DENIED, start("build", {"command": ["true"]})),
+    "another agent's options": ("acme", "its 'budget'", start("research", queue="default")),
+    "undeclared name": ("acme", "unknown-task", start("later", role="new")),
+    "limits that come later": (
+        "writer",
+        "'limits'",
+        lambda me: me.plan(task="later", role="new", options={"limits": []}),
     ),
+    "job of RQ": ("writer", "unknown-task", start("rq.job", role="new")),
+    "made-up queue": ("acme", "'queue'", start("review", queue="new")),
+    "queue of plans": ("writer", "'queue'", start("review", queue="plan-items")),
+    "long paths": ("acme", TOO_LARGE, lambda me: me.post("/tasks/echo", args=LONG_PATHS)),
     "run of an item": ("narrow", DENIED, lambda me: me.plan(run=coordq.new_id())),
     "long query": ("acme", "invalid-arguments", lambda me: me.mcp("agent_list", query="e " * 999)),
 }
@@ -139,18 +136,21 @@ def test_a_detour_is_refused(fleet: GuardedFleet, case: str) -> None:
 
 def test_a_tenant_reaches_the_agents_that_exist(fleet: GuardedFleet) -> None:
     """A role excludes the stricter agent, and an outside agent has registered its task."""
-    for attempt in (node("research", role="intern"), node("review")):
+    for attempt in (start("research", role="intern"), start("review")):
         assert "error" not in attempt(fleet.caller("acme"))
 
 
-def test_a_flow_hides_the_results_of_unlisted_children(fleet: GuardedFleet) -> None:
+def test_a_flow_with_an_unlisted_child_is_hidden(fleet: GuardedFleet) -> None:
     """A spawned task becomes one of the flow's last nodes."""
     narrow = fleet.caller("narrow")
-    flow_id = json.loads(narrow.flow({"echo_and_spawn": {}}))["id"]
+    flow = coordq.Flow("grows")
+    flow.task(echo_and_spawn)
+    flow_id = fleet.client.flows.run(flow).id
 
-    answer = json.loads(narrow.mcp("task_result", id=flow_id, wait=50))
+    answer = narrow.mcp("task_result", id=flow_id, wait=50)
 
-    assert answer["result"] == {"echo_and_spawn": None}
+    assert "task-not-found" in answer
+    assert SECRET not in answer
 
 
 def test_a_list_does_not_count_unlisted_tasks(fleet: GuardedFleet) -> None:

@@ -21,7 +21,6 @@ from coordq.interfaces.a2a.calls import Owner
 from coordq.interfaces.a2a.operations import AgentOperations
 from coordq.interfaces.http_server import to_json
 from coordq.interfaces.policy.api import CallerPolicy
-from coordq.interfaces.policy.flows import run_flow
 from coordq.interfaces.policy.tokens import Caller
 from coordq.testing import InProcessWorker, run_burst
 from tests.interfaces.http.api_setup import bearer, problem, served, serving
@@ -165,29 +164,25 @@ def test_small_requests_do_not_read_large_arguments(new_server: Callable[..., Se
 def test_tasks_behind_a_timer_count_against_max_bytes(
     client: coordq.Client, redis_url: str, namespace: str
 ) -> None:
-    """Also for flows that arrive together. Their room is free again when they have ended."""
+    """Their room is free again when they have ended."""
     run_burst(client, agent)
-    client.queues.set("default", max_bytes=500_000)
-
-    def flow(data: object) -> dict[str, Any]:
-        node = {"after": "pause", "args": {"data": data}, "map": {"over": [0] * 20, "into": "item"}}
-        return {"name": "later", "tasks": {"pause": {"timer": 86_400}, "store": node}}
+    flow = coordq.Flow("later")
+    pause = flow.timer(86_400)
+    flow.map(store, list(range(40)), into="item", args={"data": "x" * 10_000}, after=pause)
+    handle = client.flows.run(flow)
 
     async def run() -> None:
         async with coordq.connect_async(redis_url, namespace=namespace) as own:
             policy = CallerPolicy(own, CALLER)
-            runs = [run_flow(policy, flow("x" * 10_000)) for _ in range(3)]
-            *ids, refused = await asyncio.gather(*runs, return_exceptions=True)
-            assert isinstance(refused, QueueFull)
-            parent = await policy.enqueue("store", {})
+            options = {"depends_on": (await policy.enqueue("store", {})).id}
+            client.queues.set("default", max_bytes=400_000)
             with pytest.raises(QueueFull):
-                await policy.enqueue("store", {"data": "x" * 100_000}, {"depends_on": parent.id})
-            both = client.queues.get("default").waiting_bytes
-            for flow_id, left in zip(ids, (both // 2, 0), strict=True):
-                await own.flows.cancel(str(flow_id))
-                assert client.queues.get("default").waiting_bytes == left
+                await policy.enqueue("store", {}, options)
+            await own.flows.cancel(handle.id)
+            assert client.queues.get("default").waiting_bytes == 0
+            await policy.enqueue("store", {}, options)
             with pytest.raises(PayloadTooLarge, match="200,000 JSON values"):
-                await run_flow(policy, flow([[]] * 11_000))
+                await policy.enqueue("store", {"data": [0] * 200_000})
 
     asyncio.run(run())
 

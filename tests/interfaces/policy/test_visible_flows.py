@@ -7,7 +7,7 @@ import pytest
 from coordq import Flow, connect_async
 from coordq.errors import TaskNotFound
 from coordq.interfaces.policy.api import CallerPolicy
-from coordq.interfaces.policy.flows import CALLER_LABEL, get_task_or_flow
+from coordq.interfaces.policy.flows import get_task_or_flow
 from coordq.interfaces.policy.tokens import Caller
 
 CALLERS = (
@@ -19,23 +19,21 @@ CALLERS = (
 
 
 @pytest.mark.parametrize(
-    ("tasks", "starter", "readers"),
+    ("tasks", "readers"),
     [
-        ({"scan": "acme"}, "", "admin acme narrow"),
-        ({"scan": "acme", "pay": "acme"}, "", "admin acme"),
-        ({"scan": "acme", "pay": "rival"}, "", "admin"),
-        ({"scan": "acme", "pay": ""}, "", "admin"),
-        ({"scan": ""}, "", "admin narrow"),
-        ({"scan": "", "pay": ""}, "narrow", "admin narrow"),
-        ({"scan": "acme", "pay": "rival"}, "acme", "admin"),
+        ({"scan": "acme"}, "admin acme narrow"),
+        ({"scan": "acme", "pay": "acme"}, "admin acme"),
+        ({"scan": "acme", "pay": "rival"}, "admin"),
+        ({"scan": "acme", "pay": ""}, "admin"),
+        ({"scan": ""}, "admin narrow"),
     ],
     ids=str,
 )
 async def test_a_flow_is_visible_only_to_those_who_may_see_all_its_tasks(
-    url: str, tasks: dict[str, str], starter: str, readers: str
+    url: str, tasks: dict[str, str], readers: str
 ) -> None:
     """A flow's result has those of its tasks, and who sees it can cancel them all."""
-    flow = Flow("mixed", labels={CALLER_LABEL: starter} if starter else {})
+    flow = Flow("mixed")
     for name, tenant in tasks.items():
         flow.task(name, tenant=tenant or None)
 

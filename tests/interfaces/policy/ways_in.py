@@ -88,9 +88,6 @@ class NetworkCaller:
         )
         return f"status {answer.status_code}: {answer.text}"
 
-    def flow(self, tasks: dict[str, Any], **rest: Any) -> str:
-        return self.mcp("flow_run", flow={"name": "probe", "tasks": tasks, **rest})
-
     def plan(self, **item: Any) -> str:
         return self.mcp("plan_edit", plan=uuid4().hex, items={"item": item})
 
@@ -108,25 +105,9 @@ class NetworkCaller:
         return self._servers[server].send(self._name, path, json=request).text
 
 
-def _node(task: str, args: Any, options: Any) -> dict[str, Any]:
-    return {"task": task, "args": args, **options}
-
-
-ECHO = {"task": "echo", "args": {"text": "hi"}}
 WAYS_TO_START: dict[str, Callable[[NetworkCaller, str, Any, Any], str]] = {
     "http": lambda me, task, args, options: me.post(f"/tasks/{task}", args=args, options=options),
     "a2a": lambda me, task, args, _: me.message(task, args),
     "mcp": lambda me, task, args, options: me.mcp("task_enqueue", name=task, args=args, **options),
-    "node": lambda me, *call: me.flow({"a": _node(*call)}),
-    "defaults": lambda me, task, args, options: me.flow({task: {"args": args}}, options=options),
-    "map": lambda me, task, args, options: me.flow({task: {"map": {"over": [args]}, **options}}),
-    "result-map": lambda me, *call: me.flow(
-        {"a": ECHO, "b": {**_node(*call), "map": {"over": "a"}}}
-    ),
-    "fallback": lambda me, *call: me.flow({"a": {**ECHO, "fallback": _node(*call)}}),
-    "callback": lambda me, *call: me.flow({"a": ECHO}, on_failure=_node(*call)),
     "plan": lambda me, task, args, options: me.plan(task=task, args=args, options=options),
-    "plan-flow": lambda me, *call: me.plan(
-        flow=json.dumps({"name": "f", "tasks": {"a": _node(*call)}})
-    ),
 }

@@ -185,19 +185,17 @@ def run_schedule(shop: Shop, call: Call) -> Callable[[], str]:
     return lambda: shop.client.schedules.trigger(name).id
 
 
-def start_plan_item(*, as_flow: bool = False) -> Prepare:
-    """As the task or the flow of an item of a plan."""
+def start_plan_item() -> Prepare:
+    """As the task of an item of a plan."""
 
     def prepare_one(shop: Shop, call: Call) -> Callable[[], str]:
         name = shop.new_name()
-        flow = flow_of(call) if as_flow else None
-        options = {"on_full": "reject"} if as_flow else options_of(shop, call)
+        options = options_of(shop, call)
 
         def send() -> str:
             with shop.client.plans.open(name, me="planner") as plan:
                 plan.add("item", task=call.name, args=call.args)
-                run_id = plan.start("item", flow=flow, **options).id
-            return shop.client.flows.get(run_id).node("call").id if as_flow else run_id
+                return plan.start("item", **options).id
 
         return send
 
@@ -318,7 +316,6 @@ ENTRANCES = [
     Entrance("flow in a handler", from_handler(run_flow), refuses="order unique"),
     Entrance("schedule", one_by_one(run_schedule), "unique", "order", lacks="parents"),
     Entrance("task of a plan", start_plan_item(), "unique", "order", lacks="parents"),
-    Entrance("flow of a plan", start_plan_item(as_flow=True), refuses="order unique"),
     Entrance("retry", retry(), refuses="parents"),
     Entrance("retry after a cancel", one_by_one(retry_cancelled), refuses="parents"),
     Entrance("requeue", requeue, refuses="parents"),

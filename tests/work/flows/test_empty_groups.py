@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -10,7 +12,7 @@ import pytest
 from coordq import Agent, Client, Flow
 from coordq.errors import InvalidFlow
 from coordq.testing import InlineRunner, run_burst
-from coordq.work.flows.file.parser import parse_standalone
+from coordq.work.flows.file.parser import parse_file
 
 agent = Agent("shop", task_defaults={"max_attempts": 1})
 
@@ -141,7 +143,7 @@ def test_an_empty_map_in_a_file_keeps_its_parents() -> None:
         "pack": {"after": "charge", "map": {"over": [], "into": "item"}},
         "receipt": {"inputs": {"parcels": "pack"}},
     }
-    flow = parse_standalone({"name": "order", "tasks": tasks}, "flow", {})
+    flow = parse_file(json.dumps({"name": "order", "tasks": tasks}), Path("flow.json"))
 
     parents = {node.key: [one.key for one in spec.edges] for node, spec in flow.specs.items()}
     assert parents == {"charge": [], "pack.empty": ["charge"], "receipt": ["pack.empty"]}

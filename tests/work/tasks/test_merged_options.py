@@ -61,13 +61,6 @@ def by_item_of_a_plan(client: Client, general: Options, specific: Options) -> No
         plan.start("one", **specific)
 
 
-def by_flow_of_a_plan(client: Client, general: Options, specific: Options) -> None:
-    flow = {"name": "merging", "options": specific, "tasks": {"job": {}}}
-    with client.plans.open("merging", me="ada") as plan:
-        plan.update({"one": {"title": "One", "flow": flow, "options": general}})
-        plan.start("one")
-
-
 @pytest.mark.parametrize(
     "enqueue",
     [
@@ -79,7 +72,6 @@ def by_flow_of_a_plan(client: Client, general: Options, specific: Options) -> No
         by_part_of_a_chain,
         by_schedule,
         by_item_of_a_plan,
-        by_flow_of_a_plan,
     ],
 )
 def test_headers_are_merged_by_name(

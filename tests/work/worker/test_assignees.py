@@ -53,17 +53,6 @@ def test_the_agent_that_a_task_asks_for_runs_it(client: Client) -> None:
         assert client.flows.run(flow).result(timeout=60)["vote"]["majority"] == "ravi"
 
 
-def test_the_flow_of_an_item_runs_as_its_assignee(client: Client) -> None:
-    """The assignee is a default for its nodes."""
-    with InProcessWorker(client, *map(reviewer, NAMES)), client.plans.open("p", me="lead") as plan:
-        nodes = {"review": {}, "vote": {"synthesize": ["review"]}}
-        item = plan.add("a", flow={"name": "a", "tasks": nodes}, assignee="rosa")
-
-        assert plan.start(item).result(timeout=60)["vote"]["majority"] == "rosa"
-        plan.refresh()
-        assert (item.assignee, item.is_assigned) == ("rosa", True)
-
-
 def test_an_inline_runner_respects_assignees() -> None:
     """Tests of applications must see the routing of production."""
     with InlineRunner(*map(reviewer, NAMES)) as runner:

@@ -10,7 +10,7 @@ from contextlib import suppress
 from datetime import datetime
 from textwrap import shorten
 from types import EllipsisType
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import Any, Self, TypeVar
 
 from coordq.base import clock
 from coordq.base.durations import Duration
@@ -32,7 +32,7 @@ from coordq.coordination.plans.replication.replicator import ChangeBuffer, Repli
 from coordq.coordination.plans.runs._sync.runner import ItemRuns
 from coordq.coordination.plans.runs.claim_tasks import claim_args, claim_options
 from coordq.coordination.plans.runs.forecast import forecast_item
-from coordq.coordination.plans.runs.item_tasks import flow_of, options_of
+from coordq.coordination.plans.runs.item_tasks import options_of
 from coordq.coordination.plans.runs.model import (
     CLAIM_TASK,
     ENDED_STATUSES,
@@ -61,8 +61,6 @@ from coordq.fleet.agents._sync.selection import update_directory
 from coordq.work.claims._sync.api import ClaimedTask
 from coordq.work.claims.calls import Claimant
 from coordq.work.claims.model import PLAN_ITEM_KEPT_S, make_claimant
-from coordq.work.flows import node_hooks
-from coordq.work.flows._sync.api import FlowHandle
 from coordq.work.tasks import arguments
 from coordq.work.tasks._sync.api import CLAIM_LEASE_S, TaskHandle
 from coordq.work.tasks.builtin_names import check_not_reserved
@@ -70,10 +68,7 @@ from coordq.work.tasks.calls.enqueue import EnqueueResult
 from coordq.work.tasks.catalog._sync.cache import CatalogCache
 from coordq.work.tasks.option_table import PRIORITIES
 from coordq.work.tasks.option_values import to_unix_ms
-from coordq.work.tasks.options import DEFAULTS, merge_options
-
-if TYPE_CHECKING:
-    from coordq.work.flows.flow import Flow
+from coordq.work.tasks.options import merge_options
 
 R = TypeVar("R")
 
@@ -199,22 +194,19 @@ class Plan(PlanView, APIBase):
         item: str | PlanItem,
         /,
         *,
-        flow: Flow | None = None,
         again: bool = False,
         **options: Any,
-    ) -> TaskHandle[Any] | FlowHandle:
-        """Syncs, and starts the task or flow of an item: once, whoever asks and however often.
+    ) -> TaskHandle[Any]:
+        """Syncs, and starts the task of an item: once, whoever asks and however often.
 
-        The task gets the item's args, options, role, capabilities, priority and estimate; for the
-        nodes of its flow, all but args and estimate are defaults. The item then follows its run,
-        see `refresh`. If it has a run already, that is returned, with `created` False. The
-        task's `result_ttl`, or the `ttl` of the item's own flow, is 90 days by default.
+        The task gets the item's args, options, role, capabilities, priority and estimate. The item
+        then follows its run, see `refresh`. If it has a run already, that is returned, with
+        `created` False. The task's `result_ttl` is 90 days by default.
 
         In a task, the run becomes its child: it shares the task's budgets, tenant and trace, and
         is cancelled with it. To start all items in their order, use `client.plans.run`.
 
         Args:
-            flow: Runs in place of what the item carries, with its own options.
             again: Also starts an item that is done, failed or cancelled, and replaces its run.
             **options: Of coordq.TaskOptions, except id, unique and on_full="shed".
 
@@ -223,16 +215,16 @@ class Plan(PlanView, APIBase):
             Conflict: An item in `after` is not done, or the item has ended without a run.
             Refused: Items wait for each other (`dependency-cycle`).
             BudgetExceeded: A budget of the calling task is used up.
-            CoordqError: The errors of `sync`, `client.tasks.enqueue` and `client.flows.run`. After
-                any error it is safe to repeat the call.
+            CoordqError: The errors of `sync` and `client.tasks.enqueue`. After any error it is
+                safe to repeat the call.
         """
         fields, run, start = self._prepare_start(item, again=again)
         if run and not start.replaces:
-            return self._handle(run, EnqueueResult(run.id, created=False))
+            return TaskHandle(self._client.tasks, EnqueueResult(run.id, created=False))
         self._check_ready(start.item, None, again=again)
-        result = self._start_item(fields, flow, options, start)
-        run = self._started_run(start.item, result)
-        return self._handle(run, result)
+        result = self._start_item(fields, options, start)
+        self._started_run(start.item, result)
+        return TaskHandle(self._client.tasks, result)
 
     def claim(
         self,
@@ -244,7 +236,7 @@ class Plan(PlanView, APIBase):
         lease: Duration = CLAIM_LEASE_S,
         again: bool = False,
     ) -> ClaimedTask | None:
-        """Syncs, and claims an item without a task or flow for this agent, `plan.me`.
+        """Syncs, and claims an item without a task for this agent, `plan.me`.
 
         Of all agents that claim an item at once, exactly one gets it. The item then follows the
         claim as it follows a run. After `release`, or when the lease expires, it can be claimed
@@ -272,7 +264,7 @@ class Plan(PlanView, APIBase):
                 has to wait for a limit or for an item in its `after`.
             InvalidOption: If the item has an option or argument that a claim cannot have. If none
                 was given, this is raised only when no other item is free.
-            InvalidInput: If the item has a task or flow (invalid-plan-edit).
+            InvalidInput: If the item has a task (invalid-plan-edit).
             NotFound: If the plan has no such item (plan-item-not-found).
             Refused: If the item is part of a cycle (dependency-cycle).
         """
@@ -410,32 +402,24 @@ class Plan(PlanView, APIBase):
         )
 
     def _start_item(
-        self, item: Mapping[str, Any], flow: object, overrides: Mapping[str, Any], start: ItemStart
+        self, item: Mapping[str, Any], overrides: Mapping[str, Any], start: ItemStart
     ) -> EnqueueResult:
         """Starts an item, given as `to_dict()`. Raises InvalidInput."""
         name = item["id"]
-        if flow is None and (item["task"] is None) == (item["flow"] is None):
-            has = "neither a task nor a flow" if item["task"] is None else "both a task and a flow"
+        if item["task"] is None:
             raise InvalidInput(
-                f"Item {name!r} has {has}: give it one of them.",
+                f"Item {name!r} has no task. Give it a task, or claim it.",
                 code="invalid-plan-edit",
                 item=name,
             )
         given = merge_options(options_of(item), overrides)
-        if flow is None and item["flow"] is None:
-            if item["estimate"]:
-                given.setdefault("estimate", item["estimate"])
-            options = CatalogCache(self._client.engine).resolve(item["task"], given)
-            options = {"result_ttl": PLAN_ITEM_KEPT_S, **options}
-            request = self._runs.task_request(item["task"], item["args"], options)
-            check_not_reserved(item["task"])
-            return self._runs.start_task(start, request)
-        checked = DEFAULTS.merge(**given)
-        compiled = self._runs.compile_flow(start, flow_of(item, flow, overrides))
-        result = self._runs.start_flow(start, compiled, checked)
-        if result.created:
-            node_hooks.after_enqueue(self._client, compiled.nodes)
-        return result
+        if item["estimate"]:
+            given.setdefault("estimate", item["estimate"])
+        options = CatalogCache(self._client.engine).resolve(item["task"], given)
+        options = {"result_ttl": PLAN_ITEM_KEPT_S, **options}
+        request = self._runs.task_request(item["task"], item["args"], options)
+        check_not_reserved(item["task"])
+        return self._runs.start_task(start, request)
 
     def _check_ready(self, name: str, me: Claimant | None, *, again: bool) -> None:
         """Raises unless `me` may claim an item, or, without `me`, unless it may be started."""
@@ -452,11 +436,6 @@ class Plan(PlanView, APIBase):
                 path=cycle,
             )
         raise error
-
-    def _handle(self, run: ItemRun, result: EnqueueResult) -> TaskHandle[Any] | FlowHandle:
-        if run.is_flow:
-            return FlowHandle(self._client.flows, result.id, created=result.created)
-        return TaskHandle(self._client.tasks, result)
 
     def _follow(self, items: list[str] | None = None) -> dict[str, ItemRun]:
         self._call(self._replicator.catch_up)

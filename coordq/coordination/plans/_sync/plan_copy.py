@@ -4,7 +4,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from coordq.base import clock
@@ -20,14 +19,12 @@ from coordq.coordination.plans.progress import (
 from coordq.coordination.plans.replication._sync import storage
 from coordq.coordination.plans.replication.stored_plan import first_cursor, new_replica
 from coordq.coordination.plans.runs._sync.runner import ItemRuns
-from coordq.coordination.plans.runs.forecast import forecast_item, with_flow, with_task
+from coordq.coordination.plans.runs.forecast import forecast_item, with_task
 from coordq.coordination.plans.runs.item_updates import copy_run, has_item
 from coordq.coordination.plans.runs.model import ENDED_STATUSES, ItemRun
 from coordq.engine import keys
 from coordq.engine.sync_concurrency import run_in_thread
 from coordq.engine.sync_engine import Engine
-from coordq.errors import FlowNotFound, UnrecognizedData
-from coordq.work.flows._sync.lookup import get_flow_view, read_flow_progress
 from coordq.work.flows.status.critical_path import read_durations
 
 if TYPE_CHECKING:
@@ -109,13 +106,6 @@ def read_forecasts(
     for key, item in items.items():
         run = runs.get(key)
         forecasts[key] = expected = forecast_item(item, durations_ms)
-        if run is None or run.status in ENDED_STATUSES:
-            continue
-        if not run.is_flow:
+        if run is not None and run.status not in ENDED_STATUSES:
             forecasts[key] = with_task(expected, run, durations_ms, now_ms)
-            continue
-        with suppress(FlowNotFound, UnrecognizedData):
-            view = get_flow_view(engine, run.id, nodes=True)
-            flow = read_flow_progress(engine, view)
-            forecasts[key] = with_flow(expected, flow.forecast)
     return forecasts

@@ -145,11 +145,10 @@ FIELD_RULES: Final[dict[str, tuple[Callable[[Any], bool], str]]] = {
     "role": (lambda value: value == "" or _is_name(value), "a name"),
     "capabilities": (lambda value: has_shape(value, [str]), "a list of names"),
     "task": (lambda _: True, "JSON"),
-    "flow": (lambda _: True, "JSON"),
     "args": (lambda value: isinstance(value, dict), "a dict of arguments"),
     "options": (lambda value: isinstance(value, dict), "a dict of task options"),
     "after": (lambda value: has_shape(value, [str]), "a list of items"),
-    "run": (_is_name, "the id of a task or flow"),
+    "run": (_is_name, "the id of a task"),
 }
 """The fields of an item that hold one value: the test for it, and how errors describe it."""
 

@@ -168,7 +168,7 @@ class ItemState:
         return copy
 
     def without_run(self) -> ItemState:
-        """A state with the same values, except for those that were copied from a task or flow."""
+        """A state with the same values, except for those that were copied from a task."""
         copy = self.copy_values()
         writes = self.registers.items()
         copy.registers = {

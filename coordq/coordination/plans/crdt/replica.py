@@ -488,8 +488,8 @@ def _check_not_started(state: ItemState, field: str) -> None:
     """Raises Conflict if an item has an unfinished run, which has taken this field already."""
     if not state.current("run") or state.value("status") not in {"queued", "running", "blocked"}:
         return
-    taken = {"task", "flow", "args", "options"}
-    if state.current("task") or state.current("flow"):  # each claim looks at these anew
+    taken = {"task", "args", "options"}
+    if state.current("task"):  # each claim looks at these anew
         taken |= {"assignee", "role", "capabilities", "after"}
     if field in taken:
         raise Conflict(

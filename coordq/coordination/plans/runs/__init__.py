@@ -1,1 +1,1 @@
-"""The tasks and flows that are started for the items of a plan."""
+"""The tasks that are started for the items of a plan."""

@@ -34,7 +34,6 @@ from coordq.errors import (
     TaskFailed,
     suppress_errors,
 )
-from coordq.work.flows.api import flow_failed
 from coordq.work.handlers.replay.final_errors import mark_final
 from coordq.work.tasks.control_exceptions import Snooze
 from coordq.work.tasks.option_table import PRIORITIES
@@ -143,10 +142,9 @@ class _PlanDriver:
             return False
         children = await self._ctx.client.tasks.children(self._ctx.task_id)
         own_tasks = set(children.values())
-        own_flow_items = {key.partition("/")[0] for key in children if "/" in key}
         has_repeated = False
         for item, run in (await self._runs.get(items)).items():
-            is_own = item in own_flow_items if run.is_flow else run.id in own_tasks
+            is_own = run.id in own_tasks
             try:
                 with suppress(Conflict, NotFound, InvalidInput):
                     if await (self._revive(run) if is_own else self._start_again(run)):
@@ -159,12 +157,12 @@ class _PlanDriver:
 
     async def _revive(self, run: ItemRun) -> bool:
         client = self._ctx.client
-        if not await self._runs.was_cancelled_with_parent(run):
+        if not (run.status == "cancelled" and run.was_cancelled_with_parent):
             return False
         driver = await client.tasks.get(self._ctx.task_id, load_blobs=False)
         if driver.cancel_requested or driver.state.ended:
             raise Snooze(0)  # that cancel is meant for this run, and has not reached it yet
-        await (client.flows if run.is_flow else client.tasks).retry(run.id)
+        await client.tasks.retry(run.id)
         return True
 
     async def _start_again(self, run: ItemRun) -> bool:
@@ -215,7 +213,7 @@ class _PlanDriver:
         }
 
     async def _start(self, fields: dict[str, Any], start: ItemStart) -> None:
-        run = await self._plan._start_item(fields, None, _WITHOUT_WAITING, start)
+        run = await self._plan._start_item(fields, _WITHOUT_WAITING, start)
         if run.id in self._started and not run.created:
             # The item does not show it, and would stay ready for ever.
             advice = f"Forget it with `plan.detach({start.item!r})`."
@@ -271,6 +269,4 @@ class _PlanDriver:
         with suppress(NotFound):
             error = (await client.tasks.get(run_id, load_blobs=False)).error or {}
             return str(error.get("message"))
-        with suppress(NotFound):
-            return flow_failed(await client.flows.get(run_id)).message
         return "its record is gone, so only again=True repeats it"

@@ -124,7 +124,7 @@ class RunFollower:
         item = self._replica.plan.get(name)
         if item is None or item.status != "done" or not (run_id := item.run):
             return None
-        if item.task is None and item.flow is None:
+        if item.task is None:
             return None  # an agent has done it by hand
         return run_id if await self.runs.is_lost(name) else None
 

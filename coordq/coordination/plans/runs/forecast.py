@@ -7,11 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from coordq.coordination.plans.progress import ItemForecast
-from coordq.coordination.plans.runs.item_tasks import flow_of
-from coordq.coordination.plans.runs.model import ENDED_STATUSES, ItemRun
-from coordq.errors import InvalidInput
-from coordq.work.flows.render.graph import graph_of_compiled
-from coordq.work.flows.status.critical_path import Forecast, compute_forecast
+from coordq.coordination.plans.runs.model import ItemRun
 from coordq.work.tasks.option_values import DURATION_MAX_S
 
 
@@ -21,21 +17,7 @@ def forecast_item(item: Mapping[str, Any], durations_ms: Mapping[str, float]) ->
     estimate_ms = item["estimate"] and 1000 * item["estimate"]
     whole_ms = durations_ms.get(str(item["task"] or ""), estimate_ms)
     left_ms = whole_ms and whole_ms * (1 - fraction)
-    expected = ItemForecast(item["status"], fraction, estimate_ms, left_ms, tuple(item["after"]))
-    if item["flow"] is None or item["run"] or item["status"] in ENDED_STATUSES:
-        return expected
-    try:
-        flow = flow_of(item, None, {}).compile()
-    except InvalidInput:  # starting it says why
-        return expected
-    estimates_ms = {
-        node.key: spec.estimate_ms
-        for node in flow.nodes
-        if (spec := node.template.spec).estimate_ms and spec.name not in durations_ms
-    }
-    return with_flow(
-        expected, compute_forecast(graph_of_compiled(flow), durations_ms, given_ms=estimates_ms)
-    )
+    return ItemForecast(item["status"], fraction, estimate_ms, left_ms, tuple(item["after"]))
 
 
 def with_task(
@@ -54,13 +36,4 @@ def with_task(
         left_ms = 1000 * min(max(0, left_s), DURATION_MAX_S)
     return replace(
         expected, left_ms=left_ms, waits_for=run.progress.blockers if run.progress else ()
-    )
-
-
-def with_flow(expected: ItemForecast, forecast: Forecast) -> ItemForecast:
-    """Corrects a forecast by the flow's critical path, if the time of each task is known."""
-    if forecast.finish_ms is None or forecast.estimated:
-        return replace(expected, waits_for=forecast.waits_for)
-    return replace(
-        expected, left_ms=sum(forecast.timings[key].duration_ms for key in forecast.path)
     )

@@ -1,4 +1,4 @@
-"""The task or flow that was started for an item, and the fields that the item takes from it."""
+"""The task that was started for an item, and the fields that the item takes from it."""
 
 from __future__ import annotations
 
@@ -29,11 +29,10 @@ class ItemStart:
 
 @dataclass(frozen=True, slots=True)
 class ItemRun:
-    """The task or flow of an item, as Redis has it now."""
+    """The task of an item, as Redis has it now."""
 
     item: str
     id: str
-    is_flow: bool
     name: str
     estimate_ms: int
     status: str
@@ -44,24 +43,20 @@ class ItemRun:
     """False when its record has expired, and only its outcome is left."""
     worker: str | None = None
     """The agent that has it or ended it. "": it was given back. None: unknown, or never claimed."""
-    node_task: str = ""
-    """For a flow, the name of the task that `worker` has claimed."""
-    node_id: str = ""
-    """The id of that task."""
     since_ms: int = 0
     """When a task entered its state."""
     due_ms: int = 0
     """When a delayed task becomes ready; 0: it is not delayed."""
     progress: Progress | None = None
-    """What a task has reported, or how many nodes of a flow have ended."""
+    """What a task has reported."""
     cost: float = 0
-    """The units that the task, or the nodes of the flow, had reported when they last stopped."""
+    """The units that the task had reported when it last stopped."""
     was_cancelled_with_parent: bool = False
 
     @property
     def is_claim(self) -> bool:
         """Whether `plan.claim` has made it."""
-        return self.name == CLAIM_TASK and not self.is_flow
+        return self.name == CLAIM_TASK
 
     @property
     def is_free(self) -> bool:
@@ -78,7 +73,7 @@ class ItemRun:
         fields: dict[str, Any] = {"run": self.id, "status": self.status}
         # A chosen assignee is needed for the next start. It only gives way to an agent that really
         # has the task, as when the choice was made at the same moment as the start.
-        is_taken = self.worker and self.status == "running" and not self.is_flow
+        is_taken = self.worker and self.status == "running"
         # With a claim it always stays, since it decides who may claim the item next.
         keeps_assignee = is_assigned and (self.is_claim or not is_taken)
         if self.worker is not None and not keeps_assignee:

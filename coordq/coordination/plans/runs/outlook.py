@@ -16,7 +16,7 @@ class PlanOutlook:
     done: dict[str, str | None] = field(default_factory=dict)
     """With the ids of their runs."""
     ready: list[str] = field(default_factory=list)
-    """Those that have a task or flow, and can start now."""
+    """Those that have a task, and can start now."""
     active: dict[str, str] = field(default_factory=dict)
     """Those whose run has not ended, with its id."""
     left_to_agents: list[str] = field(default_factory=list)
@@ -76,7 +76,7 @@ def classify_items(plan: PlanView, refused: Mapping[str, str]) -> PlanOutlook:
             outlook.active[item.id] = run
         elif undone := [other for other in item.after if statuses.get(other) != "done"]:
             outlook.waiting[item.id] = undone
-        elif status == "todo" and (item.task is not None or item.flow is not None):
+        elif status == "todo" and item.task is not None:
             outlook.ready.append(item.id)
         else:
             outlook.left_to_agents.append(item.id)

@@ -25,7 +25,6 @@ from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.shards.api import flush_outbox
 
 if TYPE_CHECKING:
-    from coordq.work.flows.model import CompiledFlow
     from coordq.work.tasks.options import TaskTemplate
 
 
@@ -79,19 +78,6 @@ class ItemParent:
         """Puts the request of a spawn before the arguments of a call."""
         spawn = as_spawn(call, self._claim.key, _child(name, task_id), task_id)
         return replace(spawn, script=call.script)
-
-    async def adopt_nodes(self, item: str, flow: CompiledFlow) -> None:
-        """Takes the nodes of a staged flow as children."""
-        for node in flow.nodes:
-            name = f"{item}/{node.key}"
-            await self.announce(name, node.id)
-            await self._engine.run(self.adopt_call(name, node.id))
-        await self.keep_budgets()
-
-    def adopt_call(self, name: str, task_id: str) -> Call[None]:
-        """The call for one node on the plan's shard."""
-        call = Call("plan_runs/adopt_node", self._shard, (), lambda _: None)
-        return self.with_spawn_request(call, name, task_id)
 
     async def keep_budgets(self) -> None:
         """Lets the owners of budgets on other shards learn that the new children need them."""

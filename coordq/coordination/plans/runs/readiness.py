@@ -31,7 +31,7 @@ def find_obstacle(
         again: Whether an item that has ended may be done once more.
     """
     item = plan[name]
-    if me and (item.task is not None or item.flow is not None):
+    if me and item.task is not None:
         return not_claimable(name)
     if item.status in ENDED_STATUSES and not again:
         text = f"has the status {item.status}: pass again=True to do it once more"
@@ -65,7 +65,7 @@ def _find_mismatch(plan: PlanView, name: str, me: Claimant | AgentView) -> Confl
 def not_claimable(name: str) -> InvalidInput:
     """The error for a claim of an item that workers run."""
     return InvalidInput(
-        f"Item {name!r} has a task or flow, so it cannot be claimed: call `start`, and claim its "
+        f"Item {name!r} has a task, so it cannot be claimed: call `start`, and claim its "
         "task with `client.tasks.claim`.",
         code="invalid-plan-edit",
         item=name,

@@ -104,7 +104,7 @@ def plan_conflicts(cli: GlobalOptions, *, name: str) -> None:
 def plan_run(cli: GlobalOptions, *, name: str, again: bool, wait: bool, **options: Any) -> None:
     """Have the workers run a plan, and print the id of the task that does so.
 
-    Each item with a task or flow starts when those in its `after` are done.
+    Each item with a task starts when those in its `after` are done.
     """
     handle = cli.client.plans.run(name, again=again, **given_options(options))
     if not wait:

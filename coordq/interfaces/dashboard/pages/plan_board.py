@@ -134,7 +134,7 @@ def _find_absent_assignees(client: Client, cards: Sequence[_ItemCard]) -> list[s
 
 def _read_budgets(client: Client, runs: Collection[ItemRun]) -> list[Budget]:
     """Reads the budgets of the latest tasks among runs, which are in the order of their starts."""
-    tasks = [run for run in runs if run.has_record and not (run.is_flow or run.is_claim)]
+    tasks = [run for run in runs if run.has_record and not run.is_claim]
     budgets: dict[str, Budget] = {}
     for run in tasks[-BUDGET_RUNS:]:
         with suppress(TaskNotFound, UnrecognizedData):

@@ -6,7 +6,6 @@ from __future__ import annotations
 import builtins
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, Never, Self
 from uuid import UUID
 
@@ -169,9 +168,8 @@ class FlowsAPI(APIBase):
             nodes = prepare_nodes(self._engine, compiled.nodes, budgets)
             compiled = replace(compiled, nodes=nodes)
             note([compiled])
-            start = partial(calls.start, compiled, force=force)
             try:
-                submit_flow(self._engine, compiled, start, on_full, timeout_s, force=force)
+                submit_flow(self._engine, compiled, on_full, timeout_s, force=force)
             except NotReplicated as error:
                 raise with_ids(error, [compiled.id]) from None
         node_hooks.after_enqueue(self._client, compiled.nodes)

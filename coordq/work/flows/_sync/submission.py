@@ -6,10 +6,9 @@ The scripts decide whether there is room; see lua/flows/lib/admit_flow.lua.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from coordq.base import inline
 from coordq.base.blocking_waits import waiting
@@ -33,19 +32,15 @@ T = TypeVar("T")
 def submit_flow(
     engine: Engine,
     flow: CompiledFlow,
-    make_start_call: Callable[..., Call[T | RoomNeeded]],
     on_full: str,
     timeout_s: float,
     *,
     force: bool,
-    before_start: Callable[[], Any] | None = None,
-) -> T:
-    """Stores a flow and starts it. Returns the result of the call that has started it.
+) -> None:
+    """Stores a flow and starts it.
 
     Args:
-        make_start_call: Takes `needs`, as `calls.start` does.
         force: Also while the fleet is read-only.
-        before_start: Is called, and awaited, when all nodes are stored.
     """
     # An inline runner makes room only after this call has returned.
     waits_in_vain = inline.runner is not None and inline.runner.runs_new_tasks_next(engine)
@@ -57,9 +52,7 @@ def submit_flow(
         for call in calls.stage_pages(flow, force=force, needs=needs):
             _run_when_room(engine, call, deadline)
             is_staged = True
-        if before_start is not None:
-            before_start()
-        return _run_when_room(engine, make_start_call(needs=needs), deadline)
+        _run_when_room(engine, calls.start(flow, force=force, needs=needs), deadline)
     except (QueueFull, InvalidInput) as error:
         is_refused = isinstance(error, QueueFull) or error.code == "cannot-order"
         if is_staged and is_refused:

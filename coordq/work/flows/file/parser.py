@@ -51,7 +51,6 @@ from coordq.work.flows.model import OUTCOMES, POLICIES
 from coordq.work.flows.node import ERROR, FirstResult, Node, NodeGroup, NodeResult
 from coordq.work.tasks.ambiguous_values import from_yaml
 from coordq.work.tasks.option_table import NAMES
-from coordq.work.tasks.options import merge_options
 
 _FLOW_KEYS: Final = (
     "name", "description", "labels", "ttl", "options", "parameters", "tasks", "returns",
@@ -76,29 +75,10 @@ def read_file(path: Path, parameters: Mapping[str, str] | None = None) -> Flow:
 
 def parse_file(text: str, path: Path, parameters: Mapping[str, str] | None = None) -> Flow:
     """Parses the text of the flow file at `path`, as `read_file` does."""
-    return _FlowFileParser(path, {}).parse(load_data(text, path, parameters or {}))
+    return _FlowFileParser(path).parse(_load_data(text, path, parameters or {}))
 
 
-def parse_standalone(
-    content: str | dict[str, Any],
-    source: str,
-    options: Mapping[str, Any] | None = None,
-    *,
-    ttl_s: int = TTL_S,
-) -> Flow:
-    """Builds a flow from the text or the data of a flow file. Raises InvalidInput.
-
-    Args:
-        source: Its name in errors.
-        options: For its nodes, unless it has its own.
-        ttl_s: How long it is kept, unless it says so itself.
-    """
-    path = Path(source)
-    data = load_data(content, path, {}) if isinstance(content, str) else content
-    return _FlowFileParser(path, options or {}).parse({"ttl": ttl_s, **data})
-
-
-def load_data(text: str, path: Path, parameters: Mapping[str, str]) -> dict[str, Any]:
+def _load_data(text: str, path: Path, parameters: Mapping[str, str]) -> dict[str, Any]:
     """Parses the text of a file, and fills in its parameters."""
     check_size(len(text), path)
     data = read_data(text, path)
@@ -120,14 +100,10 @@ class _FlowFileParser(FieldReader):
     """Builds the flow of one file.
 
     A `place` is where a value is in the file, such as `tasks.check.map`. Error messages name it.
-
-    Args:
-        default_options: Options for all nodes. Those in the file take precedence.
     """
 
-    def __init__(self, path: Path, default_options: Mapping[str, Any]) -> None:
+    def __init__(self, path: Path) -> None:
         super().__init__(path)
-        self.default_options = default_options
         self.tasks: dict[str, dict[str, Any]] = {}
         self.nodes: dict[str, Node | NodeGroup] = {}
 
@@ -158,7 +134,7 @@ class _FlowFileParser(FieldReader):
             description=data.get("description", ""),
             labels=self.mapping("labels", data.get("labels", {})),
             ttl=ttl,
-            **merge_options(self.default_options, options),
+            **options,
         )
 
     def _add_rest(self, flow: Flow, data: dict[str, Any]) -> None:

@@ -1,5 +1,5 @@
 # Generated from ../runner.py by scripts/generate_sync_client.py: do not edit.
-"""Starts and reads the tasks and flows of a plan's items; see lua/plan_runs/lib/plan_runs.lua."""
+"""Starts and reads the tasks of a plan's items; see lua/plan_runs/lib/plan_runs.lua."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from typing import Any, Final
 from uuid import uuid4
 
 from coordq.base import clock
-from coordq.base.ids import child_id, is_id, new_id, shard_of
-from coordq.base.untrusted_data import read_each, read_int, read_ms
+from coordq.base.ids import is_id, new_id, shard_of
+from coordq.base.untrusted_data import read_each, read_ms
 from coordq.coordination.plans import keys as plan_keys
 from coordq.coordination.plans.runs._sync.parent import ItemParent
 from coordq.coordination.plans.runs.model import CLAIM_TASK, ENDED_STATUSES, ItemRun, ItemStart
@@ -23,11 +23,9 @@ from coordq.engine.codes import FLAG
 from coordq.engine.sync_engine import Engine
 from coordq.errors import (
     Conflict,
-    CoordqError,
     InvalidOption,
     NotFound,
     TaskNotFound,
-    UnrecognizedData,
 )
 from coordq.fleet.agents._sync.track_record_cache import find_agents
 from coordq.fleet.agents.calls import get_agents
@@ -35,13 +33,6 @@ from coordq.fleet.agents.directory import Directory
 from coordq.fleet.agents.track_record import AgentResolver
 from coordq.work.claims._sync.claim_next import with_inputs
 from coordq.work.claims.model import HeldClaim
-from coordq.work.flows import calls
-from coordq.work.flows._sync.declared_options import prepare_nodes
-from coordq.work.flows._sync.lookup import delete_flow
-from coordq.work.flows._sync.submission import submit_flow
-from coordq.work.flows.flow import Flow
-from coordq.work.flows.model import CompiledFlow
-from coordq.work.flows.status.calls import FlowGraphPage, get_graph_page
 from coordq.work.limits.model import check_units
 from coordq.work.tasks._sync import operations
 from coordq.work.tasks.calls import enqueue
@@ -52,13 +43,10 @@ from coordq.work.tasks.calls.heartbeat import reclaim_expired
 from coordq.work.tasks.calls.maintenance import promote_due
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.key_templates import fill_keys
-from coordq.work.tasks.option_table import TaskOptions
-from coordq.work.tasks.option_values import to_seconds
 from coordq.work.tasks.options import template_of_call, with_current_tenant
 from coordq.work.tasks.payload import dump_args
 from coordq.work.tasks.progress import Progress, parse_progress
 from coordq.work.tasks.record import StatusWord, status_words
-from coordq.work.tasks.shards.calls import RoomNeeded
 from coordq.work.tasks.spec import TaskSpec
 
 READ_MAX: Final = 100
@@ -71,7 +59,7 @@ _STATUS_BY_LETTER: Final = {
     "f": "failed",
     "c": "cancelled",
 }
-"""By the letter of a task's state, or the first one of a flow's."""
+"""By the letter of a task's state."""
 
 
 class ItemRuns:
@@ -145,88 +133,19 @@ class ItemRuns:
             inner = replace(inner, args=("", *inner.args))
         else:
             inner = parent.with_spawn_request(inner, start.item, request.id)
-        return self._once("plan_runs/start_task", inner, start, entry)
 
-    def compile_flow(self, start: ItemStart, flow: Flow) -> CompiledFlow:
-        """Compiles an item's flow. If a handler repeats a lost start, its tasks keep their ids."""
-        parent = ItemParent.find(self._engine, self.shard)
-        if parent is None:
-            return flow.compile(self.shard)
-        start_id = self._new_child_id(parent, start)
-        # The ids depend on the content too, or parallel starts could mix the pages of two flows.
-        draft = flow._compile(self.shard, start_id)  # noqa: SLF001 - it is ours
-        content = [
-            (node.key, node.template.spec.name, node.args, node.parents) for node in draft.nodes
-        ]
-        flow_id = child_id(start_id, repr(content))
-        compiled = flow._compile(self.shard, flow_id)  # noqa: SLF001
-        # A start that was refused or interrupted may have left tasks with these ids.
-        flow_key = keys.flow(self.root, flow_id)
-        task_keys = [keys.task(self.root, node.id) for node in compiled.nodes]
-        for page in chunks([flow_key, *task_keys], PAGE):
-            if self._engine.execute(self.shard, "EXISTS", *page):
-                return flow.compile(self.shard)
-        return compiled
-
-    def start_flow(
-        self, start: ItemStart, flow: CompiledFlow, options: TaskOptions
-    ) -> EnqueueResult:
-        """Stages a flow, and starts it unless the item has a run by then."""
-        flow = replace(flow, nodes=prepare_nodes(self._engine, flow.nodes))
-        adopt_nodes = None
-        if parent := ItemParent.find(self._engine, self.shard):
-            parent.check_budgets(start.item)
-            nodes = [replace(one, template=parent.for_child(one.template)) for one in flow.nodes]
-            flow = replace(flow, nodes=tuple(nodes))
-            adopt_nodes = partial(parent.adopt_nodes, start.item, flow)
-        nodes = [
-            replace(node, template=node.template.for_plan_run(self.plan, flow.id))
-            for node in flow.nodes
-        ]
-        flow = replace(flow, nodes=tuple(nodes))
-        timeout_s = to_seconds("on_full_timeout", options.on_full_timeout)
-        start_call = partial(self.start_flow_call, start, flow, options)
-        result = submit_flow(
-            self._engine,
-            flow,
-            start_call,
-            options.on_full,
-            timeout_s,
-            force=options.force,
-            before_start=adopt_nodes,
-        )
-        if not result.created:
-            with suppress(CoordqError):  # or it is deleted in an hour, as any that never starts
-                delete_flow(self._engine, flow.id)
-        return result
-
-    def start_flow_call(
-        self, start: ItemStart, flow: CompiledFlow, options: TaskOptions, *, needs: str = ""
-    ) -> Call[EnqueueResult | RoomNeeded]:
-        """The last call of `start_flow`."""
-        return self._once(
-            "plan_runs/start_flow",
-            calls.start(flow, force=options.force, needs=needs),
-            start,
-            f"{flow.id} flow {flow.name} 0",
-        )
-
-    def _once(self, script: str, inner: Call[Any], start: ItemStart, entry: str) -> Call[Any]:
-        """Makes `inner` depend on the item having no run. A result of None becomes the run."""
-        own_id = entry.partition(" ")[0]
-        head = start.item, start.replaces, f"{entry} {start.incarnation}"
-
-        def read(reply: Any) -> Any:
+        def read(reply: Any) -> EnqueueResult:
             if reply[0] == b"no-plan":
                 raise self._deleted()
             if reply[0] == b"no-item":
                 raise item_not_found(start.item)
             if reply[0] == b"started":
                 run_id = reply[1].decode(errors="replace")
-                return EnqueueResult(run_id, created=run_id == own_id)
-            return inner.read(reply) or EnqueueResult(own_id)
+                return EnqueueResult(run_id, created=run_id == request.id)
+            return inner.read(reply)
 
-        return Call(script, self.shard, (self.plan, *head, *inner.args), read)
+        args = (self.plan, start.item, start.replaces, f"{entry} {start.incarnation}", *inner.args)
+        return Call("plan_runs/start_task", self.shard, args, read)
 
     def _deleted(self) -> NotFound:
         message = f"Plan {self.plan!r} was deleted: open it anew."
@@ -295,15 +214,6 @@ class ItemRuns:
 
         args = (self.plan, task_id, replaces, wake_after, terms)
         return Call("plan_runs/drive", self.shard, args, read)
-
-    def was_cancelled_with_parent(self, run: ItemRun) -> bool:
-        """Returns whether a run has ended because the task that started it was cancelled."""
-        if run.status != "cancelled":
-            return False
-        if not run.is_flow:
-            return run.was_cancelled_with_parent
-        key = keys.flow(self.root, run.id)
-        return bool(self._engine.execute(self.shard, "HEXISTS", key, "cancel_with_parent"))
 
     def claim(self, run: ItemRun, me: str, lease_ms: int) -> HeldClaim | None:
         """Claims the task of a run; None if it is not ready. It needs no worker or supervisor.
@@ -394,11 +304,6 @@ class ItemRuns:
         for page in chunks(items, READ_MAX):
             for run in self._engine.run(self.get_call(page)):
                 runs[run.item] = run
-                if run.is_flow and run.has_record:
-                    with suppress(UnrecognizedData):
-                        runs[run.item] = _with_nodes(
-                            run, self._engine.run(get_graph_page(run.id, 0))
-                        )
         return runs | self._with_agents(runs)
 
     def _with_agents(self, runs: Mapping[str, ItemRun]) -> dict[str, ItemRun]:
@@ -408,7 +313,7 @@ class ItemRuns:
         for item, run in runs.items():
             if not run.worker or "/" not in run.worker:
                 continue
-            key = run.worker, run.node_task or run.name, run.node_id or run.id
+            key = run.worker, run.name, run.id
             if not (agent := self._agents.get(key)):
                 if resolver is None:
                     directory = Directory()
@@ -422,21 +327,16 @@ class ItemRuns:
         return resolved
 
     def _read_run(self, item: bytes, *row: bytes) -> ItemRun:
-        entry, outcome, record, reported, due, flow_state, total, left, cost = row
+        entry, outcome, record, reported, due, cost = row
         run_id, kind, name, estimate_ms, incarnation = entry.decode().split(" ")
-        if not is_id(run_id) or shard_of(run_id) != self.shard:
-            raise ValueError("it names no task or flow of the plan's shard")
-        run = ItemRun(
-            item.decode(), run_id, kind == "flow", name, read_ms(estimate_ms), "", incarnation
-        )
+        if kind != "task" or not is_id(run_id) or shard_of(run_id) != self.shard:
+            raise ValueError("it names no task of the plan's shard")
+        run = ItemRun(item.decode(), run_id, name, read_ms(estimate_ms), "", incarnation)
         if cost:
             run = replace(run, cost=check_units("cost", float(cost)))
         if record:
             run = replace(run, due_ms=read_ms(int(float(due or 0))))
             return _with_record(run, record, parse_progress(reported))
-        if flow_state not in (b"", b"swept"):
-            ended = Progress(read_int(total) - read_int(left), read_int(total))
-            return replace(run, status=_STATUS_BY_LETTER[flow_state[:1].decode()], progress=ended)
         # without an outcome it was deleted before it ended
         letter, worker = (outcome.decode() or "c -").split(" ")
         status = _STATUS_BY_LETTER[letter]
@@ -470,23 +370,3 @@ def _with_record(run: ItemRun, record: bytes, progress: Progress | None) -> Item
         progress=progress,
         was_cancelled_with_parent=FLAG.CANCELLED_WITH_PARENT in flags,
     )
-
-
-def _with_nodes(run: ItemRun, page: FlowGraphPage) -> ItemRun:
-    """Adds who works on a flow, or did last, and whether it waits: by its first 500 nodes."""
-    claimed = [
-        (node.state == "running", node.since_ms, node.worker, node.name, node.id)
-        for node in page.nodes
-        if node.worker
-    ]
-    states = {node.state for node in page.nodes}
-    status = run.status
-    if status == "running" and page.pages == 1:
-        if "suspended" in states and states.isdisjoint({"running", "ready", "scheduled"}):
-            status = "blocked"
-        elif states <= {"waiting", "ready", "scheduled"}:
-            status = "queued"
-    if not claimed:
-        return replace(run, status=status, worker=None, node_task="")
-    _, _, worker, task, task_id = max(claimed)
-    return replace(run, status=status, worker=worker, node_task=task, node_id=task_id)
