@@ -38,7 +38,7 @@ def inspect(home: Path, *words: str) -> Any:
 
 
 def list_and_call(home: Path, client: Client, *server: str) -> None:
-    assert len(inspect(home, *server, "--method=tools/list", "--strict")["tools"]) == 21
+    assert len(inspect(home, *server, "--method=tools/list", "--strict")["tools"]) == 20
     call = ["--method=tools/call", "--tool-name=task_enqueue", "--tool-arg"]
     answer = inspect(home, *server, *call, "name=greet", 'args={"name": "Ada"}')
     assert client.tasks.get(answer["structuredContent"]["id"]).args == {"name": "Ada"}
