@@ -125,7 +125,6 @@ def test_replicas_that_start_at_once_make_one_run(client: Client, plan: Plan) ->
     assert not plan.conflicts()
 
 
-@pytest.mark.integration
 def test_a_starter_that_is_killed_midway_leaves_one_run(
     client: Client, plan: Plan, redis_url: str
 ) -> None:
