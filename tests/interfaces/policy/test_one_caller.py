@@ -181,8 +181,11 @@ def test_tasks_behind_a_timer_count_against_max_bytes(
             await own.flows.cancel(handle.id)
             assert client.queues.get("default").waiting_bytes == 0
             await policy.enqueue("store", {}, options)
+            many = {"data": [0] * 90_000}  # the items of one edit of a plan share a bound
+            for _ in range(2):
+                await policy.prepare("store", many)
             with pytest.raises(PayloadTooLarge, match="200,000 JSON values"):
-                await policy.enqueue("store", {"data": [0] * 200_000})
+                await policy.prepare("store", many)
 
     asyncio.run(run())
 
