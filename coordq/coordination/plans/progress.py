@@ -18,7 +18,7 @@ from typing import Any, Final
 from coordq.base.durations import format_duration
 from coordq.base.json_fields import JSONFields
 from coordq.base.untrusted_data import check_shape, read_each, read_ms
-from coordq.work.flows.milestones import Milestone, milestones
+from coordq.coordination.plans.milestones import Milestone, milestones
 
 MILESTONES_MAP: Final = "coordq.milestones"
 """The shared map of a plan that holds its milestones: {needs, by in ms} by name."""
@@ -37,7 +37,7 @@ class ItemForecast:
     """How long it still takes once it can run; None: unknown."""
     after: tuple[str, ...] = ()
     waits_for: tuple[str, ...] = ()
-    """The blockers that its task reports, or the approvals and signals of its flow."""
+    """The blockers that its task reports."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,10 +86,9 @@ def compute_plan_progress(
     weights = [item.estimate_ms or usual for item in counted.values()]
     shares = [1 if item.status == "done" else item.fraction for item in counted.values()]
     ends = [forecast.expected.get(key, 0) for key, item in counted.items() if item.status != "done"]
-    states = {key: item.status for key, item in items.items() if item.status in _LOST}
-    states |= {key: "succeeded" for key, item in items.items() if item.status == "done"}
+    states = {key: item.status for key, item in items.items()}
     listed = read_each("milestone", _read_milestone, sorted(declared.items()))
-    dated = milestones({"milestones": listed}, states, now_ms=now_ms, expected_ms=forecast.expected)
+    dated = milestones(listed, states, now_ms=now_ms, expected_ms=forecast.expected)
     return PlanProgress(
         total=len(counted),
         done=len(counted) - len(ends),
@@ -154,11 +153,9 @@ class _PlanForecast:
             seen.update(self._before.get(key, ()))
         risks = list(islice(self._risks(milestone.by_ms, needed), REASONS_MAX))
         unknown = [
-            f"{key} will wait for {', '.join(item.waits_for)}"
-            if item.waits_for
-            else f"{key} has no estimate"
+            f"{key} has no estimate"
             for key in needed
-            if not self._obstacle(key) and (item := self._items[key]).left_ms is None
+            if not self._obstacle(key) and self._items[key].left_ms is None
         ]
         return PlanMilestone(
             **asdict(milestone), at_risk=bool(risks), reasons=(*risks, *unknown)[:REASONS_MAX]

@@ -32,7 +32,6 @@ answers of several tasks.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from datetime import datetime
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
@@ -52,11 +51,10 @@ from coordq.work.flows.model import OUTCOMES, POLICIES
 from coordq.work.flows.node import ERROR, FirstResult, Node, NodeGroup, NodeResult
 from coordq.work.tasks.ambiguous_values import from_yaml
 from coordq.work.tasks.option_table import NAMES
-from coordq.work.tasks.options import merge_options
 
 _FLOW_KEYS: Final = (
     "name", "description", "labels", "ttl", "options", "parameters", "tasks", "returns",
-    "on_success", "on_failure", "milestones",
+    "on_success", "on_failure",
 )  # fmt: skip
 _KINDS: Final = ("approval", "signal", "timer", "map", "synthesize")
 _TASK_KEYS: Final = ("task", "args", "inputs", "fallback", *_KINDS, *EDGE_OPTIONS, *NAMES)
@@ -64,7 +62,6 @@ _FALLBACK_KEYS: Final = ("task", "args", "inputs", "key", *NAMES)
 """Also those of callbacks."""
 _LINK_KEYS: Final = ("task", "on", "if_failed", "when")
 _MAP_KEYS: Final = ("over", "into")
-_MILESTONE_KEYS: Final = ("name", "needs", "by")
 _SYNTHESIZE_KEYS: Final = ("of", "same", "at_least")
 _MARKS: Final = ("?", "!", "=")
 _ERROR_INPUT: Final = "$error"
@@ -78,29 +75,10 @@ def read_file(path: Path, parameters: Mapping[str, str] | None = None) -> Flow:
 
 def parse_file(text: str, path: Path, parameters: Mapping[str, str] | None = None) -> Flow:
     """Parses the text of the flow file at `path`, as `read_file` does."""
-    return _FlowFileParser(path, {}).parse(load_data(text, path, parameters or {}))
+    return _FlowFileParser(path).parse(_load_data(text, path, parameters or {}))
 
 
-def parse_standalone(
-    content: str | dict[str, Any],
-    source: str,
-    options: Mapping[str, Any] | None = None,
-    *,
-    ttl_s: int = TTL_S,
-) -> Flow:
-    """Builds a flow from the text or the data of a flow file. Raises InvalidInput.
-
-    Args:
-        source: Its name in errors.
-        options: For its nodes, unless it has its own.
-        ttl_s: How long it is kept, unless it says so itself.
-    """
-    path = Path(source)
-    data = load_data(content, path, {}) if isinstance(content, str) else content
-    return _FlowFileParser(path, options or {}).parse({"ttl": ttl_s, **data})
-
-
-def load_data(text: str, path: Path, parameters: Mapping[str, str]) -> dict[str, Any]:
+def _load_data(text: str, path: Path, parameters: Mapping[str, str]) -> dict[str, Any]:
     """Parses the text of a file, and fills in its parameters."""
     check_size(len(text), path)
     data = read_data(text, path)
@@ -122,14 +100,10 @@ class _FlowFileParser(FieldReader):
     """Builds the flow of one file.
 
     A `place` is where a value is in the file, such as `tasks.check.map`. Error messages name it.
-
-    Args:
-        default_options: Options for all nodes. Those in the file take precedence.
     """
 
-    def __init__(self, path: Path, default_options: Mapping[str, Any]) -> None:
+    def __init__(self, path: Path) -> None:
         super().__init__(path)
-        self.default_options = default_options
         self.tasks: dict[str, dict[str, Any]] = {}
         self.nodes: dict[str, Node | NodeGroup] = {}
 
@@ -160,19 +134,17 @@ class _FlowFileParser(FieldReader):
             description=data.get("description", ""),
             labels=self.mapping("labels", data.get("labels", {})),
             ttl=ttl,
-            **merge_options(self.default_options, options),
+            **options,
         )
 
     def _add_rest(self, flow: Flow, data: dict[str, Any]) -> None:
-        """Adds callbacks and milestones, which refer to tasks, and sets what the flow returns."""
+        """Adds callbacks, which refer to tasks, and sets what the flow returns."""
         for name, add in (("on_success", flow.on_success), ("on_failure", flow.on_failure)):
             if name in data:
                 callback = {"task": data[name]} if isinstance(data[name], str) else data[name]
                 with self.errors_at(name):
                     task, args, options = self._named_task(name, callback)
                     add(task, args, **options)
-        for index, milestone in enumerate(self.sequence("milestones", data.get("milestones", []))):
-            self._add_milestone(flow, f"milestones[{index}]", milestone)
         if data.get("returns") is not None:
             returned: Any = self.nodes[self._key("returns", data["returns"])]
             with self.errors_at("returns"):
@@ -293,21 +265,6 @@ class _FlowFileParser(FieldReader):
         if "key" in task:
             options["key"] = task["key"]
         return task["task"], self._args(place, task), options
-
-    def _add_milestone(self, flow: Flow, place: str, value: Any) -> None:
-        milestone = self.mapping(place, value)
-        self.check_keys(place, milestone, _MILESTONE_KEYS)
-        needs = [
-            self.nodes[self._key(place, needed)] for needed in as_list(milestone.get("needs", ()))
-        ]
-        by = as_value(milestone.get("by"))
-        if isinstance(by, str):
-            try:
-                by = datetime.fromisoformat(by)
-            except ValueError:
-                self.refuse(f"{place}.by", "write a moment with a zone: 2026-01-31T18:00:00+01:00")
-        with self.errors_at(place):
-            flow.milestone(milestone.get("name", ""), needs=needs, by=by)
 
     # -- values --------------------------------------------------------------------------------
 
