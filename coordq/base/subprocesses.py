@@ -197,7 +197,7 @@ class SubprocessOwner:
         """Ends its processes and all below them, except helpers. Returns when they have exited."""
         if not self.has_started_any:
             return
-        self._release_helpers()
+        self._disown_helpers()
         handles = self._handles.copy()
         # The pid of a process that was reaped may be another one's by now.
         pids = {pid for pid, handle in handles.items() if not handle.was_reaped()}
@@ -230,8 +230,8 @@ class SubprocessOwner:
         for handle in handles.values():
             handle.release()
 
-    def _release_helpers(self) -> None:
-        """Gives up its helpers, and what they have started. They end with the child process."""
+    def _disown_helpers(self) -> None:
+        """Excludes helpers and their subprocesses from `end`. They end with the child process."""
         helpers = {pid: one for pid, one in self._handles.copy().items() if one.is_helper()}
         if not helpers:
             return

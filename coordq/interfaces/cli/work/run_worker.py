@@ -113,14 +113,14 @@ def _agent_targets(agent: Agent) -> list[str]:
         raise InvalidOption(f"Agent {agent.name!r} has no tasks. Import their modules first.")
     targets = []
     for name in dict.fromkeys(map(module_of, agent.handlers_and_listeners)):
-        namespace = vars(sys.modules[name]) if name in sys.modules else {}
-        variables = [variable for variable, value in namespace.items() if value is agent]
-        if not variables or "__file__" not in namespace:
+        module_globals = vars(sys.modules[name]) if name in sys.modules else {}
+        variables = [variable for variable, value in module_globals.items() if value is agent]
+        if not variables or "__file__" not in module_globals:
             raise InvalidOption(
                 f"A worker's child process cannot import agent {agent.name!r} from module {name}. "
                 "Pass the names of the modules that define the agent and its tasks instead, as in "
                 'run_worker("shop.tasks").'
             )
-        place = namespace["__file__"] if name == "__main__" else name
+        place = module_globals["__file__"] if name == "__main__" else name
         targets.append(f"{place}:{variables[0]}")
     return targets

@@ -365,7 +365,7 @@ class Executor:
             fill = partial(self.late_options.with_key_and_delay, declared=declared)
             return await self._fill_keys(claim, fill)
         run = self._running[claim.key] = Execution(claim, mode.handler, grace_s=self.grace_s)
-        if claim.spec.tenant:
+        if claim.spec.tenant and not has_served_tenant.is_set():  # `set` takes a lock
             has_served_tenant.set()
         token = current_claims.set(run.claims)
         observer_token = memory_wait_observer.set(self._note_wait_for_memory)

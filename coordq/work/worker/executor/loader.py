@@ -446,7 +446,7 @@ def _warn_of_skipped_files(target: _Target) -> None:
     files = _files_with_tasks(place) if place and not target.attribute else []
     if not files:
         return
-    # vars() leaves lazy modules alone, which would import something for any missing attribute.
+    # getattr() on a lazy module could start an import, so this reads only ordinary modules.
     modules = [one for one in sys.modules.copy().values() if type(one) is ModuleType]
     imported = {vars(module).get("__file__") for module in modules}
     if skipped := [file for file in files if str(file) not in imported]:

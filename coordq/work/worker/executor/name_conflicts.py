@@ -130,17 +130,26 @@ def _find_conflicts(
     for other_manifest in others:
         for other in other_manifest.names:
             for own in own_by_name.get((other.kind, other.name), ()):
-                if own.agent == other.agent:
-                    continue
-                # Roles do not help a schedule, since Redis keeps only one schedule of each name.
                 have_roles = manifest.agents[own.agent] and other_manifest.agents.get(other.agent)
-                if own.kind == "task" and have_roles:
-                    continue
-                is_intended = any(
-                    one.has_or_has_moved(own) and one.has_or_has_moved(other) for one in fleet
-                )
-                if not is_intended:
+                if not _may_share(own, other, fleet, have_roles=bool(have_roles)):
                     yield own, other
+
+
+def _may_share(
+    own: DeclaredName, other: DeclaredName, fleet: Sequence[Manifest], *, have_roles: bool
+) -> bool:
+    """Returns whether two declarations have the same name on purpose.
+
+    Args:
+        fleet: The manifests of this worker and of all live workers.
+        have_roles: Whether each of the two agents has a role or capabilities.
+    """
+    if own.agent == other.agent:
+        return True
+    # Roles do not help a schedule, since Redis keeps only one schedule of each name.
+    if own.kind == "task" and have_roles:
+        return True
+    return any(one.has_or_has_moved(own) and one.has_or_has_moved(other) for one in fleet)
 
 
 def _conflict_error(own: DeclaredName, other: DeclaredName) -> InvalidInput:
