@@ -110,9 +110,9 @@ if TYPE_CHECKING:
     from coordq.work.handlers.injection import Depends as Depends
     from coordq.work.handlers.middleware import AttemptError as AttemptError
     from coordq.work.handlers.middleware import Middleware as Middleware
-    from coordq.work.handlers.replay.step_caller import StepCaller as StepCaller
-    from coordq.work.handlers.replay.waits import Approval as Approval
-    from coordq.work.handlers.replay.waits import Winner as Winner
+    from coordq.work.handlers.replay.steps.step_caller import StepCaller as StepCaller
+    from coordq.work.handlers.replay.waits.waits import Approval as Approval
+    from coordq.work.handlers.replay.waits.waits import Winner as Winner
     from coordq.work.handlers.task_function import AsyncTypedHandle as AsyncTypedHandle
     from coordq.work.handlers.task_function import TypedHandle as TypedHandle
     from coordq.work.process.logs import TaskLogFilter as TaskLogFilter
@@ -146,7 +146,7 @@ _MODULE_OF = {
     "AddedEntry": "coordq.coordination.memory.model",
     "Agent": "coordq.work.handlers.agent",
     "AgentAnswer": "coordq.work.flows.synthesis",
-    "Approval": "coordq.work.handlers.replay.waits",
+    "Approval": "coordq.work.handlers.replay.waits.waits",
     "ApprovalRequest": "coordq.work.tasks.calls.approvals_and_signals",
     "Assignment": "coordq.coordination.memory.work_history.model",
     "AsyncClaimedTask": "coordq.work.claims.api",
@@ -228,7 +228,7 @@ _MODULE_OF = {
     "SharedSet": "coordq.coordination.plans.shared_values",
     "SharedText": "coordq.coordination.plans.shared_values",
     "Snooze": "coordq.work.tasks.control_exceptions",
-    "StepCaller": "coordq.work.handlers.replay.step_caller",
+    "StepCaller": "coordq.work.handlers.replay.steps.step_caller",
     "ResumePreview": "coordq.work.tasks.resume.model",
     "ResumeRecord": "coordq.work.tasks.resume.model",
     "RewindPreview": "coordq.work.tasks.rewind.model",
@@ -249,7 +249,7 @@ _MODULE_OF = {
     "Turn": "coordq.fleet.bus.sessions.model",
     "TypedHandle": "coordq.work.handlers.task_function",
     "Verdict": "coordq.coordination.verdicts.model",
-    "Winner": "coordq.work.handlers.replay.waits",
+    "Winner": "coordq.work.handlers.replay.waits.waits",
     "advise_consensus": "coordq.coordination.advice.advice",
     "allow_blocking_waits": "coordq.base.blocking_waits",
     "configure": "coordq.work.handlers.default_client",

@@ -14,7 +14,7 @@ from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.tasks.progress import Progress
 from coordq.work.tasks.spec import TaskSpec
-from coordq.work.worker.executor.executor import Executor
+from coordq.work.worker.child.running.executor import Executor
 
 
 def claim_of(task: Any, *, attempt: int = 1, args: bytes | None = None, **given: Any) -> Claim:

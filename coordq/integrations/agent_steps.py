@@ -26,7 +26,7 @@ from coordq.base.wording import warn_once
 from coordq.errors import ApprovalRejected, InvalidInput, InvalidOption
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.current import current_context, refuse_agent
-from coordq.work.handlers.replay.final_errors import causes, mark_final
+from coordq.work.handlers.replay.errors.final_errors import causes, mark_final
 from coordq.work.limits.model import check_limits
 from coordq.work.tasks.control_exceptions import WAIT_MAX_S, ControlException, RateLimited
 

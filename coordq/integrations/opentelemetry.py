@@ -30,7 +30,7 @@ except ImportError as missing:
 
 if TYPE_CHECKING:
     from coordq.fleet.routing.model import RouteDecision
-    from coordq.work.handlers.replay.steps import StepCall
+    from coordq.work.handlers.replay.steps.steps import StepCall
     from coordq.work.tasks.calls.finish import TaskOutcome
 
 _W3C: Final = TraceContextTextMapPropagator()

@@ -12,10 +12,10 @@ from typing import Any
 
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.work.handlers.agent import Agent
+from coordq.work.worker.child.containment.event_loop import run_until_done
+from coordq.work.worker.child.main import ChildMain
+from coordq.work.worker.child.startup.application import LoadedApplication
 from coordq.work.worker.child_process import ChildProcess
-from coordq.work.worker.executor.application import LoadedApplication
-from coordq.work.worker.executor.child_main import ChildMain
-from coordq.work.worker.executor.containment.event_loop import run_until_done
 from coordq.work.worker.ipc import IPCConnection
 from coordq.work.worker.settings import WorkerSettings
 from coordq.work.worker.shared_claim_table import SharedClaimTable

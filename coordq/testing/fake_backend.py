@@ -21,7 +21,7 @@ from coordq.base.ids import child_id
 from coordq.base.json_fields import read_json
 from coordq.errors import Refused
 from coordq.work.handlers.context_protocols import SpawnRequest, SpawnWrite
-from coordq.work.handlers.replay.final_errors import mark_final
+from coordq.work.handlers.replay.errors.final_errors import mark_final
 from coordq.work.handlers.replay.identity import running_task
 from coordq.work.handlers.spawn import spawn_digest
 from coordq.work.tasks.control_exceptions import RateLimited, Snooze

@@ -25,10 +25,10 @@ from coordq.work.handlers.current import as_current
 from coordq.work.handlers.handler import Handler
 from coordq.work.handlers.message_body import plain_body
 from coordq.work.handlers.replay.identity import running_task
-from coordq.work.handlers.replay.loop_watch import LoopWatch
+from coordq.work.handlers.replay.inspection.loop_watch import LoopWatch
 from coordq.work.handlers.replay.run import DurableRun
-from coordq.work.handlers.replay.steps import StepCall, Steps, set_temporarily
-from coordq.work.handlers.replay.waits import Approval, Winner
+from coordq.work.handlers.replay.steps.steps import StepCall, Steps, set_temporarily
+from coordq.work.handlers.replay.waits.waits import Approval, Winner
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.control_exceptions import ContinuedAsNew, StepRetry, Suspended, WaitRefused
 from coordq.work.tasks.journal.saved_state import SavedState

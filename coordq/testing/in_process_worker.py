@@ -22,8 +22,8 @@ from coordq.work.process.shutdown import ShutdownStage
 from coordq.work.tasks import arguments
 from coordq.work.tasks.catalog import cache as async_cache
 from coordq.work.tasks.catalog._sync import cache as sync_cache
+from coordq.work.worker.child.startup.loader import distinct_agents
 from coordq.work.worker.child_process import ChildProcess
-from coordq.work.worker.executor.loader import distinct_agents
 from coordq.work.worker.ipc import Message
 from coordq.work.worker.settings import WorkerSettings, unique_name
 from coordq.work.worker.worker import Worker

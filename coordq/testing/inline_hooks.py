@@ -30,7 +30,7 @@ from coordq.work.handlers.default_client import configured_options
 from coordq.work.handlers.handler import Handler
 from coordq.work.tasks.enqueue_hooks import OutgoingTask
 from coordq.work.tasks.results.completion import CompletionKind
-from coordq.work.worker.executor.catalog_publisher import CatalogPublisher
+from coordq.work.worker.child.startup.catalog_publisher import CatalogPublisher
 
 if TYPE_CHECKING:
     from coordq.testing.inline_runner import InlineRunner

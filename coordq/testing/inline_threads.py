@@ -17,7 +17,7 @@ from queue import Empty
 from typing import Any, TypeVar
 
 from coordq.base.background_tasks import BackgroundTasks
-from coordq.work.worker.executor.thread_pool import PoolJob, ReservedThread, ThreadPool
+from coordq.work.worker.child.containment.thread_pool import PoolJob, ReservedThread, ThreadPool
 
 T = TypeVar("T")
 CallBlocking = Callable[[Callable[[], None]], Awaitable[None]]

@@ -13,7 +13,7 @@ from coordq.errors import InvalidOption, Refused
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.replay.identity import running_task
 from coordq.work.tasks.journal.saved_journal import SavedJournal
-from coordq.work.worker.executor.context_clients import ContextClients
+from coordq.work.worker.child.backend.context_clients import ContextClients
 from coordq.work.worker.replay_check import open_checker
 
 _NO_REDIS: Final = "redis://no-redis.invalid"

@@ -222,7 +222,7 @@ BUGS: Final = {
         frozenset({"callback"}),
     ),
     "no-other-version": PlantedBug(
-        "coordq/work/worker/executor/rerouter.py",
+        "coordq/work/worker/child/claiming/rerouter.py",
         "if version not in tried]",
         "if not tried]",
         frozenset({"failed"}),
@@ -241,20 +241,20 @@ BUGS: Final = {
         frozenset({"step"}),
     ),
     "first-error-is-shown": PlantedBug(
-        "coordq/work/handlers/replay/steps.py",
+        "coordq/work/handlers/replay/steps/steps.py",
         "if delay_s is not None:",
         "if delay_s is not None and step.options.max_attempts > 2:",
         frozenset({"step-retry"}),
     ),
     "one-attempt-too-many": PlantedBug(
-        "coordq/work/handlers/replay/step_options.py",
+        "coordq/work/handlers/replay/steps/step_options.py",
         "attempt >= self.max_attempts",
         "attempt > self.max_attempts",
         frozenset({"step-retry"}),
     ),
     "failed-step-runs-again": PlantedBug(
         # A journal that only forgot the failure would get its task held before the step runs.
-        "coordq/work/handlers/replay/steps.py",
+        "coordq/work/handlers/replay/steps/steps.py",
         "outcome = await self._begin(step)",
         "outcome = await self._begin(step)\n"
         "        if outcome and outcome.status != SUCCEEDED: return await step.function()",
@@ -267,13 +267,13 @@ BUGS: Final = {
         frozenset({"replay"}),
     ),
     "clean-up-is-forgotten": PlantedBug(
-        "coordq/work/handlers/replay/clean_up.py",
+        "coordq/work/handlers/replay/errors/clean_up.py",
         "self._stored = history.clean_up",
         "self._stored = None",
         frozenset({"compensation"}),
     ),
     "failed-step-keeps-its-words": PlantedBug(
-        "coordq/work/handlers/replay/steps.py",
+        "coordq/work/handlers/replay/steps/steps.py",
         "await run.output.withdraw(step.id)",
         "pass",
         frozenset({"output"}),

@@ -28,7 +28,7 @@ from chaos.settings import ChaosSettings
 from chaos.system.system_under_test import SystemUnderTest
 from coordq.base import clock
 from coordq.errors import CoordqError, InvalidOption
-from coordq.work.handlers.replay.step_limits import PARKED_MIN_S
+from coordq.work.handlers.replay.steps.step_limits import PARKED_MIN_S
 
 TICK_S: Final = 0.05
 RETRY_S: Final = 0.2

@@ -112,7 +112,7 @@ FORK_DURING_FIRST_CLIENT = """
 import os, signal, sys, threading
 from coordq import connect
 from coordq.engine.redis_url import parse
-from coordq.work.worker.executor.context_clients import ContextClients
+from coordq.work.worker.child.backend.context_clients import ContextClients
 
 clients = sys.argv[2] == "ctx.client" and ContextClients(parse(sys.argv[1]), 1)
 make = {"connect": lambda: connect(sys.argv[1]), "ctx.client": lambda: clients.get(False)}

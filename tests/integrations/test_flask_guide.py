@@ -23,7 +23,7 @@ import time
 from flask import g
 from coordq import Context, get_client
 from coordq.testing import run_burst
-from coordq.work.worker.executor.loader import load
+from coordq.work.worker.child.startup.loader import load
 from sqlalchemy import text
 from store import create_app
 from store_tasks import get_session

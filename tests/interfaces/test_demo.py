@@ -27,7 +27,7 @@ from coordq.interfaces.cli.demo.report import (
 )
 from coordq.interfaces.cli.demo.run import run_demo
 from coordq.work.tasks.events.model import Event
-from coordq.work.worker.executor.loader import builtin_workers
+from coordq.work.worker.child.startup.loader import builtin_workers
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration

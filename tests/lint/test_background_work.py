@@ -23,7 +23,7 @@ def test_only_background_tasks_starts_tasks_and_threads() -> None:
         r"|\((threading\.)?Thread\):|\bstart_new_thread\b"
     )
     imports_no_coordq = {"engine/embedded/watchdog.py"}
-    only_watches = {"work/handlers/replay/loop_watch.py"}
+    only_watches = {"work/handlers/replay/inspection/loop_watch.py"}
 
     assert files_with(starts) - imports_no_coordq - only_watches == {"base/background_tasks.py"}
 
@@ -38,8 +38,8 @@ def test_no_connection_or_id_relies_on_a_fork_hook() -> None:
         "testing/inline_hooks.py",
         "work/handlers/sending.py",
         "work/process/process_group.py",
-        "work/worker/executor/containment/forks.py",
-        "work/worker/executor/run_memory.py",
+        "work/worker/child/containment/forks.py",
+        "work/worker/child/running/run_memory.py",
     }
 
     assert (
@@ -54,8 +54,8 @@ def test_only_read_json_parses_stored_json() -> None:
         "integrations/rq/requirements.py",
         "integrations/rq/worker/find_redis.py",
         "interfaces/cli/task_arguments.py",
-        "work/worker/executor/isolated_main.py",
-        "work/worker/executor/isolated_process.py",
+        "work/worker/child/containment/isolated_main.py",
+        "work/worker/child/containment/isolated_process.py",
         "work/process/logs.py",
         "work/tasks/type_codec.py",
         "work/tasks/payload.py",

@@ -20,7 +20,7 @@ ALLOWED = {
     "interfaces/cli/work/check_replay.py": {"sys.stderr"},  # for what handlers print
     "interfaces/cli/views/console.py": {"rich.text.Text.assemble"},
     "interfaces/cli/shared_options.py": {"click.confirm"},  # with an escaped question
-    "work/worker/executor/containment/process_exit.py": {
+    "work/worker/child/containment/process_exit.py": {
         "sys.stdout",
         "sys.stderr",
     },  # only flushed

@@ -15,7 +15,7 @@ from coordq.base.module_paths import APP
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.progress import Progress
 from coordq.work.tasks.spec import TaskSpec
-from coordq.work.worker.executor.loader import builtin_workers, load
+from coordq.work.worker.child.startup.loader import builtin_workers, load
 
 
 class LogRecorder:

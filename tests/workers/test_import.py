@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from coordq.work.worker.executor.loader import builtin_workers, load
+from coordq.work.worker.child.startup.loader import builtin_workers, load
 
 
 @pytest.mark.integration

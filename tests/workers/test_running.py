@@ -14,7 +14,7 @@ import pytest
 
 import coordq
 from coordq.errors import TaskCancelled, TaskFailed
-from coordq.work.worker.executor.loader import builtin_workers
+from coordq.work.worker.child.startup.loader import builtin_workers
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration

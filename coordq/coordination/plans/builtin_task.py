@@ -8,7 +8,7 @@ from coordq.errors import Conflict, InvalidInput, NotFound
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.context import Context
 from coordq.work.tasks.builtin_names import PLAN
-from coordq.work.worker.executor.builtin_tasks import BuiltinTasks
+from coordq.work.worker.child.startup.builtin_tasks import BuiltinTasks
 
 
 class PlanTask(BuiltinTasks):

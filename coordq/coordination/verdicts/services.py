@@ -8,7 +8,7 @@ from coordq.errors import InvalidArguments, InvalidOption, NoAgreement, PayloadT
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.context import Context
 from coordq.work.tasks.builtin_names import VERDICT
-from coordq.work.worker.executor.builtin_tasks import BuiltinTasks
+from coordq.work.worker.child.startup.builtin_tasks import BuiltinTasks
 
 if TYPE_CHECKING:
     from coordq.coordination.verdicts.collector import VerdictCollector

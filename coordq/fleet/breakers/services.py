@@ -17,7 +17,7 @@ from coordq.errors import CoordqError
 from coordq.fleet.breakers.api import AsyncBreakersAPI
 from coordq.work.handlers.handler import HandlerTable
 from coordq.work.tasks.calls.finish import TaskOutcome
-from coordq.work.worker.executor.task_runner import TaskExecutorProtocol
+from coordq.work.worker.child.running.task_runner import TaskExecutorProtocol
 
 BLAMELESS: Final = (
     "rejected",

@@ -28,7 +28,7 @@ TOPIC: Final = "topic:"
 PROPAGATED_ERRORS: Final = ("question-cycle", "hop-limit-exceeded")
 """Codes of errors that an asker raises as they are, so that no handler on the way is retried.
 
-Each must also be in `FINAL_CODES` of `work/worker/executor/outcomes.py`, which prevents the retry.
+To prevent a retry, each must also be in `FINAL_CODES` of `worker/child/running/outcomes.py`.
 """
 
 

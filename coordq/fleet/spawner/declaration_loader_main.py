@@ -22,11 +22,15 @@ from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.topics import includes_events
 from coordq.work.process import exit_deadline
 from coordq.work.schedules.declared import declared_schedules
-from coordq.work.worker.executor.agent_summary import describe_agents, task_modules, task_queues
-from coordq.work.worker.executor.catalog_publisher import CatalogPublisher
-from coordq.work.worker.executor.claim_filter import served_queues
-from coordq.work.worker.executor.late_options import LateOptions, declarations_of
-from coordq.work.worker.executor.loader import load
+from coordq.work.worker.child.claiming.claim_filter import served_queues
+from coordq.work.worker.child.claiming.late_options import LateOptions, declarations_of
+from coordq.work.worker.child.startup.agent_summary import (
+    describe_agents,
+    task_modules,
+    task_queues,
+)
+from coordq.work.worker.child.startup.catalog_publisher import CatalogPublisher
+from coordq.work.worker.child.startup.loader import load
 from coordq.work.worker.schedule_registrar import LoadedCode, ScheduleRegistrar
 
 _log = logging.getLogger("coordq.spawner")

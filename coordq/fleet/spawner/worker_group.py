@@ -33,8 +33,8 @@ from coordq.fleet.spawner.managed_process import ManagedProcess, ProcessPhase
 from coordq.fleet.spawner.redis_gateway import RedisGateway
 from coordq.work.process.logs import Format
 from coordq.work.tasks.queues.calls import NamespaceStats
+from coordq.work.worker.child.claiming.claim_filter import DEFAULT_QUEUE
 from coordq.work.worker.child_process import describe_exit
-from coordq.work.worker.executor.claim_filter import DEFAULT_QUEUE
 
 _log = logging.getLogger("coordq.spawner")
 

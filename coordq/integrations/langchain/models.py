@@ -19,7 +19,7 @@ from coordq.integrations.agent_steps import ModelOptions, unsupported
 from coordq.integrations.langchain.blocking import call_blocking
 from coordq.integrations.langchain.graph_run import current_run, task_context
 from coordq.integrations.langchain.stored_values import StoredValues
-from coordq.work.handlers.replay.final_errors import mark_final
+from coordq.work.handlers.replay.errors.final_errors import mark_final
 
 _OPTIONS: Final = "_coordq_options"
 _MAX_TOKENS: Final = ("max_tokens", "max_completion_tokens", "max_output_tokens")

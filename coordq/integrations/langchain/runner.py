@@ -20,7 +20,7 @@ from coordq.integrations.agent_steps import unsupported
 from coordq.integrations.langchain import graph_run
 from coordq.integrations.langchain.blocking import call_blocking
 from coordq.integrations.langchain.graph_run import GraphRun, active_run, run_name
-from coordq.work.handlers.replay.steps import set_temporarily
+from coordq.work.handlers.replay.steps.steps import set_temporarily
 
 
 async def arun_agent(

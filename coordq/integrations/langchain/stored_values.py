@@ -17,7 +17,11 @@ from langgraph.types import Send
 from pydantic import BaseModel
 
 from coordq.errors import InvalidInput
-from coordq.work.handlers.replay.stored_exceptions import loaded_class, pack_value, unpack_value
+from coordq.work.handlers.replay.errors.stored_exceptions import (
+    loaded_class,
+    pack_value,
+    unpack_value,
+)
 
 
 class StoredValues:

@@ -15,7 +15,7 @@ from openai.types.responses import Response
 from coordq.integrations import agent_steps
 from coordq.integrations.agent_steps import unsupported
 from coordq.integrations.openai_agents.run import SdkRun, current_run, tracing_to
-from coordq.work.handlers.replay.final_errors import mark_final
+from coordq.work.handlers.replay.errors.final_errors import mark_final
 
 _ORIGINAL: Final = "_coordq_original"
 _CUT_OFF: Final = ("response.incomplete", "finish_reason='length'")

@@ -27,8 +27,12 @@ from coordq.integrations.openai_agents.tools import (
 )
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.current import find_async_context
-from coordq.work.handlers.replay.final_errors import is_replayed, mark_final, mark_refuses_outcome
-from coordq.work.handlers.replay.steps import set_temporarily
+from coordq.work.handlers.replay.errors.final_errors import (
+    is_replayed,
+    mark_final,
+    mark_refuses_outcome,
+)
+from coordq.work.handlers.replay.steps.steps import set_temporarily
 
 MethodT = TypeVar("MethodT", bound=Callable[..., Any])
 _NO_TRACE: Final = NoOpTrace()  # type: ignore[no-untyped-call]

@@ -22,9 +22,9 @@ from coordq.integrations.openai_agents.arguments import prepare_arguments
 from coordq.integrations.openai_agents.run import SdkRun, current_run, tracing_to
 from coordq.integrations.tool_state import allowing_changes, refusing_changes
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.replay.final_errors import causes
-from coordq.work.handlers.replay.step_results import codec_of
-from coordq.work.handlers.replay.steps import set_temporarily
+from coordq.work.handlers.replay.errors.final_errors import causes
+from coordq.work.handlers.replay.steps.step_results import codec_of
+from coordq.work.handlers.replay.steps.steps import set_temporarily
 from coordq.work.tasks import type_codec
 from coordq.work.tasks.control_exceptions import ControlException, Suspended
 

@@ -33,9 +33,9 @@ from coordq.integrations.pydantic_ai.tools import call_tool
 from coordq.integrations.tool_state import allowing_changes
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.current import find_async_context
-from coordq.work.handlers.replay.final_errors import is_marked_final, mark_final
+from coordq.work.handlers.replay.errors.final_errors import is_marked_final, mark_final
 from coordq.work.handlers.replay.identity import running_task
-from coordq.work.handlers.replay.steps import set_temporarily
+from coordq.work.handlers.replay.steps.steps import set_temporarily
 from coordq.work.tasks.control_exceptions import RateLimited, Suspended
 
 _tool_call: Final = ContextVar("coordq_tool_call", default="")

@@ -18,8 +18,8 @@ from pydantic_ai.output import OutputContext
 from coordq.base.json_fields import read_json
 from coordq.errors import InvalidInput
 from coordq.integrations.pydantic_ai.tools import refusing_changed_deps
-from coordq.work.handlers.replay.final_errors import mark_final
-from coordq.work.handlers.replay.step_results import codec_of
+from coordq.work.handlers.replay.errors.final_errors import mark_final
+from coordq.work.handlers.replay.steps.step_results import codec_of
 from coordq.work.tasks import type_codec
 
 

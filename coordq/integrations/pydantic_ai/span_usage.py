@@ -8,7 +8,7 @@ from contextvars import ContextVar
 
 from pydantic_ai import RunUsage
 
-from coordq.work.handlers.replay.steps import set_temporarily
+from coordq.work.handlers.replay.steps.steps import set_temporarily
 
 try:
     from pydantic_ai._usage_attribution import _active

@@ -60,11 +60,11 @@ from coordq.work.handlers.context_protocols import ClaimLike, ContextBackendProt
 from coordq.work.handlers.hop_limit import MAX_HOPS, MAX_HOPS_RANGE, next_hop
 from coordq.work.handlers.message_body import plain_body
 from coordq.work.handlers.replay.checkpoints import Checkpoints, dump_checkpoint
-from coordq.work.handlers.replay.final_errors import mark_replayed
+from coordq.work.handlers.replay.errors.final_errors import mark_replayed
 from coordq.work.handlers.replay.identity import ambiguous_key, running_task
-from coordq.work.handlers.replay.loop_watch import is_in_thread_of_async_handler
-from coordq.work.handlers.replay.step_caller import StepCaller
-from coordq.work.handlers.replay.step_options import StepOptions
+from coordq.work.handlers.replay.inspection.loop_watch import is_in_thread_of_async_handler
+from coordq.work.handlers.replay.steps.step_caller import StepCaller
+from coordq.work.handlers.replay.steps.step_options import StepOptions
 from coordq.work.handlers.sending import is_in_transaction
 from coordq.work.handlers.spawn import value_digest
 from coordq.work.tasks import end_notices
@@ -86,8 +86,8 @@ if TYPE_CHECKING:
     from coordq.fleet.bus.publishing import PublishResult
     from coordq.work.handlers.handler import Handler
     from coordq.work.handlers.replay.run import DurableRun
-    from coordq.work.handlers.replay.steps import StepCall
-    from coordq.work.handlers.replay.waits import Approval, Winner
+    from coordq.work.handlers.replay.steps.steps import StepCall
+    from coordq.work.handlers.replay.waits.waits import Approval, Winner
     from coordq.work.handlers.task_function import TaskFunction
     from coordq.work.tasks.typed_options import HasTaskId, TaskOptionsDict
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from pydantic_core import to_json
 
 from coordq.base import clock
-from coordq.work.handlers.replay.final_errors import is_final, is_replayed
+from coordq.work.handlers.replay.errors.final_errors import is_final, is_replayed
 from coordq.work.handlers.replay.identity import running_task
 from coordq.work.tasks.control_exceptions import ContinuedAsNew
 from coordq.work.tasks.journal.model import START_OVER, STEP, SUCCEEDED, Entry
@@ -22,7 +22,7 @@ from coordq.work.tasks.journal.saved_state import dump_pending_result
 
 if TYPE_CHECKING:
     from coordq.work.handlers.context import Context
-    from coordq.work.handlers.replay.cancellation import RunCancellation
+    from coordq.work.handlers.replay.errors.cancellation import RunCancellation
     from coordq.work.tasks.calls.run_cache import WaitAnswer
     from coordq.work.tasks.control_exceptions import Suspended
 

@@ -28,7 +28,7 @@ from coordq.work.worker.shared_claim_table import (
     SharedClaimTable,
 )
 
-MODULE = "coordq.work.worker.executor.child_main"
+MODULE = "coordq.work.worker.child.main"
 RQ_MODULE = "coordq.integrations.rq.worker.child_main"
 
 

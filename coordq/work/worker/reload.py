@@ -13,7 +13,7 @@ Snapshot = dict[str, tuple[int, int]]
 
 def snapshot(targets: Sequence[str]) -> Snapshot:
     """Returns the modification time and size of every source file, by path."""
-    from coordq.work.worker.executor.loader import application_folders, source_files
+    from coordq.work.worker.child.startup.loader import application_folders, source_files
 
     files: Snapshot = {}
     for file in source_files([*targets, *application_folders(targets)]):

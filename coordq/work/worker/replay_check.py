@@ -1,7 +1,7 @@
 """Finds out whether the loaded code fits the journals of tasks, without changing anything.
 
-Each task gets a dry replay (`handlers/replay/dry_replay.py`) on a real executor. This module makes
-its claim, and says what the end of that replay means.
+Each task gets a dry replay (`replay/order/dry_replay.py`) on a real executor. This module builds
+the claim for that replay, and reports what its end means.
 """
 
 # ruff: noqa: SLF001 - users need only the file of a SavedJournal, and this is its other reader
@@ -25,7 +25,7 @@ from coordq.errors import CoordqError, RedisAccessDenied, RedisUnreachable, Task
 from coordq.work.handlers import default_client
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.replay.checkpoints import Checkpoints
-from coordq.work.handlers.replay.dry_replay import DryReplay
+from coordq.work.handlers.replay.order.dry_replay import DryReplay
 from coordq.work.handlers.replay.run import DurableRun
 from coordq.work.tasks.blobs.api import read_records
 from coordq.work.tasks.builtin_names import DJANGO_TASK, RESERVED
@@ -41,10 +41,10 @@ from coordq.work.tasks.model import TaskState
 from coordq.work.tasks.record import StatusWord, status_word, status_words
 from coordq.work.tasks.secret_arguments import secrets_of
 from coordq.work.tasks.stored_error import message_of
-from coordq.work.worker.executor.context_clients import ContextClients
-from coordq.work.worker.executor.dry_executor import DryExecutor
-from coordq.work.worker.executor.result_validation import is_validation
-from coordq.work.worker.executor.stop_reasons import LOST
+from coordq.work.worker.child.backend.context_clients import ContextClients
+from coordq.work.worker.child.running.result_validation import is_validation
+from coordq.work.worker.child.running.stop_reasons import LOST
+from coordq.work.worker.dry_executor import DryExecutor
 
 if TYPE_CHECKING:
     from coordq.engine.async_engine import AsyncEngine

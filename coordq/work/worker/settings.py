@@ -21,7 +21,7 @@ LEASE_BEATS: Final = 5
 RELEASE: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@+:/-]{0,63}\Z")
 CLAIMANTS: Final = "abc"
 """A child claims under three names, `<worker>/<child>.<generation>:<a, b or c>`: see
-`work/worker/executor/task_consumer.py`."""
+`work/worker/child/claiming/task_consumer.py`."""
 
 WeightedQueues = tuple[tuple[str, int | None], ...]
 """The name of each queue with its weight, or None if it was given without one."""

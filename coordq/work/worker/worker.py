@@ -43,9 +43,9 @@ from coordq.work.tasks.calls.code_versions import add_deploy
 from coordq.work.tasks.events.model import add_event
 from coordq.work.worker import agent_counters, flow_cleanup, reload, remote_commands
 from coordq.work.worker.burst import Burst
+from coordq.work.worker.child.reporting.time_accounting import trimmed
 from coordq.work.worker.child_pool import ChildPool, SpawnChild
 from coordq.work.worker.child_process import ChildPhase, ChildProcess
-from coordq.work.worker.executor.time_accounting import trimmed
 from coordq.work.worker.heartbeat import Heartbeat
 from coordq.work.worker.held_tasks import HeldTasks
 from coordq.work.worker.ipc import Message

@@ -6,7 +6,7 @@ So does one whose first step is a clean-up that the end of a run has refused or 
 which journal:<id> has the field has_clean_up. The field cancel_reason keeps the reason of a cancel.
 
 The task has FLAG.CLEANS_UP from then on. It may run several times, as for the retries of a step,
-until DUE.TOTAL_TIMEOUT is reached. See coordq/work/handlers/replay/cancellation.py for the run.
+until DUE.TOTAL_TIMEOUT is reached. See coordq/work/handlers/replay/errors/cancellation.py for the run.
 
 This is a part of tasks/lib/finalize_task, and is made on first use.
 ]]

@@ -106,6 +106,14 @@ def wait_for_run(job: Job, number: int = 1) -> int:
     return wait_until(lambda: runs(job)[number - 1 :], what=f"run {number} of {job.id}")[0]
 
 
+def wait_at_gate(job: Job) -> None:
+    """Wait until `jobs.gated` has reached its gate, where it survives the loss of Redis.
+
+    After `wait_for_run`, the job may still be waiting for the reply to its first command.
+    """
+    wait_until(lambda: job.connection.exists(f"at-gate:{job.id}"), what=f"{job.id} at its gate")
+
+
 def callbacks(job: Job) -> list[str]:
     """The callbacks of a job that were called, in order."""
     return [as_text(one) for one in job.connection.lrange(f"callbacks:{job.id}", 0, -1)]

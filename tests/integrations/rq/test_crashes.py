@@ -24,6 +24,7 @@ from tests.integrations.rq.support import (
     result_of,
     runs,
     task_id,
+    wait_at_gate,
     wait_for_run,
 )
 from tests.proxy import LossyProxy
@@ -250,7 +251,7 @@ def test_a_job_outlives_a_restart_of_redis(
         queue = Queue(connection=connection)
         new_worker(url=server.url)
         job = queue.enqueue("jobs.gated")
-        wait_for_run(job)
+        wait_at_gate(job)
 
         server.kill9()
         server.restart()

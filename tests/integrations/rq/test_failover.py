@@ -13,7 +13,14 @@ from rq.job import Job
 
 from coordq.engine.sync_engine import open_engine
 from coordq.integrations.rq.connection import open_rq_redis
-from tests.integrations.rq.support import NewWorker, result_of, runs, wait_for_run, wait_for_status
+from tests.integrations.rq.support import (
+    NewWorker,
+    result_of,
+    runs,
+    wait_at_gate,
+    wait_for_run,
+    wait_for_status,
+)
 from tests.replicas import SentinelGroup, is_master
 from tests.waiting import wait_until
 
@@ -53,7 +60,7 @@ def test_a_failover_loses_no_job_that_was_replicated(
         worker = new_worker("--processes", "2", url=url)
         before = [Queue(connection=old).enqueue("jobs.gated") for _ in range(6)]
         for job in before[:2]:
-            wait_for_run(job)
+            wait_at_gate(job)
         wait_for_replica(old)
 
         replace_master(group, how)

@@ -87,7 +87,7 @@ def start(): ...
 
 print(start.name)
 """
-LOAD = "import sys; from coordq.work.worker.executor.loader import load; load(sys.argv[1:])"
+LOAD = "import sys; from coordq.work.worker.child.startup.loader import load; load(sys.argv[1:])"
 
 
 @pytest.mark.integration

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import pytest
 
 from coordq import Depends
-from coordq.work.handlers.replay.step_results import codec_of
+from coordq.work.handlers.replay.steps.step_results import codec_of
 from coordq.work.handlers.signature import Signature
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ import pytest
 
 from coordq import Agent, Client
 from coordq.testing import InProcessWorker
-from coordq.work.worker.executor import run_cache
+from coordq.work.worker.child.running import run_cache
 
 
 def caching_worker(client: Client, *agents: Agent, size: int = 50, **more: Any) -> InProcessWorker:

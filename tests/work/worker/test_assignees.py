@@ -10,7 +10,7 @@ import pytest
 from coordq import Agent, Batch, Client, Context, Flow
 from coordq.errors import Conflict, InvalidInput, InvalidOption
 from coordq.testing import InlineRunner, InProcessWorker
-from coordq.work.worker.executor.loader import load
+from coordq.work.worker.child.startup.loader import load
 from tests.waiting import wait_until
 from tests.work.worker.caching_worker import caching_worker
 

@@ -86,7 +86,7 @@ def test_children_of_a_worker_take_turns_with_suspects(tmp_path: Path) -> None:
     """The lock holds between processes, and a killed holder frees it."""
     program = (
         "import asyncio, sys\n"
-        "from coordq.work.worker.executor.suspect_lock import SuspectLock\n"
+        "from coordq.work.worker.child.claiming.suspect_lock import SuspectLock\n"
         "async def main():\n"
         "    turn = asyncio.create_task(SuspectLock(int(sys.argv[1])).acquire())\n"
         "    await asyncio.sleep(0)\n"

@@ -12,8 +12,8 @@ import pytest
 from coordq import Client
 from coordq.errors import WaitTimeout
 from coordq.testing import FakeContext
+from coordq.work.worker.child.main import WAITS_CHECK_S
 from coordq.work.worker.child_pool import STUCK_CHILDREN_MAX
-from coordq.work.worker.executor.child_main import WAITS_CHECK_S
 from tests.fixtures.commands import Shell
 from tests.fixtures.processes import NewWorker
 from tests.waiting import wait_until

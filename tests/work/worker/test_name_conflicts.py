@@ -15,7 +15,7 @@ from coordq import Agent, Client, connect, connect_async
 from coordq.engine import keys
 from coordq.errors import InvalidInput
 from coordq.testing import InProcessWorker
-from coordq.work.worker.executor.name_conflicts import Manifest, register_names
+from coordq.work.worker.child.startup.name_conflicts import Manifest, register_names
 from tests.fixtures.processes import NewWorker
 from tests.work.worker.worker_process import WorkerProcess
 

@@ -12,7 +12,7 @@ import pytest
 from coordq import Agent, Client, Flow, connect
 from coordq.engine import keys
 from coordq.errors import TaskFailed
-from coordq.work.worker.executor.rerouter import code_version
+from coordq.work.worker.child.claiming.rerouter import code_version
 from tests.lua_keys import lua_key
 from tests.waiting import wait_until
 from tests.work.worker.worker_process import WorkerProcess

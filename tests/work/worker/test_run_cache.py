@@ -15,7 +15,7 @@ import coordq
 from coordq import Agent, Backoff, Client, Context, Depends, Middleware, SyncContext, TaskHandle
 from coordq.errors import TaskCancelled, TaskFailed, WaitExpired
 from coordq.testing import InProcessWorker
-from coordq.work.worker.executor import run_cache
+from coordq.work.worker.child.running import run_cache
 from tests.servers import Server
 from tests.waiting import wait_until
 from tests.work.worker.caching_worker import caching_worker

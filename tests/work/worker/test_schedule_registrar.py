@@ -15,8 +15,8 @@ from coordq.work.schedules import calls
 from coordq.work.schedules.declared import declared_schedules
 from coordq.work.tasks.calls.heartbeat import unregister_worker
 from coordq.work.worker import schedule_registrar
-from coordq.work.worker.executor.agent_summary import task_modules
-from coordq.work.worker.executor.catalog_publisher import CatalogPublisher
+from coordq.work.worker.child.startup.agent_summary import task_modules
+from coordq.work.worker.child.startup.catalog_publisher import CatalogPublisher
 from coordq.work.worker.schedule_registrar import LoadedCode, ScheduleRegistrar, declare_schedules
 from tests.work.schedules.schedule_client import ScheduleClient
 from tests.work.shard_client import ShardClient

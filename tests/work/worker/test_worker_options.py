@@ -17,8 +17,8 @@ from coordq.engine.async_engine import open_async_engine
 from coordq.testing.child_thread import ChildThread
 from coordq.work.tasks.calls.code_versions import list_code_versions
 from coordq.work.worker import reload
-from coordq.work.worker.executor import task_consumer
-from coordq.work.worker.executor.claim_filter import QUEUES_MAX
+from coordq.work.worker.child.claiming import task_consumer
+from coordq.work.worker.child.claiming.claim_filter import QUEUES_MAX
 from tests.waiting import wait_until_async
 from tests.work.worker.child_pools import child_pool_of, settings_of, worker_of
 

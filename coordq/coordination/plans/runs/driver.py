@@ -34,7 +34,7 @@ from coordq.errors import (
     TaskFailed,
     suppress_errors,
 )
-from coordq.work.handlers.replay.final_errors import mark_final
+from coordq.work.handlers.replay.errors.final_errors import mark_final
 from coordq.work.tasks.control_exceptions import Snooze
 from coordq.work.tasks.option_table import PRIORITIES
 

@@ -21,7 +21,7 @@ from coordq.work.tasks import ambiguous_values
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.spec import TaskSpec
 from coordq.work.tasks.type_codec import compile_arguments, compile_result
-from coordq.work.worker.executor.executor import Executor
+from coordq.work.worker.child.running.executor import Executor
 
 _log: Final = logging.getLogger("coordq.verdicts")
 

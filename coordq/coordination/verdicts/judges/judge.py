@@ -55,7 +55,7 @@ from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.handler import HandlerTable
 from coordq.work.process.main_process import run_main
 from coordq.work.process.spawner_link import SpawnerLink
-from coordq.work.worker.executor.loader import load
+from coordq.work.worker.child.startup.loader import load
 
 OPEN_MAX: Final = 10_000
 OPEN_BYTES_MAX: Final = 256 * 1024 * 1024

@@ -30,7 +30,7 @@ from coordq.fleet.bus.calls.listener_registry import (
 from coordq.fleet.bus.model import Message
 from coordq.work.handlers.listener import Listener, find_listener
 from coordq.work.handlers.topics import matches
-from coordq.work.worker.executor.rerouter import listener_route
+from coordq.work.worker.child.claiming.rerouter import listener_route
 
 PROCESS_GROUP: Final = ":"
 """Separates the group of a fan-out listener from the process, each of which has its own group."""

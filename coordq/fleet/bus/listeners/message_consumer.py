@@ -57,7 +57,7 @@ from coordq.fleet.bus.subscriptions.prefetch_buffer import UNREADABLE
 from coordq.fleet.bus.subscriptions.received_messages import read_messages
 from coordq.work.handlers.listener import Listener
 from coordq.work.tasks.calls.finish import TaskOutcome
-from coordq.work.worker.executor.task_runner import KILL_GRACE_S
+from coordq.work.worker.child.running.task_runner import KILL_GRACE_S
 from coordq.work.worker.shared_claim_table import CounterField, SharedClaimTable
 
 REASON_MAX: Final = 200

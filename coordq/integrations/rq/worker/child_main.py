@@ -53,9 +53,9 @@ from coordq.integrations.rq.worker.job_claims import (
 from coordq.integrations.rq.worker.job_scheduler import JobScheduler
 from coordq.work.handlers import default_client
 from coordq.work.worker import ipc
+from coordq.work.worker.child.containment.process_exit import exit_now, force_exit_later
 from coordq.work.worker.child_metrics import ChildMetrics
 from coordq.work.worker.child_start import ChildStart, start_child
-from coordq.work.worker.executor.containment.process_exit import exit_now, force_exit_later
 from coordq.work.worker.ipc import Message
 from coordq.work.worker.recycling import RecyclingLimits
 from coordq.work.worker.shared_claim_table import CounterField

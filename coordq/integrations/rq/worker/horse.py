@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 from rq.timeouts import UnixSignalDeathPenalty
 
 from coordq.base import clock
-from coordq.work.worker.executor.containment.process_exit import exit_fork
+from coordq.work.worker.child.containment.process_exit import exit_fork
 
 if TYPE_CHECKING:
     from rq.timeouts import BaseDeathPenalty as _RQDeathPenalty

@@ -35,7 +35,7 @@ from coordq.integrations.rq.model import function_in_description
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.heartbeat import release
 from coordq.work.worker.agent_counters import AgentCounterTable
-from coordq.work.worker.executor.time_accounting import TimeAccounting
+from coordq.work.worker.child.reporting.time_accounting import TimeAccounting
 from coordq.work.worker.settings import CLAIMANTS
 from coordq.work.worker.shared_claim_table import CounterField, SharedClaimTable
 

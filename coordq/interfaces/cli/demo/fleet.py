@@ -11,7 +11,7 @@ from typing import Final
 from coordq.base import settings
 from coordq.base.process_table import signal_session
 from coordq.errors import CoordqError
-from coordq.work.worker.executor.loader import builtin_workers
+from coordq.work.worker.child.startup.loader import builtin_workers
 
 ZONES: Final = {"east": ("east-1", "east-2"), "west": ("west-1", "west-2")}
 """The workers of each zone. It takes two silent workers to make a partition."""

@@ -75,8 +75,8 @@ def check_replay_command(
     All other code outside steps does run, with its dependencies and middleware, as in any replay.
     If it sends mail or writes to your database, it does so here too.
     """
-    from coordq.work.worker.executor.containment.process_exit import exit_now
-    from coordq.work.worker.executor.loader import load
+    from coordq.work.worker.child.containment.process_exit import exit_now
+    from coordq.work.worker.child.startup.loader import load
 
     with _as_dry_worker(cli), asyncio.Runner() as runner:
         with redirect_stdout(sys.stderr):  # what handlers print is no part of the report
@@ -119,7 +119,7 @@ async def _check(
     concurrency: int,
 ) -> tuple[list[ReplayResult], bool]:
     """Returns the result for each task, and whether any handler took too long."""
-    from coordq.work.worker.executor.context_clients import ContextClients
+    from coordq.work.worker.child.backend.context_clients import ContextClients
     from coordq.work.worker.replay_check import check_namespace, open_checker
 
     async with await _connect(cli) as engine:

@@ -89,7 +89,7 @@ def _find_targets(targets: tuple[str, ...]) -> tuple[str, ...]:
 
     Raises InvalidInput for missing ones, as a reload cannot help.
     """
-    from coordq.work.worker.executor.loader import builtin_workers, source_files
+    from coordq.work.worker.child.startup.loader import builtin_workers, source_files
 
     if not (targets or Path("workers").is_dir() or settings.django_settings_module()):
         return (str(builtin_workers()),)

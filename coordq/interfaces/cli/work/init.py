@@ -100,7 +100,7 @@ def init_command(cli: GlobalOptions, *, folder: Path) -> None:
 
 def _files(folder: Path) -> dict[Path, str]:
     """Returns the text of each file of the project."""
-    from coordq.work.worker.executor.loader import builtin_workers
+    from coordq.work.worker.child.startup.loader import builtin_workers
 
     name = folder.resolve().name
     fleet = re.sub(r"[^A-Za-z0-9_.-]", "-", name).lstrip(".-")[:40] or "fleet"

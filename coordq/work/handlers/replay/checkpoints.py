@@ -14,7 +14,7 @@ from coordq.work.handlers.replay.identity import Occurrences, ambiguous_key
 from coordq.work.tasks.journal.saved_state import SavedState
 
 if TYPE_CHECKING:
-    from coordq.work.handlers.replay.steps import StepCall
+    from coordq.work.handlers.replay.steps.steps import StepCall
 
 
 def dump_checkpoint(task: str, state: Any) -> bytes:

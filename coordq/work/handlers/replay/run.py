@@ -16,18 +16,18 @@ from coordq.base import clock
 from coordq.base.json_fields import read_json
 from coordq.base.tracebacks import drop_tracebacks
 from coordq.errors import PayloadTooLarge
-from coordq.work.handlers.replay.cancellation import RunCancellation
 from coordq.work.handlers.replay.checkpoints import Checkpoints
-from coordq.work.handlers.replay.clean_up import CleanUp, InnerCleanUps
-from coordq.work.handlers.replay.handler_order import HandlerOrder
+from coordq.work.handlers.replay.errors.cancellation import RunCancellation
+from coordq.work.handlers.replay.errors.clean_up import CleanUp, InnerCleanUps
 from coordq.work.handlers.replay.identity import running_task
-from coordq.work.handlers.replay.in_memory_waits import InMemoryWaits
-from coordq.work.handlers.replay.order import OutcomeOrder
+from coordq.work.handlers.replay.order.handler_order import HandlerOrder
+from coordq.work.handlers.replay.order.outcome_order import OutcomeOrder
 from coordq.work.handlers.replay.output import OutputWriter
 from coordq.work.handlers.replay.scope import DurableCall, Scope
 from coordq.work.handlers.replay.spawns import Spawns
-from coordq.work.handlers.replay.steps import StepCall, Steps
-from coordq.work.handlers.replay.waits import Waits
+from coordq.work.handlers.replay.steps.steps import StepCall, Steps
+from coordq.work.handlers.replay.waits.in_memory_waits import InMemoryWaits
+from coordq.work.handlers.replay.waits.waits import Waits
 from coordq.work.handlers.replay.writer import RunWriter
 from coordq.work.tasks.calls.claim import without_data
 from coordq.work.tasks.control_exceptions import StepRetry, Suspended
@@ -36,7 +36,7 @@ from coordq.work.tasks.journal.model import ENTRIES_MAX, PATCH, STEP, WAIT, Entr
 
 if TYPE_CHECKING:
     from coordq.work.handlers.context_protocols import ContextBackendProtocol
-    from coordq.work.handlers.replay.dry_replay import DryReplay
+    from coordq.work.handlers.replay.order.dry_replay import DryReplay
 
 IGNORED_ENDS_MAX: Final = 2
 """One call after the end is no loop yet, and its exception usually ends the handler."""

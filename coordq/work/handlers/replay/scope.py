@@ -23,11 +23,11 @@ from pydantic_core import to_json
 
 from coordq.base import clock
 from coordq.base.tracebacks import drop_tracebacks
-from coordq.work.handlers.replay import outer_errors
-from coordq.work.handlers.replay.final_errors import is_replayed, mark_replayed
+from coordq.work.handlers.replay.errors.final_errors import is_replayed, mark_replayed
+from coordq.work.handlers.replay.errors.stored_exceptions import dump_exception, load_exception
 from coordq.work.handlers.replay.identity import ambiguous_key, running_task
-from coordq.work.handlers.replay.order import OutcomeOrder, OutcomeTurn
-from coordq.work.handlers.replay.stored_exceptions import dump_exception, load_exception
+from coordq.work.handlers.replay.inspection import outer_errors
+from coordq.work.handlers.replay.order.outcome_order import OutcomeOrder, OutcomeTurn
 from coordq.work.tasks.control_exceptions import Suspended
 from coordq.work.tasks.journal.model import CANCELLED, FAILED, HANDLED, REFUSED, STEP, Entry
 

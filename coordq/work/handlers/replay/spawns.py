@@ -34,7 +34,7 @@ from coordq.work.tasks.journal.model import SPAWN, SUCCEEDED, Entry, WriteLabel
 
 if TYPE_CHECKING:
     from coordq.work.handlers.replay.run import DurableRun
-    from coordq.work.handlers.replay.steps import StepCall
+    from coordq.work.handlers.replay.steps.steps import StepCall
 
 
 @dataclass(slots=True)

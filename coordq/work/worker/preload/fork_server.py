@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from coordq.work.worker import ipc
-from coordq.work.worker.executor.containment.process_exit import flush_output
+from coordq.work.worker.child.containment.process_exit import flush_output
 
 DESCRIPTORS_MAX: Final = 4
 

@@ -18,7 +18,7 @@ from typing import Final
 
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.work.process.main_process import UNKNOWN_EXIT
-from coordq.work.worker.executor.containment import forks
+from coordq.work.worker.child.containment import forks
 from coordq.work.worker.ipc import IPCConnection
 
 CHILD: Final = b"c"

@@ -25,12 +25,12 @@ from coordq.engine import scripts
 from coordq.errors import CoordqError
 from coordq.work.process import exit_deadline, logs, process_group
 from coordq.work.worker import ipc
+from coordq.work.worker.child import main as child_main
+from coordq.work.worker.child.containment import forks, isolated_main
+from coordq.work.worker.child.containment.process_exit import exit_now, force_exit_later
+from coordq.work.worker.child.startup.application import LoadedApplication
+from coordq.work.worker.child.startup.builtin_tasks import builtin
 from coordq.work.worker.child_start import ORPHAN_EXIT_S, ChildStart, set_up_process
-from coordq.work.worker.executor import child_main, isolated_main
-from coordq.work.worker.executor.application import LoadedApplication
-from coordq.work.worker.executor.builtin_tasks import builtin
-from coordq.work.worker.executor.containment import forks
-from coordq.work.worker.executor.containment.process_exit import exit_now, force_exit_later
 from coordq.work.worker.preload.fork_server import ForkRequest, ForkServer
 from coordq.work.worker.preload.forked_process import CHILD
 from coordq.work.worker.preload.inherited import InheritedState
@@ -42,7 +42,7 @@ LAZY_MODULES: Final = (
     "coordq.client",
     "coordq._sync.client",
     "coordq.engine.sync_engine",
-    "coordq.work.worker.executor.context_backend",
+    "coordq.work.worker.child.backend.context_backend",
 )
 """What most forks would import. One that is missing here only costs time."""
 TRACING_MODULES: Final = (

@@ -8,11 +8,13 @@ import signal
 import subprocess
 import sys
 import time
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from typing import Any
 
 import rq
+from redis import RedisError
 from rq.job import Job
 
 
@@ -50,6 +52,8 @@ def flaky(failures: int) -> int:
 def gated(gate: str = "gate") -> int:
     """Waits until the key `gate` exists, also while Redis is away."""
     run = _count_run()
+    with suppress(RedisError):  # a test may kill Redis as soon as it sees this key
+        _job().connection.set(f"at-gate:{_job().id}", 1)
     while True:
         try:
             if _job().connection.exists(gate):

@@ -8,7 +8,7 @@ import pytest
 
 import coordq
 from coordq import Client
-from coordq.work.handlers.replay import order
+from coordq.work.handlers.replay.order import outcome_order as order
 
 
 @pytest.fixture

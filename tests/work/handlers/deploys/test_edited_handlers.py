@@ -13,10 +13,10 @@ import pytest
 
 from coordq import Client
 from coordq.work.handlers import run_control
-from coordq.work.handlers.replay import steps
-from coordq.work.handlers.replay.handler_order import HandlerOrder
+from coordq.work.handlers.replay.order.handler_order import HandlerOrder
 from coordq.work.handlers.replay.run import DurableRun
-from coordq.work.handlers.replay.step_results import load_result
+from coordq.work.handlers.replay.steps import steps
+from coordq.work.handlers.replay.steps.step_results import load_result
 from coordq.work.tasks.journal.history import JournalHistory
 from tests.waiting import wait_until
 from tests.work.handlers.deploys.edited_handlers import (

@@ -13,7 +13,9 @@ from pydantic import AfterValidator
 
 from coordq import Client, Context, Snooze, SyncContext
 from coordq.testing import InProcessWorker, run_burst
-from coordq.work.handlers.replay import handler_order, order, suspension
+from coordq.work.handlers.replay.order import handler_order
+from coordq.work.handlers.replay.order import outcome_order as order
+from coordq.work.handlers.replay.waits import suspension
 from tests.waiting import wait_until
 from tests.work.handlers.deploys.releases import begin, problem_of, release, run
 

@@ -14,7 +14,7 @@ from coordq import Agent, Client, Context
 from coordq.base.ids import new_id, shard_of
 from coordq.testing import InProcessWorker, run_burst
 from coordq.work.tasks.audit._sync.api import Audit
-from coordq.work.worker.executor.loader import load
+from coordq.work.worker.child.startup.loader import load
 from tests.waiting import wait_until
 from tests.work.handlers.deploys.refunds import asking, held_refund, hold_all, paying
 from tests.work.handlers.deploys.releases import begin, release, run

@@ -19,10 +19,10 @@ from coordq import Client
 from coordq.engine import keys
 from coordq.engine.codes import DUE
 from coordq.testing import InlineRunner, InProcessWorker
-from coordq.work.handlers.replay import cancellation, clean_up
+from coordq.work.handlers.replay.errors import cancellation, clean_up
 from coordq.work.tasks.audit._sync.api import Audit
 from coordq.work.tasks.calls.maintenance import promote_due
-from coordq.work.worker.executor import run_threads
+from coordq.work.worker.child.containment import run_threads
 from tests.waiting import wait_until
 from tests.work.handlers.endings import sandboxes
 from tests.work.handlers.endings.sandboxes import agent, note, notes

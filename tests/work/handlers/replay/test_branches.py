@@ -11,7 +11,8 @@ import pytest
 
 from coordq import Agent, Client, Context, SyncContext
 from coordq.testing import FakeContext
-from coordq.work.handlers.replay import order, suspension
+from coordq.work.handlers.replay.order import outcome_order as order
+from coordq.work.handlers.replay.waits import suspension
 from tests.work.handlers import test_steps
 from tests.work.handlers.replay.test_failed_steps import flaky
 from tests.work.handlers.test_steps import calls, failure, next_request, start

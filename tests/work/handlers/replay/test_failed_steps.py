@@ -30,7 +30,8 @@ from coordq.errors import (
     TaskFailed,
 )
 from coordq.testing import FakeContext, InProcessWorker
-from coordq.work.handlers.replay import order, run
+from coordq.work.handlers.replay import run
+from coordq.work.handlers.replay.order import outcome_order as order
 from tests.waiting import wait_until
 from tests.work.handlers import test_steps
 from tests.work.handlers.test_steps import calls, child, failure, next_request, pay, start

@@ -17,7 +17,7 @@ import pydantic
 import pytest
 
 from coordq.errors import QueueFull
-from coordq.work.handlers.replay.stored_exceptions import dump_exception, load_exception
+from coordq.work.handlers.replay.errors.stored_exceptions import dump_exception, load_exception
 
 
 @dataclass(frozen=True)

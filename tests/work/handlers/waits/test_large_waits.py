@@ -7,7 +7,7 @@ import pytest
 from coordq import Agent, Context
 from coordq.errors import Conflict
 from coordq.testing import FakeContext
-from coordq.work.handlers.replay.waits import COPIED_MAX
+from coordq.work.handlers.replay.waits.waits import COPIED_MAX
 from coordq.work.tasks.audit._sync.api import Audit
 from coordq.work.tasks.calls.finish import TaskOutcome
 from tests.work.handlers.waits.wait_helpers import suspend, suspended_task, wait, wait_result

@@ -14,7 +14,7 @@ import coordq
 from coordq import Agent, Client, Context, Middleware, SyncContext
 from coordq.errors import Conflict, TaskFailed
 from coordq.testing import InProcessWorker
-from coordq.work.handlers.replay import suspension
+from coordq.work.handlers.replay.waits import suspension
 from coordq.work.tasks.stored_waits import CONDITIONS_MAX, PROPOSAL_MAX
 from tests.work.handlers.waits.wait_helpers import reach
 

@@ -11,7 +11,7 @@ import pytest
 
 from coordq import Agent, Client, Context, SyncContext
 from coordq.testing import run_burst
-from coordq.work.handlers.replay import suspension
+from coordq.work.handlers.replay.waits import suspension
 from tests.work.handlers.waits.test_parallel_waits import HOUR, first_of, in_group, in_order
 
 

@@ -240,7 +240,7 @@ async def test_concurrent_enqueues_share_one_lookup(new_server: Any) -> None:
 
 PRINT_VERSION = """
 import enum, pydantic, coordq
-from coordq.work.worker.executor.catalog_publisher import AgentVersion
+from coordq.work.worker.child.startup.catalog_publisher import AgentVersion
 
 class Node(pydantic.BaseModel):
     children: list["Node"]

@@ -17,7 +17,7 @@ from coordq.errors import TaskFailed
 from tests.fixtures.processes import NewSpawner, NewWorker
 from tests.fleet.spawner.spawner_process import GROUP
 from tests.waiting import wait_until
-from tests.work.worker.executor.test_isolated_process import alive
+from tests.work.worker.child.test_isolated_process import alive
 from tests.work.worker.worker_process import AGENT, WorkerProcess, started
 
 pytestmark = pytest.mark.integration

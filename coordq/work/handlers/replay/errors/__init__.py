@@ -1,0 +1,1 @@
+"""Stores the errors of steps, and tracks the clean-up that follows an error or a cancellation."""

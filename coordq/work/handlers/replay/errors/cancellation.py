@@ -1,0 +1,295 @@
+"""Lets a handler run clean-up steps after a stop that ends its task, such as a cancel.
+
+A running handler gets CancelledError, and cleans up in the same run. Any other end of a run refuses
+the clean-up steps. If the task is cancelled later, it gets a *clean-up run*: a replay in which the
+first ordinary call without an outcome raises CancelledError. A handler that returns right after
+its last answer keeps its result, since nothing has told it to undo its work.
+See lua/tasks/lib/clean_up_run.lua for the other side.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sys
+import threading
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, Final, TypeGuard
+
+from coordq.base import clock
+from coordq.work.handlers.replay.errors.clean_up import CLEAN_UP_S
+from coordq.work.handlers.replay.identity import running_task
+from coordq.work.handlers.replay.inspection import outer_errors
+from coordq.work.handlers.replay.inspection.loop_watch import current_watch
+from coordq.work.tasks.control_exceptions import Suspended
+from coordq.work.tasks.journal.model import CANCELLED, STEP, STOPPED, WAIT, Entry
+
+if TYPE_CHECKING:
+    from coordq.work.handlers.replay.run import DurableRun
+    from coordq.work.handlers.replay.scope import DurableCall
+    from coordq.work.handlers.replay.steps.steps import StepCall
+
+_POLL_S: Final = 0.01
+_THREADS_SHARE: Final = 1 / 3
+"""How much of its time a clean-up waits for interrupted steps that still run in threads."""
+
+_log: Final = logging.getLogger("coordq.worker")
+
+
+class RunCancellation:
+    """What one run may still do after it was told to stop."""
+
+    def __init__(self, run: DurableRun) -> None:
+        self._run = run
+        self.earlier_reason: str = getattr(run.claim, "stop_reason", "")
+        """In a clean-up run, why the task has to stop: cancelled or deadline."""
+        self._is_allowed = bool(self.earlier_reason)
+        self.was_heard = bool(run.history.stopped_at)
+        """Whether the handler may have got that stop, although this run was never stopped."""
+        self.may_retry = True
+        """Whether the task can run again for a clean-up step that has failed."""
+        self.deadline: float | None = None
+        """When the clean-up has to end, in monotonic seconds; None until it has begun."""
+        self._spared_steps: set[StepCall] = set()
+        """The steps with the option `cleanup` that were running when the stop came."""
+        self._unfinished_steps: set[StepCall] = set()
+        """The clean-up steps that were called, and still run or were interrupted."""
+        self._has_refused_step = False
+        self._spared_tasks: set[asyncio.Task[Any]] = set()
+        """The asyncio tasks whose CancelledError such a step has held back."""
+        self.replayed_until: float = 0
+        """The number of the last stored outcome that the handler has got."""
+        self._earlier_branches: set[asyncio.Task[Any]] = set()
+        self._cleaning_branches: set[asyncio.Task[Any]] = set()
+
+    # -- for the executor ------------------------------------------------------------------------
+
+    def allow(self, *, may_retry: bool) -> None:
+        """Lets clean-up steps start, because the task ends with this run."""
+        # Half-way through a replay, the handler does not know all that it has to clean up.
+        needs_another_run = may_retry and not self.earlier_reason and self.is_replaying()
+        self._is_allowed = not needs_another_run
+        self.may_retry = may_retry
+        self._earlier_branches = set(self._run.branches)
+        if self._is_allowed:
+            self._spare_declared_steps()
+
+    def _spare_declared_steps(self) -> None:
+        for step in self._unfinished_steps.copy():
+            if step.options.cleanup and step in step.scope.running and not step.is_after_stop:
+                self._spared_steps.add(step)
+                for call in (step, *_calls_inside(step)):
+                    call.is_after_stop = True
+        if self._spared_steps:
+            # Not now: once the clock runs, the executor would not cancel the rest of the handler.
+            asyncio.get_running_loop().call_soon(self._note_stop)
+            callers = (step.task for step in self._spared_steps)
+            self._cleaning_branches.update(filter(self._is_branch, callers))
+
+    @property
+    def may_keep_result(self) -> bool:
+        """Whether the task was about to go on from an answer, and has not got the stop since."""
+        if self._run.order.first_open_wait() is not None:
+            return False  # it was still waiting, at a wait that this code does not have
+        calls = self._run.history.calls()
+        return not self.was_heard and bool(calls) and calls[-1].kind == WAIT
+
+    def forbid(self) -> None:
+        """Refuses further clean-up steps, and tells the running ones to stop."""
+        self._is_allowed = False
+
+    def release_data(self) -> None:
+        """See `DurableRun.release_data`."""
+        self._spared_steps.clear()
+        self._unfinished_steps.clear()
+        self._earlier_branches.clear()
+        self._cleaning_branches.clear()
+
+    def start_clock(self) -> None:
+        """Notes that the clean-up begins."""
+        self.deadline = clock.monotonic() + CLEAN_UP_S
+
+    @property
+    def is_open(self) -> bool:
+        """Whether clean-up steps may run now."""
+        return self._is_allowed and not self.is_overdue
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the time for the clean-up is over."""
+        return self.deadline is not None and clock.monotonic() >= self.deadline
+
+    def seconds_left(self) -> float:
+        """Returns how long a clean-up that has begun may go on; 0 if there is none."""
+        if self.deadline is None or not self._is_allowed:
+            return 0.0
+        return max(0.0, self.deadline - clock.monotonic())
+
+    def has_steps_left(self) -> bool:
+        """Returns whether the end of the run has kept clean-up steps from finishing."""
+        # A thread that is blocked in a step never comes to its `finally` block.
+        is_blocked = self._run.main_task is None and bool(self._run.scope.running)
+        return self._has_refused_step or bool(self._unfinished_steps) or is_blocked
+
+    def end_replay(self) -> None:
+        """Notes that the handler has come as far as its earlier runs."""
+        self.replayed_until = float("inf")
+
+    def is_replaying(self) -> bool:
+        """Returns whether the handler has yet to get some of its stored outcomes."""
+        for entry in reversed(self._run.history.outcomes.values()):
+            if not entry.parent and entry.status != CANCELLED:
+                return entry.number > max(self.replayed_until, self._run.skipped_until())
+        return False
+
+    async def wait_for_branches(self) -> None:
+        """Waits for the branches that clean up, since a cancelled `asyncio.gather` does not."""
+        if not self.is_open or not (self._earlier_branches or self._cleaning_branches):
+            return
+        await self._run.scope.order.settle()
+        self._cleaning_branches.update(task for task in self._earlier_branches if task.cancelling())
+        while self.seconds_left() and not all(task.done() for task in self._cleaning_branches):  # noqa: ASYNC110 - more may join
+            await asyncio.sleep(_POLL_S)
+        for task in self._cleaning_branches:
+            task.cancel()
+
+    # -- in the handler's thread -----------------------------------------------------------------
+
+    def admits_caller(self, *, is_declared: bool = False) -> bool:
+        """Returns whether the caller cleans up after a stop, and may do so now.
+
+        Args:
+            is_declared: Whether it calls a step with the option `cleanup`.
+        """
+        return self.is_open and (is_declared or self._is_called_to_clean_up())
+
+    def note_step(self, step: StepCall) -> None:
+        """Notes that the handler has called a step."""
+        step.is_after_stop = self.admits_caller(is_declared=step.options.cleanup)
+        if step.cleans_up() and step.name not in self._run.history.outcomes:
+            self._unfinished_steps.add(step)
+
+    def warn_if_cleaning_up(self, method: str) -> None:
+        """Says why a clean-up ends at a call that is no step, which nothing else would show."""
+        if self.admits_caller():
+            _log.warning(
+                "task %s: ctx.%s has interrupted its clean-up, because a task that was stopped can "
+                "only run steps. Use ctx.client or an ordinary sleep inside a step.",
+                self._run.claim.id,
+                method,
+            )
+
+    def note_refusal(self, *, is_declared: bool) -> None:
+        """Notes that a step is refused, because the run is ending."""
+        self._has_refused_step |= is_declared or self._is_called_to_clean_up()
+
+    def _is_called_to_clean_up(self) -> bool:
+        step = self._run.steps.current
+        if step is not None and step.is_after_stop:
+            return not step.is_abandoned
+        if sys.exception() is not None:
+            return True
+        main_thread = self._run.main_thread
+        if main_thread is not None and main_thread is not threading.current_thread():
+            return bool(outer_errors.around_thread(main_thread).errors)
+        # Being awaited by a clean-up is not enough, or a branch would go on with its work.
+        return bool(outer_errors.inherited_by(running_task() or threading.current_thread()))
+
+    # -- on the event loop -----------------------------------------------------------------------
+
+    def holds_back_cancel(self, step: StepCall) -> bool:
+        """Returns whether a step goes on, whose caller has just got a CancelledError."""
+        task = running_task()
+        if task is None or step not in self._spared_steps or not self.is_open:
+            return False
+        self._spared_tasks.add(task)
+        return True
+
+    def _pass_on_cancel(self) -> None:
+        """Cancels the callers of spared steps again, unless further clean-up steps follow."""
+        if any(step.is_after_stop and not step.is_abandoned for step in self._unfinished_steps):
+            return
+        for task in self._spared_tasks:
+            if self._is_branch(task) or current_watch().is_handler_running:
+                task.uncancel()  # it is the same request
+                task.cancel()
+        self._spared_tasks.clear()
+
+    def note_end(self, step: StepCall, outcome: Entry | BaseException) -> None:
+        """Notes how a step has ended. It stays unfinished if the end of the run has caused that."""
+        if step.is_after_stop and step not in self._spared_steps:
+            is_stopped = not self.is_open
+        else:
+            is_stopped = self._run.is_stopped
+        # Otherwise the handler has cancelled the step, as with a timeout around it.
+        is_ending = is_stopped or step.scope.is_closed
+        if not (is_ending and isinstance(outcome, asyncio.CancelledError | Suspended)):
+            self._unfinished_steps.discard(step)
+        if self._spared_tasks and not isinstance(outcome, GeneratorExit):
+            asyncio.get_running_loop().call_later(_POLL_S, self._pass_on_cancel)
+
+    async def before_start(self, call: DurableCall) -> None:
+        """Prepares for a call that has no outcome. In a clean-up run, this may be the cancel."""
+        self.end_replay()
+        if call.scope.is_closed:
+            return
+        if call.is_after_stop:
+            await self._begin_clean_up()
+            await self._wait_for_threads(call)
+        elif self.earlier_reason and not self._has_inner_outcomes(call):
+            await self._cancel_at(call)
+
+    async def _begin_clean_up(self) -> None:
+        self._cleaning_branches.update(filter(self._is_branch, [running_task()]))
+        self._note_stop()
+        await self._run.writer.flush()
+
+    def _is_branch(self, task: object) -> TypeGuard[asyncio.Task[Any]]:
+        main_task = self._run.main_task
+        return task is not None and main_task is not None and task is not main_task
+
+    def _note_stop(self) -> None:
+        if self.deadline is None:
+            self.start_clock()
+            if not self._run.history.stopped_at:
+                self._run.writer.add(Entry(STOPPED))
+
+    async def _wait_for_threads(self, call: DurableCall) -> None:
+        """Lets interrupted steps return, or a booking could be made after it was released."""
+        prefix = f"{call.scope.step_id}/" if call.scope.step_id else ""
+        in_threads = self._run.steps.in_threads
+        interrupted = {
+            step
+            for step in in_threads.copy()
+            if step.id.startswith(prefix) and not step.is_after_stop
+        }
+        # Not for all of the time, since a thread may be stuck until the clean-up has run.
+        while interrupted & in_threads and self.seconds_left() > CLEAN_UP_S * (1 - _THREADS_SHARE):
+            await asyncio.sleep(_POLL_S)
+            if not self.is_open:
+                raise asyncio.CancelledError
+
+    def _has_inner_outcomes(self, call: DurableCall) -> bool:
+        """Returns whether a step has to be entered, since its own steps may need a clean-up."""
+        outcomes = self._run.history.outcomes.values()
+        return call.kind == STEP and any(entry.parent == call.id for entry in outcomes)
+
+    async def _cancel_at(self, call: DurableCall) -> None:
+        run = self._run
+        order = call.scope.order
+        # The other branches first get all outcomes that they had before the cancel.
+        call.turn = order.reserve(run.history.stopped_at or run.writer.next_number())
+        await order.wait(call.turn)
+        if not run.is_stopped:
+            run.backend.stop(run.claim, self.earlier_reason)
+        # That cancels the handler's asyncio task, which must arrive here and not in the clean-up.
+        await order.settle()
+        raise asyncio.CancelledError
+
+
+def _calls_inside(step: Any) -> Iterator[DurableCall]:
+    """Yields the open calls inside a step, at any depth."""
+    if step.kind == STEP and step.has_inner_calls:
+        for call in step.inner_scope.open_calls:
+            yield call
+            yield from _calls_inside(call)

@@ -1,0 +1,200 @@
+"""Keeps an error in force once a handler has begun to clean up after it.
+
+A *clean-up* is a step or spawn in an `except` or `finally` block. It cannot be undone, so the error
+becomes final. If that error came from outside the steps, it may not occur again in the next run,
+which would go on with a sandbox that has been deleted. So the error is stored until the handler
+leaves the block, and a run that misses the block gets it from its next new call.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from typing import TYPE_CHECKING, Final
+
+from coordq.base import clock
+from coordq.work.handlers.replay.errors.final_errors import is_replayed, mark_final
+from coordq.work.handlers.replay.errors.stored_exceptions import dump_exception, load_exception
+from coordq.work.tasks.journal.model import CLEAN_UP, INNER_CLEAN_UP, WAIT, Entry
+
+if TYPE_CHECKING:
+    from coordq.work.handlers.replay.scope import DurableCall, Scope
+    from coordq.work.handlers.replay.writer import RunWriter
+    from coordq.work.tasks.journal.history import JournalHistory
+
+CLEAN_UP_S: Final = 30.0
+"""For how long a run may clean up after a cancel, or after a budget is used up."""
+
+
+class CleanUp:
+    """The clean-up of one run."""
+
+    def __init__(self, history: JournalHistory, writer: RunWriter) -> None:
+        self._writer = writer
+        self._outcomes = history.outcomes
+        self._stored = history.clean_up
+        self._is_reached = False
+        """Whether this run has come to the block of the stored error."""
+        self._over_budget_since: float | None = None
+        self.has_overspent = history.has_overspent
+
+    def note_call(self, call: DurableCall) -> None:
+        """Notes that the handler has come to a call, whether it is replayed or new."""
+        if self._stored is not None and self._stored.id == call.name:
+            self._is_reached = True
+        if call.name in self._outcomes:
+            _make_errors_final(call)
+
+    def note_start(self, call: DurableCall) -> bool:
+        """Notes that a call starts. Returns whether an entry has to be stored first."""
+        _make_errors_final(call)
+        if call.outer.reaches_handler and not call.is_after_stop:
+            error = call.outer.of_handler
+            if not isinstance(error, Exception | None):
+                return False
+        elif _is_in_handler_itself(call):
+            error = call.handling
+        else:
+            return False
+        if error is None:
+            return self.end()
+        if self._stored is not None or call.kind == WAIT or is_replayed(error):
+            return False
+        self._stored = Entry(CLEAN_UP, call.name, body=dump_exception(error))
+        self._is_reached = True
+        self._writer.add(self._stored)
+        return True
+
+    def end(self) -> bool:
+        """Notes that the handler has left the block. Returns whether that has added an entry."""
+        if self._stored is None or not self._is_reached:
+            return False
+        self._stored = None
+        self._writer.add(Entry(CLEAN_UP))
+        return True
+
+    def raise_missed_error(self, call: DurableCall | None = None) -> None:
+        """Raises the stored error if the handler starts a call, or returns, without it."""
+        if self._stored is None or self._is_reached:
+            return
+        if call is not None and not _is_in_handler_itself(call) and not _is_awaited_work(call):
+            return
+        raise _load_missed(self._stored)
+
+    def may_exceed_budget(self) -> bool:
+        """Returns whether a clean-up step may start although a budget is used up."""
+        # An `except` block may also hold a fallback to another model, which must not go on.
+        if self.has_overspent:
+            return False
+        if self._over_budget_since is None:
+            self._over_budget_since = clock.monotonic()
+        return clock.monotonic() - self._over_budget_since < CLEAN_UP_S
+
+
+class InnerCleanUps:
+    """The clean-ups after errors that have occurred in a branch, or inside a step.
+
+    A replay knows the branch that had the error by the call which came before it there, and raises
+    the error from that branch's next one. Without such a call, the error is raised later: when the
+    code around the branches starts a call of its own, or returns.
+    """
+
+    def __init__(self, history: JournalHistory, writer: RunWriter) -> None:
+        self._writer = writer
+        self._missed = dict(history.inner_clean_ups)
+        """The stored errors that this run has not had, by the call that cleaned up."""
+        self._open: dict[tuple[Scope, object], str] = {}
+        """By scope and caller: the call that began to clean up after an error of this run."""
+
+    def note_call(self, call: DurableCall) -> None:
+        """Notes that the handler has come to a call, whether it is replayed or new."""
+        if call.name in self._missed and call.handling is not None:
+            del self._missed[call.name]
+            self._begin(call)
+
+    def note_start(self, call: DurableCall) -> bool:
+        """Notes that a call starts. Returns whether an entry has to be stored first."""
+        error = call.handling
+        if error is None:
+            if self._open and call.scope.is_alone(call):
+                return self.end_all(call.scope)
+            return self._end(call.scope, call.caller)
+        is_new = (call.scope, call.caller) not in self._open and call.kind != WAIT
+        is_own = error is not call.scope.handling and not _is_in_handler_itself(call)
+        if not is_new or not is_own or not isinstance(error, Exception) or is_replayed(error):
+            return False
+        entry = Entry(
+            INNER_CLEAN_UP,
+            call.name,
+            parent=call.scope.step_id,
+            after=call.previous,
+            body=dump_exception(error),
+        )
+        self._writer.add(entry)
+        self._begin(call)
+        return True
+
+    def missed_error(self, step_id: str) -> Exception | None:
+        """Returns an error that a step, or with "" the handler, has had only in an earlier run."""
+        for entry in self._missed.values():
+            if entry.parent == step_id:
+                return _load_missed(entry)
+        return None
+
+    def raise_missed_error(self, call: DurableCall) -> None:
+        """Raises such an error from a new call, unless another branch may still come to it."""
+        if call.handling is not None or call.name in self._missed:
+            return
+        for entry in self._missed.values():
+            is_same_branch = bool(entry.after) and entry.after == call.previous
+            if entry.parent == call.scope.step_id and (is_same_branch or call.scope.is_alone(call)):
+                raise _load_missed(entry)
+
+    def end_all(self, scope: Scope) -> bool:
+        """Notes that a scope has got over its errors. Returns whether that has added entries."""
+        callers = [caller for open_scope, caller in self._open if open_scope is scope]
+        for caller in callers:
+            self._end(scope, caller)
+        return bool(callers)
+
+    def _begin(self, call: DurableCall) -> None:
+        def on_end_of_branch(branch: asyncio.Task[object]) -> None:
+            if not branch.cancelled() and branch.exception() is None:
+                self._end(call.scope, branch)
+
+        self._open[call.scope, call.caller] = call.name
+        if isinstance(call.caller, asyncio.Task) and call.caller is not call.scope.main:
+            call.caller.add_done_callback(on_end_of_branch)
+
+    def _end(self, scope: Scope, caller: object) -> bool:
+        name = self._open.pop((scope, caller), None)
+        if name is not None:
+            self._writer.add(Entry(INNER_CLEAN_UP, name))
+        return name is not None
+
+
+def _load_missed(entry: Entry) -> Exception:
+    error = load_exception(entry.body)
+    error.add_note(f"An earlier run had this error, and then began the {entry.id}.")
+    return error
+
+
+def _is_in_handler_itself(call: DurableCall) -> bool:
+    """Returns False for a call in a step, in a branch or after a cancel.
+
+    Such a call says nothing about the errors of the handler.
+    """
+    return not call.scope.step_id and call.caller is call.scope.main and not call.is_after_stop
+
+
+def _is_awaited_work(call: DurableCall) -> bool:
+    """Returns whether the handler awaits the branch of a call, and neither handles an error."""
+    if isinstance(call.caller, threading.Thread) or call.is_after_stop:
+        return False
+    return call.outer.reaches_handler and not call.outer.errors and call.handling is None
+
+
+def _make_errors_final(call: DurableCall) -> None:
+    for error in (call.handling, *call.outer.errors):
+        if error is not None and call.kind != WAIT:
+            mark_final(error)

@@ -1,0 +1,342 @@
+"""Stops a replay whose code does not fit the journal, before it starts anything new.
+
+A handler has to ask for its stored calls in their order, and for all of them before it starts a new
+one or returns. Otherwise a call could get the outcome of another one, or go past a rejection. The
+run then ends with `JournalMismatch`, and its task is held: see lua/tasks/lib/hold.lua.
+
+The rule holds in every replay, since a setting or a library can change the path of unchanged code.
+Temporal and DBOS compare by position. Here the keys decide, so branches may ask in any order.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from typing import TYPE_CHECKING, Final
+
+from coordq.errors import Refused
+from coordq.work.handlers.replay.errors.final_errors import is_replayed, refuses_outcome
+from coordq.work.handlers.replay.inspection import activity
+from coordq.work.handlers.replay.inspection.loop_watch import current_watch
+from coordq.work.handlers.replay.order.outcome_order import OutcomeOrder, OutcomeTurn
+from coordq.work.tasks.control_exceptions import JournalMismatch
+from coordq.work.tasks.journal.model import (
+    CANCELLED,
+    STEP,
+    WAIT,
+    Entry,
+    describe_call,
+    describe_entry,
+)
+
+if TYPE_CHECKING:
+    from coordq.work.handlers.replay.run import DurableRun
+    from coordq.work.handlers.replay.scope import DurableCall
+
+BUSY_ROUNDS_MAX: Final = 20
+"""How often the patience of a replay begins anew while a branch works outside steps."""
+ANSWER_CHECK: Final = f"{WAIT} look#"
+"""Begins the waits that coordq makes by itself, see `Suspension.before_step`."""
+_APPROVAL: Final = f"{WAIT} approval "
+
+
+class HandlerOrder(OutcomeOrder):
+    """The order of the calls that a handler makes outside steps."""
+
+    def __init__(self, run: DurableRun) -> None:
+        self._run = run
+        self._end = run.history.length + 2
+        """The number of a turn after all entries, and after the answers of open waits."""
+        self._inside: dict[str, set[str]] = defaultdict(set)
+        """For each step with stored calls inside: the entries that stand for those."""
+        self._open_waits = _read_open_waits(run)
+        super().__init__(self._read_expected(), run.is_skipped)
+        self.is_caught_up = not self._expected and not self._open_waits
+        """Whether the replay is complete, so that new calls may start."""
+        self._asking_for_end: list[OutcomeTurn] = []
+        self._busy_rounds: dict[str, int] = defaultdict(int)
+        self.replaced: dict[str, Entry] = {}
+        """For each approval with a changed proposal: the answer whose place it has taken."""
+
+    def _read_expected(self) -> list[Entry]:
+        history = self._run.history
+        calls = history.calls()
+        own = {entry.call: entry for entry in calls if not entry.parent}
+        expected: dict[str, Entry] = {}
+        for entry in calls:
+            if entry.parent:
+                unended = self._outer_step_of(entry, own)
+                if unended is not None and entry.call not in history.passed_over:
+                    expected.setdefault(unended.call, unended)
+            # An optional call still has its place among parallel ones, if it is asked for.
+            elif entry.parallel or self._is_required(entry):
+                expected[entry.call] = entry
+        for wait_id in self._run.checkpoints.saved.answered_waits:
+            answer = Entry(WAIT, wait_id, parallel=True, number=history.length + 1)
+            expected.setdefault(answer.call, answer)
+        for wait in self._run.dry_replay.open_waits if self._run.dry_replay else ():
+            if wait.parallel or self._is_required(wait):
+                expected.setdefault(wait.call, wait)
+        left_out = history.passed_over
+        return [
+            entry
+            for call, entry in expected.items()
+            if call not in left_out and not call.startswith(ANSWER_CHECK)
+        ]
+
+    def _outer_step_of(self, inner: Entry, own: dict[str, Entry]) -> Entry | None:
+        """Returns an entry for the step around a stored call, unless that has one of its own."""
+        # A key may contain "#1/" too, so each such place could end the id of the outermost step.
+        ends = re.finditer(r"#\d+(?=/|$)", inner.parent)
+        outer_calls = [f"{STEP} {inner.parent[: end.end()]}" for end in ends]
+        for call in outer_calls:
+            self._inside[call].add(f"{STEP} {inner.parent}")
+        if inner.optional or any(call in own for call in outer_calls):
+            return None
+        return Entry(STEP, inner.parent, parallel=True, number=inner.number)
+
+    def _is_required(self, entry: Entry) -> bool:
+        # The loser of a race may be cancelled before it has come to its call.
+        is_optional = entry.optional or entry.status == CANCELLED
+        return not is_optional or entry.is_rejection
+
+    # -- what the handler does -------------------------------------------------------------------
+
+    def note_call(self, call: DurableCall) -> None:
+        """Notes that the handler has come to a call, whether it is replayed or new."""
+        self._open_waits.pop(call.name, None)
+        if self._expected:
+            self._asked.add(call.name)
+            self._asked.update(self._inside.get(call.name, ()))
+
+    def has_inner_calls(self, step: DurableCall) -> bool:
+        """Returns whether earlier runs have stored calls inside a step."""
+        return step.name in self._inside
+
+    def _take_other_proposal(self, approval: DurableCall) -> Entry | None:
+        """Returns the unread answer whose place a new approval takes, since it has the same key."""
+        for entry in self._expected:
+            is_unread_approval = entry.call.startswith(_APPROVAL) and self._is_unread(entry)
+            if is_unread_approval and _approval_key(entry.call) == _approval_key(approval.name):
+                self._asked.add(entry.call)
+                if self._run.dry_replay is not None:
+                    self._run.dry_replay.note_new_proposal(approval)
+                return entry
+        return None
+
+    def first_unread(self) -> Entry | None:
+        """Returns the first entry that the handler still has to ask for."""
+        self.missing_before(OutcomeTurn(0))  # drops those that were read
+        unread = filter(self._is_unread, self._expected)
+        return next(filter(self._is_required, unread), None)
+
+    def expect_nothing(self) -> None:
+        """Ends the check, for calls that are not the handler's."""
+        self._expected.clear()
+        self.is_caught_up = True
+
+    async def catch_up(self, call: DurableCall | None) -> None:
+        """Returns when the handler has had all entries, or when the run was closed for one.
+
+        Args:
+            call: The new call that waits for this; None if the handler has returned.
+        """
+        if self.is_caught_up or self._run.scope.is_closed:
+            return
+        # After a stop, the journal has only clean-up steps, which come after the cancel.
+        turn = self.reserve(self._run.history.stopped_at or self._end, call)
+        try:
+            is_alone = call is None or call.scope.is_alone(call)
+            if not is_alone or self.missing_before(turn):
+                await self.wait(turn)
+        finally:
+            self.release(turn)
+        self.is_caught_up = True
+
+    async def is_at_end(self) -> bool:
+        """Returns whether the caller is past all calls of earlier runs."""
+        if self.is_caught_up:
+            return True
+        unread = self.first_unread() or self.first_open_wait()
+        if unread is not None and unread.parallel:
+            # It may belong to another branch, which first goes as far as it can.
+            turn = self.reserve(self._end)
+            self._asking_for_end.append(turn)
+            try:
+                await self.wait(turn)
+            finally:
+                # Turns with one number are equal, so `remove` could take that of another branch.
+                self._asking_for_end = [one for one in self._asking_for_end if one is not turn]
+                self.release(turn)
+        return self.first_unread() is None and self.first_open_wait() is None
+
+    def first_open_wait(self) -> Entry | None:
+        """Returns an unanswered wait of an earlier run, to which this one has not come."""
+        return next((one for one in self._open_waits.values() if not self._is_skipped(one)), None)
+
+    def missing_before(self, turn: OutcomeTurn) -> Entry | None:
+        """Returns an earlier outcome whose call is missing, or for `is_at_end` an open wait."""
+        missing = super().missing_before(turn)
+        if missing is None and any(asking is turn for asking in self._asking_for_end):
+            return self.first_open_wait()
+        return missing
+
+    def note_error(self, error: Exception) -> None:
+        """Stops a handler that ends with a stored error, although an earlier run has gone on."""
+        unread = self.first_unread()
+        if unread is None:
+            return
+        if refuses_outcome(error) or (is_replayed(error) and not unread.parallel):
+            self._stop_at(unread, f"ended with {type(error).__name__}")
+
+    # -- when an entry holds up a turn -----------------------------------------------------------
+
+    def idle_wait_s(self) -> float:
+        """Returns the length of the present wait for a missing call; 0 if a branch is at work."""
+        wait_s = self.patience_s()
+        # A busy thread may belong to any task of the worker, so it must not make this one fail.
+        is_async = self._run.main_task is not None
+        return 0.0 if wait_s and is_async and self._is_busy() else wait_s
+
+    def _wait_for_call(self, missing: Entry, turn: OutcomeTurn) -> None:
+        is_of_handler = turn.call is None or not turn.call.is_in_branch
+        if self._asking_for_end and not self._may_branch_be_late():
+            self._stop_asking_for_end()
+        elif self._run.is_stopped:
+            self._expected.clear()  # the stop decides the outcome
+            self._count_rounds()
+        elif is_of_handler and not missing.parallel:
+            self._give_up(missing, turn)  # it was no branch's call, so nobody will come to it
+        else:
+            super()._wait_for_call(missing, turn)
+
+    def _give_up(self, missing: Entry, turn: OutcomeTurn) -> None:
+        if not self._is_required(missing):
+            super()._give_up(missing, turn)
+            return
+        may_still_come = missing.parallel or (turn.call is not None and turn.call.is_in_branch)
+        if may_still_come and self._busy_rounds[missing.call] < BUSY_ROUNDS_MAX and self._is_busy():
+            self._busy_rounds[missing.call] += 1
+        elif self._asking_for_end:
+            self._stop_asking_for_end()
+        elif self._replace_proposals(missing):
+            self._count_rounds()
+        elif turn.call is None:
+            self._stop_at(missing, "returned")
+        else:
+            instead = f"asked for {describe_call(turn.call.name)}"
+            if turn.call.name in self.replaced:
+                instead += " again, with another proposal"
+            self._stop_at(missing, instead, turn.call)
+
+    def _may_branch_be_late(self) -> bool:
+        """Returns whether a branch may come to further calls, although the event loop is idle."""
+        if self._run.is_stopped or self._run.scope.is_closed:
+            return False
+        # A thread that has yet to start, or is on its way into a call, does not look busy.
+        return self._run.main_task is None or self._is_busy()
+
+    def _stop_asking_for_end(self) -> None:
+        for asking in self._asking_for_end:
+            if asking.has_come is not None and not asking.has_come.done():
+                asking.has_come.set_result(None)
+
+    def _replace_proposals(self, missing: Entry) -> bool:
+        """Lets new approvals take the places of unread ones. Returns whether `missing` is one.
+
+        It must not happen sooner, since parallel approvals may differ only in their proposals.
+        """
+        for turn in self._turns:
+            call = turn.call
+            if call is None or turn.is_over or call.stored or call.name in self.replaced:
+                continue
+            if call.name.startswith(_APPROVAL) and (earlier := self._take_other_proposal(call)):
+                self.replaced[call.name] = earlier
+        return not self._is_unread(missing)
+
+    def _is_busy(self) -> bool:
+        """Returns whether a branch works outside steps, and so may still come to its call."""
+        if self._run.main_task is None:
+            return activity.has_busy_thread(self._run.main_thread)
+        waiting = {turn.task for turn in self._turns if not turn.is_over}
+        watch = current_watch()
+        if activity.has_busy_task(self._run.main_task, watch, waiting):
+            return True
+        return activity.awaits_shared_lock({self._run.main_task, *watch.branches})
+
+    # -- stopping --------------------------------------------------------------------------------
+
+    def _stop_at(self, unread: Entry, instead: str, call: DurableCall | None = None) -> None:
+        dry_replay = self._run.dry_replay
+        is_open_wait = dry_replay is not None and unread in dry_replay.open_waits
+        if is_open_wait:
+            problem = f"The task waits at {describe_entry(unread)}, but the handler {instead}"
+        else:
+            problem = f"The journal has {describe_entry(unread)} next, but the handler {instead}"
+        error = call.outside_error if call else None
+        if error is not None:
+            problem += f" while it handled {type(error).__name__}"
+        if dry_replay is not None:
+            dry_replay.note_mismatch(problem, is_of_open_wait=is_open_wait)
+        self._stop(problem, self._all_unread(), may_pass=error is not None)
+
+    async def stop_at_misfit(self, call: DurableCall, stored: Entry) -> BaseException:
+        """Stops the run because a call has changed. Returns what the call has to raise."""
+        name = describe_entry(stored)
+        if call.kind == STEP:
+            problem = f"The stored result of {name} does not fit its function's return type"
+            pass_over = self._all_unread() | {"repeats": call.name}
+        else:
+            problem = f"The journal has {name} with another task or other arguments"
+            pass_over = {"calls": [call.name]}
+        if self._run.dry_replay is not None:
+            self._run.dry_replay.note_mismatch(problem)
+        return await call.scope.end_with(self._stop(problem, pass_over))
+
+    def _all_unread(self) -> dict[str, object]:
+        """Returns the body of a `pass-over` entry after which no entry has to be asked for."""
+        first = self.first_unread()
+        if first is None:
+            return {}
+        answers = [entry for entry in self._expected if entry.number > self._run.history.length]
+        calls = [answer.call for answer in answers if self._is_unread(answer)]
+        return {"from": first.number, "calls": calls}
+
+    def _stop(
+        self, problem: str, pass_over: dict[str, object], *, may_pass: bool = False
+    ) -> JournalMismatch:
+        """Ends the run like a wait, so that no `except` or `finally` block starts a step."""
+        run = self._run
+        way_out = "or keep the old path with ctx.patched"
+        if patches := run.inactive_patches():
+            way_out += (
+                f". But ctx.patched({patches[-1]!r}) is false in this task. If it ran that change "
+                "before the patch was added, it needs the release without the patch"
+            )
+        error = Refused(
+            f"{problem}. The task continues as soon as a worker's code fits: roll the deploy back, "
+            f"{way_out}. If the code has not changed, it depends on "
+            "something outside its steps, such as the time or the order of a set. To let the task "
+            f"go on with this code instead, run `coordq resume {run.claim.id}`. The code then "
+            "still gets each stored result and answer that it asks for.",
+            code="journal-mismatch",
+        )
+        facts: dict[str, object] = {"problem": problem, "pass_over": pass_over}
+        mismatch = JournalMismatch(error, facts, may_pass=may_pass)
+        run.scope.close_for(mismatch)
+        self._expected.clear()  # the calls that wait for their turns now raise it
+        self._count_rounds()
+        return mismatch
+
+
+def _read_open_waits(run: DurableRun) -> dict[str, Entry]:
+    """Returns entries that stand for the handler's unanswered waits, by their calls."""
+    number = run.history.length + 1
+    wait_ids = run.checkpoints.saved.unanswered_waits
+    waits = (Entry(WAIT, wait_id, parallel=True, number=number) for wait_id in wait_ids)
+    return {wait.call: wait for wait in waits if not wait.call.startswith(ANSWER_CHECK)}
+
+
+def _approval_key(call: str) -> str:
+    """Returns the key from `wait approval <digest of the proposal> <key>#<occurrence>`."""
+    return call.removeprefix(_APPROVAL).partition(" ")[2].rpartition("#")[0]

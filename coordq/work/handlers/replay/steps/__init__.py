@@ -1,0 +1,1 @@
+"""Runs the steps of a handler, with their retries and limits."""

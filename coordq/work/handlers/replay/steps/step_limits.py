@@ -1,0 +1,420 @@
+"""Lets the steps of a run wait for their limits, and settles what they have spent.
+
+A step first waits where it is. If that takes long and the handler has nothing else to do, the run
+is *parked*: it ends as for a retry, its steps keep their places in Redis, and the task is made
+ready when one of them has its turn. A run that cannot end, as inside another step, lends its
+worker's slot to other tasks instead. See lua/limits/lib/step_limits.lua for the queue.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import secrets
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import unquote
+
+from coordq.base import clock
+from coordq.base.blocking_waits import report_wait
+from coordq.work.handlers.replay.inspection import activity
+from coordq.work.handlers.spawn import value_digest
+from coordq.work.limits.model import encode_limit_name
+from coordq.work.limits.step_calls import Pause, StepNeed, StepRequest, StepWait
+from coordq.work.tasks.control_exceptions import Parked, RateLimited
+from coordq.work.tasks.journal.model import WAIT
+from coordq.work.tasks.option_table import PRIORITIES
+
+if TYPE_CHECKING:
+    from coordq.work.handlers.replay.run import DurableRun
+    from coordq.work.handlers.replay.scope import Scope
+    from coordq.work.handlers.replay.steps.steps import StepCall
+
+LONG_WAIT_S: Final = 2.0
+"""A step that has waited so long, or is going to, frees the slot of its task."""
+PARK_PER_STEP_S: Final = 0.1
+"""All waiting steps ask again in a replay, so a run with many is only parked for a longer wait."""
+INVITATION_S: Final = 0.25
+"""How long it may take from the end of a step until the next one of its run is invited."""
+ASK_AGAIN_S: Final = 10.0
+"""When a step asks without an invitation, since a failover may have lost its place."""
+PARKED_MIN_S: Final = 60.0
+PARKED_MAX_S: Final = 3600.0
+"""The same for a parked step, for which each question costs a replay."""
+TICK_S: Final = 0.05
+
+
+@dataclass(eq=False, slots=True)
+class LimitedAttempt:
+    """An attempt of a step with limits, from its first question until it has given all back."""
+
+    step: StepCall
+    request: StepRequest
+    from_task: float
+    """The part of its cost that it takes from the declared cost of its task."""
+    spent: dict[str, float] = field(default_factory=dict)
+    """By slot, once it has reported anything."""
+    borrowed: dict[str, object] = field(default_factory=dict)
+    """By slot: the run or the attempt around it whose concurrency slot it uses."""
+    wait: StepWait | None = None
+    """The last answer. It is None while a question is on its way."""
+    began_at: float = field(default_factory=clock.monotonic)
+    asked_at: float = 0.0
+    is_invited: bool = False
+    is_parked: bool = False
+    woken: asyncio.Event = field(default_factory=asyncio.Event)
+
+    def invite(self) -> None:
+        """Makes it ask again."""
+        self.is_invited = True
+        self.woken.set()
+
+    @property
+    def may_be_parked(self) -> bool:
+        """Whether a later run can take over its wait."""
+        if self.wait is None or self.wait.should_stay or self.is_invited:
+            return False
+        # The next run might not come to a step that answers an error from outside the steps.
+        return self.step.outside_error is None
+
+    def waits_for(self, seconds: float, *, since: float = 0.0) -> bool:
+        """Returns whether it has had to wait so long since a time, or still has to."""
+        if self.wait is None:
+            return False
+        now = clock.monotonic()
+        waited_s = now - max(self.began_at, since)
+        left_s = self.asked_at + self.wait.seconds - now
+        return max(waited_s, left_s) >= seconds
+
+
+class StepLimits:
+    """The limited steps of one run."""
+
+    def __init__(self, run: DurableRun) -> None:
+        assert run.backend.permits is not None
+        self._run = run
+        self._permits = run.backend.permits
+        self._waiting: dict[StepCall, LimitedAttempt] = {}
+        self._waiting_by_scope: Counter[Scope] = Counter()
+        self._lent: set[tuple[object, str]] = set()
+        """The concurrency slots that a step uses in place of their holder, with that holder."""
+        self._used_cost = sum(entry.cost for entry in run.history.outcomes.values())
+        """Of the task's cost: what earlier runs have spent, and the estimates that still count."""
+        self._unanswered: set[asyncio.Future[None]] = set()
+        self._counted_until = 0.0
+        self._progress_at = 0.0
+        """When a step has last given its permit back while others waited."""
+        self._is_ticking = False
+        self._is_cached = False
+        self._lends_slot = False
+
+    # -- before the function ---------------------------------------------------------------------
+
+    def note_replay(self, step: StepCall) -> None:
+        """Counts the estimate of a replayed step that has not reported its cost."""
+        if step.stored is not None and not step.stored.cost:
+            self._take_from_task(step)
+
+    async def acquire(self, step: StepCall) -> bool:
+        """Returns when a step has its permit, and whether it had to wait. Call `release` then.
+
+        Raises:
+            InvalidInput: The step can never start.
+        """
+        attempt = LimitedAttempt(step, self._request_for(step), self._take_from_task(step))
+        step.limited = attempt
+        self._set_waiting(attempt, is_waiting=True)
+        try:
+            has_waited = False
+            while not await self._ask(attempt):
+                has_waited = True
+                await self._wait_for_turn(attempt)
+            return has_waited
+        finally:
+            self._set_waiting(attempt, is_waiting=False)
+
+    def _request_for(self, step: StepCall) -> StepRequest:
+        claim = self._run.claim
+        permits = [outer.request.permit for outer in _attempts_around(step.parent)]
+        return StepRequest(
+            ticket=value_digest([self._run.history.round, step.id]) + claim.id,
+            permit=secrets.token_hex(8) + claim.id,
+            key=step.key,
+            cost=step.options.cost,
+            queue=claim.queue,
+            priority=PRIORITIES.index(claim.spec.priority),
+            holders=[claim.id, *permits] if step.parent else (),
+        )
+
+    def _take_from_task(self, step: StepCall) -> float:
+        spec = self._run.claim.spec
+        if set(spec.limits).isdisjoint(step.options.limits):
+            return 0.0
+        left: float = spec.cost - self._used_cost - self._run.steps.spent
+        units = max(0.0, min(left, step.options.cost))
+        self._used_cost += units
+        return units
+
+    async def _ask(self, attempt: LimitedAttempt) -> bool:
+        attempt.wait = None
+        await self.wait_for_redis()  # for the debts and the slots of the steps before it
+        attempt.asked_at = clock.monotonic()
+        attempt.is_invited = False
+        attempt.request.fence = self._run.claim.fence
+        attempt.request.needs = [self._need(attempt, slot) for slot in attempt.step.options.limits]
+        attempt.wait = await self._permits.ask(attempt.request, attempt.invite)
+        return attempt.wait is None
+
+    def _need(self, attempt: LimitedAttempt, slot: str) -> StepNeed:
+        holder = self._holder_of(attempt, slot)
+        if holder is not None and (holder, slot) not in self._lent:
+            self._lent.add((holder, slot))
+            attempt.borrowed[slot] = holder
+        is_of_task = slot in self._run.claim.spec.limits
+        units: float | None = attempt.request.cost
+        if is_of_task and attempt.from_task:
+            units = attempt.request.cost - attempt.from_task or None
+        return StepNeed(
+            slot,
+            units,
+            needs_slot=slot not in attempt.borrowed,
+            is_of_holder=is_of_task or holder is not None,
+            is_reserved=is_of_task and self._run.claim.spec.cost > 1,  # 1 is the default
+        )
+
+    def _holder_of(self, attempt: LimitedAttempt, slot: str) -> object:
+        """Returns who holds a slot around an attempt, and could never free it for the attempt."""
+        for outer in _attempts_around(attempt.step.parent):
+            if slot in outer.step.options.limits:
+                return outer
+        claim = self._run.claim
+        return self._run if slot in claim.spec.limits and claim.holds_slots else None
+
+    async def _wait_for_turn(self, attempt: LimitedAttempt) -> None:
+        step = attempt.step
+        if not self._is_ticking:
+            self._tick()
+        while True:
+            attempt.woken.clear()
+            if step.scope.is_closed:
+                raise await step.scope.unwind()
+            if self.must_stop(step):
+                raise asyncio.CancelledError
+            if attempt.is_invited:
+                return
+            if attempt is self._first() and await self._park_if_idle(attempt):
+                return
+            await attempt.woken.wait()
+
+    def must_stop(self, step: StepCall) -> bool:
+        """Returns whether a step must not start. A cancellation does not reach threads."""
+        outer = step.parent
+        while outer is not None and not outer.is_abandoned:
+            outer = outer.parent
+        if outer is not None:
+            return True
+        return not self._run.cancellation.is_open if step.is_after_stop else self._run.is_stopped
+
+    @property
+    def has_waiting(self) -> bool:
+        """Whether a step waits for its permit."""
+        return bool(self._waiting)
+
+    def _first(self) -> LimitedAttempt:
+        return next(iter(self._waiting.values()))
+
+    # -- while steps wait ------------------------------------------------------------------------
+
+    def _set_waiting(self, attempt: LimitedAttempt, *, is_waiting: bool) -> None:
+        self._extend_timeouts()
+        scope = attempt.step.scope
+        if is_waiting:
+            self._waiting[attempt.step] = attempt
+            self._waiting_by_scope[scope] += 1
+        else:
+            del self._waiting[attempt.step]
+            self._waiting_by_scope -= Counter([scope])
+            self._lend_slot(is_lent=False)
+
+    def _tick(self) -> None:
+        """Wakes the steps that have something to do, for as long as any wait."""
+        self._is_ticking = self.has_waiting and not self._is_cached
+        if not self._is_ticking:
+            return
+        asyncio.get_running_loop().call_later(TICK_S, self._tick)
+        self._extend_timeouts()
+        # One at a time, or a gather of thousands would keep Redis busy.
+        oldest = min(self._waiting.values(), key=lambda attempt: attempt.asked_at)
+        if clock.monotonic() >= oldest.asked_at + ASK_AGAIN_S:
+            oldest.invite()
+        for step, attempt in self._waiting.items():
+            if step.scope.is_closed or self.must_stop(step):
+                attempt.woken.set()
+        self._first().woken.set()  # it decides for all whether the run is parked
+
+    def _only_waits(self, scope: Scope) -> bool:
+        """Returns whether all that a scope does, at any depth, is to wait for limits."""
+        running: set[Any] = scope.running
+        if not running:
+            return scope in self._waiting_by_scope
+        return all(step.has_inner_calls and self._only_waits(step.inner_scope) for step in running)
+
+    def _extend_timeouts(self) -> None:
+        """Takes the time since the last call off the timeouts of those that have only waited."""
+        run = self._run
+        now = clock.monotonic()
+        waited_s, self._counted_until = now - self._counted_until, now
+        if not self._is_ticking:
+            return
+        if self._only_waits(run.scope):
+            run.backend.extend_timeout(run.claim, waited_s)
+        for step in run.steps.timeouts:
+            if step.has_inner_calls and self._only_waits(step.inner_scope):
+                run.steps.extend_timeout(step, waited_s)
+
+    def _lend_slot(self, *, is_lent: bool) -> None:
+        if is_lent != self._lends_slot:
+            self._lends_slot = is_lent
+            report_wait(1 if is_lent else -1, "")
+
+    def _may_park(self) -> bool:
+        run = self._run
+        if run.scope.is_closed or run.is_stopped or run.scope.running:
+            return False
+        if any(call.kind != WAIT and call not in self._waiting for call in run.scope.open_calls):
+            return False
+        if clock.monotonic() < self._progress_at + INVITATION_S:
+            return False
+        long_s = max(LONG_WAIT_S, PARK_PER_STEP_S * len(self._waiting))
+        return all(
+            attempt.may_be_parked and attempt.waits_for(long_s, since=self._progress_at)
+            for attempt in self._waiting.values()
+        )
+
+    async def _park_if_idle(self, attempt: LimitedAttempt) -> bool:
+        """Frees the task's slot in a long wait. Returns True if the run has waited in memory."""
+        run = self._run
+        if self._may_park() and not await run.waits.suspension.races_work():
+            handler = await self._activity()
+            if handler is not None and _can_be_interrupted(handler) and self._may_park():
+                return await self._park(attempt, may_stay=handler.only_waits)
+        self._lend_slot(is_lent=attempt.waits_for(LONG_WAIT_S) and self._only_waits(run.scope))
+        return False
+
+    async def _activity(self) -> activity.Activity | None:
+        run = self._run
+        calls: set[Any] = run.scope.open_calls
+        if run.main_thread is None:
+            return await activity.of_task(run.main_task, {call.task for call in calls})
+        if any(call.caller is run.main_thread for call in calls):
+            return activity.Activity(awaits_wait=True)
+        return activity.of_thread(run.main_thread, len(calls))
+
+    async def _park(self, attempt: LimitedAttempt, *, may_stay: bool) -> bool:
+        run = self._run
+        step = attempt.step
+        assert attempt.wait is not None
+        wait_s = attempt.wait.seconds
+        delay_s = min(PARKED_MAX_S, PARKED_MIN_S + 2 * wait_s)
+        reason = Parked(step.key, unquote(attempt.wait.slot), delay_s)
+        self._lend_slot(is_lent=False)
+        self._track(self._permits.park([one.request for one in self._waiting.values()]))
+        for waiting in self._waiting.values():
+            waiting.is_parked = True
+        if look := run.waits.suspension.open_before_parking():
+            raise await run.scope.end_with(look)
+        is_alone = len(run.scope.open_calls) == 1 and not step.cleans_up()
+        stays = may_stay and is_alone and run.in_memory.may_wait(wait_s)
+        if not stays or not await self._wait_in_memory(reason):
+            raise await run.scope.end_with(reason)
+        attempt.is_parked = False
+        attempt.began_at = clock.monotonic()
+        return True
+
+    async def _wait_in_memory(self, reason: Parked) -> bool:
+        self._is_cached = True  # hundreds of cached runs must not tick
+        try:
+            return await self._run.in_memory.wait(reason, lambda entry: entry is None)
+        finally:
+            self._is_cached = False
+
+    # -- during and after the function -----------------------------------------------------------
+
+    @staticmethod
+    def note_spending(step: StepCall, units: float) -> None:
+        """Counts units once for each limit, in the innermost step that names it."""
+        counted: set[str] = set()
+        for attempt in _attempts_around(step):
+            for slot in attempt.step.options.limits:
+                own_units = 0.0 if slot in counted else units
+                attempt.spent[slot] = attempt.spent.get(slot, 0.0) + own_units
+                counted.add(slot)
+
+    def release(self, step: StepCall, error: BaseException | None = None) -> None:
+        """Gives back what an attempt holds, whether or not it has begun.
+
+        Args:
+            step: The attempt.
+            error: The control exception that it has raised, if any.
+        """
+        attempt = step.limited
+        assert attempt is not None
+        run = self._run
+        if step in run.steps.in_threads:  # it has timed out or was cancelled, but its call goes on
+            loop = asyncio.get_running_loop()
+            loop.call_later(TICK_S, self.release, step, context=contextvars.Context())
+            return
+        step.limited = None
+        self._return_borrowed(attempt)
+        is_refused = isinstance(error, RateLimited)
+        if attempt.spent or is_refused or not step.attempt:
+            self._used_cost -= attempt.from_task
+        if not step.attempt:
+            if not attempt.is_parked:
+                self._track(self._permits.withdraw(attempt.request))
+            return
+        if self._waiting:
+            self._progress_at = clock.monotonic()
+        spent = dict.fromkeys(step.options.limits, 0.0) if is_refused else {}
+        for slot, units in attempt.spent.copy().items():
+            # The limits of the task get all of its spending anyway.
+            spent[slot] = 0.0 if slot in run.claim.spec.limits else units
+        pause = Pause()
+        if isinstance(error, RateLimited):
+            slot = encode_limit_name(error.key) if error.key else step.options.limits[0]
+            pause = Pause(slot, error.seconds)
+        self._track(self._permits.give_back(run.claim, attempt.request, spent, pause))
+
+    def _return_borrowed(self, attempt: LimitedAttempt) -> None:
+        for slot, holder in attempt.borrowed.items():
+            self._lent.discard((holder, slot))
+            for step, other in self._waiting.items():
+                if slot in step.options.limits and self._holder_of(other, slot) is holder:
+                    self._need(other, slot)  # now, or a newer step could borrow it first
+                    other.invite()
+                    break
+
+    def _track(self, call: asyncio.Future[None]) -> None:
+        self._unanswered.add(call)
+        call.add_done_callback(self._unanswered.discard)
+
+    async def wait_for_redis(self, timeout_s: float | None = None) -> None:
+        """Waits until Redis knows what the steps have given back so far."""
+        if self._unanswered:
+            await asyncio.wait(self._unanswered, timeout=timeout_s)
+
+
+def _attempts_around(step: StepCall | None) -> Iterator[LimitedAttempt]:
+    """Yields that of a step and those of the steps around it, as far as they have limits."""
+    while step is not None:
+        if attempt := step.limited:
+            yield attempt
+        step = step.parent
+
+
+def _can_be_interrupted(handler: activity.Activity) -> bool:
+    """Returns False if a timer or other work may end the wait, which it could not when parked."""
+    has_timer = handler.has_timer or handler.races_timer or handler.timers
+    return not (has_timer or handler.races_work or handler.is_busy or handler.other_work)

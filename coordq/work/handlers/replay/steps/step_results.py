@@ -1,0 +1,149 @@
+"""Turns the result of a step into JSON, and back into the type that its function declares."""
+
+from __future__ import annotations
+
+import inspect
+import operator
+import typing
+from collections.abc import Awaitable, Coroutine
+from contextlib import suppress
+from functools import lru_cache, partial, reduce
+from types import UnionType
+from typing import TYPE_CHECKING, Any, Final
+from uuid import UUID, uuid4
+
+from pydantic_core import SchemaValidator
+
+from coordq.base import clock
+from coordq.base.json_fields import read_json
+from coordq.base.signatures import return_hint
+from coordq.errors import InvalidInput
+from coordq.work.tasks import type_codec
+
+if TYPE_CHECKING:
+    from coordq.work.handlers.replay.steps.steps import StepCall
+
+_RETURN_TYPES: Final[dict[object, type]] = {uuid4: UUID, **clock.STANDARD_READERS}
+"""Functions that a handler has to call in a step, but that have no annotations."""
+
+
+class Misfit(BaseException):
+    """A stored result does not fit the return type that its step has now.
+
+    It is no Exception, since the stored error of a step may be any of those.
+    """
+
+
+def dump_result(step: StepCall, value: Any) -> bytes:
+    """Returns the result of a step as JSON. Raises InvalidInput (result-not-json)."""
+    if inspect.iscoroutine(value):
+        value.close()
+        raise _not_json(step, "it is a coroutine. A sync handler takes only sync functions")
+    if inspect.isasyncgen(value) or (inspect.isgenerator(value) and not codec_of(step.function)):
+        raise _not_json(
+            step, "it is a generator. Stream with ctx.emit, and return the whole result"
+        )
+    try:
+        if codec := codec_of(step.function):
+            body = codec.dump(value)
+            codec.load(read_json(body))
+        else:
+            type_codec.check_json(value, exact=True)
+            body = type_codec.dump_plain(value)
+        type_codec.check_result(body)
+    except (TypeError, ValueError, RecursionError) as error:
+        if unvalidated := _dump_unvalidated(step, value):
+            step.has_unvalidated_result = True
+            return unvalidated
+        advice = (
+            "Annotate the step's function with exactly the type that it returns, or call a "
+            'function of your own that returns plain JSON, such as result.model_dump(mode="json")'
+        )
+        raise _not_json(step, f"{type_codec.first_line(error)}. {advice}") from error
+    return body
+
+
+def _dump_unvalidated(step: StepCall, value: Any) -> bytes | None:
+    """Returns the JSON of a model that fails its own validation, if it is read back unchanged.
+
+    The SDKs of providers do not validate a response, so it may have a value that is new to them.
+    """
+    codec = codec_of(step.function)
+    if codec is None or type(value) is not codec.model:
+        return None
+    with suppress(Exception, Misfit):  # the caller reports the first error
+        text: str = value.model_dump_json(by_alias=True, exclude_unset=True, warnings=False)
+        body = text.encode()
+        type_codec.check_result(body)
+        if load_result(step, body) == value:
+            return body
+    return None
+
+
+def load_result(step: StepCall, body: bytes, *, check: bool = False) -> Any:
+    """Returns the value that all runs get, including the first. Raises Misfit.
+
+    Args:
+        step: The call.
+        body: The stored JSON.
+        check: Whether it has to fit a plain return type, and pass the validation of a model.
+    """
+    return_type = _return_type_of(step.function)
+    value = read_json(body)
+    if isinstance(return_type, SchemaValidator):
+        if check and not return_type.isinstance_python(value, strict=True):
+            raise Misfit
+        return value
+    try:
+        return return_type.load(value) if return_type else value
+    except ValueError as error:
+        if not check and return_type and return_type.model and isinstance(value, dict):
+            return return_type.model.model_construct(**value)
+        raise Misfit from error
+
+
+def is_untyped(step: StepCall, body: bytes) -> bool:
+    """Returns whether a new result contradicts its return type, which Python allows."""
+    return_type = _return_type_of(step.function)
+    if not isinstance(return_type, SchemaValidator):
+        return step.has_unvalidated_result
+    return not return_type.isinstance_python(read_json(body), strict=True)
+
+
+def _not_json(step: StepCall, why: str) -> InvalidInput:
+    message = f"The result of step {step.key!r} cannot be stored and read back: {why}."
+    return InvalidInput(message, code="result-not-json", key=step.key)
+
+
+def codec_of(fn: Any) -> type_codec.ResultCodec | None:
+    """The codec for a function's return type; None if it has no usable one, or it is plain JSON."""
+    return_type = _return_type_of(fn)
+    return None if isinstance(return_type, SchemaValidator) else return_type
+
+
+def _return_type_of(fn: Any) -> type_codec.ResultCodec | SchemaValidator | None:
+    """Returns a codec, or a validator for plain JSON, or None if the type is of no use."""
+    while isinstance(fn, partial):
+        fn = fn.func
+    try:
+        fn = inspect.unwrap(fn)
+        fn = fn if inspect.isroutine(fn) else inspect.unwrap(type(fn).__call__)
+        if fn in _RETURN_TYPES:
+            return _compile(_RETURN_TYPES[fn], __name__)
+        hint = return_hint(fn)
+        return None if hint is inspect.Signature.empty else _compile(hint, fn.__module__)
+    except Exception:  # noqa: BLE001 - plain values need no type, and others are refused
+        return None
+
+
+@lru_cache(maxsize=1024)
+def _compile(hint: Any, module: str) -> type_codec.ResultCodec | SchemaValidator | None:
+    """Only the return type is resolved, since those of parameters may be unknown at run time."""
+    holder = type("Step", (), {"__annotations__": {"result": hint}, "__module__": module})
+    hint = typing.get_type_hints(holder, include_extras=True)["result"]
+    if typing.get_origin(hint) in {Awaitable, Coroutine}:
+        hint = typing.get_args(hint)[-1]
+    if typing.get_origin(hint) in {typing.Union, UnionType}:  # SDKs write `Message | Stream`
+        hint = reduce(operator.or_, filter(type_codec.is_usable, typing.get_args(hint)))
+    schema = type_codec.simple_schema(hint)
+    return SchemaValidator(schema) if schema else type_codec.compile_result("step", hint)

@@ -1,0 +1,670 @@
+"""Runs the steps of a handler, and decides what follows from each attempt.
+
+The arguments of a failed attempt may be used up, like a stream that was read. So the run ends, and
+the next one comes to the step with fresh arguments. Only if they cannot have changed may the run
+wait in memory instead.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import inspect
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any
+
+from coordq.base import clock, tracing
+from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
+from coordq.base.blocking_waits import current_owner, owner_of_caller
+from coordq.base.signatures import read_signature
+from coordq.base.subprocesses import SubprocessOwner, is_own_timeout
+from coordq.base.tracebacks import drop_tracebacks
+from coordq.errors import BudgetExceeded, CoordqError, InvalidInput
+from coordq.work.handlers.replay.errors.final_errors import is_final, mark_final
+from coordq.work.handlers.replay.errors.stored_exceptions import dump_exception, load_exception
+from coordq.work.handlers.replay.identity import Occurrences, current_step
+from coordq.work.handlers.replay.inspection import activity
+from coordq.work.handlers.replay.scope import DurableCall, Scope
+from coordq.work.handlers.replay.steps.step_results import (
+    Misfit,
+    dump_result,
+    is_untyped,
+    load_result,
+)
+from coordq.work.handlers.replay.waits.in_memory_waits import can_be_repeated
+from coordq.work.handlers.spawn import value_digest
+from coordq.work.tasks.blobs.model import MARK
+from coordq.work.tasks.control_exceptions import (
+    ControlException,
+    JournalMismatch,
+    RateLimited,
+    Snooze,
+    StepRetry,
+)
+from coordq.work.tasks.journal.model import FAILED, RETRYING, STEP, SUCCEEDED, Entry
+from coordq.work.tasks.stored_error import error_body, own_frames, short_error
+
+if TYPE_CHECKING:
+    from coordq.work.handlers.replay.run import DurableRun
+    from coordq.work.handlers.replay.steps.step_limits import LimitedAttempt, StepLimits
+    from coordq.work.handlers.replay.steps.step_options import StepOptions
+
+Ending = Entry | BaseException
+"""The outcome of a step, or else what its call has to raise."""
+
+
+class StepCall(DurableCall):
+    """One call of `ctx.step`."""
+
+    limited: LimitedAttempt | None = None
+    """What it holds in its limits, or waits for."""
+    error: BaseException | None = None
+    """What its function has raised."""
+    mistake: Exception | None = None
+    """See `DurableRun.note_mistake`."""
+    has_unvalidated_result = False
+    """Whether it has returned a model that fails its own validation."""
+
+    def __init__(
+        self,
+        run: DurableRun,
+        key: str,
+        function: partial[Any],
+        options: StepOptions,
+        parent: StepCall | None,
+    ) -> None:
+        try:
+            occurrence = run.checkpoints.count(f"step {key}", "step", key, inside=parent)
+        except InvalidInput as error:
+            run.note_mistake(error)
+            raise
+        own_id = f"{key}#{occurrence}"
+        if parent is None:
+            super().__init__(STEP, own_id, run.scope)
+        else:
+            super().__init__(STEP, f"{parent.id}/{own_id}", parent.inner_scope)
+        self.key = key
+        self.function = function
+        self.options = options
+        self.parent = parent
+        """The step inside which it was called."""
+        self.effect_path: str = f"{parent.effect_path}/{own_id}" if parent else own_id
+        """Its id, or that of the failed step which it repeats."""
+        self.attempt = 0
+        """From 1, once it has started."""
+        self.last_failed_attempt = 0
+        """That of this run, if any. Those of earlier runs are in the history."""
+        self.task: object = None
+        """The asyncio task that awaits it."""
+        self.began_at = 0.0
+        self.cost = 0.0
+        self.is_over_budget = False
+        self.is_abandoned = False
+        """Whether it has ended without a result. A thread that still runs it has to stop."""
+
+    def next_attempt(self) -> StepCall:
+        """Returns a copy that has not begun. Leftovers of the failed attempt still see this one."""
+        step = copy.copy(self)
+        for made_on_first_use in ("inner_scope", "occurrences", "published"):
+            vars(step).pop(made_on_first_use, None)
+        step.attempt = 0
+        step.limited = None
+        step.error = None
+        step.has_unvalidated_result = False
+        step.cost = 0.0
+        step.is_over_budget = False
+        step.is_abandoned = False
+        return step
+
+    def release_data(self) -> None:
+        """Also drops its arguments, since a connection that it has opened keeps `current_step`."""
+        super().release_data()
+        drop_tracebacks(self.error)
+        if self.has_inner_calls:
+            self.inner_scope.release_data()
+        self.function = partial(_has_ended)
+        self.error = None
+        self.task = None
+
+    def cleans_up(self) -> bool:
+        """Returns whether it, or a step around it, says so or is called while handling an error."""
+        if self.options.cleanup or self.is_after_stop:
+            return True
+        if self.handling is not None or self.outer.errors:
+            return True
+        return self.parent is not None and self.parent.cleans_up()
+
+    def take_idempotency_key_of(self, key: str) -> None:
+        """Makes it repeat the first step with another key, for a retry in another asyncio task."""
+        self.effect_path = f"{self.parent.effect_path}/{key}#1" if self.parent else f"{key}#1"
+
+    @property
+    def effect_id(self) -> str:
+        """What its idempotency key is made from."""
+        return self.scope.run.history.after_rewinds(self.effect_path, self.name)
+
+    # Later runs skip the calls and messages inside a step together with the step, so it counts them
+    # by itself. Few steps have any.
+
+    @cached_property
+    def inner_scope(self) -> Scope:
+        """The steps and spawns inside it."""
+        scope = self.scope.run.new_scope(self.id)
+        scope.handling = self.handling
+        scope.outside_error = self.outside_error
+        return scope
+
+    @property
+    def has_inner_calls(self) -> bool:
+        """Whether `inner_scope` has been used."""
+        return "inner_scope" in vars(self)
+
+    @cached_property
+    def occurrences(self) -> Occurrences:
+        """The counts of the steps and spawns inside it."""
+        return Occurrences()
+
+    @cached_property
+    def published(self) -> dict[tuple[str, str], str]:
+        """Its messages, see `Checkpoints.next_message`."""
+        return {}
+
+    def entry(self, status: str, body: bytes = b"null") -> Entry:
+        """Returns an entry for the end of the present attempt."""
+        entry = super().entry(status, body)
+        entry.ended_ms = clock.redis_now_ms()
+        if self.attempt:
+            entry.attempt = self.attempt
+            entry.duration_ms = round((clock.monotonic() - self.began_at) * 1000, 3)
+            entry.cost = self.cost
+            entry.over_budget = self.is_over_budget
+        return entry
+
+
+class Steps:
+    """The steps of one run."""
+
+    def __init__(self, run: DurableRun) -> None:
+        self._run = run
+        self._last_failed: dict[tuple[Scope, str], tuple[StepCall, str]] = {}
+        """By key: the last call, if it has failed, and a digest of its arguments at that time."""
+        self.latest_retry: StepRetry | None = None
+        """Of the steps that need another attempt, the one with the longest delay."""
+        self.in_threads: set[StepCall] = set()
+        """The steps whose function runs in a thread of its own, which a cancel cannot stop."""
+        self.timeouts: dict[StepCall, asyncio.Timeout] = {}
+        """Those of the running steps."""
+        self._loop_of_timeouts: asyncio.AbstractEventLoop | None = None
+        self.spent = 0.0
+        """What the steps have reported in this run."""
+        self.limits: StepLimits | None = None
+        """It is made for the first step that has limits."""
+
+    def note_spending(self, step: StepCall, units: float) -> None:
+        """Notes what the function of a step has reported."""
+        step.cost += units
+        self.spent += units
+        if self.limits is not None:
+            self.limits.note_spending(step, units)
+
+    def release_data(self) -> None:
+        """See `DurableRun.release_data`."""
+        self._last_failed.clear()
+        if self.latest_retry is not None:
+            drop_tracebacks(self.latest_retry, self.latest_retry.error)
+
+    def extend_timeout(self, step: StepCall, seconds: float) -> None:
+        """Gives a step more time, if its timeout is running."""
+        timeout = self.timeouts.get(step)
+        if timeout and not timeout.expired() and (deadline := timeout.when()) is not None:
+            timeout.reschedule(deadline + seconds)
+
+    def extend_all_timeouts(self, seconds: float) -> None:
+        """Gives the running steps more time. Any thread may call this."""
+        if loop := self._loop_of_timeouts:
+            for step in self.timeouts.copy():
+                loop.call_soon_threadsafe(self.extend_timeout, step, seconds)
+
+    def _step_limits(self) -> StepLimits:
+        if self.limits is None:
+            from coordq.work.handlers.replay.steps.step_limits import StepLimits
+
+            self.limits = StepLimits(self._run)
+        return self.limits
+
+    @property
+    def current(self) -> StepCall | None:
+        """The step inside which the caller runs."""
+        step: StepCall | None = current_step.get()
+        if step is None or step.scope.run is not self._run:
+            return None
+        return step if step in step.scope.running or step.is_abandoned else None
+
+    def identify(self, key: str, function: partial[Any], options: StepOptions) -> StepCall:
+        """Gives a call its identity, which is its key and its occurrence."""
+        if options.limits and self._run.backend.permits is None:
+            options = options._replace(limits=())
+        step = StepCall(self._run, key, function, options, self.current)
+        # A handler's own retry loop makes new steps, but must not make a new payment each time.
+        failed, arguments = self._last_failed.pop((step.scope, key), (None, ""))
+        if failed and _is_same_call(failed, step) and _arguments_digest(step) == arguments:
+            step.effect_path = failed.effect_path
+        return step
+
+    async def run(self, step: StepCall) -> Any:
+        """Returns the result of a step of an async handler, or raises its error."""
+        outcome = await self._begin(step)
+        if outcome is not None:
+            try:
+                return _replay(step, outcome)
+            except Misfit:
+                raise await self._run.order.stop_at_misfit(step, outcome) from None
+            finally:
+                if self._run.dry_replay is not None:
+                    await self._run.dry_replay.after_outcome()
+        while True:
+            ending, result = await self._attempt(step)
+            if ending is not None:
+                return _unwrap(step, ending, result)
+            step = await self._begin_again(step)
+
+    async def _attempt(self, step: StepCall) -> tuple[Ending | None, bytes | BaseException]:
+        result: bytes | BaseException
+        try:
+            with set_temporarily(current_step, step), tracing.step(step):
+                value = await self._call_to_its_end(step)
+            result = dump_result(step, value)
+        except GeneratorExit:
+            raise
+        except BaseException as error:  # noqa: BLE001 - `_end` decides about it
+            result = error
+        return await self._end(step, result), result
+
+    def run_blocking(self, step: StepCall) -> Any:
+        """Returns the result of a step of a sync handler, or raises its error."""
+        on_loop = self._run.backend.run_blocking
+        outcome = on_loop(self._begin(step))
+        if outcome is not None:
+            try:
+                return _replay(step, outcome)
+            except Misfit:
+                raise on_loop(self._run.order.stop_at_misfit(step, outcome)) from None
+            finally:
+                if self._run.dry_replay is not None:
+                    on_loop(self._run.dry_replay.after_outcome())
+        while True:
+            ending, result = self._attempt_blocking(step)
+            if ending is not None:
+                return _unwrap(step, ending, result)
+            step = on_loop(self._begin_again(step))
+
+    def _attempt_blocking(self, step: StepCall) -> tuple[Ending | None, bytes | BaseException]:
+        on_loop = self._run.backend.run_blocking
+        result: bytes | BaseException
+        try:
+            with set_temporarily(current_step, step), tracing.step(step):
+                if step.options.timeout_s is None:
+                    value = step.function()
+                else:
+                    value = on_loop(self._call_with_timeout(step))
+            result = dump_result(step, value)
+        except BaseException as error:  # noqa: BLE001 - `_end` decides about it
+            result = error
+        return on_loop(self._end(step, result)), result
+
+    # -- before the function ---------------------------------------------------------------------
+
+    async def _begin(self, step: StepCall) -> Entry | None:
+        """Returns the stored outcome, or None if the function has to be called now."""
+        step.scope.open(step)
+        try:
+            outcome = await step.scope.replay(step, self._load_body)
+            if outcome is None:
+                await self._start(step)
+                return None
+            if step.options.limits:
+                self._step_limits().note_replay(step)
+            is_in_thread = isinstance(step.caller, threading.Thread)
+            if is_in_thread and outcome.parallel and outcome.status == SUCCEEDED:
+                await self._check_type(step, outcome)
+        except BaseException as error:
+            if step.limited is not None and not isinstance(error, GeneratorExit):
+                self._step_limits().release(step)
+            self._close(step, error)
+            raise
+        self._close(step, outcome)
+        return outcome
+
+    async def _begin_again(self, failed: StepCall) -> StepCall:
+        """Returns the next attempt of a step, whose function has to be called now."""
+        await self._run.output.withdraw(failed.id)
+        step = failed.next_attempt()
+        await self._begin(step)
+        return step
+
+    async def _check_type(self, step: StepCall, outcome: Entry) -> None:
+        """Stops at a misfit during the outcome's turn. After it, other threads may start steps."""
+        try:
+            with suppress(Exception):  # the step's own thread raises it
+                load_result(step, outcome.body, check=not outcome.untyped)
+        except Misfit:
+            raise await self._run.order.stop_at_misfit(step, outcome) from None
+
+    async def _load_body(self, outcome: Entry) -> bytes:
+        if not outcome.body.startswith(MARK):
+            return outcome.body
+        return await self._run.backend.load_blob(outcome.body)
+
+    async def _start(self, step: StepCall) -> None:
+        run = self._run
+        await step.scope.start(step, partial(self._check_budget, step))
+        await run.waits.suspension.before_step(step)
+        if run.output.earlier_emitters:
+            await run.output.restart(step.id)
+        step.task = asyncio.current_task()
+        if step.options.limits and not step.scope.is_closed:
+            await self._wait_for_limits(step)
+        if step.scope.is_closed:
+            raise await step.scope.unwind()
+        step.scope.running.add(step)
+        step.attempt = max([step.last_failed_attempt, *run.history.retries.get(step.name, ())]) + 1
+        step.began_at = clock.monotonic()
+
+    async def _wait_for_limits(self, step: StepCall) -> None:
+        limits = self._step_limits()
+        try:
+            has_waited = await limits.acquire(step)
+            if has_waited:  # other steps may have used up the budget meanwhile
+                await self._check_budget(step)
+        except Exception as error:
+            limits.release(step)
+            await step.scope.refuse(step, error)
+            raise
+        if limits.must_stop(step) and not step.scope.is_closed:
+            raise asyncio.CancelledError
+
+    async def _check_budget(self, step: StepCall) -> None:
+        run = self._run
+        try:
+            await run.backend.check_budget(run.claim, f"Step {step.key!r}")
+        except BudgetExceeded:
+            if not step.cleans_up() or not run.clean_up.may_exceed_budget():
+                raise
+            step.is_over_budget = True
+
+    # -- the function ----------------------------------------------------------------------------
+
+    async def _call_to_its_end(self, step: StepCall) -> Any:
+        """Calls the function, and keeps the cancel of the task from a step with `cleanup`."""
+        if not step.options.cleanup or step.is_after_stop:
+            return await self._call_with_timeout(step)
+        call = BackgroundTasks.start_awaited(self._call_with_timeout(step))
+        try:
+            await asyncio.wait([call])
+        except asyncio.CancelledError:
+            if not self._run.cancellation.holds_back_cancel(step):
+                await cancel_and_wait(call)
+                raise
+        return await call
+
+    async def _call_with_timeout(self, step: StepCall) -> Any:
+        timeout_s = step.options.timeout_s
+        if timeout_s is None:
+            return await self._call(step, on_start=lambda: None)
+        loop = self._loop_of_timeouts = asyncio.get_running_loop()
+        timeout = asyncio.timeout(None)  # the wait for a free thread does not count
+
+        def start_timeout() -> None:
+            with suppress(KeyError, RuntimeError):  # the step has ended meanwhile
+                self.timeouts[step].reschedule(loop.time() + timeout_s)
+
+        try:
+            async with timeout:
+                self.timeouts[step] = timeout
+                return await self._call(step, partial(loop.call_soon_threadsafe, start_timeout))
+        except TimeoutError as error:
+            if timeout.expired():
+                error.args = (f"Step {step.key!r} ran longer than its timeout of {timeout_s:g} s.",)
+            raise
+        finally:
+            del self.timeouts[step]
+            del timeout  # it leads to the asyncio task, and so to an error that holds this frame
+
+    async def _call(self, step: StepCall, on_start: Callable[[], object]) -> Any:
+        """Calls the function, and ends its subprocesses after a timeout or a stop of the run."""
+        subprocesses = SubprocessOwner.inside_current()
+        try:
+            with set_temporarily(current_owner, subprocesses):
+                return await self._call_function(step, on_start)
+        except (asyncio.CancelledError, Exception) as error:
+            has_timed_out = step in self.timeouts and self.timeouts[step].expired()
+            is_stopped = self._run.is_stopped and self._run.ended_by is None
+            if has_timed_out or is_stopped or is_own_timeout(error):
+                subprocesses.is_abandoned = True
+                await subprocesses.end()
+            raise
+
+    async def _call_function(self, step: StepCall, on_start: Callable[[], object]) -> Any:
+        if inspect.iscoroutinefunction(step.function):
+            on_start()
+            return await step.function()
+        value = await self._run.backend.run_in_thread(self._call_in_thread, step, on_start)
+        return await value if inspect.isawaitable(value) else value
+
+    def _call_in_thread(self, step: StepCall, on_start: Callable[[], object]) -> Any:
+        if subprocesses := owner_of_caller():
+            subprocesses.thread = threading.current_thread()
+        on_start()
+        self.in_threads.add(step)
+        try:
+            return step.function()
+        finally:
+            self.in_threads.discard(step)
+
+    # -- after the function ----------------------------------------------------------------------
+
+    async def _end(self, step: StepCall, result: bytes | BaseException) -> Ending | None:
+        """Ends an attempt. Returns None if the next one is due in this run."""
+        if isinstance(result, BaseException):
+            step.error = result
+        if step.limited is not None:
+            request = None if isinstance(result, bytes) else _control_exception_in(result)
+            self._step_limits().release(step, request)
+        if step.is_over_budget and step.cost:
+            self._run.clean_up.has_overspent = True
+        try:
+            outcome = await self._decide(step, result)
+            if isinstance(outcome, StepRetry | JournalMismatch):
+                step.is_abandoned = True
+                step.scope.stop_running(step)
+                if isinstance(outcome, StepRetry) and await self._wait_for_retry(step, outcome):
+                    self.latest_retry = None
+                    step.scope.close(step)
+                    return None
+                outcome = await step.scope.end_with(outcome)
+        except BaseException as error:
+            self._close(step, error)
+            raise
+        self._close(step, outcome)
+        return outcome
+
+    async def _wait_for_retry(self, step: StepCall, retry: StepRetry) -> bool:
+        """Waits in memory for a step's next attempt. Returns False if the run has to end."""
+        run = self._run
+        is_simple = step.parent is None and not step.has_inner_calls and not step.cleans_up()
+        if not is_simple or not step.scope.is_alone(step):
+            return False
+        if not can_be_repeated(step.function, run.context_type):
+            return False
+        if not run.in_memory.may_wait(retry.delay_s):
+            return False
+        handler = await activity.of_task(run.main_task, {step.task})
+        if handler is None or not handler.only_waits or not step.scope.is_alone(step):
+            return False
+        return await run.in_memory.wait(retry, lambda entry: entry is None)
+
+    async def _decide(self, step: StepCall, result: bytes | BaseException) -> Entry | BaseException:
+        if step.has_inner_calls:
+            inner = step.inner_scope
+            if isinstance(result, Exception):
+                await inner.finish()
+            is_cancelled = isinstance(result, asyncio.CancelledError)
+            if inner.ended_by is not None and not is_cancelled:
+                await inner.finish()
+                return inner.ended_by  # whatever the function has made of that exception
+        if step.mistake is not None and isinstance(result, bytes | Exception):
+            return step.mistake
+        run = self._run
+        if isinstance(result, bytes):
+            if run.is_stopped and not step.is_after_stop and _has_lost_subprocesses():
+                return asyncio.CancelledError()  # its work may be half done
+            return await self._succeed(step, result)
+        may_go_on = run.cancellation.is_open if step.is_after_stop else not run.is_stopped
+        if isinstance(result, Exception) and may_go_on:
+            return await self._fail(step, result)
+        return result
+
+    async def _succeed(self, step: StepCall, result: bytes) -> Entry | StepRetry:
+        run = self._run
+        missed_error = run.inner_clean_ups.missed_error(step.id)
+        if missed_error is not None:
+            return await self._fail(step, missed_error)
+        if step.has_inner_calls:
+            run.inner_clean_ups.end_all(step.inner_scope)
+        try:
+            await run.spawns.replace_lost_children(inside=step)
+            what = f"The result of step {step.key!r}"
+            body = await run.backend.store_blob(run.claim, result, what)
+        except CoordqError as error:
+            return await self._fail(step, error)
+        entry = step.entry(SUCCEEDED, body)
+        entry.untyped = is_untyped(step, result)
+        await step.scope.store(step, entry)
+        return entry
+
+    async def _fail(self, step: StepCall, error: Exception) -> Entry | StepRetry:
+        """Stores a failed attempt. Returns the step's outcome, or its retry."""
+        run = self._run
+        step.is_abandoned = True
+        if isinstance(error, TypeError):
+            _note_wrong_arguments(step, error)
+        if run.cancellation.may_retry and not is_final(error, ignoring=step.handling):
+            if step.has_inner_calls:
+                run.inner_clean_ups.end_all(step.inner_scope)
+            request = _control_exception_in(error)
+            if isinstance(request, RateLimited | Snooze):
+                return self._retry(step, request, request.seconds)
+            delay_s = step.options.retry_delay(step.attempt, request or error)
+            if delay_s is not None:
+                stored_error = short_error(error_body(error, "exception"))
+                run.writer.add(step.entry(RETRYING, stored_error))
+                step.last_failed_attempt = step.attempt
+                await run.writer.flush()
+                return self._retry(step, error, delay_s)
+        with suppress(CoordqError):  # it must not hide the step's own error
+            await run.spawns.replace_lost_children(inside=step)
+        await run.output.withdraw(step.id)
+        body = dump_exception(error, step=step.id, attempt=step.attempt)
+        entry = step.entry(FAILED, body)
+        await step.scope.store(step, entry)
+        return entry
+
+    def _retry(self, step: StepCall, error: Exception, delay_s: float) -> StepRetry:
+        max_attempts = step.options.max_attempts
+        retry = StepRetry(step.id, error, delay_s, attempt=step.attempt, max_attempts=max_attempts)
+        retry.has_paused_limit = bool(step.options.limits) and isinstance(error, RateLimited)
+        # The next run tries all of them again, and none may be early.
+        if self.latest_retry is None or delay_s > self.latest_retry.delay_s:
+            self.latest_retry = retry
+        return retry
+
+    def _close(self, step: StepCall, outcome: Entry | BaseException) -> None:
+        self._run.cancellation.note_end(step, outcome)
+        if isinstance(outcome, Entry):
+            step.scope.close(step)
+            self._run.output.earlier_emitters.discard(step.id)  # each new step searches them
+        else:
+            step.scope.close(step, outcome)
+        if step.parent is None:
+            self._run.checkpoints.completed(f"step {step.key}")
+        if not isinstance(outcome, Entry) or outcome.status != SUCCEEDED:
+            step.is_abandoned = True
+            self._last_failed[step.scope, step.key] = step, _arguments_digest(step)
+
+
+def _has_ended() -> None:
+    raise asyncio.CancelledError
+
+
+def _has_lost_subprocesses() -> bool:
+    owner = owner_of_caller()
+    return owner is not None and owner.has_ended_any
+
+
+def _replay(step: StepCall, outcome: Entry) -> Any:
+    """Returns or raises the stored outcome of a step. Raises Misfit."""
+    if outcome.status == FAILED:
+        raise load_exception(outcome.body)
+    return load_result(step, outcome.body, check=not outcome.untyped)
+
+
+def _unwrap(step: StepCall, outcome: Entry | BaseException, result: bytes | BaseException) -> Any:
+    """Returns or raises what a later run will get, so that this run cannot go another way."""
+    if isinstance(outcome, BaseException):
+        raise outcome
+    if outcome.status == SUCCEEDED and isinstance(result, bytes):
+        return load_result(step, result)
+    frames = getattr(result, "__traceback__", None)
+    raise load_exception(outcome.body).with_traceback(frames and own_frames(frames))
+
+
+def _note_wrong_arguments(step: StepCall, error: TypeError) -> None:
+    """Makes the error final if the arguments do not fit the function, as in every attempt."""
+    call = step.function
+    try:
+        signature = read_signature(call.func, follow_wrapped=False)  # a decorator may add some
+    except (TypeError, ValueError):
+        return
+    try:
+        signature.bind(*call.args, **call.keywords)
+    except TypeError:
+        mark_final(error)
+        unknown = call.keywords.keys() - signature.parameters.keys()
+        if options := unknown & {"timeout", *step.options._fields}:
+            advice = f"ctx.step.options({min(options)}=...)({step.key!r}, ...)"
+            error.args = (f"{error}. For the step's own option, write {advice}.",)
+
+
+def _control_exception_in(error: BaseException) -> ControlException | None:
+    """Returns the error if it is a control exception, or the first one in a group."""
+    if isinstance(error, BaseExceptionGroup):
+        return next(filter(None, map(_control_exception_in, error.exceptions)), None)
+    return error if isinstance(error, ControlException) else None
+
+
+def _arguments_digest(step: StepCall) -> str:
+    return value_digest([step.function.args, step.function.keywords])
+
+
+def _is_same_call(first: StepCall, second: StepCall) -> bool:
+    """Returns whether two steps have the same function and equal arguments."""
+    calls = [(s.function.func, s.function.args, s.function.keywords) for s in (first, second)]
+    try:
+        return calls[0] == calls[1]
+    except Exception:  # noqa: BLE001 - arrays, for example, have no plain equality
+        return False
+
+
+@contextmanager
+def set_temporarily(variable: ContextVar[Any], value: object) -> Iterator[None]:
+    """Sets a context variable until the end of the block."""
+    token = variable.set(value)
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # the garbage collector closes a run in another context
+            variable.reset(token)

@@ -1,0 +1,96 @@
+"""The handler's side of a wait in memory; `worker/child/running/run_cache.py` has the worker's.
+
+While a run is cached its scope is closed, as if the wait had raised `Suspended` already. So nothing
+can start without a claim, and an eviction only has to raise that exception.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from types import FunctionType
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.base import clock
+from coordq.work.handlers.replay.inspection.loop_watch import LoopWatch, current_watch
+
+if TYPE_CHECKING:
+    from coordq.work.handlers.replay.run import DurableRun
+    from coordq.work.tasks.calls.run_cache import WaitAnswer
+    from coordq.work.tasks.control_exceptions import Suspended
+    from coordq.work.tasks.journal.model import Entry
+
+_IMMUTABLE: Final = (str, bytes, int, float, enum.Enum, type(None))
+
+
+class InMemoryWaits:
+    """Whether and how one run waits in memory."""
+
+    def __init__(self, run: DurableRun) -> None:
+        self._run = run
+        self.has_begun_to_unwind = False
+        """Whether a part of the handler has met the closed scope, so that it cannot go on."""
+        self._take_answer: Callable[[Entry | None], bool] | None = None
+        self._watch = LoopWatch()
+        """That of the handler, once it has waited."""
+
+    def may_wait(self, wait_s: float) -> bool:
+        """Returns whether the worker would keep the run for a wait of at least this length."""
+        if not current_watch().is_handler_running:  # then its branches and timers are unknown
+            return False
+        run = self._run
+        is_ending = run.is_stopped or run.scope.is_closed or run.requested_arguments is not None
+        return not is_ending and run.backend.may_cache(run.claim, wait_s)
+
+    async def wait(self, reason: Suspended, take_answer: Callable[[Entry | None], bool]) -> bool:
+        """Waits without a claim. Returns True if the run goes on, and False if it has to unwind.
+
+        Args:
+            reason: The wait or retry.
+            take_answer: Gets the entry that Redis has added, and returns whether it was expected.
+        """
+        run = self._run
+        run.scope.close_for(reason)
+        self._take_answer = take_answer
+        self._watch = current_watch()
+        try:
+            await run.writer.flush()
+            return await run.backend.wait_in_cache(run.claim)
+        except asyncio.CancelledError:
+            if run.scope.is_closed:  # nobody else would end the rest of the handler
+                asyncio.get_running_loop().call_soon(run.cancel_branches)
+            raise
+        finally:
+            self._take_answer = None
+
+    def resume(self, claim: Any, answer: WaitAnswer) -> bool:
+        """Opens the run again with a new claim. Returns False if it has to be replayed instead."""
+        run = self._run
+        if self.has_begun_to_unwind or self._take_answer is None:
+            return False
+        # The handler may have ended meanwhile, and left its wait behind in a branch.
+        if not self._watch.is_handler_running or not self._take_answer(answer.entry):
+            return False
+        run.claim = claim
+        run.writer.continue_with(claim)
+        run.began_at = clock.monotonic()
+        run.checkpoints.saved = replace(run.checkpoints.saved, has_open_waits=answer.has_open_waits)
+        run.scope.reopen()
+        return True
+
+
+def can_be_repeated(call: partial[Any], context_type: type) -> bool:
+    """Returns whether a failed attempt of a step cannot have changed what the next one gets.
+
+    Otherwise the handler has to make the arguments anew, as with a stream that was read.
+    """
+    function = call.func
+    # A method may have changed its object, and an inner function the handler's variables.
+    if not isinstance(function, FunctionType) or function.__closure__:
+        return False
+    defaults = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
+    arguments = [*call.args, *call.keywords.values(), *defaults]
+    return all(isinstance(value, (*_IMMUTABLE, context_type)) for value in arguments)

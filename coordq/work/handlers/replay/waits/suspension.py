@@ -1,0 +1,378 @@
+"""Ends a run when its handler can do nothing but wait, and refuses waits that could hang."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import threading
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from coordq.base import clock
+from coordq.base.wording import join_names
+from coordq.errors import InvalidInput
+from coordq.work.handlers.replay.inspection import activity
+from coordq.work.handlers.replay.inspection.activity import Activity
+from coordq.work.handlers.replay.order.handler_order import ANSWER_CHECK
+from coordq.work.tasks.control_exceptions import Suspended, WaitRefused
+from coordq.work.tasks.journal.model import WAIT, Entry
+from coordq.work.tasks.stored_waits import CONDITIONS_MAX, PROPOSAL_MAX
+
+if TYPE_CHECKING:
+    from coordq.work.handlers.replay.run import DurableRun
+    from coordq.work.handlers.replay.scope import DurableCall
+    from coordq.work.handlers.replay.waits.waits import WaitCall
+
+BUSY_MAX_S: Final = 2.0
+"""How long work outside steps may hold up a wait. It may be a loop that never ends."""
+TIMER_MAX_S: Final = 10.0
+"""How long a timer may hold up a wait, if nothing shows whether it would end that wait."""
+POLL_S: Final = 0.05
+RACE_CHECK_S: Final = 1.0
+"""How often a wait looks whether it races against one of the running steps."""
+ANSWER_CHECK_AFTER_S: Final = 2.0
+"""How long steps may follow each other beside a wait, before the run ends to look for answers."""
+LATE_ANSWER_CHECK_AFTER_S: Final = 30.0
+"""The same if that holds up parallel steps, or if the waits seem to have lost a race."""
+ANSWER_CHECK_AFTER_STEPS: Final = 3
+TIMED_LOOP_MAX_S: Final = 30.0
+"""How long a loop of steps under a timer may hold up a background wait, which it may poll."""
+LOOP_MIN_STEPS: Final = 100
+"""So many steps beside a wait count as a loop, even if each has a key of its own."""
+WORK_PER_REPLAY: Final = 4
+"""A run works at least so many times as long as its replay took, before it checks again."""
+
+_AFTER_CONTINUE: Final = (
+    "would keep the task from continuing, since the exception of ctx.continue_as_new has not "
+    "reached the handler. Call that in the handler itself, for example after ctx.wait_first"
+)
+_TIMER: Final = (
+    "has a timeout of asyncio or of a thread around it, which cannot fire while the task is "
+    "suspended. Pass timeout= to the wait, or use ctx.wait_first(..., timeout=...)"
+)
+_RACE: Final = (
+    "races against a timer, a step or other work, but a task begins to wait only when its work is "
+    "done. Use ctx.wait_first, with timeout= for a time, and with ctx.spawn and tasks= for work"
+)
+_IN_BACKGROUND: Final = (
+    "runs in the background, where it cannot end while the handler is busy outside steps. Await "
+    "the wait, move the other work into a step, or use ctx.wait_first"
+)
+_BESIDE_TIMED_LOOP: Final = (
+    "runs in the background, where it cannot begin while a loop of steps has a timeout of asyncio. "
+    "Use ctx.step.options(timeout=...) and the task's total_timeout, or ctx.wait_first"
+)
+_NAMES_MAX: Final = 3
+
+_log: Final = logging.getLogger("coordq.worker")
+
+
+class Suspension:
+    """The waits of one run that have no outcome."""
+
+    def __init__(self, run: DurableRun) -> None:
+        self._run = run
+        self._blocked: dict[WaitCall, float] = {}
+        """In their order, with the monotonic time at which each was blocked."""
+        self._deciding = asyncio.Lock()
+        """One wait decides for all. If the handler cancels it, the next one takes over."""
+        self._first_step_at: float | None = None
+        self._steps_since_check = 0
+        self._steps_while_blocked = 0
+        """How many have started since the last step that had no wait beside it."""
+        self._timers_fired_at: float | None = None
+        self._interrupted = ""
+        """The work outside steps over which the run is suspended."""
+        self._only_waits = False
+        """Whether the handler holds and does nothing beside its waits, and so may be cached."""
+        self._answer_count = 0
+        """How often the run has gone on after a wait in memory."""
+
+    async def before_step(self, step: DurableCall) -> None:
+        """Ends the run for a moment if steps have kept its waits from Redis for too long.
+
+        The steps may be a loop that goes on until one of the waits has ended.
+        """
+        if self._first_step_at is None:
+            self._first_step_at = clock.monotonic()
+        if not self._blocked:
+            self._steps_while_blocked = 0
+            return
+        if step.scope.step_id or step.handling or step.outer.errors:
+            return
+        self._steps_while_blocked += 1
+        self._steps_since_check += 1
+        if step.is_after_stop or not self._is_time_to_check_answers(self._first_step_at):
+            return
+        self._steps_since_check = 0
+        call = next(iter(self._blocked))
+        handler = await self._activity(call)
+        if not self._blocked:
+            return
+        # A timeout around the steps would begin anew in each run, and so never fire.
+        if not handler.has_timer and not handler.races_timer:
+            raise await step.scope.end_with(self._wait_that_ends_at_once())
+        if not handler.awaits_wait and self._may_be_polled(call, step):
+            raise self._refuse(call, _BESIDE_TIMED_LOOP)
+
+    def _may_be_polled(self, call: WaitCall, step: DurableCall) -> bool:
+        if call not in self._blocked or self._run.waits.was_overtaken(call):
+            return False
+        if step.scope.running or step.scope.is_closed:  # a refusal would cancel the running steps
+            return False
+        repeats_key = int(step.id.rpartition("#")[2]) > ANSWER_CHECK_AFTER_STEPS
+        is_in_loop = repeats_key or self._steps_while_blocked >= LOOP_MIN_STEPS
+        return is_in_loop and clock.monotonic() - self._blocked[call] >= TIMED_LOOP_MAX_S
+
+    def _wait_that_ends_at_once(self) -> Suspended:
+        """Returns a wait that ends at once, and leaves those of the handler open in Redis."""
+        number = self._run.writer.last_number
+        moment = Suspended("time", "look", timeout=0, subject="look", occurrence=number)
+        return self._wait_for_all(moment)
+
+    def open_before_parking(self) -> Suspended | None:
+        """Returns what has to end the run first, if Redis lacks one of its approvals or signals."""
+        # A proposal may differ in each run, so checking again could go on for ever.
+        if not self._blocked or self._has_just_checked_answers():
+            return None
+        saved = self._run.checkpoints.saved
+        known = {*saved.unanswered_waits, *saved.answered_waits}
+        check = self._wait_that_ends_at_once()
+        needs_answer = {wait.id for wait in check.open_waits if wait.kind not in {"time", "tasks"}}
+        return check if needs_answer - known else None
+
+    def _has_just_checked_answers(self) -> bool:
+        last = next(reversed(self._run.history.outcomes.values()), None)
+        is_check = last is not None and last.call.startswith(ANSWER_CHECK)
+        return is_check and self._run.writer.last_number == self._run.history.length
+
+    def _is_time_to_check_answers(self, first_step_at: float) -> bool:
+        run = self._run
+        if self._steps_since_check <= ANSWER_CHECK_AFTER_STEPS:
+            return False
+        is_costly = run.scope.running or all(map(run.waits.was_overtaken, self._blocked))
+        interval_s = LATE_ANSWER_CHECK_AFTER_S if is_costly else ANSWER_CHECK_AFTER_S
+        replay_s = first_step_at - run.began_at
+        return clock.monotonic() - first_step_at > max(interval_s, WORK_PER_REPLAY * replay_s)
+
+    async def races_work(self) -> bool:
+        """Returns whether a wait races against a step or other work, and so will be refused."""
+        call = next(iter(self._blocked), None)
+        return call is not None and (await self._activity(call)).races_work
+
+    async def block(self, call: WaitCall) -> None:
+        """Holds a wait until the run ends, and raises `Suspended` then.
+
+        It returns if the run has waited in memory instead. Then this wait may have its outcome.
+        """
+        scope = call.scope
+        self._blocked[call] = clock.monotonic()
+        scope.stop_running(call)
+        answer_count = self._answer_count
+        try:
+            async with self._deciding:
+                if answer_count == self._answer_count:  # else it has to look for its outcome first
+                    await self._decide(call)
+        finally:
+            del self._blocked[call]
+            if scope.is_closed and call.is_in_branch and isinstance(call.task, asyncio.Task):
+                call.task.add_done_callback(_retrieve_exception)
+
+    async def _decide(self, call: WaitCall) -> None:
+        scope = call.scope
+        problem = "" if scope.is_closed else await self._until_idle(call)
+        if scope.is_closed:
+            raise await scope.unwind()
+        is_leaving = any(other.handling or other.outer.errors for other in self._blocked)
+        if self._run.requested_arguments and not is_leaving:
+            problem = _AFTER_CONTINUE
+        if problem:
+            raise self._refuse(call, problem)
+        wait = self._report_interruption(self._wait_for_all())
+        in_memory = self._run.in_memory
+        wait_s = min(_least_duration_s(other.wait) for other in self._blocked)
+        stays = self._only_waits and in_memory.may_wait(wait_s)
+        if not stays or not await in_memory.wait(wait, self._take_answer):
+            raise await scope.end_with(wait)
+
+    def _take_answer(self, entry: Entry | None) -> bool:
+        """Lets all waits of a cached run look again. Returns False if the entry is for none."""
+        run = self._run
+        if entry is not None:
+            call = next((one for one in self._blocked if one.name == entry.call), None)
+            if call is None:
+                return False
+            entry.number = run.writer.next_number()
+            call.stored = run.history.add_answer(entry)
+            # Now, since it comes before the outcomes that the other waits are about to store.
+            call.turn = call.scope.order.reserve(entry.number, call)
+        for call in self._blocked:
+            call.wait.open_waits = []
+        self._answer_count += 1
+        self._first_step_at = None
+        self._steps_since_check = 0
+        self._timers_fired_at = None
+        return True
+
+    async def _until_idle(self, call: WaitCall) -> str:  # noqa: C901, PLR0911 - one case for each reason
+        """Returns "" as soon as the run may end, or else why its waits are refused."""
+        scope = call.scope
+        busy_since = clock.monotonic()
+        last_received = scope.last_received
+        while not scope.is_closed:
+            if not self._are_all_blocked():
+                # Not later, since the step that a wait was meant to limit may never end.
+                await scope.order.settle()
+                limits = self._run.steps.limits
+                has_steps = scope.running or (limits is not None and limits.has_waiting)
+                if has_steps and (await self._activity(call)).races_work:
+                    return _RACE
+                await self._wait_for_steps()
+                busy_since = clock.monotonic()
+                continue
+            await self._let_handler_react(call)
+            handler = await self._activity(call)
+            if not self._are_all_blocked():
+                continue
+            if handler.races_work:
+                return _RACE
+            if last_received != scope.last_received:
+                last_received = scope.last_received
+                busy_since = clock.monotonic()
+            is_overdue = clock.monotonic() - busy_since > BUSY_MAX_S
+            is_idle = not handler.is_busy or (is_overdue and handler.awaits_wait)
+            # If the way to the wait is unknown, any timer may be meant for it.
+            may_be_timed = handler.has_timer and not handler.awaits_wait
+            if is_idle and (handler.has_timer_around_wait or may_be_timed):
+                return _TIMER
+            if handler.races_timer:
+                if is_overdue:  # a shorter sleep may be a part of a branch's work
+                    return _RACE
+            elif is_idle:
+                if self._have_timers_fired(handler):
+                    names = sorted(set(handler.other_work)) or ["its handler"] * handler.is_busy
+                    self._interrupted = join_names(names, _NAMES_MAX)
+                    self._only_waits = handler.only_waits
+                    return ""
+            elif is_overdue and not all(map(self._run.waits.was_overtaken, self._blocked)):
+                return _IN_BACKGROUND
+            await asyncio.sleep(POLL_S)
+        return ""
+
+    def _have_timers_fired(self, handler: Activity) -> bool:
+        """Returns False until the timers that are due soon have fired, since one may end a wait."""
+        now = asyncio.get_running_loop().time()
+        if self._timers_fired_at is None:  # once, or a heartbeat would hold up the waits for ever
+            soon = [due for due in handler.timers if due < now + TIMER_MAX_S]
+            if not soon:
+                return True
+            self._timers_fired_at = max(soon) + POLL_S
+        return now >= self._timers_fired_at
+
+    def _report_interruption(self, wait: Suspended) -> Suspended:
+        wait.interrupted = self._interrupted
+        if self._interrupted:
+            _log.warning(
+                "task %s is suspended, which interrupts work outside steps: %s. That work cannot "
+                "end the wait %r. Move it into a step, or give the wait a timeout",
+                self._run.claim.id,
+                self._interrupted,
+                wait.key,
+            )
+        return wait
+
+    async def _wait_for_steps(self) -> None:
+        scope = self._run.scope
+        with suppress(TimeoutError):
+            async with asyncio.timeout(RACE_CHECK_S):
+                await scope.wait_until(lambda: scope.is_closed or self._are_all_blocked())
+
+    def _are_all_blocked(self) -> bool:
+        return self._run.scope.open_calls <= self._blocked.keys()
+
+    async def _let_handler_react(self, call: WaitCall) -> None:
+        """Takes a turn after all outcomes, so that the handler comes to its next calls."""
+        scope = call.scope
+        call.turn = scope.order.reserve(self._run.writer.last_number + 1)
+        if not scope.is_alone(call) or scope.order.missing_before(call.turn):
+            await scope.order.wait(call.turn)
+        scope.release_turn(call)
+        if not scope.is_closed:
+            await scope.go_on()
+
+    async def _activity(self, call: WaitCall) -> Activity:
+        run = self._run
+        if isinstance(call.caller, threading.Thread):
+            callers = {blocked.caller for blocked in self._blocked}
+            if run.main_thread is None or run.main_thread in callers:
+                return Activity(awaits_wait=True)
+            await asyncio.sleep(POLL_S)  # for the other threads of a pool to come to their waits
+            return activity.of_thread(run.main_thread, len(call.scope.open_calls))
+        waiting = {
+            getattr(other, "task", None) for other in call.scope.open_calls if other.kind == WAIT
+        }
+        handler = await activity.of_task(run.main_task or call.caller, waiting)
+        # Without a handler, it is a wait of middleware, or one that the handler has left behind.
+        has_lost = run.waits.was_overtaken(call) or run.next_arguments is not None
+        is_left_behind = call.is_in_branch and has_lost
+        return handler or Activity(awaits_wait=True, is_busy=is_left_behind)
+
+    def _refuse(self, call: WaitCall, problem: str) -> WaitRefused:
+        # An exception from the wait would not do: `asyncio.wait` would take it for the winner.
+        key = call.wait.key
+        error = InvalidInput(f"The wait {key!r} {problem}.", code="unsupported-wait", key=key)
+        refusal = call.scope.ended_by = WaitRefused(key, error)
+        call.scope.is_closed = True
+        self._run.cancel_branches()
+        return refusal
+
+    def _wait_for_all(self, *own_waits: Suspended) -> Suspended:
+        """Returns the first blocked wait, which lists the others that Redis is told about."""
+        for call in self._blocked:
+            entry = call.entry("")
+            fields = {
+                "parallel": entry.parallel,
+                "after": entry.after,
+                "optional": entry.optional,
+                "replaces": call.replaces,
+            }
+            call.wait.entry_fields = {name: value for name, value in fields.items() if value}
+        waits = [call.wait for call in self._blocked]
+        first = waits[0]
+        waits[:0] = own_waits
+        # The last of several waits has to find its deadline, or an answer that Redis holds for it.
+        has_state = first.kind != "tasks" or first.timeout_s is not None
+        may_have_begun = has_state and self._run.checkpoints.saved.has_open_waits
+        if len(waits) > 1 or first.alternatives or may_have_begun:
+            # Apart, so that many children do not keep a signal or an approval from being heard.
+            for_tasks = _first_page([wait for wait in waits if wait.kind == "tasks"])
+            for_others = _first_page([wait for wait in waits if wait.kind != "tasks"])
+            first.open_waits = for_others + for_tasks
+        return first
+
+
+def _least_duration_s(wait: Suspended) -> float:
+    """Returns how long a wait is likely to take at least. People take long to approve."""
+    if wait.kind not in {"time", "approval"}:
+        return 0.0
+    return math.inf if wait.timeout_s is None else wait.timeout_s
+
+
+def _retrieve_exception(branch: asyncio.Task[object]) -> None:
+    """Keeps asyncio from logging the end of the run as an error that nobody has awaited."""
+    if not branch.cancelled():
+        branch.exception()
+
+
+def _first_page(waits: list[Suspended]) -> list[Suspended]:
+    """Returns as many waits as one call to Redis can take. The others begin as these end."""
+    count = 0
+    size = 0
+    for index, wait in enumerate(waits):
+        conditions = wait.alternatives or [wait]
+        count += len(conditions)
+        size += sum(len(condition.proposal) for condition in conditions)
+        if index > 0 and (count > CONDITIONS_MAX or size > 2 * PROPOSAL_MAX):
+            return waits[:index]
+    return waits

@@ -1,0 +1,181 @@
+"""Books what runs report with `ctx.spend`, and stops those whose budget is used up.
+
+A run reports its total, and Redis books only the increase. So a total can safely be sent several
+times: with the run's next write, a moment after the report if no write follows, and with the
+outcome.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import threading
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from coordq.base import clock
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.ids import shard_of
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import CoordqError, RedisUnreachable, TaskNotFound
+from coordq.work.handlers.replay.errors.final_errors import mark_final
+from coordq.work.tasks.calls.budgets import Budget, check_budget, spend, update_budget
+from coordq.work.tasks.journal.model import WriteLabel
+
+if TYPE_CHECKING:
+    from coordq.work.tasks.calls.claim import Claim
+
+T = TypeVar("T")
+DELAY_S: Final = 0.02
+"""How long a report is held back, so that it can be sent together with its step."""
+FRESH_S: Final = 0.02
+"""For how long the budget in the reply to one step decides whether the next one may start."""
+
+
+@dataclass(slots=True)
+class _Account:
+    """The spending of one run. Its totals are None until it reports one."""
+
+    claim: Claim
+    total: float | None = None
+    booked: float | None = None
+    """The total that Redis has confirmed."""
+    written: float | None = None
+    """The total of the last write. Unlike other bookings, a failover cannot lose it unnoticed."""
+    is_writing: bool = False
+    budgets: dict[str, tuple[Budget, float]] = field(default_factory=dict)
+    """By owner: the budget as it was read last, and the monotonic time of that."""
+
+    def note(self, budgets: Iterable[Budget | None]) -> None:
+        for budget in filter(None, budgets):
+            self.budgets[budget.task_id] = budget, clock.monotonic()
+
+
+class SpendingRecorder:
+    """The spending of an executor's runs."""
+
+    def __init__(
+        self, engine: Callable[[], AsyncEngine], is_running: Callable[[str], bool]
+    ) -> None:
+        self._engine = engine
+        self._is_running = is_running
+        self._loop = asyncio.get_running_loop()
+        self._lock = threading.Lock()
+        self._accounts: dict[str, _Account] = {}
+        """By the key of the claim, until its run has ended and everything is booked."""
+        self._sender = BackgroundTasks()
+        self._is_sending = False
+
+    def report(self, claim: Claim, total: float) -> None:
+        """Notes what a run has spent so far. It is called from any thread, also after the run."""
+        with self._lock, suppress(RuntimeError):  # a late thread may find the loop closed
+            self._account_of(claim).total = total
+            if not self._is_sending:
+                self._is_sending = True
+                start = self._sender.keep_running
+                context = contextvars.Context()
+                self._loop.call_soon_threadsafe(start, self._send_all, context=context)
+
+    async def with_write(
+        self, claim: Claim, label: WriteLabel, send: Callable[[WriteLabel], Awaitable[T]]
+    ) -> T:
+        """Sends a write whose label books the run's spending."""
+        account = self._accounts.get(claim.key)
+        if account is None:
+            return await send(label)
+        owners = claim.spec.budget_owners(claim.id)
+        local_owners = tuple(owner for owner in owners if shard_of(owner) == shard_of(claim.id))
+        total = account.total
+        label = label._replace(owners=local_owners)
+        if total is None or total == account.written:
+            return await send(label)
+        account.is_writing = True
+        account.budgets.clear()
+        try:
+            await self._book_budgets(account, set(owners) - set(local_owners), total)
+            reply = await send(label._replace(total=total))
+        finally:
+            account.is_writing = False
+        account.booked = account.written = total
+        return reply
+
+    def note_budgets(self, claim: Claim, budgets: list[Budget]) -> None:
+        """Keeps the budgets from the reply to a write, for the next `check`."""
+        if claim.key in self._accounts:
+            self._accounts[claim.key].note(budgets)
+
+    async def book(self, claim: Claim) -> None:
+        """Books what a run has reported since the last booking."""
+        account = self._accounts.get(claim.key)
+        total = account.total if account else None
+        if account is None or total is None or total == account.booked:
+            return
+        await self._book_budgets(account, claim.spec.budget_owners(claim.id), total)
+        await self._engine().run(spend(claim.key, total))
+        account.booked = total
+
+    async def check(self, claim: Claim, what: str) -> None:
+        """Raises BudgetExceeded if a budget of the claim's task is used up."""
+        for owner in claim.spec.budget_owners(claim.id):
+            await self.book(claim)
+            budget = await self._read_budget(self._account_of(claim), owner)
+            check_budget(budget, what)
+
+    async def end_run(self, claim: Claim) -> None:
+        """Books against a run's budgets before its waiters go on. Limits get the outcome."""
+        account = self._accounts.get(claim.key)
+        if account is None:
+            return
+        if claim.spec.budget_owners(claim.id):
+            with suppress(CoordqError):  # it is tried again in the background
+                await self.book(claim)
+        with self._lock:
+            if account.total == account.booked:
+                self._accounts.pop(claim.key, None)
+
+    async def close(self, timeout_s: float) -> None:
+        """Wait until all is booked, or the time is over."""
+        await asyncio.sleep(0)  # the sender may be about to start
+        await self._sender.wait(timeout_s)
+        await self._sender.close()
+
+    def _account_of(self, claim: Claim) -> _Account:
+        return self._accounts.setdefault(claim.key, _Account(claim))
+
+    async def _book_budgets(self, account: _Account, owners: Iterable[str], total: float) -> None:
+        for owner in owners:
+            account.note([await self._engine().run(update_budget(owner, account.claim.key, total))])
+
+    async def _read_budget(self, account: _Account, owner: str) -> Budget:
+        budget, read_at = account.budgets.get(owner, (None, 0.0))
+        if budget is None or clock.monotonic() - read_at > FRESH_S:
+            budget = await self._engine().run(update_budget(owner))
+        if budget is None:
+            raise mark_final(_missing_budget(owner))
+        return budget
+
+    def _unbooked(self) -> list[_Account]:
+        accounts = list(self._accounts.values())  # threads add to them
+        return [account for account in accounts if account.total != account.booked]
+
+    async def _send_all(self) -> None:
+        while self._is_sending:
+            await asyncio.sleep(DELAY_S)
+            claims = [account.claim for account in self._unbooked() if not account.is_writing]
+            with suppress(RedisUnreachable):
+                await asyncio.gather(*map(self.book, claims))
+            with self._lock:
+                for key, account in list(self._accounts.items()):
+                    if account.total == account.booked and not self._is_running(key):
+                        del self._accounts[key]
+                self._is_sending = bool(self._unbooked())
+
+
+def _missing_budget(owner: str) -> TaskNotFound:
+    return TaskNotFound(
+        f"This task counts against the budget of task {owner}, which has expired or is on another "
+        "Redis. Enqueue it again, with a budget= of its own.",
+        id=owner,
+    )

@@ -1,0 +1,1 @@
+"""Claims tasks from Redis for the free slots, and commits their outcomes."""

@@ -1,0 +1,113 @@
+"""The decisions of a `TaskConsumer`, as pure functions without a clock or a connection.
+
+An *exchange* is one call to Redis that commits a *batch* of outcomes and claims new tasks.
+To *refill* is to claim one task for each slot that the batch frees.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from coordq.engine.call import PAGE_BYTES, chunks
+from coordq.work.tasks.calls.finish import OUTCOMES_MAX, TaskOutcome
+from coordq.work.worker.child.claiming.slots import ActiveClaim
+
+SPLIT_MIN: Final = 8
+"""A smaller batch is not worth splitting between the two commit loops."""
+DUE_MARGIN_S: Final = 0.001
+"""Added to the timer of a delayed task, since Redis reports the delay in whole milliseconds."""
+
+# The relative work that Redis has with one outcome. One call may cost `OUTCOMES_MAX`.
+PLAIN_COST: Final = 1
+MEDIUM_COST: Final = 3
+HIGH_COST: Final = 6
+WAIT_BYTES_PER_COST: Final = 512
+"""A wait costs more with each of its conditions, for which its size is a measure."""
+
+EndedRun = tuple[ActiveClaim, TaskOutcome]
+"""A claim whose handler has ended, with the outcome that Redis does not have yet."""
+
+
+def redis_cost(ended: EndedRun) -> int:
+    """Returns an outcome's cost. A success that no flow, parent, limit or key awaits is plain."""
+    active, outcome = ended
+    spec = active.claim.spec
+    if outcome.kind == "suspend":
+        return min(OUTCOMES_MAX, HIGH_COST + len(outcome.body) // WAIT_BYTES_PER_COST)
+    if spec.limits or active.claim.holds_slots or outcome.kind == "continue":
+        return HIGH_COST
+    if outcome.kind != "succeeded" or spec.flow or spec.parent or spec.unique:
+        return MEDIUM_COST
+    return PLAIN_COST
+
+
+def next_batch(waiting: Sequence[EndedRun], *, claims_held: int) -> list[EndedRun]:
+    """Returns the oldest waiting outcomes that fit into one call, by number, cost and bytes.
+
+    A large batch takes only half of the claims that the child holds. The other commit loop takes
+    the rest, so the child runs the first new tasks while Redis works on the second batch.
+    """
+    half = (claims_held + 1) // 2
+    max_count = min(OUTCOMES_MAX, max(SPLIT_MIN, half))
+    highest_cost = max(map(redis_cost, waiting[:max_count]), default=PLAIN_COST)
+    max_count = min(max_count, OUTCOMES_MAX // highest_cost)
+    return next(chunks(waiting, max_count, _size_in_bytes), [])
+
+
+def _size_in_bytes(ended: EndedRun) -> int:
+    active, outcome = ended
+    return active.claim.size + len(outcome.body)
+
+
+def fills_call(batch: Sequence[EndedRun]) -> bool:
+    """Returns whether the batch ends with a result that leaves no room for claimed tasks."""
+    if not batch:
+        return False
+    _, last_outcome = batch[-1]
+    return len(last_outcome.body) >= PAGE_BYTES
+
+
+def expects_no_tasks(batch: Sequence[EndedRun], *, is_blocked: bool, free_slots: int) -> bool:
+    """Returns whether a refill would probably find nothing, and can be left to the claim loop.
+
+    Args:
+        batch: The outcomes to commit. Any but a plain success may make a task ready.
+        is_blocked: Whether the claim loop has found nothing, and waits for a wake-up.
+        free_slots: Without one, a task may have become due for which no wake-up is sent.
+    """
+    if not is_blocked or free_slots <= 0:
+        return False
+    return len(batch) == 1 and redis_cost(batch[0]) == PLAIN_COST
+
+
+def claim_amount(*, refill: int, reserved: int, free_slots: int) -> int:
+    """Returns how many tasks an exchange has room for.
+
+    Args:
+        refill: The slots that the batch frees, and that this shard may use again.
+        reserved: Further slots that were reserved for this exchange.
+        free_slots: Negative if more slots are in use than the child may use now.
+    """
+    overbooked = max(0, -free_slots)
+    return max(0, refill + reserved - overbooked)
+
+
+def is_lease_fresh(*, unconfirmed_s: float, lease_ms: int) -> bool:
+    """Returns whether Redis has answered a heartbeat within half a lease."""
+    lease_s = lease_ms / 1000
+    return unconfirmed_s <= lease_s / 2
+
+
+def new_timer_time(*, now: float, due_in_ms: int, timer_at: float | None) -> float | None:
+    """Returns when to claim a delayed task, or None if the running timer fires early enough.
+
+    Args:
+        now: The event loop's time, in seconds, like the result.
+        due_in_ms: The time until the shard's next delayed task is due.
+        timer_at: When the running timer fires, or None without one.
+    """
+    due_at = now + due_in_ms / 1000 + DUE_MARGIN_S
+    if timer_at is not None and timer_at <= due_at:
+        return None
+    return due_at

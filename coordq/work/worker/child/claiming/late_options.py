@@ -1,0 +1,202 @@
+"""Gives their declared options to the tasks that were enqueued before any worker knew them.
+
+Before a child claims from a shard, it stores its declarations there, and sweeps the shard if one of
+them is new. From then on the scripts apply them by themselves; see `lua/catalog/declare.lua`.
+
+Only if Redis loses the declarations can the child still claim a task without its options. It then
+stores them again and gives the task back, which costs no attempt.
+
+Scripts cannot make a unique key from arguments. So a task whose declaration has one, or a delay, is
+also given back once; see `lua/catalog/lib/take_declared_key.lua`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.base.ids import shard_of
+from coordq.base.json_fields import read_json
+from coordq.engine import keys
+from coordq.engine.call import SMALL_PAGE, chunks
+from coordq.engine.codes import OPTION
+from coordq.engine.durability import skip_replica_wait
+from coordq.errors import CoordqError, Refused
+from coordq.work.handlers.catalog_entry import published_options
+from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.tasks.catalog.declared_options import TOO_LATE
+from coordq.work.tasks.catalog.late_declarations import (
+    ShardDeclaration,
+    declare,
+    make_declaration,
+    sweep,
+)
+from coordq.work.tasks.key_templates import fill_keys
+from coordq.work.tasks.option_table import ON_DUPLICATE
+from coordq.work.tasks.options import DEFAULTS, TaskTemplate, make_template
+from coordq.work.worker.child.running import outcomes
+
+if TYPE_CHECKING:
+    from coordq.engine.async_engine import AsyncEngine
+    from coordq.work.handlers.agent import Agent
+    from coordq.work.tasks.calls.claim import Claim
+    from coordq.work.tasks.spec import TaskSpec
+
+CHECK_S: Final = 60.0
+"""How often a child checks that a shard still has its declarations."""
+WAITING_PAGES_MAX: Final = 100
+"""For how many pages of tasks that cannot start yet the first claim waits."""
+RETRY_S: Final = 5.0
+GIVEN_BACK_MAX: Final = 1000
+"""How many of the tasks that it has given back a child remembers."""
+
+_log: Final = logging.getLogger("coordq.worker")
+
+
+def declarations_of(agents: Iterable[Agent]) -> list[ShardDeclaration]:
+    """Returns what the tasks of these agents declare."""
+    return [
+        make_declaration(
+            name,
+            published_options(handler),
+            agent=agent.name,
+            role=agent.role or "",
+            capabilities=agent.capabilities,
+        )
+        for agent in agents
+        for name, handler in agent.handlers.items()
+    ]
+
+
+class LateOptions:
+    """Keeps the declarations of one child on all shards."""
+
+    def __init__(self, engine: AsyncEngine, declarations: list[ShardDeclaration]) -> None:
+        self._engine = engine
+        self._declarations = declarations
+        self.names = frozenset(one.name for one in self._declarations if one.has_options)
+        """The names of the tasks that declare any option."""
+        self.applied = [asyncio.Event() for _ in range(engine.shards)]
+        """For each shard: set once the child may claim from it."""
+        self._given_back: deque[str] = deque(maxlen=GIVEN_BACK_MAX)
+
+    async def maintain(self, shard: int) -> None:
+        """Applies the declarations on a shard, and again whenever the shard has lost them."""
+        is_complete = False
+        while True:
+            try:
+                if not is_complete or await self._has_work(shard):
+                    await self.apply(shard)
+                is_complete = True
+            except CoordqError as error:
+                if is_complete or not self.applied[shard].is_set():  # once for each outage
+                    _log.warning("cannot apply declared options on shard %d: %s", shard, error)
+                is_complete = False
+            self.applied[shard].set()  # also after an error: `give_back` protects the tasks
+            await asyncio.sleep(CHECK_S if is_complete else RETRY_S)
+
+    async def _has_work(self, shard: int) -> bool:
+        """Returns whether the shard has lost a declaration, or the end of a sweep."""
+        if not self.names:
+            return False
+        root = keys.root(self._engine.namespace, shard)
+        for page in chunks(keys.declaration(root, name) for name in self.names):
+            if await self._engine.execute(shard, "EXISTS", *page) < len(page):
+                return True
+        return bool(await self._engine.execute(shard, "EXISTS", keys.names_to_sweep(root)))
+
+    async def apply(self, shard: int) -> None:
+        """Stores the declarations on a shard, and sweeps it if one of them is new."""
+        pages = chunks(self._declarations, SMALL_PAGE, lambda one: len(one.options_json))
+        with skip_replica_wait():  # what a failover loses is done again
+            needs_sweep = [await self._engine.run(declare(shard, page)) for page in pages]
+            if any(needs_sweep):
+                await self._sweep(shard)
+
+    async def _sweep(self, shard: int) -> None:
+        waiting_pages = 0
+        while (left := await self._engine.run(sweep(shard))) != "done":
+            if left == "waiting":
+                waiting_pages += 1
+            if waiting_pages == WAITING_PAGES_MAX:
+                self.applied[shard].set()
+
+    def are_missing(self, claim: Claim) -> bool:
+        """Returns whether a task lacks its declared options, and has not begun without them."""
+        if claim.name not in self.names or claim.spec.given_options is None:
+            return False
+        return not claim.has_journal and not claim.stop_reason
+
+    async def give_back(self, claim: Claim) -> TaskOutcome:
+        """Returns an outcome by which a task gets its declared options instead of running."""
+        reason = "it did not have its declared options yet"
+        shard = shard_of(claim.id)
+        try:
+            await self.apply(shard)
+        except CoordqError as error:
+            return outcomes.snoozed(claim, RETRY_S, because=f"{reason}: {error}")
+        if claim.id in self._given_back:  # first in its queue again, it would hold up the others
+            key = keys.declaration(keys.root(self._engine.namespace, shard), claim.name)
+            reason = f"its declared options cannot be applied; if this lasts, delete the key {key}"
+            return outcomes.snoozed(claim, RETRY_S, because=reason)
+        self._given_back.append(claim.id)
+        return outcomes.released(claim, because=reason)
+
+    def with_key_and_delay(self, claim: Claim, declared: Mapping[str, Any]) -> TaskOutcome:
+        """Returns an outcome by which a task gets its unique key and delay instead of running.
+
+        Raises:
+            Refused: It cannot have the key (`declared-too-late`).
+            InvalidArguments: The key cannot be made from its arguments.
+        """
+        spec = claim.spec
+        given = set(spec.partly_declared or ())
+        if obstacle := _find_key_obstacle(spec, declared, self._engine.shards):
+            raise Refused(
+                f"Task {spec.name!r} was enqueued before a worker had declared it, and cannot get "
+                f"its unique key as declared, because {obstacle}. It may be a duplicate. Enqueue "
+                "it again, or retry it to run it as it is.",
+                code="declared-too-late",
+            )
+        wanted = ("delay",) if "unique" in given else TOO_LATE
+        options = {option: declared[option] for option in wanted if option in declared}
+        options |= {"tenant": spec.tenant or None, "headers": spec.headers}
+        filled = fill_keys(spec.name, read_json(claim.args), options)
+        template = make_template(spec.name, DEFAULTS.merge(**{**filled, "headers": None}))
+        delay_ms = 0 if given & {"delay", "at"} else int(template.delay)
+        words = _unique_key_options(spec, template, delay_ms) if template.spec.unique else ""
+        return TaskOutcome("set-unique", claim.id, claim.fence, words.encode(), delay_ms)
+
+
+def _find_key_obstacle(spec: TaskSpec, declared: Mapping[str, Any], shards: int) -> str:
+    """Returns why a task cannot have the key that a later call would get, or ""."""
+    given = spec.partly_declared or ()
+    missed = {option: value for option, value in declared.items() if option not in given}
+    if spec.unique:
+        # Its duplicates have been decided already, by other rules.
+        replaces = ON_DUPLICATE.get(missed.get("on_duplicate", ""))
+        differs = replaces or missed.get("unique_for") or missed.get("tenant")
+        return "its call lacked the tenant, unique_for or on_duplicate" if differs else ""
+    if missed.get("unique") is None:
+        return ""
+    if "on_duplicate" in given:
+        return "its call gave on_duplicate without the key"
+    if spec.flow or spec.depends_on:
+        return "a task in a flow or with parents has no such key"
+    # Even if it happens to be the right one, or the same code would work for some keys only.
+    return "the key would have chosen its shard" if shards > 1 else ""
+
+
+def _unique_key_options(spec: TaskSpec, template: TaskTemplate, delay_ms: int) -> str:
+    """Returns what an enqueue would have added to the spec line for the key of a template."""
+    words = {
+        OPTION.UNIQUE: template.spec.unique,
+        OPTION.UNIQUE_FOR: template.spec.unique_ms,
+        OPTION.UNIQUE_MODE: template.on_duplicate,
+        OPTION.DELAY: delay_ms,
+        OPTION.LIMITS: ",".join(spec.limits + template.spec.limits),  # keep-last has one
+    }
+    return " ".join(f"{letter}={value}" for letter, value in words.items() if value)

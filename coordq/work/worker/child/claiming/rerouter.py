@@ -1,0 +1,198 @@
+"""Passes a task whose arguments do not fit this worker's code to workers with other code.
+
+Every worker registers a code version: a hash of what it serves and how it reads arguments. A task
+is offered to each live version in turn, at no cost in attempts, and its stored error lists those
+that could not read it. A version whose workers have stopped or crashed may be restarting, so
+the task waits ten minutes for it. It becomes a dead letter when no other version is left.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import sys
+from collections.abc import Iterable, Mapping, Sequence
+from functools import cache
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.base import clock
+from coordq.base.content_hash import short_hash
+from coordq.base.json_fields import dump_json, read_json
+from coordq.errors import CoordqError, InvalidArguments, UnrecognizedData
+from coordq.work.tasks.calls.code_versions import RENEW_S, list_code_versions, register_code_version
+from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.tasks.calls.queries import get_task
+from coordq.work.tasks.queues.calls import WorkerView
+from coordq.work.tasks.queues.stats import read_workers
+from coordq.work.tasks.stored_error import error_body
+from coordq.work.worker.child.running import outcomes
+
+if TYPE_CHECKING:
+    from coordq.engine.async_engine import AsyncEngine
+    from coordq.work.handlers.agent import Agent
+    from coordq.work.handlers.listener import Listener
+    from coordq.work.tasks.calls.claim import Claim
+    from coordq.work.tasks.model import Task
+
+DELAYS_S: Final = (2, 4, 8, 15)
+"""For how long a task is left to another version in each round; the last one is repeated."""
+CACHE_S_PER_WORKER: Final = 0.005
+"""A long list of workers is kept longer, so that a flood of invalid tasks costs Redis little."""
+
+_log: Final = logging.getLogger("coordq.worker")
+
+
+class Rerouter:
+    """Decides what happens to tasks that this child cannot read.
+
+    Args:
+        version: The child's own `code_version`.
+    """
+
+    def __init__(self, engine: AsyncEngine, version: str) -> None:
+        self._engine = engine
+        self._version = version
+        self._lock = asyncio.Lock()
+        self._workers: Sequence[WorkerView] = ()
+        self._recent: Sequence[WorkerView] = ()
+        self._valid_until = -math.inf
+
+    async def register(self, queues: Sequence[str], agents: Sequence[Mapping[str, Any]]) -> None:
+        """Tells other workers that this version exists, so that they wait for its restart."""
+        try:
+            await self._engine.run(register_code_version(self._version, queues, agents))
+        except CoordqError as failure:
+            _log.warning("cannot register the version of the code: %s", failure)
+
+    async def renew(self, queues: Sequence[str], agents: Sequence[Mapping[str, Any]]) -> None:
+        """Repeats `register`, for ever."""
+        while True:
+            await asyncio.sleep(RENEW_S)
+            await self.register(queues, agents)
+
+    async def outcome(self, claim: Claim, error: InvalidArguments) -> TaskOutcome:
+        """Returns a reroute, or a dead letter if no live or recent version is still untried."""
+        try:
+            task = (await self._engine.run(get_task(claim.id))).task
+            workers, recent = await self._live_and_recent()
+        except UnrecognizedData:  # no version can read it
+            return outcomes.failed(claim, error, error.code)
+        except CoordqError as failure:
+            _log.warning("task %s: cannot look for other versions: %s", claim.id, failure)
+            reason = f"a worker could neither read it nor look for other versions: {failure}"
+            return outcomes.snoozed(claim, DELAYS_S[0], because=reason)
+        earlier_error = task.error or {}
+        rounds = earlier_error.get("reroutes", 0)
+        tried = sorted({*earlier_error.get("unreadable_by", ()), self._version})
+        untried = _untried(task, workers, tried) or _untried(task, recent, tried)
+        body: dict[str, Any] = read_json(error_body(error, error.code))
+        # A worker that is still loading may turn out to have another version.
+        awaits_loading = not untried and rounds < len(DELAYS_S) and _any_loading(task, workers)
+        if not untried and not awaits_loading:
+            body["versions_tried"] = len(tried)  # without the list: a requeue tries all again
+            return TaskOutcome("failed", claim.id, claim.fence, dump_json(body))
+        _log.info(
+            "task %s is left to workers with another version of the code: %s",
+            claim.id,
+            body["message"],
+        )
+        body |= {
+            "rerouted_to": untried[rounds % len(untried)] if untried else "",
+            "unreadable_by": tried,
+            "reroutes": rounds + 1,
+            "fence": claim.fence,
+        }
+        delay_s = DELAYS_S[min(rounds, len(DELAYS_S) - 1)]
+        return TaskOutcome("reroute", claim.id, claim.fence, dump_json(body), delay_s * 1000)
+
+    async def _live_and_recent(self) -> tuple[Sequence[WorkerView], Sequence[WorkerView]]:
+        """Returns the workers that take new tasks, and the recent versions.
+
+        Calls at the same time share one request.
+        """
+        asked_at = clock.monotonic()
+        async with self._lock:
+            if self._valid_until < asked_at:
+                began = clock.monotonic()
+                workers = await read_workers(self._engine)
+                self._workers = [
+                    worker for worker in workers if worker.info.get("state") != "draining"
+                ]
+                self._recent = await self._engine.run(list_code_versions())
+                self._valid_until = began + CACHE_S_PER_WORKER * len(workers)
+        return self._workers, self._recent
+
+
+def _untried(task: Task, workers: Iterable[WorkerView], tried: Sequence[str]) -> list[str]:
+    """Returns the code versions of the workers that could claim the task, except `tried`."""
+    from coordq.work.explain.sentences import can_claim
+
+    reported = (worker.info.get("code_version") for worker in workers if can_claim(worker, task))
+    versions = {version for version in reported if isinstance(version, str) and version}
+    return [version for version in sorted(versions) if version not in tried]
+
+
+def _any_loading(task: Task, workers: Iterable[WorkerView]) -> bool:
+    """Returns whether a worker that may serve the task's queue has not loaded its code yet."""
+    # The last heartbeat of the worker that runs the task may be from before it had loaded its code.
+    own_name = (task.worker or "").partition("/")[0]
+    for worker in workers:
+        is_loading = worker.name != own_name and worker.info.get("code_version") == ""
+        queues = worker.info.get("queues")
+        if is_loading and (not queues or task.queue in queues):
+            return True
+    return False
+
+
+# Code versions
+
+
+def code_version(agents: Iterable[Agent], queues: Iterable[str]) -> str:
+    """Returns a hash that is the same for children that claim the same tasks and read them alike.
+
+    It covers the schemas of all arguments, and the source files of their classes and validators.
+    """
+    seen: dict[int, str] = {}
+    parts = []
+    for agent in agents:
+        for name, handler in agent.handlers.items():
+            schema = _hash_of(handler.signature.schema, seen)
+            parts.append(f"{name} {agent.name} {agent.role} {sorted(agent.capabilities)} {schema}")
+    return short_hash(repr((sorted(queues), sorted(parts))).encode())
+
+
+def listener_route(listener: Listener) -> str:
+    """Returns a hash that listeners share if they take the same messages and read them alike."""
+    schema = _hash_of(listener.signature.schema, {})
+    identity = (listener.name, listener.kind, sorted(listener.patterns), schema)
+    return short_hash(repr(identity).encode())
+
+
+def _hash_of(part: Any, seen: dict[int, str]) -> str:
+    """Describes a part of a schema without what differs between processes, such as addresses."""
+    if isinstance(part, dict):
+        if id(part) not in seen:  # schemas share their parts
+            seen[id(part)] = ""  # ends the recursion if the schema contains itself
+            is_schema = isinstance(part.get("type"), str)
+            skipped = ("ref", "schema_ref", "metadata", "default") if is_schema else ()
+            items = [f"{key}={_hash_of(part[key], seen)}" for key in part if key not in skipped]
+            if part.get("type") == "tuple":  # the only list whose order has a meaning
+                items.append(repr([_hash_of(item, seen) for item in part.get("items_schema", ())]))
+            seen[id(part)] = short_hash(repr(sorted(items)).encode())
+        return seen[id(part)]
+    if isinstance(part, list | tuple | set | frozenset):
+        return " ".join(sorted(_hash_of(inner, seen) for inner in part))
+    if callable(part):
+        module = sys.modules.get(getattr(part, "__module__", ""))
+        return getattr(part, "__qualname__", "") + _hash_of_file(getattr(module, "__file__", ""))
+    return repr(part).partition(" at 0x")[0]
+
+
+@cache
+def _hash_of_file(path: str | None) -> str:
+    try:
+        return short_hash(Path(path).read_bytes()) if path else ""
+    except OSError:
+        return ""

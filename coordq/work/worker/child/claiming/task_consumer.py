@@ -1,0 +1,596 @@
+"""Claims the tasks of one shard for a child process, and commits their outcomes.
+
+A consumer has three loops, each with a claimant name of its own:
+
+- the *claim loop*, `<worker>/<child>.<generation>:a`, blocks on wake-up keys while slots are free,
+  and claims, on a dedicated connection;
+- two *commit loops*, `...:b` and `...:c`, commit outcomes and claim as many tasks as they commit,
+  in the same round trip.
+
+While a commit is on its way outcomes collect; the next one takes all of them. So commits are
+immediate when little happens and batched under load, without a timer. There are two loops so that
+the child runs the next tasks while Redis works on a batch.
+
+A claim that would add to the child's load leaves their share to idle children, of any worker; see
+lua/tasks/lib/idle_peers.lua.
+
+`consumer_rules.py` decides the size of batches and claims, and when to claim a delayed task.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from dataclasses import dataclass, field
+from typing import Final
+
+from coordq.base import clock
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.engine import keys
+from coordq.engine.async_engine import AsyncEngine, DedicatedConnection, SharedConnection
+from coordq.engine.durability import skip_replica_wait
+from coordq.engine.scan import scan_set
+from coordq.errors import CoordqError, InvalidArguments, PayloadTooLarge, is_error
+from coordq.work.process.redis_outages import RefusalBackoff
+from coordq.work.tasks.calls.claim import ClaimRequest, ClaimResult, claim, sharing_with
+from coordq.work.tasks.calls.finish import FinishResult, TaskOutcome, finish
+from coordq.work.tasks.shards.calls import claim_permitted, grant_permits, refuse_all
+from coordq.work.tasks.stored_error import error_body
+from coordq.work.worker.child.claiming import consumer_rules
+from coordq.work.worker.child.claiming.claim_filter import ClaimFilter
+from coordq.work.worker.child.claiming.consumer_rules import EndedRun
+from coordq.work.worker.child.claiming.queue_window import QueueWindow
+from coordq.work.worker.child.claiming.slots import ActiveClaim, Slots
+from coordq.work.worker.child.reporting.task_log import TaskLog
+from coordq.work.worker.child.running.task_runner import TaskRunner
+from coordq.work.worker.recycling import RecyclingLimits
+from coordq.work.worker.settings import CLAIMANTS
+from coordq.work.worker.shared_claim_table import SharedClaimTable
+
+BLOCK_S: Final = 6.0
+"""A wake-up may be lost, so every few seconds one child of a worker claims without one."""
+BLOCK_MAX_S: Final = 24.0
+"""The longest time for a child to block: a dead connection is not noticed before."""
+LAST_CLAIM_S: Final = 2.0
+"""How long a draining child waits for the reply to its last claim."""
+PERMITS_S: Final = 2.0
+"""How long to wait for permits: without shard 0, tasks that have no limit must still run."""
+TURN_S: Final = 0.05
+"""For how long a shard may refill its slots while other shards wait for one."""
+CHECK_S: Final = 0.2
+"""How soon to check again whether claiming is allowed."""
+IDLE_AFTER_S: Final = 0.1
+"""How long after its last task a child claims once more, by which Redis learns that it is idle."""
+COULD_NOT_CLAIM: Final = -1
+"""The answer to a probe for which no claim was made."""
+
+_log = logging.getLogger("coordq.worker")
+
+
+@dataclass(slots=True)
+class TaskConsumerContext:
+    """What the consumers of a child share."""
+
+    engine: AsyncEngine
+    claim_table: SharedClaimTable
+    slots: Slots
+    runner: TaskRunner
+    limits: RecyclingLimits
+    claimant: str
+    """`<worker>/<child>.<generation>`"""
+    release: str
+    task_log: TaskLog | None
+    """None if only failures are logged."""
+    lease_ms: int
+    chunk: int
+    """How many tasks the claim loop claims at most: part of a child, so that a burst is shared."""
+    children: int
+    """How many children the worker has."""
+    has_batches: bool
+    """Whether a handler takes batches, which would not fill if tasks were left to idle peers."""
+    on_start: Callable[[], None]
+    """Called after tasks were started."""
+    on_failure: Callable[[BaseException], None]
+    """Called when a loop has failed. It cannot restart: it may have held claims or outcomes."""
+    options_applied: Sequence[asyncio.Event]
+    """For each shard: set once its ready tasks have their declared options."""
+    waiting_shards: set[int] = field(default_factory=set)
+    """The shards whose claim loops wait for a free slot."""
+    next_in_line: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Held by the one of them that has waited longest."""
+
+
+def _answer_probes(probes: list[asyncio.Future[int]], tasks_seen: int) -> None:
+    for probe in probes:
+        if not probe.done():  # its caller may have been cancelled
+            probe.set_result(tasks_seen)
+
+
+class TaskConsumer:
+    """The consumer of one shard. `start` it, `drain` it, `close` it."""
+
+    def __init__(
+        self, shard: int, *, context: TaskConsumerContext, claim_filter: ClaimFilter
+    ) -> None:
+        self.shard = shard
+        self._context = context
+        self._slots = context.slots
+        self._claim_filter = claim_filter
+        self._root = keys.root(context.engine.namespace, shard)
+        self._window = QueueWindow(self._root, claim_filter)
+        self._open = True
+        """False once the consumer drains."""
+        self._is_claiming = False
+        """The claim loop awaits a reply that may bring tasks, so it must not be cancelled."""
+        self._blocked = False
+        """The claim loop has found nothing, and waits for the wake-up of any task."""
+        self._unused_wakeup: bytes | None = None
+        """The key from which the claim loop has taken a marker, until it has claimed."""
+        self._refusals = RefusalBackoff(_log)
+        self._nonce = 0
+        self._outcomes: list[EndedRun] = []
+        self._idle: list[asyncio.Future[None]] = []
+        """The commit loops that wait, each for its future."""
+        self._woken = False
+        """A commit loop was woken, and has not taken the outcomes yet."""
+        self._claim_requested = False
+        self._probes: list[asyncio.Future[int]] = []
+        self._due_timer: asyncio.Handle | None = None
+        """Not a TimerHandle: for a time that has passed, uvloop returns one without `when`."""
+        self._due_at: float | None = None
+        """When `_due_timer` fires."""
+        self._idle_timer: asyncio.Handle | None = None
+        self._idle_claim = asyncio.Lock()
+        self._turn_ends = 0.0
+        self._connection: DedicatedConnection | None = None
+        self._tasks = BackgroundTasks(context.on_failure)
+        self._claim_task: asyncio.Task[None] | None = None
+
+    # -- start and end -------------------------------------------------------------------------
+
+    async def start(self) -> None:
+        """Start to claim."""
+        engine = self._context.engine
+        self._connection = await engine.dedicated(self.shard)
+        self._claim_task = self._tasks.start(self._claim_loop(self._connection))
+        for suffix in CLAIMANTS[1:]:
+            self._tasks.start(self._commit_loop(engine.shared(self.shard), suffix))
+
+    def drain(self) -> None:
+        """Claim nothing more. A claim on its way is awaited, so that its tasks are not lost."""
+        self._open = False
+        if self._due_timer is not None:
+            self._due_timer.cancel()
+        if self._claim_task is not None and not self._is_claiming:
+            self._claim_task.cancel()
+
+    async def wait_until_drained(self) -> bool:
+        """Wait, after `drain`, until no claim is on its way any more.
+
+        False if Redis did not answer the last one in time: it may have been granted all the same.
+        """
+        assert self._claim_task is not None
+        _, late = await asyncio.wait([self._claim_task], timeout=LAST_CLAIM_S)
+        for task in late:
+            task.cancel()
+        return not late
+
+    async def close(self) -> None:
+        """Stop at once and close the connection. Claims that are held stay in the claim table."""
+        self.drain()
+        await self._tasks.close()
+        if self._connection is not None:
+            await self._connection.close()
+
+    # -- claiming ------------------------------------------------------------------------------
+
+    def _claim_request(self, suffix: str, want: int, *, refill: int = 0) -> ClaimRequest:
+        # A call that is repeated after a lost reply keeps its nonce, and so gets the same tasks.
+        self._nonce += 1
+        name = f"{self._context.claimant}:{suffix}"
+        claim_filter = self._claim_filter
+        saturated = self._slots.saturated_names()
+        served = claim_filter.routes_without(saturated)
+        if want > refill and self._shares_tasks and not saturated:
+            is_idle = self._slots.in_use == 0
+            served = sharing_with(claim_filter.peers, served, is_idle=is_idle, refill=refill)
+        return ClaimRequest(
+            name,
+            str(self._nonce),
+            want,
+            "" if claim_filter.is_large else claim_filter.queue_order,
+            served,
+            self._context.lease_ms,
+        )
+
+    @property
+    def _shares_tasks(self) -> bool:
+        """A child with a large filter does not block on markers, so no peer could wake it."""
+        return not self._context.has_batches and not self._claim_filter.is_large
+
+    def _alone_if_idle(self) -> AbstractAsyncContextManager[None]:
+        """Lets an idle child make one claim at a time, since each would get a whole share."""
+        is_idle = self._slots.in_use == 0 and not self._outcomes
+        return self._idle_claim if is_idle else nullcontext()
+
+    def _may_claim(self) -> bool:
+        """Returns False while starting or draining, or while the shard may be out of reach."""
+        if not self._context.options_applied[self.shard].is_set():
+            return False
+        return self._open and consumer_rules.is_lease_fresh(
+            unconfirmed_s=self._context.claim_table.unconfirmed_s(self.shard),
+            lease_ms=self._context.lease_ms,
+        )
+
+    async def _claim_loop(self, connection: DedicatedConnection) -> None:
+        await self._context.options_applied[self.shard].wait()
+        while self._open:
+            if self._slots.free <= 0:
+                await self._pass_on_wakeup(connection)
+            self._context.waiting_shards.add(self.shard)
+            # The lock is fair, so the shards get a free slot in the order in which they asked.
+            async with self._context.next_in_line:
+                await self._slots.wait_for_room()
+            self._context.waiting_shards.discard(self.shard)
+            wanted = self._context.limits.remaining(
+                self._context.chunk, started=self._context.runner.tasks_started
+            )
+            if wanted <= 0 or not self._may_claim():
+                await self._pass_on_wakeup(connection)
+                await asyncio.sleep(CHECK_S)
+                continue
+            try:
+                async with self._alone_if_idle():
+                    has_more = await self._claim(connection, wanted)
+                if not has_more:
+                    await self._block(connection)
+                self._refusals.reset()
+            except CoordqError as error:
+                await self._refusals.pause("claiming", error)
+
+    async def _claim(self, connection: DedicatedConnection, wanted: int) -> bool:
+        """Claim up to `wanted` tasks; true if it is worth while to claim again at once."""
+        reserved = self._slots.reserve(wanted)
+        if not reserved:
+            return True
+        self._unused_wakeup = None
+        self._is_claiming = True
+        try:
+            request = await self._window.select(connection, self._claim_request("a", reserved))
+            claimed = await connection.run(claim(self.shard, request))
+        finally:
+            self._is_claiming = False
+            self._slots.release(reserved)
+        self._start_claimed(claimed)
+        if claimed.permit_requests:
+            self._is_claiming = True
+            try:
+                await self._claim_with_permits(connection, "a", claimed)
+            finally:
+                self._is_claiming = False
+        return await self._has_more_to_try(request, claimed) or claimed.more
+
+    async def _has_more_to_try(self, request: ClaimRequest, claimed: ClaimResult) -> bool:
+        """Whether there are new routes, or queues with tasks, that the request did not name."""
+        if claimed.routes_version == self._claim_filter.routes_version:
+            return self._claim_filter.is_large and self._window.record_claim(request, claimed)
+        members = await scan_set(self._context.engine, self.shard, keys.routes(self._root))
+        routes = (member.partition(" ")[2] for member in members)
+        self._claim_filter.update_routes(routes, version=claimed.routes_version)
+        return True
+
+    async def _claim_with_permits(
+        self, connection: SharedConnection, suffix: str, first: ClaimResult
+    ) -> None:
+        """Ask shard 0 whether limited tasks may start, and start those that may.
+
+        A request that gets no further is made again after a few seconds, by any worker.
+        """
+        requests = first.permit_requests
+        reserved = self._slots.reserve(len(requests))
+        try:
+            decisions = await self._get_permits(requests[:reserved])
+            request = self._claim_request(suffix, reserved)
+            claimed = await connection.run(claim_permitted(self.shard, request, decisions))
+        except CoordqError as error:
+            await self._refusals.pause("claiming", error)
+            return
+        finally:
+            self._slots.release(reserved)
+        self._start_claimed(claimed)
+        if first.more and self._open and self._slots.free:
+            self.request_claim()
+
+    async def _get_permits(self, requests: Sequence[bytes]) -> list[bytes]:
+        try:
+            async with asyncio.timeout(PERMITS_S):
+                return await self._context.engine.run(grant_permits(requests))
+        except (CoordqError, TimeoutError) as error:
+            _log.warning("limited tasks wait for shard 0: %s", str(error) or "it does not answer")
+            return refuse_all(requests)
+
+    async def _block(self, connection: DedicatedConnection) -> None:
+        """Wait for a wake-up. After a busy time old ones remain; each costs one empty claim."""
+        saturated = self._slots.saturated_names()
+        longest_s = min(BLOCK_MAX_S, BLOCK_S * self._context.children)
+        # No wake-up comes when a name is no longer saturated, so that is polled. Otherwise the
+        # jitter keeps the children from claiming all at once.
+        timeout_s = CHECK_S if saturated else longest_s * random.uniform(0.9, 1.0)
+        if self._open and self._claim_filter.is_large:
+            await self._window.wait(connection, timeout_s)
+        elif self._open:
+            own_key = keys.process_marker(self._root, self._context.claimant)
+            wakeup_keys = [*self._claim_filter.wakeup_keys(self._root, saturated), own_key]
+            self._blocked = not saturated
+            try:
+                popped = await connection.block("BZPOPMIN", *wakeup_keys, timeout_s=timeout_s)
+            finally:
+                self._blocked = False
+            if popped and popped[0] != own_key.encode():
+                self._unused_wakeup = popped[0]
+
+    async def _pass_on_wakeup(self, connection: DedicatedConnection) -> None:
+        """Puts back a marker that it cannot use, or the task would wait beside idle workers.
+
+        A commit loop or another shard may fill the slots while the claim loop blocks.
+        """
+        key, self._unused_wakeup = self._unused_wakeup, None
+        if key is not None:
+            with suppress(CoordqError), skip_replica_wait():  # others also wake by themselves
+                await connection.execute("ZADD", key, 0, 1)
+
+    # -- delayed tasks and probes --------------------------------------------------------------
+
+    def _schedule_claim(self, next_due_ms: int | None) -> None:
+        """Claim when the next delayed task is due: no wake-up is sent for it."""
+        if next_due_ms is None or not self._open:
+            return
+        loop = asyncio.get_running_loop()
+        due_at = consumer_rules.new_timer_time(
+            now=loop.time(), due_in_ms=next_due_ms, timer_at=self._due_at
+        )
+        if due_at is None:
+            return
+        if self._due_timer is not None:
+            self._due_timer.cancel()
+        self._due_at = due_at
+        self._due_timer = loop.call_at(due_at, self._on_due)
+
+    def _on_due(self) -> None:
+        self._due_timer = None
+        self._due_at = None
+        self.request_claim()
+
+    def _restart_idle_timer(self) -> None:
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+        self._idle_timer = asyncio.get_running_loop().call_later(IDLE_AFTER_S, self._on_idle)
+
+    def _on_idle(self) -> None:
+        if self._open and self._slots.in_use == 0:
+            self.request_claim()
+
+    def request_claim(self) -> None:
+        """Claim soon, without waiting for a wake-up."""
+        self._claim_requested = True
+        self._wake_committer()
+
+    async def probe(self) -> int:
+        """Claims now. Returns 0 if no task is left, more if some are, or `COULD_NOT_CLAIM`."""
+        answer: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        self._probes.append(answer)
+        self._wake_committer()
+        return await answer
+
+    # -- committing ----------------------------------------------------------------------------
+
+    def commit(self, active: ActiveClaim, outcome: TaskOutcome) -> None:
+        """Add an outcome to the next commit."""
+        self._outcomes.append((active, outcome))
+        if not self._woken:
+            self._wake_committer()
+
+    def _wake_committer(self) -> None:
+        """Wake one commit loop; it wakes the other one if it leaves something to do."""
+        while self._idle:
+            idle = self._idle.pop()
+            if not idle.done():  # it is cancelled when the consumer is closed
+                self._woken = True
+                idle.set_result(None)
+                return
+
+    async def _commit_loop(self, connection: SharedConnection, suffix: str) -> None:
+        loop = asyncio.get_running_loop()
+        while True:
+            while self._outcomes or self._claim_requested or self._probes:
+                async with self._alone_if_idle():
+                    await self._exchange(connection, suffix)
+            idle = loop.create_future()
+            self._idle.append(idle)
+            await idle
+
+    def _next_batch(self) -> list[EndedRun]:
+        """Takes the outcomes for one call, and wakes the other commit loop for the rest."""
+        batch = consumer_rules.next_batch(self._outcomes, claims_held=len(self._slots.active))
+        del self._outcomes[: len(batch)]
+        self._woken = False
+        if self._outcomes:
+            self._wake_committer()
+        return batch
+
+    async def _exchange(self, connection: SharedConnection, suffix: str) -> None:
+        """Commits a batch of outcomes, and claims tasks for the freed slots in the same call."""
+        batch = self._next_batch()
+        probes = self._probes
+        self._probes = []
+        batch_fills_call = consumer_rules.fills_call(batch)
+
+        # A probe or `request_claim` also asks for tasks for the slots that are free already.
+        reserved = 0
+        if probes or (self._claim_requested and not batch_fills_call):
+            self._claim_requested = False
+            reserved = self._slots.reserve(self._context.chunk)
+
+        is_sharded = self._context.engine.shards > 1
+        expects_no_tasks = consumer_rules.expects_no_tasks(
+            batch, is_blocked=self._blocked, free_slots=self._slots.free
+        )
+        refill = 0 if expects_no_tasks or batch_fills_call else len(batch)
+        if refill and is_sharded and self._is_turn_over():
+            # Leave these slots to a waiting shard. The next turn of this one begins now.
+            refill = 0
+            self._turn_ends = clock.monotonic() + TURN_S
+        wanted = self._claims_wanted(refill, reserved)
+
+        request = None
+        finished = None
+        try:
+            if wanted:
+                request = self._claim_request(suffix, wanted, refill=refill)
+                request = await self._window.select(connection, request)
+            if batch or wanted:
+                finished = await self._commit(connection, batch, request)
+        finally:
+            self._slots.release(reserved)
+        # Only now are the slots free: until Redis has an outcome, its lease must be renewed.
+        self._free_slots(batch, finished)
+
+        tasks_seen = COULD_NOT_CLAIM
+        if finished is not None and request is not None:
+            tasks_seen = await self._follow_up(connection, suffix, request, finished.claimed)
+        self._slots.update_waiters()
+        _answer_probes(probes, tasks_seen)
+        if batch and self._slots.in_use == 0 and self._shares_tasks:
+            self._restart_idle_timer()
+
+        may_have_left_tasks = not wanted and not expects_no_tasks
+        if may_have_left_tasks and (is_sharded or batch_fills_call):
+            await self._wake_claim_loop(connection)
+
+    async def _follow_up(
+        self,
+        connection: SharedConnection,
+        suffix: str,
+        request: ClaimRequest,
+        claimed: ClaimResult,
+    ) -> int:
+        """Start the tasks that a commit has claimed. Returns 0 only if nothing is left to claim."""
+        tasks_seen = self._start_claimed(claimed) + len(claimed.permit_requests)
+        if claimed.permit_requests:
+            await self._claim_with_permits(connection, suffix, claimed)
+        has_more = await self._has_more_to_try(request, claimed) or claimed.more
+        if has_more and self._slots.free > 0:
+            self.request_claim()
+        if has_more or claimed.next_due_ms == 0:
+            tasks_seen += 1
+        return tasks_seen
+
+    def _is_turn_over(self) -> bool:
+        """Returns whether this shard has had its `TURN_S`, and another one waits for a slot."""
+        if clock.monotonic() < self._turn_ends:
+            return False
+        other_waiting_shards = self._context.waiting_shards - {self.shard}
+        return bool(other_waiting_shards)
+
+    async def _wake_claim_loop(self, connection: SharedConnection) -> None:
+        """Make up for a claim that was left out: no commit on this shard may follow to do so."""
+        if self._open and self.shard not in self._context.waiting_shards:
+            with suppress(CoordqError):  # it also wakes by itself, later
+                for key in self._claim_filter.wakeup_keys(self._root)[:1]:
+                    await connection.execute("ZADD", key, 0, 1)
+
+    def _claims_wanted(self, refill: int, reserved: int) -> int:
+        """Returns how many tasks to claim, within the slots and the child's `max_tasks`."""
+        amount = consumer_rules.claim_amount(
+            refill=refill, reserved=reserved, free_slots=self._slots.free
+        )
+        if not amount or not self._may_claim():
+            return 0
+        return self._context.limits.remaining(amount, started=self._context.runner.tasks_started)
+
+    async def _commit(
+        self,
+        connection: SharedConnection,
+        batch: list[EndedRun],
+        request: ClaimRequest | None,
+    ) -> FinishResult | None:
+        """Send outcomes until Redis has taken them; None if that did not work at once."""
+        try:
+            return await self._finish(connection, batch, request)
+        except CoordqError as error:
+            await self._refusals.pause("finishing", error)
+        # One bad outcome fails the whole call, and must not hold up the others.
+        for active, outcome in batch:
+            await self._commit_alone(connection, active, outcome)
+        self._refusals.reset()
+        return None
+
+    async def _finish(
+        self,
+        connection: SharedConnection,
+        batch: list[EndedRun],
+        request: ClaimRequest | None = None,
+    ) -> FinishResult:
+        outcomes = [outcome for _, outcome in batch]
+        call = finish(self.shard, outcomes, request, release=self._context.release)
+        finished = await connection.run(call)
+        if self._context.task_log is not None:
+            self._context.task_log.write(batch, finished.statuses)
+        return finished
+
+    async def _commit_alone(
+        self, connection: SharedConnection, active: ActiveClaim, outcome: TaskOutcome
+    ) -> None:
+        """Send one outcome. One that can never be sent is replaced by a failure that says so."""
+        while True:
+            try:
+                await self._finish(connection, [(active, outcome)])
+            except CoordqError as error:
+                if not is_error(error, "script-error", InvalidArguments, PayloadTooLarge):
+                    await self._refusals.pause("finishing", error)
+                    continue
+                if outcome.kind == "failed":
+                    _log.exception("the outcome of task %s cannot be reported", outcome.id)
+                    return
+                body = error_body(error, "unreportable")
+                outcome = TaskOutcome("failed", outcome.id, outcome.fence, body)
+            else:
+                return
+
+    def _free_slots(self, batch: list[EndedRun], finished: FinishResult | None) -> None:
+        for active, _ in batch:
+            self._slots.remove(active)
+        if finished is None or "stale" not in finished.statuses:
+            return
+        for (active, _), status in zip(batch, finished.statuses, strict=True):
+            if status == "stale":
+                _log.warning(
+                    "task %s (%s): its outcome was refused, because the claim was lost",
+                    active.claim.id,
+                    active.claim.name,
+                )
+
+    def _start_claimed(self, claimed: ClaimResult) -> int:
+        """Start the claimed tasks; returns how many there are."""
+        runner = self._context.runner
+        # Claims that were sent at the same time can together exceed `max_tasks`.
+        allowed = self._context.limits.remaining(len(claimed.claims), started=runner.tasks_started)
+        if not self._open:
+            allowed = 0
+        for granted in claimed.claims[:allowed]:
+            runner.start(granted, self.commit)
+        for granted in claimed.claims[allowed:]:
+            runner.release_immediately(granted, self.commit)
+        self._schedule_claim(claimed.next_due_ms)
+        amount = len(claimed.claims)
+        if amount:
+            self._claim_filter.end_turn(claimed.claims)
+            runner.count_waits(claimed)
+            self._slots.update_waiters()
+            self._context.on_start()
+            if claimed.more and self._open and self._slots.free > 0:
+                self.request_claim()
+        return amount

@@ -1,0 +1,64 @@
+"""Runs an event loop so that handlers can neither stop it nor exhaust its default executor."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any, Final, TypeVar
+
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.work.worker.child.containment.thread_pool import ThreadPool
+
+T = TypeVar("T")
+DEFAULT_THREADS: Final = min(32, (os.cpu_count() or 1) + 4)
+"""As many as asyncio's own default executor has."""
+
+
+def run_until_done(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
+    """Runs the loop until `work` has ended; returns its result, or raises its error.
+
+    asyncio stops a loop when any task raises SystemExit or KeyboardInterrupt. Here the loop goes
+    on, as it does after `loop.stop()`, so that the error reaches the handler that awaits the task.
+    """
+    loop.set_default_executor(_DefaultExecutor(loop))
+    main_task: asyncio.Future[T] | None = None
+
+    def start() -> None:
+        nonlocal main_task
+        main_task = BackgroundTasks.start_awaited(work)
+        main_task.add_done_callback(lambda _: loop.stop())
+
+    loop.call_soon(start)
+    while main_task is None or not main_task.done():
+        with contextlib.suppress(SystemExit, KeyboardInterrupt):
+            loop.run_forever()
+    return main_task.result()
+
+
+class _DefaultExecutor(ThreadPoolExecutor):
+    """Runs `asyncio.to_thread` in our pool, where calls that nobody awaits any more do not count.
+
+    Otherwise a few handlers that timed out would take all threads, also those in which the worker
+    resolves the address of Redis. asyncio demands the base class; its threads are never started.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        super().__init__()
+        self._loop = loop
+        self._pool = ThreadPool(DEFAULT_THREADS)
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:  # noqa: FBT001, FBT002
+        super().shutdown(wait, cancel_futures=cancel_futures)
+        self._pool.close()
+
+    def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+        def guarded() -> T:
+            try:
+                return fn(*args, **kwargs)
+            except GeneratorExit as error:  # in a future it would close the awaiting coroutines
+                raise RuntimeError(repr(error)) from error
+
+        return asyncio.run_coroutine_threadsafe(self._pool.call(guarded), self._loop)

@@ -1,0 +1,297 @@
+"""The process of a task with `isolation="process"`.
+
+It receives one *job*, which is a claim with the worker's settings, runs it with an `Executor` of
+its own, and sends back the outcome. `isolated_process.py` is the worker's side.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import signal
+import socket
+import sys
+import threading
+from collections.abc import Callable, Sequence
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.base import blocking_waits, clock, metrics, tracing
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.process_table import in_session, signal_each
+from coordq.base.terminal import traceback_lines, write_lines
+from coordq.engine.redis_url import parse
+from coordq.errors import CoordqError, InvalidInput
+from coordq.work.handlers import default_client
+from coordq.work.process import exit_deadline, logs, process_group
+from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.tasks.journal.api import get_history
+from coordq.work.tasks.journal.saved_state import SavedState
+from coordq.work.tasks.spec import read_spec
+from coordq.work.worker.child.backend.context_clients import ContextClients
+from coordq.work.worker.child.containment import forks
+from coordq.work.worker.child.containment.event_loop import run_until_done
+from coordq.work.worker.child.containment.isolated_process import LENGTH, frame
+from coordq.work.worker.child.containment.process_exit import exit_now, flush_output
+from coordq.work.worker.child.containment.thread_pool import ThreadPool
+from coordq.work.worker.child.running.executor import Executor
+from coordq.work.worker.child.startup.loader import load
+
+if TYPE_CHECKING:
+    from coordq.work.handlers.agent import Agent
+    from coordq.work.handlers.handler import Handler
+    from coordq.work.tasks.progress import Progress
+
+THREADS: Final = 4
+INTERRUPT_AFTER_S: Final = 0.5
+"""How long a sync handler has to notice a stop, before CancelledError is raised in it."""
+POLL_S: Final = 0.01
+
+
+class _ParentPipe:
+    """Sends messages to the worker, from any thread. It is also the run's reporter."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        self._sock = sock
+        self._lock = threading.Lock()
+        self._pid = os.getpid()
+        self.on_stop: Callable[[str], object] | None = None
+        """Gets the reason when the worker stops the run. It is set when the run begins."""
+        self.draining = asyncio.Event()
+        """Nobody awaits it in this process, so any thread may set it."""
+
+    def send(self, *message: Any) -> None:
+        if os.getpid() != self._pid:
+            return  # a fork has no socket
+        with self._lock:
+            self._sock.sendall(frame(list(message)))
+
+    def progress(self, _: Any, progress: Progress, /) -> None:
+        self.send("progress", progress.to_json())
+
+    def log(self, _: Any, line: str, /) -> None:
+        self.send("log", line)
+
+
+def _read_message(sock: socket.socket) -> Any:
+    """Returns kind and content of the worker's next message. Raises OSError after the last."""
+    (size,) = LENGTH.unpack(_read_exactly(sock, LENGTH.size))
+    return json.loads(_read_exactly(sock, size))
+
+
+def _read_exactly(sock: socket.socket, size: int) -> bytearray:
+    # Not with `sock.makefile`, which would keep the socket open in forks.
+    received = bytearray()
+    while len(received) < size:
+        part = sock.recv(size - len(received))
+        if not part:
+            raise ConnectionError("the worker has closed the socket")
+        received += part
+    return received
+
+
+def _die_with_worker(sock: socket.socket, pipe: _ParentPipe) -> None:
+    """Kills this process and all that it has started, once the worker closes the socket.
+
+    Until then it passes on the worker's stop. Before the run has begun, that kills it too.
+    """
+    with contextlib.suppress(OSError, ValueError, RuntimeError):
+        while True:
+            kind, reason = _read_message(sock)
+            if kind == "drain":
+                pipe.draining.set()
+            elif reason is None or pipe.on_stop is None:
+                break
+            else:
+                pipe.on_stop(reason)
+    try:
+        others = {process.group for process in in_session(os.getpid())} - {os.getpid()}
+        signal_each((-group for group in others), signal.SIGKILL)
+    finally:
+        os.killpg(0, signal.SIGKILL)
+
+
+async def _stop(executor: Executor, claim: Claim, pipe: _ParentPipe, reason: str) -> None:
+    """Stops the run, and asks the worker for more time if the handler begins to clean up."""
+    executor.cancel(claim.key, reason)
+    interrupt_at = clock.monotonic() + INTERRUPT_AFTER_S
+    needs_interrupt = not executor.handlers[claim.name].is_async
+    while executor.is_running(claim.key):
+        if executor.is_cleaning_up(claim.key):
+            pipe.send("cleans-up")
+            return
+        if needs_interrupt and clock.monotonic() >= interrupt_at:
+            needs_interrupt = False
+            # A signal also ends a blocking call, such as a sleep or a read.
+            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGURG)
+        await asyncio.sleep(POLL_S)
+
+
+def _raise_cancelled(*_: object) -> None:
+    if blocking_waits.current_claims.get():  # otherwise the handler has just ended
+        raise asyncio.CancelledError
+
+
+async def _run(
+    job: dict[str, Any], pipe: _ParentPipe, handler: Handler, threads: ThreadPool
+) -> TaskOutcome | None:
+    claim = _claim(job)
+    blocking_waits.served_namespaces.add(job["namespace"])
+    blocking_waits.wait_observer.set(lambda _, change, queue: pipe.send("wait", change, queue))
+    # now, before the handler can change the environment or the folder
+    address = parse(job["url"], namespace=job["namespace"])
+    clients = ContextClients(address, job["shards"], job["consensus"])
+    default_client.worker_clients.set(clients.get)
+    executor = Executor(
+        {handler.name: handler},
+        reporter=pipe,
+        provider=clients.get,
+        threads=threads,
+        result_max=job["result_max"],
+        engine=lambda: clients.get(True).engine,
+    )
+    executor.draining = pipe.draining
+    executor.threads.waits_only_for_clean_up = True
+    executor.on_extended_timeout = lambda seconds: pipe.send("extends-timeout", seconds)
+    executor.on_journal_read = lambda: pipe.send("journal-read")
+    if job["has_journal"]:
+        claim.history = await get_history(clients.get(True).engine, claim.id)
+    await executor.boot()
+    loop = asyncio.get_running_loop()
+    pipe.on_stop = lambda reason: asyncio.run_coroutine_threadsafe(
+        _stop(executor, claim, pipe, reason), loop
+    )
+    outcome = await executor.run(claim)
+    await executor.close()
+    await clients.close()
+    if changes := metrics.changes({}):
+        pipe.send("metrics", changes)
+    return outcome
+
+
+def _claim(job: dict[str, Any]) -> Claim:
+    spec = read_spec(job["spec"].encode())
+    saved_state = SavedState(**job["saved_state"]) if job["saved_state"] else None
+    return Claim(
+        id=job["id"],
+        fence=job["fence"],
+        version=job["version"],
+        attempt=job["attempt"],
+        crashes=job["crashes"],
+        spec=spec,
+        args=job["args"].encode(),
+        key=job["member"],
+        saved_state=saved_state,
+        stop_reason=job["stop_reason"],
+        is_held=job["is_held"],
+        holds_slots=job["holds_slots"],
+    )
+
+
+def _import_agents(job: dict[str, Any], pipe: _ParentPipe) -> list[Agent]:
+    """Imports the task's targets as the worker has. Raises InvalidInput."""
+    _change_directory(job["import_cwd"])
+    began = clock.monotonic()
+    agents = load(job["targets"])
+    pipe.send("imported", clock.monotonic() - began)
+    return agents
+
+
+def _find_handler(job: dict[str, Any], loaded: Sequence[Agent]) -> Handler:
+    """Returns the task's handler, set to run in this process. Raises InvalidInput."""
+    name = _claim(job).name
+    # Another agent will do if there is only one: its name may contain the id of the process.
+    agents = [agent for agent in loaded if name in agent.handlers]
+    for agent in agents:
+        if agent.name == job["agent"] or len(agents) == 1:
+            handler = agent.handlers[name]
+            handler.isolation = "none"
+            return handler
+    raise InvalidInput(
+        f"a fresh process found no task {name!r} in {', '.join(job['targets'])}.",
+        code="invalid-agent",
+    )
+
+
+def _run_and_report(
+    job: dict[str, Any], pipe: _ParentPipe, handler: Handler, threads: ThreadPool
+) -> None:
+    """Runs the job and sends its outcome.
+
+    It is sent before the loop closes, since closing waits for what the handler has left running.
+    """
+    with contextlib.closing(threads), asyncio.Runner() as runner:
+        try:
+            outcome = run_until_done(runner.get_loop(), _run(job, pipe, handler, threads))
+        except CoordqError as error:
+            pipe.send("unloadable", str(error))
+        except BaseException as error:  # noqa: BLE001 - a crash, in whichever thread this runs
+            write_lines(traceback_lines(error), sys.stderr)
+            exit_now(1)
+        else:
+            flush_output()
+            if outcome is None:
+                pipe.send("lost")
+            else:
+                pipe.send("outcome", asdict(outcome) | {"body": outcome.body.decode()})
+            if tracing.tracer is not None:  # after the outcome: the collector may be down
+                tracing.tracer.flush()
+
+
+def _change_directory(folder: str) -> None:
+    with contextlib.suppress(OSError):  # a deploy may have removed it
+        os.chdir(folder)
+
+
+def main() -> None:
+    """Runs the one task that the worker sends over the inherited socket."""
+    exit_deadline.set_alarm_on_parent_exit()
+    run_job(socket.socket(fileno=int(sys.argv[1])))
+
+
+def run_job(sock: socket.socket, preloaded: Sequence[Agent] = ()) -> None:
+    """Reads the job and runs it. A fork of the template process has its agents `preloaded`."""
+    process_group.kill_group_at_exit()
+    forks.close_in_forks(sock)
+    # Heroku and systemd signal every process of a worker. The worker decides when this one stops.
+    signal.signal(signal.SIGTERM, lambda *_: None)
+    forks.install((signal.SIGTERM,))
+    try:
+        _kind, job = _read_message(sock)
+        sock.sendall(frame(["started"]))
+    except ConnectionError:  # the attempt was stopped while this process started
+        return
+    if preloaded:
+        logs.rename(job["logs"]["who"])
+    elif job["logs"]:
+        logs.configure(**job["logs"], everything=True)
+    pipe = _ParentPipe(sock)
+    BackgroundTasks.start_thread(_die_with_worker, sock, pipe)
+    default_client.worker_options.update(
+        url=job["url"], namespace=job["namespace"], consensus=job["consensus"]
+    )
+    sys.path[:] = job["path"]
+    try:
+        handler = _find_handler(job, preloaded or _import_agents(job, pipe))
+    except CoordqError as error:
+        pipe.send("unloadable", str(error))
+        return
+    default_client.export_worker_address()
+    _change_directory(job["cwd"])
+    if handler.is_async:
+        _run_and_report(job, pipe, handler, ThreadPool(THREADS))
+        return
+    # A sync handler gets the main thread, which signal handlers and some libraries need.
+    signal.signal(signal.SIGURG, _raise_cancelled)
+    threads = ThreadPool(1)
+    work = threads.adopt_thread()
+    loop_thread = BackgroundTasks.start_thread(_run_and_report, job, pipe, handler, threads)
+    work()
+    loop_thread.join()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,302 @@
+"""Runs one task in a process of its own: `isolation="process"`.
+
+This is for code that leaks, crashes, holds the GIL or must be stoppable at any moment. The process
+is started anew (never forked: the worker has threads), loads the same targets, runs the one task
+with its dependencies and middleware, and sends the outcome over a socket. Both sides use JSON,
+never pickle; each message begins with its length. With `--preload`, the template process forks it.
+
+The process leads a process group, which is killed when the task is stopped or has ended, so nothing
+that it started stays behind. It kills its group itself when the worker's end of the socket closes:
+when the worker dies, its isolated tasks die as well. Its stdout and stderr are the worker's.
+
+A stop that ends the task is first passed on to a handler with a context, for its clean-up steps.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import logging
+import os
+import signal
+import socket
+import struct
+import sys
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.base import metrics, tracing
+from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
+from coordq.base.blocking_waits import report_wait
+from coordq.base.subprocesses import kill_session
+from coordq.errors import InvalidInput
+from coordq.work.process import logs
+from coordq.work.process.main_process import kill_group
+from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.tasks.progress import read_progress
+from coordq.work.tasks.spec import write_spec
+from coordq.work.worker.child.containment import forks
+from coordq.work.worker.child.containment.working_directory import working_directory
+from coordq.work.worker.child.running.outcomes import Crashed
+from coordq.work.worker.preload.forked_process import ISOLATED, ForkedProcess
+
+if TYPE_CHECKING:
+    from coordq.work.handlers.context import ReporterProtocol
+    from coordq.work.worker.child.running.execution import Execution
+
+FRAME_MAX: Final = 256 * 1024 * 1024
+EXIT_S: Final = 2.0
+"""How long the process may take to exit after it has sent the outcome."""
+REACT_S: Final = 3.0
+"""How long it may take after a stop to end, or to begin its clean-up steps."""
+LENGTH: Final = struct.Struct(">I")
+_ROOT: Final = str(Path(__file__).resolve().parents[5])
+# Finds coordq where the worker found it, also in a checkout that is not installed.
+# The module runs as the main one, which multiprocessing imports in the processes that it spawns.
+_START: Final = (
+    "import runpy, sys; sys.path.append(sys.argv[2]); "
+    "runpy.run_module('coordq.work.worker.child.containment.isolated_main', None, '__main__', "
+    "alter_sys=True)"
+)
+_log: Final = logging.getLogger("coordq.worker")
+
+
+class _TerminatedAtStart(Exception):
+    """The process has got SIGTERM before it could ignore that, and has run nothing of the task."""
+
+
+@dataclass(frozen=True, slots=True)
+class Isolation:
+    """What the process of an isolated task must know of the worker.
+
+    `url`, `namespace`, `shards` and `consensus` say where `ctx.client` connects to.
+
+    Attributes:
+        targets: What the worker's agents were loaded from.
+        cwd: The folder in which the process runs, even if a handler has changed the worker's.
+        template: With `--preload`, the socket on which the template process takes requests.
+        tell_parent: Sends an event to the worker's parent process; see `ipc.py`.
+    """
+
+    targets: Sequence[str] = ()
+    url: str | None = None
+    namespace: str | None = None
+    shards: int = 1
+    consensus: str | None = None
+    cwd: str = field(default_factory=os.getcwd)
+    template: socket.socket | None = None
+    tell_parent: Callable[[dict[str, Any]], None] = field(default=lambda _: None)
+
+
+def frame(message: list[Any]) -> bytes:
+    """Returns a message as bytes: its length, then JSON."""
+    body = json.dumps(message, ensure_ascii=False).encode(errors="replace")
+    return LENGTH.pack(len(body)) + body
+
+
+async def run_isolated(
+    run: Execution,
+    isolation: Isolation,
+    *,
+    reporter: ReporterProtocol,
+    remaining_s: float | None,
+    result_max: int,
+    draining: asyncio.Event,
+) -> TaskOutcome | None:
+    """Runs a claim's task in a new process. Returns its outcome, or None for a lost claim.
+
+    When it is cancelled, it kills the process and its whole group.
+
+    Raises:
+        Crashed: If the process has ended without an outcome.
+        InvalidInput: With the code invalid-agent, if the process could not load the task.
+    """
+    job = _job(run, isolation, remaining_s, result_max)
+    while True:
+        with contextlib.suppress(_TerminatedAtStart):
+            return await _run_process(run, isolation, job, reporter=reporter, draining=draining)
+
+
+async def _run_process(
+    run: Execution,
+    isolation: Isolation,
+    job: dict[str, Any],
+    *,
+    reporter: ReporterProtocol,
+    draining: asyncio.Event,
+) -> TaskOutcome | None:
+    ours, theirs = socket.socketpair()
+    forks.close_in_forks(ours)
+    try:
+        process = await _start(theirs, isolation.template)
+    except BaseException:
+        ours.close()
+        raise
+    finally:
+        theirs.close()
+    writer: asyncio.StreamWriter | None = None
+    try:
+        isolation.tell_parent({"event": "isolated", "pid": process.pid})
+        reader, writer = await asyncio.open_connection(sock=ours)
+        writer.write(frame(["job", job]))
+        listening = BackgroundTasks.start_awaited(
+            _listen(reader, run, reporter, process, isolation=isolation)
+        )
+        announcing = BackgroundTasks.start_awaited(_announce_drain(draining, writer))
+        listening.add_done_callback(lambda _: announcing.cancel())
+        outcome = await _await_outcome(run, listening, writer)
+        if outcome is not None:
+            run.make_final()  # the wait for its exit is no part of the run
+        if outcome is not None and run.reason is None:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(process.wait(), EXIT_S)
+        return outcome
+    finally:
+        if writer is not None:
+            writer.close()
+        kill_group(process.pid)
+        isolation.tell_parent({"event": "isolated-ended", "pid": process.pid})
+        await process.wait()
+        await kill_session(process.pid)
+
+
+async def _start(
+    sock: socket.socket, template: socket.socket | None
+) -> asyncio.subprocess.Process | ForkedProcess:
+    """Starts a process that inherits `sock`: a fork of the template, unless that has died."""
+    if template is not None:
+        with contextlib.suppress(OSError):
+            fork = ForkedProcess(template, ISOLATED, [sock.fileno()])
+            if await fork.wait_for_start():
+                return fork
+    command = (sys.executable, "-P", "-c", _START, str(sock.fileno()), _ROOT)
+    return await asyncio.create_subprocess_exec(
+        *command,
+        stdin=asyncio.subprocess.DEVNULL,
+        pass_fds=(sock.fileno(),),
+        start_new_session=True,
+    )
+
+
+async def _announce_drain(draining: asyncio.Event, writer: asyncio.StreamWriter) -> None:
+    await draining.wait()
+    if not writer.is_closing():
+        writer.write(frame(["drain", None]))
+
+
+async def _await_outcome(
+    run: Execution, listening: asyncio.Future[TaskOutcome | None], writer: asyncio.StreamWriter
+) -> TaskOutcome | None:
+    """Returns what `listening` returns. After a stop, the process may first clean up."""
+    try:
+        await asyncio.wait([listening])
+    except asyncio.CancelledError:
+        if not run.may_clean_up or not run.handler.signature.shape.wants_context:
+            raise
+        writer.write(frame(["stop", run.reason]))
+        with run.no_repeated_cancellation():
+            await asyncio.wait([listening], timeout=REACT_S)
+            if left_s := run.clean_up_left_s():
+                await asyncio.wait([listening], timeout=left_s + EXIT_S)
+        if not listening.done() or listening.exception():
+            raise
+    finally:
+        if not listening.done():
+            await cancel_and_wait(listening)
+    return listening.result()
+
+
+def _job(
+    run: Execution, isolation: Isolation, remaining_s: float | None, result_max: int
+) -> dict[str, Any]:
+    """Returns all that `isolated_main.py` needs to run the claim, as JSON values."""
+    claim = run.claim
+    left_ms = 0 if remaining_s is None else max(1, round(remaining_s * 1000))
+    headers = {**claim.spec.headers, **tracing.current_context()}
+    return {
+        "id": claim.id,
+        "fence": claim.fence,
+        "version": claim.version,
+        "attempt": claim.attempt,
+        "crashes": claim.crashes,
+        "spec": write_spec(replace(claim.spec, timeout_ms=left_ms, headers=headers)),
+        "args": claim.args.decode(),
+        "member": claim.key,
+        "saved_state": claim.saved_state.to_json() if claim.saved_state else None,
+        "stop_reason": claim.stop_reason,
+        "is_held": claim.is_held,
+        "holds_slots": claim.holds_slots,
+        "has_journal": claim.has_journal,
+        "result_max": result_max,
+        "agent": run.handler.agent.name,
+        "targets": list(isolation.targets),
+        "import_cwd": working_directory.at_import or isolation.cwd,
+        "cwd": isolation.cwd,
+        "path": [str(entry) for entry in sys.path],
+        "url": isolation.url,
+        "namespace": isolation.namespace,
+        "shards": isolation.shards,
+        "consensus": isolation.consensus,
+        "logs": logs.configured,
+    }
+
+
+async def _listen(  # noqa: C901, PLR0912 - one case for each message
+    reader: asyncio.StreamReader,
+    run: Execution,
+    reporter: ReporterProtocol,
+    process: asyncio.subprocess.Process | ForkedProcess,
+    *,
+    isolation: Isolation,
+) -> TaskOutcome | None:
+    """Passes on what the process reports, until it sends the outcome."""
+    has_started = False
+    while (message := await _receive(reader, process.pid)) is not None:
+        match message:
+            case ["started"]:
+                has_started = True
+            case ["journal-read"]:
+                run.has_read_journal = True
+            case ["progress", fields]:
+                progress = read_progress(fields)
+                if progress is not None:
+                    reporter.progress(run.claim, progress)
+            case ["log", line]:
+                reporter.log(run.claim, line)
+            case ["wait", change, queue]:
+                report_wait(change, queue)
+            case ["extends-timeout", seconds]:
+                run.extend_timeout(seconds)
+            case ["metrics", changes]:
+                metrics.add_changes(changes)
+            case ["imported", seconds]:
+                isolation.tell_parent({"event": "imported", "seconds": seconds})
+            case ["unloadable", text]:
+                raise InvalidInput(text, code="invalid-agent")
+            case ["cleans-up"] if run.cancellation is not None:
+                run.cancellation.start_clock()
+            case ["lost"]:
+                return None
+            case ["outcome", fields]:
+                return TaskOutcome(**fields | {"body": fields["body"].encode()})
+    exit_code = await process.wait()
+    if exit_code == -signal.SIGTERM and not has_started:
+        raise _TerminatedAtStart
+    raise Crashed(exit_code)
+
+
+async def _receive(reader: asyncio.StreamReader, pid: int) -> Any:
+    """Returns the next message; None when the process has closed the socket, or was killed."""
+    try:
+        (size,) = LENGTH.unpack(await reader.readexactly(LENGTH.size))
+        if size <= FRAME_MAX:
+            with contextlib.suppress(ValueError):
+                return json.loads(await reader.readexactly(size))
+    except (asyncio.IncompleteReadError, ConnectionError):
+        return None
+    _log.error("killing the isolated process %d: its message is garbled or too large", pid)
+    kill_group(pid)
+    return None

@@ -1,0 +1,338 @@
+"""Keeps a run open until the calls that it has started in threads have returned.
+
+Cancelling a coroutine does not stop the thread that it awaits. If the run ended then, its slot, its
+limits and its unique key would go to another task while its code still works. So the run waits, and
+after `STUCK_AFTER_S` it is *stuck*. `child/main.py` ends the process of a stuck run.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import os
+import sys
+import threading
+from collections import Counter
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from contextvars import ContextVar
+from functools import partial, wraps
+from typing import Any, Final
+
+from coordq.base import clock
+from coordq.base.blocking_waits import current_claims
+from coordq.base.import_hooks import when_imported
+from coordq.work.worker.child.containment.thread_pool import PoolJob, ReservedThread, ThreadPool
+from coordq.work.worker.child.running.execution import Execution
+from coordq.work.worker.child.running.stop_reasons import SHUTDOWN
+
+STUCK_AFTER_S: Final = 3.0
+"""How long a thread may go on after its run should have ended."""
+NOTICE_S: Final = 1.0
+"""How long a thread has to notice a stop, before the subprocesses that may block it are ended."""
+POLL_S: Final = 0.01
+
+_current: Final[ContextVar[RunThreads | None]] = ContextVar("coordq_threads", default=None)
+_log: Final = logging.getLogger("coordq.worker")
+
+
+class _ThreadCall:
+    """One call that a run has handed to a thread. It is in `unfinished` until it has returned."""
+
+    __slots__ = ("_unfinished", "executor", "future", "in_other_process", "job", "thread_id")
+
+    def __init__(self, unfinished: set[_ThreadCall]) -> None:
+        self._unfinished = unfinished
+        self.future: asyncio.Future[Any] | None = None
+        """What the handler awaits."""
+        self.executor: object = None
+        """The pool that it was given to; None for the default one of the event loop."""
+        self.job: PoolJob | None = None
+        """None if the handler has used `run_in_executor`, and not the worker's pool."""
+        self.thread_id: int | None = None
+        """None until the call has begun."""
+        self.in_other_process = False
+        unfinished.add(self)
+
+    def follow(self, future: Future[Any]) -> asyncio.Future[Any]:
+        """Tracks a call in a process pool by its future, since `run` cannot be sent there."""
+        self.in_other_process = True
+        future.add_done_callback(lambda _: self._unfinished.discard(self))
+        self.future = asyncio.wrap_future(future)
+        return self.future
+
+    def run(self, fn: Callable[..., Any], *args: Any) -> Any:
+        """Makes the call in the current thread."""
+        # In this order: either the event loop sees the thread, or the thread sees the cancellation.
+        self.thread_id = threading.get_ident()
+        try:
+            return None if self.is_cancelled else fn(*args)
+        except StopIteration as stop:  # a future refuses it, and would be awaited for ever
+            raise RuntimeError(repr(stop)) from stop
+        finally:
+            self._unfinished.discard(self)
+
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether its caller has stopped waiting for it."""
+        return self.future is not None and self.future.cancelled()
+
+    def holds_up(self, run: Execution) -> bool:
+        """Returns whether the run has to wait for this call before it may end."""
+        if self.is_cancelled and self.thread_id is None and not self.in_other_process:
+            return False  # it will never begin
+        if self.job is not None:
+            return True
+        # Handlers and libraries leave such calls behind on purpose, as with `asyncio.wait_for`.
+        return self.is_cancelled and run.reason is not None
+
+
+class RunThreads:
+    """The calls in threads of one executor's runs.
+
+    Args:
+        runs: The executor's current runs, by the key of their claim.
+    """
+
+    def __init__(self, pool: ThreadPool, runs: Mapping[str, Execution]) -> None:
+        self._pool = pool
+        self.wait_in_thread = pool.wait_for
+        self._runs = runs
+        self.calls: dict[str, set[_ThreadCall]] = {}
+        """The unfinished calls, by the key of their claim. A batch uses that of its first task."""
+        self._stuck: dict[Execution, Sequence[Any]] = {}
+        """The stuck runs, each with its claim, or with all claims of its batch."""
+        self._waits_for_threads = True
+        self.waits_only_for_clean_up = False
+        """For an isolated process, whose threads end with it before its outcome is reported."""
+
+    # -- starting calls ------------------------------------------------------------------------
+
+    def call(
+        self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any
+    ) -> Coroutine[Any, Any, Any]:
+        """Calls a sync handler, step or dependency in any thread of the worker's pool."""
+        return self.call_in(None, fn, *args, **kwargs)
+
+    async def call_in(
+        self, thread: ReservedThread | None, fn: Callable[..., Any], /, *args: Any, **kwargs: Any
+    ) -> Any:
+        """Does the same as `call`, in the reserved thread if there is one."""
+        run = self._current_run()
+        if run is None:
+            return await self._pool.call(fn, *args, **kwargs)
+        job = self._submit(run, partial(fn, *args, **kwargs), thread)
+        try:
+            await job.future
+        except asyncio.CancelledError:
+            if run.reason is None:  # the handler goes on, and may need a thread for its fallback
+                self._pool.abandon(job)
+            raise
+        return job.result()
+
+    async def call_handler(self, run: Execution, arguments: Mapping[str, Any]) -> Any:
+        """Calls a sync handler that needs no context. After a stop, it waits for the thread."""
+        job = self._submit(run, partial(run.handler.call, **arguments))
+        try:
+            await job.future
+        except asyncio.CancelledError:
+            await self.wait(run)
+            raise
+        value = job.result()
+        # A sync decorator around an async function returns a coroutine.
+        return await value if inspect.isawaitable(value) else value
+
+    def of_handler(self, run: Execution) -> threading.Thread | None:
+        """Returns the thread in which `call_handler` runs a handler that has no steps yet."""
+        calls = tuple(self.calls.get(run.claim.key, ()))
+        thread_ids = {call.thread_id for call in calls}
+        return next((one for one in threading.enumerate() if one.ident in thread_ids), None)
+
+    def _submit(
+        self, run: Execution, fn: Callable[[], Any], thread: ReservedThread | None = None
+    ) -> PoolJob:
+        if run.timeout_ms and not run.handler.is_async and run.handler.batch is None:
+            # With fewer threads than slots, a task could use up its attempts without starting.
+            run.pause_timeout()
+            fn = partial(_call_with_timeout_resumed, run, fn)
+        call = self._new_call(run, self._pool)
+        job = call.job = self._pool.submit(call.run, fn, thread=thread)
+        call.future = job.future
+        return job
+
+    def watch_loop(self) -> None:
+        """Tracks `run_in_executor` too, which `asyncio.to_thread` and `sync_to_async` use."""
+        loop = asyncio.get_running_loop()
+        original = loop.run_in_executor
+
+        def run_in_executor(executor: Any, func: Any, *args: Any) -> asyncio.Future[Any]:
+            run = self._current_run()
+            if run is not None and _is_process_pool(executor):
+                submitted = executor.submit(func, *args)
+                return self._new_call(run, executor).follow(submitted)
+            if run is None or not isinstance(executor, ThreadPoolExecutor | None):
+                return original(executor, func, *args)
+            call = self._new_call(run, executor)
+            call.future = original(executor, call.run, func, *args)
+            return call.future
+
+        loop.run_in_executor = run_in_executor  # type: ignore[assignment]
+        _current.set(self)
+        when_imported("anyio.to_thread", _watch_anyio)
+
+    async def call_with_anyio(
+        self, run_sync: Callable[..., Awaitable[Any]], func: Any, *args: Any, **options: Any
+    ) -> Any:
+        """Tracks a call of `anyio.to_thread.run_sync`."""
+        run = self._current_run()
+        if run is None or not run.handler.is_async:  # a sync one would have a loop of its own
+            return await run_sync(func, *args, **options)
+        call = self._new_call(run, run_sync)
+        call.future = asyncio.get_running_loop().create_future()
+        try:
+            return await run_sync(call.run, func, *args, **options)
+        except asyncio.CancelledError:
+            call.future.cancel()
+            raise
+
+    def _current_run(self) -> Execution | None:
+        claims = current_claims.get()
+        if not claims or not self._waits_for_threads:
+            return None
+        return self._runs.get(claims[0].key)
+
+    def _new_call(self, run: Execution, executor: object) -> _ThreadCall:
+        call = _ThreadCall(self.calls.setdefault(run.claim.key, set()))
+        call.executor = executor
+        return call
+
+    # -- waiting for them ----------------------------------------------------------------------
+
+    async def wait(self, run: Execution) -> None:  # noqa: C901 - one case for each stage
+        """Waits until the calls of a run have returned, or until `stop_waiting`."""
+        if not self._calls_holding_up(run):
+            return
+        stuck_at = clock.monotonic() + STUCK_AFTER_S
+        unblock_at = clock.monotonic() + NOTICE_S
+        try:
+            with run.no_repeated_cancellation():
+                while self._waits_for_threads and self._calls_holding_up(run):
+                    if self.waits_only_for_clean_up:
+                        if not run.may_clean_up:
+                            self.stop_waiting()
+                    elif run.clean_up_left_s():
+                        stuck_at = clock.monotonic() + STUCK_AFTER_S
+                        self._stuck.pop(run, None)
+                    elif run.must_end_subprocesses and clock.monotonic() >= unblock_at:
+                        is_first = not run.subprocesses.has_ended_any
+                        await run.subprocesses.end()
+                        unblock_at = clock.monotonic() + NOTICE_S
+                        if is_first and run.subprocesses.has_ended_any:  # only now can it stop
+                            stuck_at = clock.monotonic() + STUCK_AFTER_S
+                    elif run not in self._stuck and clock.monotonic() >= stuck_at:
+                        self._mark_stuck(run)
+                    await asyncio.sleep(POLL_S)
+        finally:
+            self._stuck.pop(run, None)
+
+    def _unfinished_calls(self, key: str) -> set[_ThreadCall]:
+        return self.calls.get(key, set()).copy()  # threads remove their calls at any time
+
+    def _calls_holding_up(self, run: Execution) -> list[_ThreadCall]:
+        return [call for call in self._unfinished_calls(run.claim.key) if call.holds_up(run)]
+
+    def _mark_stuck(self, run: Execution) -> None:
+        self._stuck[run] = current_claims.get()
+        if run.reason == SHUTDOWN:  # the handler has done nothing wrong
+            _log.info("%s is still running in its thread, which ends with this process", run)
+            return
+        _log.warning(
+            "%s is stuck: it should have ended %g s ago (%s), but its thread is still running. "
+            "It keeps its slot until the thread has stopped. Call ctx.raise_if_cancelled() in long "
+            "loops, and give blocking calls a timeout",
+            run,
+            STUCK_AFTER_S,
+            run.reason or "its handler has ended",
+        )
+
+    def stuck_keys(self) -> set[str]:
+        """Returns the keys of the claims that are stuck, in a thread or in an async handler."""
+        keys = {claim.key for claims in self._stuck.values() for claim in claims}
+        keys.update(key for key, run in self._runs.items() if run.ignores_cancellation)
+        return keys
+
+    def blocked_keys(self) -> set[str]:
+        """Returns `stuck_keys`, and the keys of runs that need a thread while all are stuck."""
+        stuck_calls = [call for run in self._stuck for call in self._calls_holding_up(run)]
+        taken = Counter(one.executor for one in stuck_calls if not (one.job and one.job.abandoned))
+        full = [executor for executor, amount in taken.items() if amount >= _size_of(executor)]
+        blocked = self.stuck_keys()
+        for key in self.calls:
+            queued = (call for call in self._unfinished_calls(key) if call.thread_id is None)
+            if any(call.executor in full and not call.is_cancelled for call in queued):
+                blocked.add(key)
+        return blocked
+
+    # -- before the process ends ---------------------------------------------------------------
+
+    def interrupt(self) -> bool:
+        """Raises CancelledError in the threads that runs wait for. Returns whether there are any.
+
+        A thread gets it at its next line of Python, which may be between taking a lock and the
+        `try` that releases it. So the process must not be used afterwards.
+        """
+        calls = [call for run in self._runs.values() for call in self._calls_holding_up(run)]
+        for call in calls:
+            if call.thread_id is not None:
+                _raise_in_thread(call.thread_id, asyncio.CancelledError)
+        return bool(calls)
+
+    def stop_waiting(self) -> None:
+        """Lets runs end without their threads from now on."""
+        self._waits_for_threads = False
+        for key in self.calls:
+            for call in self._unfinished_calls(key):
+                if call.job is not None:
+                    self._pool.abandon(call.job)  # closing a dependency may need a thread
+
+
+def _watch_anyio(to_thread: Any) -> None:
+    """AnyIO has threads of its own, which `run_in_threadpool` of Starlette uses too."""
+    original = to_thread.run_sync
+
+    @wraps(original)
+    async def run_sync(*args: Any, **options: Any) -> Any:
+        if threads := _current.get():
+            return await threads.call_with_anyio(original, *args, **options)
+        return await original(*args, **options)
+
+    to_thread.run_sync = run_sync
+
+
+def _size_of(executor: object) -> int:
+    """Returns how many calls a pool runs at a time."""
+    if isinstance(executor, ThreadPool):
+        return executor.limit
+    cpus = getattr(os, "process_cpu_count", os.cpu_count)() or 1
+    default_size = min(32, cpus + 4)  # as documented for ThreadPoolExecutor
+    return getattr(executor, "_max_workers", default_size)
+
+
+def _is_process_pool(executor: object) -> bool:
+    module = sys.modules.get("concurrent.futures.process")  # importing it would slow every start
+    return isinstance(executor, getattr(module, "ProcessPoolExecutor", ()))
+
+
+def _call_with_timeout_resumed(run: Execution, fn: Callable[[], Any]) -> Any:
+    run.resume_timeout()
+    return fn()
+
+
+def _raise_in_thread(thread_id: int, error: type[BaseException]) -> None:
+    with suppress(ImportError, AttributeError):  # a Python without ctypes, or without this function
+        import ctypes
+
+        set_exception = ctypes.pythonapi.PyThreadState_SetAsyncExc
+        set_exception(ctypes.c_ulong(thread_id), ctypes.py_object(error))

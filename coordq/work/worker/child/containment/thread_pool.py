@@ -1,0 +1,265 @@
+"""Threads for blocking calls: sync handlers and sync providers of dependencies.
+
+This is no concurrent.futures pool. A thread that waits for other work, or whose call was abandoned,
+does not count towards the limit. All threads are daemons, so none can keep the worker from exiting.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, wait
+from contextlib import contextmanager, suppress
+from functools import partial
+from queue import Empty, SimpleQueue
+from typing import Any, Final, TypeVar
+
+from coordq.base import features
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.blocking_waits import blocking_call_hook
+from coordq.work.worker.child.containment import forks
+from coordq.work.worker.child.containment.process_exit import exit_fork
+
+T = TypeVar("T")
+BLOCKED_S: Final = 0.1
+"""A thread that waits longer, as for room in a queue, lets another one start."""
+
+
+class PoolJob:
+    """A call that was given to the pool. If its future is cancelled early, it never begins."""
+
+    __slots__ = ("abandoned", "call", "ended", "future", "later_jobs", "loop", "started")
+
+    def __init__(self, call: Callable[[], Any]) -> None:
+        self.loop = asyncio.get_running_loop()
+        self.future: asyncio.Future[Any] = self.loop.create_future()
+        self.call = call
+        self.started = False
+        self.ended = False
+        self.abandoned = False
+        self.later_jobs: SimpleQueue[PoolJob | None] | None = None
+        """What its thread runs next, if it is the first job of a `ReservedThread`."""
+
+    def result(self) -> Any:
+        """Returns the result of the call, or raises its error, once. Await `future` first."""
+        result, errors = self.future.result()
+        if not errors:
+            return result
+        # Not by the future: a GeneratorExit would close the awaiting coroutines.
+        raise errors.pop()
+
+
+class ReservedThread:
+    """A thread of the pool that makes only one run's calls, from its first call until `release`."""
+
+    def __init__(self) -> None:
+        self.jobs: SimpleQueue[PoolJob | None] = SimpleQueue()
+        self.last_job: PoolJob | None = None
+
+    def release(self) -> None:
+        """Gives the thread back to the pool, once its calls have returned."""
+        self.jobs.put(None)
+
+
+class ThreadPool:
+    """Runs at most `limit` calls at a time; the others are queued. For one event loop."""
+
+    def __init__(self, limit: int) -> None:
+        self.limit = limit
+        self._jobs: SimpleQueue[PoolJob | None] = SimpleQueue()
+        self._lock = threading.Lock()
+        self._idle = 0
+        """How many threads wait for a job that is not queued yet. The lock keeps it exact: if it
+        were too high, a job would be left to a busy thread."""
+        self._live = 0
+        self.abandoned = 0
+        """How many threads run a call that nobody waits for any more."""
+        self._blocked = 0
+        """How many threads wait for other work, inside `_make_room`."""
+        self._results: dict[asyncio.AbstractEventLoop, list[tuple[PoolJob, Any, Any]]] = {}
+        """The ended calls that their event loop has not heard of, each with result and error."""
+
+    async def call(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Calls a function in a thread. If the caller is cancelled, the call is abandoned."""
+        job = self.submit(partial(fn, *args, **kwargs))
+        try:
+            await job.future
+        except asyncio.CancelledError:
+            self.abandon(job)
+            raise
+        return job.result()
+
+    def submit(
+        self, fn: Callable[..., Any], *args: Any, thread: ReservedThread | None = None
+    ) -> PoolJob:
+        """Queues a call, which gets the caller's context variables."""
+        context = contextvars.copy_context()
+        context.run(blocking_call_hook.set, self._make_room)
+        job = PoolJob(partial(context.run, fn, *args))
+        if thread is None:
+            self._queue(job)
+        else:
+            self._queue_reserved(job, thread)
+        return job
+
+    def _queue(self, job: PoolJob) -> None:
+        with self._lock:
+            self._jobs.put(job)
+            self._grow()
+
+    def _queue_reserved(self, job: PoolJob, thread: ReservedThread) -> None:
+        previous = thread.last_job
+        if previous is None:
+            job.later_jobs = thread.jobs
+            self._queue(job)
+        elif previous.abandoned and not previous.ended:  # it may never return
+            self._queue(job)
+            return
+        else:
+            thread.jobs.put(job)
+        thread.last_job = job
+
+    def _work_reserved(self, jobs: SimpleQueue[PoolJob | None]) -> None:
+        while True:
+            try:
+                job = jobs.get(timeout=BLOCKED_S)
+            except Empty:  # its run awaits something, which may need a thread too
+                with self._make_room():
+                    job = jobs.get()
+            if job is None:
+                return
+            self._start_job(job)
+
+    def wait_for(self, future: Future[T]) -> T:
+        """Blocks a handler's thread until the event loop has done something for it."""
+        if wait([future], BLOCKED_S).done:
+            return future.result()
+        with blocking_call_hook.get()():
+            return future.result()
+
+    def adopt_thread(self) -> Callable[[], None]:
+        """Counts an existing thread as one of the pool; it must call the returned function."""
+        with self._lock:
+            self._live += 1
+        return self._work
+
+    @contextmanager
+    def _make_room(self) -> Iterator[None]:
+        """Exempts the calling thread from the limit, since it may wait for a queued call."""
+        with self._lock:
+            self._blocked += 1
+            if not self._jobs.empty():
+                self._grow()
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._blocked -= 1
+
+    def _grow(self) -> None:
+        """Starts a thread if none is idle and the limit allows it. Under the lock."""
+        if self._idle:
+            self._idle -= 1
+        elif self._live < self.limit + self.abandoned + self._blocked:
+            self._live += 1
+            name = f"coordq-{self._live}"
+            BackgroundTasks.start_thread(self._work, name=name)
+
+    def abandon(self, job: PoolJob) -> None:
+        """Drops the result of a call. If it is running, another thread may take its place."""
+        job.future.cancel()
+        with self._lock:
+            if job.abandoned or job.ended or not job.started:
+                return
+            job.abandoned = True
+            self.abandoned += 1
+            if not self._jobs.empty():
+                self._grow()
+
+    def _work(self) -> None:
+        """Runs jobs in a thread, until the pool is closed or has a thread too many."""
+        while (job := self._next()) is not None:
+            self._start_job(job)
+            if job.later_jobs is not None:
+                self._work_reserved(job.later_jobs)
+            del job  # or an idle thread would keep its last result
+            if self._leave_if_spare():
+                break
+        else:
+            with self._lock:
+                self._live -= 1
+        if "django.db" in sys.modules:
+            with features.loading:
+                from coordq.integrations.django.database import close_connections
+            close_connections()
+
+    def _next(self) -> PoolJob | None:
+        """Waits for the next job. Returns None when the pool is closed."""
+        with self._lock:
+            try:
+                return self._jobs.get_nowait()
+            except Empty:
+                self._idle += 1
+        return self._jobs.get()
+
+    def _leave_if_spare(self) -> bool:
+        """Takes this thread out of a pool that is over its limit, and returns whether it did."""
+        with self._lock:
+            is_spare = self._live > self.limit + self.abandoned + self._blocked
+            if is_spare:
+                self._live -= 1
+            return is_spare
+
+    def _start_job(self, job: PoolJob) -> None:
+        """Runs a job in this thread, unless its caller has stopped waiting for it."""
+        with self._lock:
+            job.started = not job.future.cancelled()
+        if job.started:
+            self._run_job(job)
+        del job.call  # its caller may refer to the job, and a cycle would keep the arguments
+
+    def _run_job(self, job: PoolJob) -> None:
+        result: Any = None
+        # A traceback holds this frame and the job. They lose the error when it leaves the list.
+        errors: list[BaseException] = []
+        try:
+            if "django.db" in sys.modules:
+                with features.loading:
+                    from coordq.integrations.django.database import call_in_thread
+                result = call_in_thread(job.call)
+            else:
+                result = job.call()
+        except StopIteration as stop:  # a coroutine cannot raise it
+            errors.append(RuntimeError(repr(stop)))
+        except BaseException as raised:  # noqa: BLE001 - it is raised where the call is awaited
+            errors.append(raised)
+        if forks.is_fork:
+            exit_fork(errors[0] if errors else None)
+        with self._lock:
+            job.ended = True
+            if job.abandoned:
+                self.abandoned -= 1
+            is_first = job.loop not in self._results
+            self._results.setdefault(job.loop, []).append((job, result, errors))
+        if is_first:  # waking the event loop is slow, so later results go with this one
+            with suppress(RuntimeError):  # the thread has outlived the event loop
+                job.loop.call_soon_threadsafe(self._deliver_results, job.loop)
+
+    def _deliver_results(self, loop: asyncio.AbstractEventLoop) -> None:
+        with self._lock:
+            results = self._results.pop(loop)
+        for job, result, errors in results:
+            if job.future.done():
+                errors.clear()
+            else:
+                job.future.set_result((result, errors))
+
+    def close(self) -> None:
+        """Lets idle threads end. Those that are stuck end with the process."""
+        with self._lock:
+            live = self._live
+        for _ in range(live):
+            self._jobs.put(None)

@@ -1,0 +1,950 @@
+"""A worker's child process: claims tasks, runs their handlers, reports outcomes.
+
+It is started as `python -m <this module> <name> <socket fd> <claim table fd>`, or forked by
+the template process of `--preload`.
+
+It shows that it is alive by regularly writing the time, a *tick*, into the shared claim table.
+When its parent has died, it is an *orphan*: it gives its claims back and exits. When the parent
+gets no answer from Redis, the child stops claiming after half a lease, and cancels its handlers
+before a lease can expire. A child that *retires* drains, and the parent starts its *successor*.
+
+A thread that does not stop when its run is cancelled (`run_threads.py`) ends with the process:
+
+1. The child claims nothing more and asks for a successor, which gets the slots that are not in use.
+2. The other handlers, its *neighbours*, finish. They are cancelled and given back only if one of
+   them waits for a stuck run, after an hour, or if the parent has too many such children.
+3. CancelledError is raised in the remaining threads, so that their `finally` blocks run.
+4. The parent stores the outcomes of those that still run, once the process has ended.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import os
+import random
+import signal
+import socket
+import sys
+from collections.abc import Callable, Coroutine
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.base import blocking_waits, clock, features
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.durations import format_duration
+from coordq.base.ids import shard_of
+from coordq.base.settings import current_values as current_settings
+from coordq.base.subprocesses import kill_left_by
+from coordq.base.wording import pluralize
+from coordq.engine.async_engine import AsyncEngine, open_async_engine
+from coordq.engine.call import SMALL_PAGE, chunks
+from coordq.engine.data_loss import adopt_redis_time
+from coordq.engine.redis_url import parse
+from coordq.engine.schema import read_time
+from coordq.errors import CoordqError, invalid_agent, is_error
+from coordq.work.handlers import default_client
+from coordq.work.handlers.agent import Agent
+from coordq.work.process import exit_deadline
+from coordq.work.process.main_process import main_runner
+from coordq.work.process.outbox_relay import flush_outboxes
+from coordq.work.process.redis_outages import last_call
+from coordq.work.tasks.blobs.model import VALUE_MAX
+from coordq.work.tasks.blobs.stores import has_store
+from coordq.work.tasks.calls.finish import finish
+from coordq.work.tasks.calls.heartbeat import release
+from coordq.work.tasks.payload import PAYLOAD_MAX
+from coordq.work.worker import ipc
+from coordq.work.worker.agent_counters import AgentCounterTable
+from coordq.work.worker.child.backend.context_clients import ContextClients
+from coordq.work.worker.child.claiming.claim_filter import (
+    AgentCapabilities,
+    ClaimFilter,
+    served_queues,
+)
+from coordq.work.worker.child.claiming.late_options import LateOptions
+from coordq.work.worker.child.claiming.rerouter import Rerouter
+from coordq.work.worker.child.claiming.slots import ActiveClaim, Slots
+from coordq.work.worker.child.claiming.task_consumer import (
+    COULD_NOT_CLAIM,
+    LAST_CLAIM_S,
+    TaskConsumer,
+    TaskConsumerContext,
+)
+from coordq.work.worker.child.containment import forks
+from coordq.work.worker.child.containment.event_loop import run_until_done
+from coordq.work.worker.child.containment.isolated_process import Isolation
+from coordq.work.worker.child.containment.process_exit import exit_now, force_exit_later
+from coordq.work.worker.child.containment.working_directory import working_directory
+from coordq.work.worker.child.reporting.progress_reporter import ProgressReporter
+from coordq.work.worker.child.reporting.task_log import TaskLog
+from coordq.work.worker.child.reporting.time_accounting import TimeAccounting
+from coordq.work.worker.child.running.executor import Executor
+from coordq.work.worker.child.running.stop_reasons import LOST, SHUTDOWN
+from coordq.work.worker.child.running.task_runner import TaskRunner
+from coordq.work.worker.child.startup.agent_summary import (
+    describe_agents,
+    task_modules,
+    task_queues,
+)
+from coordq.work.worker.child.startup.application import LoadedApplication
+from coordq.work.worker.child.startup.builtin_tasks import builtin
+from coordq.work.worker.child.startup.catalog_publisher import RENEW_S, CatalogPublisher
+from coordq.work.worker.child.startup.declaration_checks import warn_of_ineffective_declarations
+from coordq.work.worker.child.startup.loader import load
+from coordq.work.worker.child.startup.name_conflicts import register_names
+from coordq.work.worker.child_metrics import ChildMetrics
+from coordq.work.worker.child_start import ChildStart, start_child
+from coordq.work.worker.example_command import example_command
+from coordq.work.worker.ipc import IPCConnection, Message
+from coordq.work.worker.recycling import RecyclingLimits
+from coordq.work.worker.settings import WorkerSettings, claimant_names
+from coordq.work.worker.shared_claim_table import ClaimPhase, CounterField, SharedClaimTable
+
+if TYPE_CHECKING:
+    from coordq.fleet.breakers.services import BreakerReporter
+    from coordq.fleet.bus.listeners.message_consumer import MessageConsumer, MessageExecutorProtocol
+
+ORPHAN_S: Final = 0.7
+"""How long a child whose parent has died waits for its cancelled handlers."""
+STOP_S: Final = 5.0
+"""How long a child that is told to stop waits for its cancelled handlers."""
+TERM_EXIT_S: Final = 10.0
+"""How long a child may outlive the drain timeout after SIGTERM, unless its parent kills it."""
+FINALLY_S: Final = 2.0
+"""How long interrupted threads may take for their `finally` blocks."""
+LAST_COMMIT_S: Final = 0.5
+"""How long a child that stops waits for Redis to store the outcomes of its last runs."""
+END_HOOKS_S: Final = 15.0
+"""How long runs whose threads never stop may take to close dependencies and to call hooks."""
+INTERRUPTED_EXIT_S: Final = 30.0
+"""How long a child may live after interrupting threads, which can leave it in a deadlock."""
+POLL_S: Final = 0.05
+NEIGHBOURS_MAX_S: Final = 3600.0
+"""How long the neighbours of a stuck run may go on. They may need a lock that it holds."""
+WAITS_CHECK_S: Final = 1.5
+"""How often a child with a stuck run reads its neighbours' waits, which they renew every second."""
+MEMORY_CHECK_TICKS: Final = 4
+"""Ticks between two checks of the memory."""
+
+_log = logging.getLogger("coordq.worker")
+
+
+class ChildMain:
+    """One child process, from its loaded agents to its exit code."""
+
+    _ends_for_stuck_runs = True
+
+    def __init__(
+        self,
+        settings: WorkerSettings,
+        *,
+        name: str,
+        claim_table: SharedClaimTable,
+        application: LoadedApplication,
+        template: socket.socket | None = None,
+    ) -> None:
+        self._settings = settings
+        self._name = name
+        self._worker_name, _, _child = name.rpartition("/")
+        self._claim_table = claim_table
+        self._agents = application.agents
+        self._application = application
+        self._template = template
+        self._release = application.release
+        self._queues = application.queues
+        self._queue_names = [name for name, _ in self._queues]
+        self._recycling = RecyclingLimits(settings.max_tasks, settings.max_rss_mb)
+        self._closing = asyncio.Event()
+        """Set when the child should stop claiming, and let its handlers finish."""
+        self._stopping = asyncio.Event()
+        """Set when the child should cancel its handlers."""
+        self._is_orphan = False
+        self._shares_slots = False
+        """It drains because of `max_tasks`, `max_rss_mb` or a stuck run, or as it is surplus."""
+        self._neighbour_watch: asyncio.Task[None] | None = None
+        """It runs from when a run is first stuck."""
+        self._first_stuck_s = 0.0
+        self._slots_report: Message | None = None
+        """What it has last told its parent about the slots that it uses."""
+        self._reservation: Message | None = None
+        """The parent's last message "reserve"."""
+        self._is_serving = False
+        self._cut_off: set[int] = set()
+        """Shards that have not answered a heartbeat for nearly a lease."""
+        self._ticks = 0
+        self._consumers: list[TaskConsumer] = []
+        self._messages: MessageConsumer | None = None
+        """None if no agent has a listener."""
+        self._breakers: BreakerReporter | None = None
+        """None if no agent has a circuit breaker."""
+        self._background = BackgroundTasks(self._on_failure)
+        self._failed = False
+        self._metrics: ChildMetrics | None = None
+        """None without a health port."""
+
+    async def run(self, sock: socket.socket) -> int:
+        """Runs tasks until told to stop; returns the exit code."""
+        self._parent = IPCConnection(sock)
+        if self._settings.health_port is not None:
+            self._metrics = ChildMetrics(self._parent.send)
+        self._background.start(self._listen())
+        self._watch_signals()
+        engine = await self._connect()
+        if engine is None:
+            self._parent.send({"event": "bye"})
+            await self._parent.flush()
+            return 0
+        self._engine = engine
+        blocking_waits.refused_namespace.set(engine.namespace)
+        try:
+            self._schedules = _declared_schedules(self._agents)
+            await self._register_names()
+            await self._set_up(self._engine)
+        except Exception as error:  # noqa: BLE001 - raised by a hook or type hint of the user's
+            if not isinstance(error, CoordqError):
+                _log.error("the application could not be started", exc_info=error)
+            self._parent.send(_broken_message(error))
+            await self._parent.flush()
+            return 1
+        self._background.start(self._keep_names_registered())
+        self._tick()
+        self._parent.send(self._ready_message())
+        if not self._closing.is_set():
+            self._is_serving = True
+            self._reserve_slots()
+            for consumer in self._consumers:
+                await consumer.start()
+            if self._messages:
+                await self._messages.start()
+            await self._closing.wait()
+            await self._drain()
+        return await self._close()
+
+    async def _connect(self) -> AsyncEngine | None:
+        """Waits for Redis without a timeout. Returns None if the child is told to end first."""
+        try:
+            async with asyncio.timeout(None) as limit:
+
+                async def give_up() -> None:
+                    await self._closing.wait()
+                    limit.reschedule(0)
+
+                watching = self._background.start(give_up())
+                try:
+                    return await open_async_engine(
+                        self._settings.url,
+                        namespace=self._settings.namespace,
+                        redis_timeout_s=None,
+                        name=f"coordq:{self._name}",
+                    )
+                finally:
+                    watching.cancel()
+        except TimeoutError:
+            return None
+
+    async def _set_up(self, engine: AsyncEngine) -> None:
+        """Creates the parts of the child, and calls the application's boot hooks."""
+        settings = self._settings
+        times = TimeAccounting()
+        self._slots = Slots(self._claim_table, settings.concurrency, times=times)
+        blocking_waits.report_waits_to(self._slots.count_wait)
+        self._reporter = ProgressReporter(engine, asyncio.get_running_loop())
+        self._clients = ContextClients(
+            engine.address, engine.shards, settings.consensus, fallback=engine
+        )
+        default_client.worker_clients.set(self._clients.get)
+        agents = [*self._agents, *self._application.notice_agents, builtin()]
+        self._executor = Executor(
+            agents,
+            reporter=self._reporter,
+            provider=self._clients.get,
+            threads=settings.threads or settings.concurrency,
+            result_max=VALUE_MAX if has_store(engine.address) else PAYLOAD_MAX,
+            isolation=Isolation(
+                settings.targets,
+                settings.url,
+                engine.namespace,
+                engine.shards,
+                settings.consensus,
+                template=self._template,
+                tell_parent=self._parent.send,
+            ),
+            engine=lambda: engine,
+            slots=settings.concurrency,
+        )
+        self._executor.threads.watch_loop()
+        await self._executor.boot()
+        if working_directory.at_import:  # a worker in a test's thread leaves the directory alone
+            working_directory.after_boot = str(Path.cwd())
+        handlers = self._executor.handlers
+        if self._metrics:
+            self._metrics.announce(dict.fromkeys(one.name for one in handlers.values()))
+        if any(agent.breaker for agent in self._agents):
+            with features.loading:
+                from coordq.fleet.breakers.services import BreakerReporter
+            self._breakers = BreakerReporter(self._executor, handlers, engine)
+        executor = self._breakers or self._executor
+        self._runner = TaskRunner(
+            self._slots,
+            self._claim_table,
+            executor=executor,
+            reporter=self._reporter,
+            engine=engine,
+            timeouts_ms={key: handler.timeout_ms for key, handler in handlers.items()},
+            delays_s={
+                key: handler.batch.delay_s for key, handler in handlers.items() if handler.batch
+            },
+            handler_key=handlers.key_of if handlers.shared else None,
+            times=times,
+            on_failure=self._on_failure,
+            max_cached_runs=settings.max_cached_runs,
+            agent_counters=AgentCounterTable(
+                [(agent.name, handlers.keys_of(agent)) for agent in self._agents]
+            ),
+        )
+        self._executor.cache = self._runner.cache
+        self._background.keep_running(self._runner.cache.maintain)
+        shared = TaskConsumerContext(
+            engine=engine,
+            claim_table=self._claim_table,
+            slots=self._slots,
+            runner=self._runner,
+            limits=self._recycling,
+            claimant=self._name,
+            release=self._release,
+            task_log=TaskLog(self._release) if settings.log_tasks else None,
+            lease_ms=settings.lease_ms,
+            chunk=min(SMALL_PAGE, math.ceil(settings.concurrency / 4)),
+            children=settings.processes,
+            has_batches=any(handler.batch for handler in handlers.values()),
+            options_applied=self._add_late_options().applied,
+            on_start=self._on_start,
+            on_failure=self._on_failure,
+        )
+        await self._add_listeners(executor)
+        self._add_consumers(agents, shared)
+        await self._add_rerouter()
+        await self._publish_tasks()
+
+    async def _register_names(self) -> None:
+        """Raises InvalidInput (name-conflict) if a live worker has another function for a name."""
+        try:
+            await register_names(self._engine, self._worker_name, self._application.manifest)
+        except CoordqError as error:
+            if is_error(error, "name-conflict"):
+                raise
+            _log.warning("cannot compare the task names with those of other workers: %s", error)
+
+    async def _keep_names_registered(self) -> None:
+        """Restores the registration after an outage, or stops the child if a name was taken."""
+        while True:
+            await asyncio.sleep(RENEW_S)
+            if not self._closing.is_set():  # after a reload, the successor's names count
+                await self._register_names()
+
+    async def _publish_tasks(self) -> None:
+        publisher = CatalogPublisher(
+            self._engine,
+            self._worker_name,
+            self._agents,
+            self._queue_names,
+            versions=self._application.catalog,
+        )
+        await publisher.publish()
+        self._background.keep_running(publisher.renew)
+
+    def _add_late_options(self) -> LateOptions:
+        late_options = LateOptions(self._engine, self._application.declarations)
+        if late_options.names:
+            self._executor.late_options = late_options
+        for shard in range(self._engine.shards):
+            self._background.keep_running(partial(late_options.maintain, shard))
+        return late_options
+
+    async def _add_rerouter(self) -> None:
+        rerouter = Rerouter(self._engine, self._application.code_version)
+        self._executor.rerouter = rerouter
+        # Tasks wait for a registered version to return. With reload, old code never does.
+        if self._settings.may_restart and not self._settings.reload:
+            agents = describe_agents(self._agents)
+            await rerouter.register(self._queue_names, agents)
+            self._background.keep_running(partial(rerouter.renew, self._queue_names, agents))
+
+    async def _add_listeners(self, executor: MessageExecutorProtocol) -> None:
+        listeners = [listener for agent in self._agents for listener in agent.listeners.values()]
+        if not listeners:
+            return
+        with features.loading:
+            from coordq.fleet.bus.listeners.message_consumer import MessageConsumer
+        worker_name, _, _child_number = self._name.rpartition(".")
+        self._messages = MessageConsumer(
+            self._engine,
+            listeners,
+            executor=executor,
+            name=worker_name,
+            slots=self._settings.concurrency,
+            claim_table=self._claim_table,
+            suspect_lock=self._runner.suspect_lock,
+        )
+        self._executor.reroute_message = self._messages.reroute
+        await self._messages.subscribe()
+
+    def _add_consumers(self, agents: list[Agent], shared: TaskConsumerContext) -> None:
+        engine = shared.engine
+        capabilities = [
+            AgentCapabilities(frozenset(agent.handlers), agent.role, agent.capabilities, agent.name)
+            for agent in agents
+        ]
+        for shard in range(engine.shards):
+            claim_filter = ClaimFilter(
+                capabilities,
+                self._queues,
+                rng=random.Random(),
+                code_version=self._application.code_version,
+            )
+            self._consumers.append(TaskConsumer(shard, context=shared, claim_filter=claim_filter))
+
+    def _ready_message(self) -> Message:
+        profiles = [agent.metadata.to_json() for agent in self._agents]
+        queues = self._queue_names
+        groups = self._messages.groups if self._messages else None
+        return {
+            "event": "ready",
+            "agents": describe_agents(self._agents),
+            "profiles": profiles,
+            "queues": queues,
+            "named_queues": [name for name, _ in served_queues((), task_queues(self._agents))],
+            "code_version": self._application.code_version,
+            "release": self._release,
+            "schedules": self._schedules,
+            "retry_rules": self._application.retry_rules,
+            "modules": task_modules(self._agents),
+            "groups": groups.versions if groups else [],
+            "visibilities_s": [group.visibility_s for group in groups.settings] if groups else [],
+            "example": example_command(self._agents, queues) if self._settings.reload else "",
+        }
+
+    # -- messages from the parent --------------------------------------------------------------
+
+    def _watch_signals(self) -> None:
+        loop = asyncio.get_running_loop()
+        # A service manager may send INT to every process; the parent decides what follows.
+        loop.add_signal_handler(signal.SIGINT, lambda: None)
+        loop.add_signal_handler(signal.SIGTERM, self._on_term)
+        exit_deadline.set_on_signal(signal.SIGTERM, self._settings.drain_timeout_s + TERM_EXIT_S)
+
+    def _on_term(self) -> None:
+        self._announce_drain()
+        self._retire("it was asked to end")
+        asyncio.get_running_loop().call_later(self._settings.drain_timeout_s, self._stopping.set)
+
+    def _announce_drain(self) -> None:
+        if self._is_serving:  # otherwise it will never run a handler
+            self._executor.draining.set()
+
+    async def _listen(self) -> None:
+        """Handles the parent's messages, and stops the child when the parent is gone."""
+        async for message in self._parent.messages():
+            self._handle(message)
+        if not self._stopping.is_set():
+            _log.warning("the parent process has died: giving all claims back")
+        self._is_orphan = True
+        self._stopping.set()
+        self._closing.set()
+
+    def _handle(self, message: Message) -> None:  # noqa: C901, PLR0912 - one case for each command
+        match message.get("do"):
+            case "cancel":
+                active = self._slots.active.get(str(message.get("member")))
+                if active is not None:
+                    self._runner.cancel(active, str(message.get("reason", "cancelled")))
+            case "drain":
+                if message.get("whole_worker"):
+                    self._announce_drain()
+                if message.get("share_slots"):
+                    self._share_slots()
+                self._closing.set()
+            case "stop":
+                self._stopping.set()
+                self._closing.set()
+            case "end-stuck":
+                self._stop_for_stuck_run(message["reason"])
+            case "ping":
+                self._parent.send({"event": "pong", "id": message["id"]})
+            case "clock":
+                adopt_redis_time(message["offset_ms"])
+            case "dump":
+                self._executor.log_stacks()
+            case "claim":
+                for consumer in self._consumers:
+                    consumer.request_claim()
+            case "check":
+                self._background.start(self._report_idle(int(message["round"])))
+            case "reserve":
+                self._reservation = message
+                self._reserve_slots()
+
+    def _reserve_slots(self) -> None:
+        """Keeps as many slots unused as the child's predecessors still occupy."""
+        if self._reservation is None or not self._is_serving:
+            return
+        self._slots.held_by_predecessors = self._reservation["tasks"]
+        self._slots.update_waiters()
+        for consumer in self._consumers:
+            consumer.request_claim()  # no wake-up announces the retry of a predecessor's task
+        if self._messages:
+            self._messages.set_held_by_predecessors(self._reservation["listeners"])
+
+    async def _report_idle(self, round_number: int) -> None:
+        """Tells the parent of a burst worker when this child holds no task and finds none."""
+        while True:
+            await self._slots.wait_until_empty()
+            try:
+                relayed = await flush_outboxes(self._engine)  # an entry may make a task ready
+            except CoordqError:
+                relayed = COULD_NOT_CLAIM
+            tasks_seen = [await consumer.probe() for consumer in self._consumers]
+            work_seen = [relayed, *tasks_seen]
+            if COULD_NOT_CLAIM in work_seen:
+                await asyncio.sleep(POLL_S)
+            elif not any(work_seen) and not self._slots.busy:
+                break
+        self._parent.send({"event": "idle", "round": round_number, "started": self._runner.started})
+
+    def _on_failure(self, error: BaseException) -> None:
+        """Stops the child after a background task has failed. The parent starts a new one."""
+        _log.critical("a background task failed: the child ends", exc_info=error)
+        self._failed = True
+        self._stopping.set()
+        self._closing.set()
+
+    def _on_start(self) -> None:
+        self._runner.write_counters()
+        if self._recycling.reached(self._runner.tasks_started):
+            self._recycle(f"it has started {pluralize(self._runner.tasks_started, 'task')}")
+
+    def _recycle(self, reason: str) -> None:
+        """Retires the child without a deadline, and shares its slots with its successor."""
+        self._share_slots()
+        self._retire(reason)
+
+    def _share_slots(self) -> None:
+        """Lets a successor use only those slots that this child does not need any more."""
+        self._shares_slots = True
+        if self._is_serving and not self._closing.is_set():
+            self._report_slots(self._executor.threads.stuck_keys())  # before a successor starts
+
+    def _retire(self, reason: str) -> None:
+        """Asks the parent for a successor, and drains."""
+        if not self._closing.is_set():
+            self._parent.send({"event": "retiring", "reason": reason})
+            self._closing.set()
+
+    # -- the tick ------------------------------------------------------------------------------
+
+    def _tick(self) -> None:
+        """Shows the parent that the event loop runs, and does the child's periodic checks."""
+        asyncio.get_running_loop().call_later(self._settings.tick_s, self._tick)
+        self._claim_table.put(CounterField.TICK, int(clock.monotonic() * 1e9))
+        self._runner.write_times()
+        self._runner.write_counters()
+        if self._metrics:
+            self._metrics.report()
+        self._ticks += 1
+        for consumer in self._consumers:
+            self._check_confirmation(consumer.shard)
+        if self._messages:
+            self._messages.write_counters()
+            self._messages.cancel_expired()
+            self._messages.return_stale_prefetch()
+        if self._ticks % MEMORY_CHECK_TICKS == 0:
+            reason = self._recycling.memory_excess()
+            if reason:
+                self._recycle(reason)
+        if not self._runner.withholds_outcomes:  # from then on, threads outlive their runs
+            self._check_stuck_runs()
+
+    def _check_stuck_runs(self) -> None:
+        """Retires if a run is stuck, and stops when its neighbours have ended."""
+        stuck = self._executor.threads.stuck_keys()
+        self._report_slots(stuck)
+        if not stuck or not self._ends_for_stuck_runs or self._stopping.is_set():
+            return
+        self._recycle("a handler is stuck")
+        if self._neighbour_watch is None:
+            self._neighbour_watch = self._background.keep_running(self._watch_neighbours)
+            self._first_stuck_s = clock.monotonic()
+        blocked = self._executor.threads.blocked_keys()
+
+        def is_held_up(active: ActiveClaim) -> bool:
+            has_not_begun = active.waiting and not active.took_s  # it may need the suspect lock
+            return has_not_begun or active.claim.key in blocked - stuck
+
+        self._runner.cancel_all(SHUTDOWN, where=is_held_up)  # the successor has threads for them
+        if self._running_keys() <= blocked:
+            self._stopping.set()
+        elif clock.monotonic() - self._first_stuck_s > NEIGHBOURS_MAX_S:
+            self._stop_for_stuck_run("the other handlers had not ended an hour later")
+
+    def _stuck_and_neighbours(self) -> tuple[list[Any], list[Any]]:
+        """Returns the claims of the stuck runs, and those of the other tasks and messages."""
+        stuck = self._executor.threads.stuck_keys()
+        others = self._running_keys() - stuck
+        claims = self._executor.claims()
+        return (
+            [claim for claim in claims if claim.key in stuck],
+            [claim for claim in claims if claim.key in others],
+        )
+
+    async def _watch_neighbours(self) -> None:
+        """Stops the child if a neighbour waits for a stuck run, since neither could ever end."""
+        was_blocked = False
+        while not self._stopping.is_set():
+            since_ms = read_time(await self._engine.execute(0, "TIME"))
+            await asyncio.sleep(WAITS_CHECK_S)
+            is_blocked = await self._is_neighbour_blocked(since_ms)
+            if is_blocked and was_blocked:  # twice, since what was read is no snapshot
+                self._stop_for_stuck_run("another handler of the process waited for it")
+            was_blocked = is_blocked
+
+    async def _is_neighbour_blocked(self, since_ms: int) -> bool:
+        from coordq.work.explain.stuck_waits import StuckWaitReader
+
+        stuck, neighbours = self._stuck_and_neighbours()
+        if not stuck:
+            return False
+        # A full queue may never get room while a stuck task holds the limit of its tasks.
+        limited = {claim.queue for claim in stuck if getattr(claim, "holds_slots", False)}
+        if any(limited.intersection(self._slots.waits_of(claim.key)) for claim in neighbours):
+            return True
+        return await StuckWaitReader(self._engine, since_ms, stuck).is_any_blocked(neighbours)
+
+    def _stop_for_stuck_run(self, why: str) -> None:
+        """Interrupts the neighbours of a stuck run, and notes the reason in their history."""
+        stuck, _ = self._stuck_and_neighbours()
+        if stuck and not self._stopping.is_set():
+            cause = f"{stuck[0].id} ({stuck[0].name}) was stuck in the same process, and {why}"
+            _log.warning("the other handlers are interrupted: %s", cause)
+            self._executor.shutdown_cause = cause
+            self._stopping.set()
+
+    def _report_slots(self, stuck: set[str]) -> None:
+        """Tells the parent which tasks are stuck, and which slots a successor cannot use yet."""
+        if not stuck and not self._shares_slots and self._slots_report is None:
+            return
+        report: Message = {
+            "event": "slots",
+            "stuck": [held.claim.id for key, held in self._slots.active.items() if key in stuck],
+            "tasks": self._slots.in_use,
+            "listeners": self._messages.slots_in_use() if self._messages else {},
+        }
+        if stuck and self._ends_for_stuck_runs:
+            _, neighbours = self._stuck_and_neighbours()
+            report["neighbours"] = {claim.id: claim.name for claim in neighbours}
+            report["stuck_messages"] = len(stuck) - len(report["stuck"])
+            report["has_waits"] = any(
+                self._slots.waits_of(claim.key) or getattr(claim, "waits", 0)
+                for claim in neighbours
+            )
+        if report != self._slots_report:
+            self._slots_report = report
+            self._parent.send(report)
+
+    def _running_keys(self) -> set[str]:
+        """Returns the keys of the tasks and messages that have no outcome yet."""
+        keys = {key for key, active in self._slots.active.items() if not active.ended}
+        if self._messages:
+            keys.update(self._messages.running_keys)
+        return keys
+
+    def _check_confirmation(self, shard: int) -> None:
+        """Cancels what runs on a shard that has not answered a heartbeat for nearly a lease."""
+        limit_s = self._settings.lease_s - self._settings.beat_s
+        silent_s = self._claim_table.unconfirmed_s(shard)
+        if silent_s <= limit_s:
+            self._cut_off.discard(shard)
+            return
+        if shard not in self._cut_off and self._slots.active:
+            self._cut_off.add(shard)
+            silence = format_duration(silent_s * 1000)
+            _log.error("no heartbeat was answered for %s: cancelling what runs", silence)
+        self._runner.cancel_all(LOST, where=lambda active: shard_of(active.claim.id) == shard)
+
+    # -- shutting down -------------------------------------------------------------------------
+
+    async def _drain(self) -> None:
+        """Stops claiming, lets handlers finish or cancels them, and gives back the rest."""
+        for consumer in self._consumers:
+            consumer.drain()
+        self._runner.cache.drain()
+        if self._messages:
+            self._messages.drain()
+        # Otherwise its successor could give the same task back, and so on for ever.
+        if not self._shares_slots:
+            self._runner.cancel_all(SHUTDOWN, where=lambda active: active.waiting)
+        emptied: asyncio.Future[bool] = BackgroundTasks.start_awaited(self._wait_until_empty())
+        stopping: asyncio.Future[bool] = BackgroundTasks.start_awaited(self._stopping.wait())
+        await asyncio.wait({emptied, stopping}, return_when=asyncio.FIRST_COMPLETED)
+        stopping.cancel()
+        if not emptied.done():
+            await self._stop_handlers(emptied)
+        if not emptied.done() or not emptied.result():
+            emptied.cancel()
+            await self._give_up_claims()
+
+    async def _stop_handlers(self, emptied: asyncio.Future[bool]) -> None:
+        """Cancels all handlers, and interrupts the threads that go on regardless."""
+        self._runner.cancel_all(SHUTDOWN)
+        if self._messages:
+            self._messages.cancel_all(SHUTDOWN)
+
+        def has_nothing_to_wait_for() -> bool:
+            stuck = self._executor.threads.stuck_keys()
+            return emptied.done() or (bool(stuck) and self._running_keys() <= stuck)
+
+        await _wait_until(has_nothing_to_wait_for, ORPHAN_S if self._is_orphan else STOP_S)
+        await self._end_threads()
+        if not self._runner.withholds_outcomes:
+            await asyncio.wait({emptied}, timeout=LAST_COMMIT_S)
+
+    async def _end_threads(self) -> None:
+        """Interrupts the threads that runs wait for, and waits for the outcomes of these runs."""
+        threads = self._executor.threads
+        if not threads.interrupt():
+            return
+        exit_deadline.set_after(INTERRUPTED_EXIT_S)
+        await self._kill_subprocesses()  # a thread may be waiting for a subprocess
+        if await _wait_until(lambda: not self._running_keys(), FINALLY_S):
+            return
+        if self._is_orphan:
+            threads.stop_waiting()
+            return
+        # The threads still run, so their tasks must stay claimed until this process has ended.
+        self._runner.withholds_outcomes = True
+        if self._messages:
+            self._messages.withhold_settlements()
+        stuck = threads.stuck_keys()
+        threads.stop_waiting()
+        await _wait_until(lambda: stuck.isdisjoint(self._running_keys()), END_HOOKS_S)
+
+    async def _give_up_claims(self) -> None:
+        """Leaves the remaining claims to the parent, which knows when this process has ended."""
+        calls = self._messages.withheld_calls() if self._messages else []
+        given_up = {key: await self._executor.give_up(key) for key in list(self._slots.active)}
+        for key, active in self._slots.active.items():
+            self._slots.set_phase(active, ClaimPhase.WAITING)  # this exit is not its crash
+            outcome = active.outcome or given_up.get(key)
+            if outcome:
+                calls.append(finish(shard_of(active.claim.id), [outcome], release=self._release))
+        for call in calls:
+            self._parent.send({"event": "call-after-exit", "call": ipc.dump_call(call)})
+        if self._is_orphan:
+            await self._kill_subprocesses()
+        # The parent releases nothing after a child that has ended in good order without claims.
+        if self._is_orphan or not self._slots.active:
+            await self._release_rest()
+
+    async def _wait_until_empty(self) -> bool:
+        """Waits until nothing is held; false if a claim may have been granted without a reply."""
+        closed = [await consumer.wait_until_drained() for consumer in self._consumers]
+        closed.append(await self._wait_for_slots())
+        await self._runner.cache.wait_until_empty()
+        if self._messages:
+            await self._messages.wait_until_empty()
+        return all(closed)
+
+    async def _wait_for_slots(self) -> bool:
+        """Waits until all are free; false if only an unanswered claim of a commit loop is left."""
+        while True:
+            held_claims = bool(self._slots.active)
+            try:
+                async with asyncio.timeout(LAST_CLAIM_S):
+                    await self._slots.wait_until_empty()
+            except TimeoutError:
+                if not held_claims and not self._slots.active:
+                    return False
+            else:
+                return True
+
+    async def _release_rest(self) -> None:
+        """Gives back what did not stop in time, and what may have been granted without a reply."""
+        members = list(self._slots.active)
+        claimants = claimant_names(self._name)
+
+        async def release_all() -> None:
+            for shard in range(self._engine.shards):
+                on_shard = [member for member in members if shard_of(member) == shard]
+                # Without claims, one call still releases those whose reply was lost.
+                for page in list(chunks(on_shard, SMALL_PAGE)) or [[]]:
+                    await self._engine.run(release(shard, page, claimants=claimants))
+
+        await last_call(release_all(), f"{len(members)} claims could not be given back", log=_log)
+
+    async def _close(self) -> int:
+        """Sends the last counters, closes the parts of the child, and returns the exit code."""
+        self._background.cancel()
+        for consumer in self._consumers:
+            await consumer.close()
+        if self._messages:
+            await self._messages.close()
+        self._runner.write_times()
+        self._runner.write_counters()
+        if self._breakers:
+            await self._breakers.close()
+        if self._metrics:
+            self._metrics.report()
+        self._parent.send({"event": "bye"})
+        await self._parent.flush()
+        if self._running_keys():
+            self._exit_process()
+        await self._executor.close()
+        await self._clients.close()
+        await self._engine.close()
+        if self._is_orphan:
+            await self._kill_subprocesses()
+        return self._exit_code
+
+    @property
+    def _exit_code(self) -> int:
+        return 1 if self._failed else 0
+
+    async def _kill_subprocesses(self) -> None:
+        await kill_left_by(os.getpid())
+
+    def _exit_process(self) -> None:
+        """Exits at once: handlers that did not stop would keep the process alive."""
+        exit_now(self._exit_code)
+
+
+async def _wait_until(condition: Callable[[], bool], timeout_s: float) -> bool:
+    """Waits until a condition holds or the time is over. Returns whether it holds."""
+    deadline = clock.monotonic() + timeout_s
+    while not condition() and clock.monotonic() < deadline:  # noqa: ASYNC110 - only at the exit
+        await asyncio.sleep(POLL_S)
+    return condition()
+
+
+def _declared_schedules(agents: list[Agent]) -> dict[str, str]:
+    if not any(agent.schedules for agent in agents):
+        return {}
+    from coordq.work.schedules.declared import declared_schedules
+
+    return declared_schedules(agents)
+
+
+def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
+    try:
+        import uvloop
+    except ImportError:
+        return None
+    return uvloop.new_event_loop
+
+
+def main(argv: list[str]) -> int:
+    """Reads the settings, loads the targets and runs the child. Returns the exit code."""
+    start = start_child(argv)
+    if start is None:
+        return 0
+    contain_forks(start.socket)
+    began = clock.monotonic()
+    try:
+        agents = load_agents(start.settings)
+    except CoordqError as error:
+        report_load_error(start.socket, error)
+        force_exit_later(1)  # the import may have started threads before it failed
+        return 1
+    ipc.send(start.socket, {"event": "imported", "seconds": clock.monotonic() - began})
+    return run_child(start, LoadedApplication(agents, start.settings))
+
+
+def report_load_error(sock: socket.socket, error: CoordqError) -> None:
+    """Tells the parent why the application cannot be imported."""
+    ipc.send(sock, _broken_message(error))
+
+
+def _broken_message(error: Exception) -> Message:
+    text = error.message if isinstance(error, CoordqError) else f"{type(error).__name__}: {error}"
+    message: Message = {"event": "broken", "message": text}
+    if default_client.conflicting_options:
+        # The parent may start again with the application's Redis and its other settings.
+        message["address"] = default_client.conflicting_options
+        message["settings"] = current_settings()
+    return message
+
+
+def contain_forks(sock: socket.socket) -> None:
+    """Keeps the child's socket and signal handlers from processes that the application forks."""
+    forks.close_in_forks(sock)
+    forks.install((signal.SIGINT, signal.SIGTERM, signal.SIGUSR2))
+
+
+def run_child(
+    start: ChildStart, application: LoadedApplication, *, template: socket.socket | None = None
+) -> int:
+    """Runs the child, and returns its exit code. With `template`, that forks isolated attempts."""
+    settings = start.settings
+    blocking_waits.served_namespaces.add(
+        parse(settings.url, namespace=settings.namespace).namespace
+    )
+
+    async def run() -> int:
+        child = ChildMain(
+            settings,
+            name=start.name,
+            claim_table=start.claim_table,
+            application=application,
+            template=template,
+        )
+        return await child.run(start.socket)
+
+    return _run_to_exit(run())
+
+
+def load_agents(settings: WorkerSettings) -> list[Agent]:
+    """Imports the application. Raises InvalidInput if this worker cannot run it."""
+    if settings.reload:
+        # Python compares compiled files by second and size: two saves within a second look alike
+        sys.dont_write_bytecode = True
+    default_client.worker_options.update(
+        url=settings.url, namespace=settings.namespace, consensus=settings.consensus
+    )
+    working_directory.at_import = str(Path.cwd())
+    try:
+        agents = load(settings.targets)
+    finally:  # the patching often breaks the import itself, with an error that explains nothing
+        _reject_green_threads()
+    default_client.export_worker_address()
+    warn_of_ineffective_declarations(agents, concurrency=settings.concurrency)
+    return agents
+
+
+def _reject_green_threads() -> None:
+    """Raises InvalidInput if threads have become greenlets, which the event loop never runs."""
+    gevent = sys.modules.get("gevent.monkey")
+    eventlet = sys.modules.get("eventlet.patcher")
+    is_patched_by_gevent = gevent and gevent.is_module_patched("threading")
+    is_patched_by_eventlet = eventlet and eventlet.is_monkey_patched("thread")
+    if is_patched_by_gevent or is_patched_by_eventlet:
+        call = "gevent's monkey.patch_all()" if is_patched_by_gevent else "eventlet.monkey_patch()"
+        raise invalid_agent(
+            f"The application calls {call} when it is imported, but a worker needs real threads. "
+            "Move that call to a module that only your web server imports, such as wsgi.py. To run "
+            "many tasks at once, raise --concurrency."
+        )
+
+
+def _run_to_exit(work: Coroutine[Any, Any, int]) -> int:
+    with main_runner(_loop_factory()) as runner:
+        code = 1
+        try:
+            code = run_until_done(runner.get_loop(), work)
+        finally:
+            force_exit_later(code)
+        return code
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv))

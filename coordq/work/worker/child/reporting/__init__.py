@@ -1,0 +1,1 @@
+"""Reports progress, log lines, timings and warnings about running tasks."""

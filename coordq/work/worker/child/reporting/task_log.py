@@ -1,0 +1,72 @@
+"""Logs one line for each task that has succeeded or was stopped. The executor logs failures."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from functools import lru_cache
+from typing import Any, Final
+
+from coordq.base import tracing
+from coordq.base.durations import format_duration
+from coordq.base.wording import format_decimal
+from coordq.engine.codes import END_NOTICE
+from coordq.work.process.logs import TASK_LOGGER, claim_fields, log_together
+from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.worker.child.claiming.consumer_rules import EndedRun
+from coordq.work.worker.child.claiming.slots import ActiveClaim
+
+_VERBS: Final = {
+    "succeeded": "succeeded in",
+    "cancelled": "was cancelled after",
+    "interrupted": "was interrupted after",
+}
+_duration: Final = lru_cache(format_duration)
+
+
+class TaskLog:
+    """The lines of one child process. They have no arguments and no results."""
+
+    def __init__(self, release: str) -> None:
+        self._release = release
+        self._logger = logging.getLogger(TASK_LOGGER)
+
+    def write(self, batch: Sequence[EndedRun], statuses: Sequence[str]) -> None:
+        """Logs the outcomes that Redis has stored, so that no task is logged as ended twice."""
+        if not self._logger.isEnabledFor(logging.INFO):
+            return
+        records = [
+            self._record(active, outcome)
+            for (active, outcome), status in zip(batch, statuses, strict=True)
+            if (outcome.kind in _VERBS or outcome.is_interrupted) and status != "stale"
+            if active.claim.spec.name != END_NOTICE.NAME
+        ]
+        log_together(self._logger, records)
+
+    def _record(self, active: ActiveClaim, outcome: TaskOutcome) -> logging.LogRecord:
+        claim = active.claim
+        state = "interrupted" if outcome.is_interrupted else outcome.kind
+        duration_ms = round(active.took_s * 1000)
+        fields: dict[str, Any] = {
+            **claim_fields(claim),
+            "queue": claim.queue,
+            "state": state,
+            "duration_ms": duration_ms,
+            "release": self._release,
+        }
+        remarks = f" on attempt {claim.attempt}" if claim.attempt > 1 else ""
+        if claim.spec.tenant:
+            fields["tenant"] = claim.spec.tenant
+        if outcome.units:
+            fields["cost"] = outcome.units
+            remarks += f", and its last run cost {format_decimal(outcome.units)}"
+        if claim.spec.headers and (traceparent := tracing.context_of(claim).get("traceparent")):
+            fields["trace_id"] = traceparent.split("-")[1]
+        logger = self._logger
+        message = "task %s (%s) %s %s%s"
+        words = (claim.id, claim.name, _VERBS[state], _duration(duration_ms), remarks)
+        # `logger.info` would search the stack for its caller, and refuse fields that the
+        # application's records have already.
+        record = logger.makeRecord(logger.name, logging.INFO, __file__, 0, message, words, None)
+        vars(record).update(fields)
+        return record

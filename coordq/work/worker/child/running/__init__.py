@@ -1,0 +1,1 @@
+"""Runs the handler of a claimed task, and decides the task's outcome."""

@@ -1,0 +1,244 @@
+"""Collects tasks for handlers that take batches: one call, with a result for each task.
+
+A task waits for its batch in its own run, so it is stopped like any other. Before the call it is
+removed from the batch; during the call it keeps its slot and limits until the call has ended, and
+its result is dropped. A call is stopped when all of its tasks are.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from coordq.base import tracing
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.blocking_waits import current_claims, current_owner
+from coordq.base.subprocesses import is_own_timeout
+from coordq.work.handlers import run_control
+from coordq.work.handlers.batch import Batch, collect_arguments
+from coordq.work.handlers.context import Context, ReporterProtocol
+from coordq.work.handlers.current import as_current
+from coordq.work.tasks.progress import Progress
+from coordq.work.worker.child.containment.run_threads import RunThreads
+from coordq.work.worker.child.running.execution import Execution
+from coordq.work.worker.child.running.middleware_chain import MiddlewareChain
+from coordq.work.worker.child.running.outcomes import BatchResultCountMismatch
+from coordq.work.worker.child.running.run_memory import RunClaims
+
+if TYPE_CHECKING:
+    from coordq.work.handlers.handler import Handler
+
+
+@dataclass(slots=True)
+class BatchItemResult:
+    """The result of one task of a batch."""
+
+    value: Any = None
+    error: BaseException | None = None
+    """What the call raised, or returned in the place of this task's result."""
+    phase: str = "exception"
+    """The reason of the failure, if there is an error."""
+
+
+class _BatchItem:
+    """One task in a batch."""
+
+    __slots__ = ("arguments", "result", "run")
+
+    def __init__(self, run: Execution, arguments: dict[str, Any]) -> None:
+        self.run = run
+        self.arguments = arguments
+        self.result: asyncio.Future[BatchItemResult] = asyncio.get_running_loop().create_future()
+
+
+class _PendingBatch:
+    """A batch that is being collected or handled."""
+
+    __slots__ = ("bytes", "ended", "items", "run", "timer")
+
+    def __init__(self) -> None:
+        self.items: list[_BatchItem] = []
+        self.bytes = 0
+        self.timer: asyncio.TimerHandle
+        self.run: Execution | None = None
+        """The call, once it has begun."""
+        self.ended = asyncio.Event()
+
+
+class _BatchReporter:
+    """Reports the progress and log lines of a call for all of its tasks. Called from any thread."""
+
+    def __init__(self, reporter: ReporterProtocol, claims: Sequence[Any]) -> None:
+        self._reporter = reporter
+        self._claims = claims
+
+    def progress(self, _: Any, progress: Progress, /) -> None:
+        for claim in self._claims:
+            self._reporter.progress(claim, progress)
+
+    def log(self, _: Any, line: str, /) -> None:
+        for claim in self._claims:
+            self._reporter.log(claim, line)
+
+
+class TaskBatcher:
+    """Collects and runs the batches of one executor.
+
+    Args:
+        context: Creates the context of a run, with another reporter if one is given.
+        concurrency: How many tasks the executor runs at a time. A batch of that size is full.
+        grace_s: How long a cancelled call may take to stop.
+    """
+
+    def __init__(
+        self,
+        middleware: MiddlewareChain,
+        context: Callable[..., Context],
+        *,
+        reporter: ReporterProtocol,
+        threads: RunThreads,
+        concurrency: int,
+        grace_s: float,
+    ) -> None:
+        self._middleware = middleware
+        self._context = context
+        self._reporter = reporter
+        self._threads = threads
+        self._concurrency = concurrency
+        self._grace_s = grace_s
+        self._open: dict[Handler, _PendingBatch] = {}
+        """The batches that still accept tasks, by the name of their handler."""
+        self.runs: dict[str, Execution] = {}
+        """The batches that run, by the key of their first claim."""
+        self._calls = BackgroundTasks()
+
+    async def join(self, run: Execution, arguments: dict[str, Any]) -> BatchItemResult:
+        """Adds a task to the next call of its handler; returns its result."""
+        batch = run.handler.batch
+        assert batch is not None
+        item = _BatchItem(run, arguments)
+        pending = self._add(item, batch, len(run.claim.args))
+        try:
+            return await item.result
+        except asyncio.CancelledError:
+            self._remove(pending, item)
+            if pending.run is not None and item in pending.items:  # the call still works on it
+                with run.no_repeated_cancellation():
+                    await pending.ended.wait()
+            raise
+
+    async def close(self) -> None:
+        """Stops the calls that no task waits for. To be called after all runs."""
+        self._calls.cancel()
+        await self._calls.wait(self._grace_s)
+
+    def _add(self, item: _BatchItem, batch: Batch, size: int) -> _PendingBatch:
+        """Adds a task with `size` bytes of arguments to a batch, and starts that if it is full."""
+        handler = item.run.handler
+        pending = self._open.get(handler)
+        if pending is not None and pending.bytes + size > batch.bytes:
+            self._start_call(handler, pending)
+            pending = None
+        if pending is None:
+            pending = self._open[handler] = _PendingBatch()
+            loop = asyncio.get_running_loop()
+            pending.timer = loop.call_later(batch.delay_s, self._start_call, handler, pending)
+        pending.items.append(item)
+        pending.bytes += size
+        is_full = len(pending.items) >= min(batch.size, self._concurrency)
+        if is_full or pending.bytes >= batch.bytes:
+            self._start_call(handler, pending)
+        return pending
+
+    def _remove(self, pending: _PendingBatch, item: _BatchItem) -> None:
+        """Removes a stopped task from its batch, or stops a call whose last task it was."""
+        if pending.run is not None:
+            if all(member.result.done() for member in pending.items):
+                pending.run.stop(item.run.reason or "cancelled")
+            return
+        pending.items.remove(item)
+        pending.bytes -= len(item.run.claim.args)
+
+    def _start_call(self, handler: Handler, pending: _PendingBatch) -> None:
+        del self._open[handler]
+        pending.timer.cancel()
+        self._calls.start(self._call(handler, pending))
+
+    async def _call(self, handler: Handler, pending: _PendingBatch) -> None:
+        """Calls the handler, and gives each task its result."""
+        items = [item for item in pending.items if not item.result.done()]
+        pending.items = items
+        if not items:
+            return
+        claims = RunClaims(item.run.claim for item in items)
+        current_claims.set(claims)
+        if tracing.tracer is not None and len(items) > 1:
+            tracing.tracer.clear_baggage()  # it is that of one task, and may name its user
+        run = pending.run = Execution(items[0].run.claim, handler, grace_s=self._grace_s)
+        run.subprocesses.claims = claims
+        current_owner.set(run.subprocesses)
+        self.runs[run.claim.key] = run
+        try:
+            results = await self._results(run, items)
+            run.stop_remaining_threads()
+            await self._threads.wait(run)
+            if run.must_end_subprocesses:
+                await run.subprocesses.end()
+        except (asyncio.CancelledError, GeneratorExit, RuntimeError) as error:
+            if not run.is_current:
+                raise
+            # The handler has cancelled or closed this asyncio task; its tasks must still end.
+            results = [BatchItemResult(error=error)] * len(items)
+        finally:
+            del self.runs[run.claim.key]
+            run.close()
+            pending.ended.set()
+        for item, result in zip(items, results, strict=True):
+            if not item.result.done():
+                item.result.set_result(result)
+        claims.release()
+
+    async def _results(self, run: Execution, items: Sequence[_BatchItem]) -> list[BatchItemResult]:
+        """Calls the handler, and returns a result for each item. An exception counts for all."""
+        for item in items:
+            if item.run.timeout_ms:
+                item.run.set_timeout(item.run.timeout_ms)
+        task_contexts = tuple(self._context(item.run) for item in items)
+        reporter = _BatchReporter(self._reporter, [item.run.claim for item in items])
+        ctx = self._context(run, reporter=reporter)
+        run_control.set_batch(ctx, task_contexts)
+        try:
+            with as_current(ctx):
+                value = await self._middleware.call(
+                    run, ctx, collect_arguments([item.arguments for item in items])
+                )
+            return _split_result(run.claim.name, value, len(items))
+        except asyncio.CancelledError as error:
+            run.undo_cancellation(error)
+            failure = RuntimeError("it raised CancelledError, but nobody had cancelled it")
+            return [BatchItemResult(error=failure)] * len(items)
+        except BaseException as error:  # noqa: BLE001 - it is reported for the tasks
+            run.subprocesses.has_timed_out = is_own_timeout(error)
+            return [BatchItemResult(error=error, phase=run.phase)] * len(items)
+
+
+def _split_result(task_name: str, value: Any, amount: int) -> list[BatchItemResult]:
+    """Splits what a handler has returned into one result for each of `amount` tasks.
+
+    Raises:
+        BatchResultCountMismatch: If the value is neither None nor a list of that length.
+    """
+    if value is None:
+        return [BatchItemResult()] * amount
+    if not isinstance(value, list | tuple) or len(value) != amount:
+        what = f"{len(value)} results" if isinstance(value, list | tuple) else type(value).__name__
+        raise BatchResultCountMismatch(
+            f"task {task_name!r} returned {what} for a batch of {amount}: return a list with one"
+            " entry for each task, or None."
+        )
+    return [
+        BatchItemResult(error=entry) if isinstance(entry, BaseException) else BatchItemResult(entry)
+        for entry in value
+    ]

@@ -1,0 +1,939 @@
+"""Runs one claimed task, from its arguments to its outcome.
+
+Everything in between is decided here: arguments, dependencies, middleware, where the handler runs,
+its timeout, cancellation from outside, and what its end means (`outcomes.py`).
+
+A handler cannot turn a stop into a success. Once a run was told to stop, the reason decides, even
+if an async handler swallows the CancelledError and returns: its work may be half done, and others
+may already rely on the stop. A sync handler cannot be interrupted: `ctx.cancelled` becomes true,
+and the outcome is reported when its thread has returned (`run_threads.py`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import sys
+import threading
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.base import clock, features, subprocesses, tracing
+from coordq.base.blocking_waits import (
+    current_claims,
+    current_owner,
+    has_served_tenant,
+    memory_wait_observer,
+)
+from coordq.base.durations import format_duration
+from coordq.base.terminal import printable
+from coordq.base.tracebacks import drop_tracebacks
+from coordq.base.untrusted_data import READ_ERRORS
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import CoordqError, InvalidArguments, InvalidInput, Refused, UnrecognizedData
+from coordq.work.handlers import current, run_control
+from coordq.work.handlers.batch import SIZE_MAX
+from coordq.work.handlers.context import (
+    ClientProvider,
+    Context,
+    NullReporter,
+    ReporterProtocol,
+    no_client,
+)
+from coordq.work.handlers.handler import HandlerTable
+from coordq.work.handlers.replay.errors.clean_up import CLEAN_UP_S
+from coordq.work.handlers.replay.inspection.loop_watch import LoopWatch
+from coordq.work.process import logs, trace_export
+from coordq.work.process.logs import TASK_LOGGER, claim_fields
+from coordq.work.tasks import ambiguous_values
+from coordq.work.tasks.calls.finish import TaskOutcome, with_filled_limits
+from coordq.work.tasks.control_exceptions import (
+    ContinuedAsNew,
+    JournalMismatch,
+    Retry,
+    StepRetry,
+    WaitRefused,
+)
+from coordq.work.tasks.payload import PAYLOAD_MAX
+from coordq.work.tasks.stored_error import TimedOut, TotalTimeoutExceeded
+from coordq.work.worker.child.backend.context_backend import ContextBackend
+from coordq.work.worker.child.backend.spawn_hooks import SpawnHooks
+from coordq.work.worker.child.claiming.suspect_lock import SUSPECT_CRASHES
+from coordq.work.worker.child.containment import forks
+from coordq.work.worker.child.containment.isolated_process import Isolation, run_isolated
+from coordq.work.worker.child.containment.process_exit import exit_fork
+from coordq.work.worker.child.containment.run_threads import RunThreads
+from coordq.work.worker.child.containment.thread_pool import ThreadPool
+from coordq.work.worker.child.containment.working_directory import working_directory
+from coordq.work.worker.child.running import outcomes, result_validation, stop_reasons
+from coordq.work.worker.child.running.batcher import TaskBatcher
+from coordq.work.worker.child.running.execution import Execution
+from coordq.work.worker.child.running.middleware_chain import MiddlewareChain
+from coordq.work.worker.child.running.outcomes import Chance
+from coordq.work.worker.child.running.run_cache import CachedRun, RunCache
+
+if TYPE_CHECKING:
+    from coordq.work.handlers.agent import Agent
+    from coordq.work.handlers.handler import Handler
+    from coordq.work.handlers.middleware import AttemptError, Hooks
+    from coordq.work.tasks.calls.claim import Claim
+    from coordq.work.tasks.calls.run_cache import WaitAnswer
+    from coordq.work.worker.child.claiming.late_options import LateOptions
+    from coordq.work.worker.child.claiming.rerouter import Rerouter
+
+CLEAN_UP_SNOOZE_S: Final = 5.0
+"""The pause before a cancelled task is replayed again, if its replay has failed."""
+UNKNOWN_SNOOZE_S: Final = 5.0
+"""For how long a task whose name is unknown here is left to other workers."""
+
+# Why a handler cannot use steps, waits and the other durable methods of its context.
+_LISTENER: Final = "a listener is not durable; enqueue a task for this work with ctx.client"
+_BATCHED: Final = "a batch is one run for many tasks; make it a task without batch="
+
+_FIRST_STEP_RETRY: Final = (
+    " (an `except` in the handler gets this error only after the last attempt; for a fallback, use"
+    " ctx.step.options(max_attempts=1))"
+)
+
+_NO_REPORTER: Final = NullReporter()
+"""For messages, whose progress nobody reads."""
+
+_log: Final = logging.getLogger("coordq.worker")
+_CREATING_CONTEXT: Final = threading.Lock()
+
+
+class _ExecutionMode:
+    """How a handler is run, determined once."""
+
+    __slots__ = ("handler", "is_simple", "may_be_cached", "wants_context")
+
+    def __init__(self, handler: Handler) -> None:
+        handler.prepare()
+        self.handler = handler
+        self.wants_context = handler.signature.shape.wants_context
+        self.is_simple = (
+            (handler.is_async or not self.wants_context)
+            and handler.isolation == "none"
+            and not handler.signature.dependency_graph.calls
+            and not handler.hooks.has_run_hooks
+            and not handler.validate_by
+        )
+        """Whether the handler can be called directly, with nothing around it."""
+        dependencies = handler.signature.dependency_graph.calls
+        self.may_be_cached = (
+            handler.is_async
+            and handler.hooks.may_span_waits
+            and not any(one.is_context_manager and one.scope == "task" for one in dependencies)
+        )
+        """False if a waiting run would keep a thread or a resource that its children may need."""
+
+
+class Executor:
+    """Runs claims of the given agents' tasks, on one event loop.
+
+    Args:
+        agents: The agents, or their handlers by task name.
+        reporter: Receives progress and log lines.
+        provider: Returns `ctx.client`. It gets True for an async client, False for a sync one.
+        threads: How many sync handlers and dependency providers may run at a time, or their pool.
+        result_max: The largest result, in bytes of JSON.
+        isolation: What the process of an isolated handler must know.
+        engine: Returns the engine for checkpoints, waits and new tasks, when one is needed.
+        slots: How many claims run at a time. No batch waits for more tasks than that.
+        grace_s: The time after which a handler that was told to stop is cancelled again. Hooks and
+            the closing of dependencies may take as long.
+        chance: Returns random numbers from 0 to 1, for jitter.
+    """
+
+    _is_traced = True
+
+    def __init__(
+        self,
+        agents: Iterable[Agent] | Mapping[str, Handler],
+        *,
+        reporter: ReporterProtocol | None = None,
+        provider: ClientProvider = no_client,
+        threads: int | ThreadPool = 16,
+        result_max: int = PAYLOAD_MAX,
+        isolation: Isolation | None = None,
+        engine: Callable[[], AsyncEngine] | None = None,
+        slots: int = SIZE_MAX,
+        grace_s: float = 10.0,
+        chance: Chance = random.random,
+    ) -> None:
+        self.handlers = _handlers_of(agents)
+        self.reporter: ReporterProtocol = reporter or NullReporter()
+        self.grace_s = grace_s
+        self.rerouter: Rerouter | None = None
+        """Decides about tasks whose arguments do not fit; None: they are dead letters."""
+        self.reroute_message: Callable[[Any], Awaitable[TaskOutcome | None]] | None = None
+        """The same for messages; it returns None if no other version may read one."""
+        self.late_options: LateOptions | None = None
+        """Gives back the tasks that lack their declared options; None: they run as they are."""
+        self.cache: RunCache | None = None
+        """Keeps waiting runs in memory; None: each wait ends its run."""
+        self.on_failure: Callable[[Claim, TaskOutcome, BaseException], None] | None = None
+        """Gets the exception of each failed attempt, for tests."""
+        self.on_journal_read: Callable[[], None] = lambda: None
+        """Lets an isolated process tell its worker that the replay of a held task is complete."""
+        self.on_extended_timeout: Callable[[float], None] | None = None
+        """Gets the seconds, in an isolated process, whose worker also watches the timeout."""
+        self.draining = asyncio.Event()
+        """Set when the worker has begun to shut down; see `Context.draining`."""
+        self.shutdown_cause = outcomes.SHUTTING_DOWN
+        """What the history says of the runs that are stopped with the reason "shutdown"."""
+        self._provider = provider
+        self._isolation = isolation or Isolation()
+        self._result_max = result_max
+        self._chance = chance
+        self._running: dict[str, Execution] = {}
+        self._pool = ThreadPool(threads) if isinstance(threads, int) else threads
+        self.threads = RunThreads(self._pool, self._running)
+        self._middleware = MiddlewareChain(self.threads, grace_s=grace_s)
+        self.spawn_hooks = SpawnHooks(self.handlers, self.threads, provider)
+        self._context_backend: ContextBackend | None = None
+        if engine is not None:
+            self._context_backend = ContextBackend(
+                engine,
+                self.threads,
+                self.spawn_hooks,
+                stop=self.cancel,
+                is_running=self.is_running,
+                may_cache=self.may_cache,
+                wait_in_cache=self.wait_in_cache,
+                extend_timeout=self.extend_timeout,
+                note_journal_read=lambda: self.on_journal_read(),  # noqa: PLW0108 - it is set later
+            )
+        self._batcher = TaskBatcher(
+            self._middleware,
+            self._context,
+            reporter=self.reporter,
+            threads=self.threads,
+            concurrency=slots,
+            grace_s=grace_s,
+        )
+        self._modes: dict[str, _ExecutionMode] = {}
+        current.sources.add(self)
+
+    def context_of(self, claim: Claim) -> Context | None:
+        """Returns the context of a running task, creating it if needed. Any thread may call it."""
+        run = self._running.get(claim.key)
+        if run is None or run.claim is not claim:
+            return None
+        with _CREATING_CONTEXT:
+            ctx = run.ctx or self._late_context(run)
+        if run.late_watch is not None:
+            run.late_watch.include_caller(main_task=run.task)
+        return ctx
+
+    def _late_context(self, run: Execution) -> Context:
+        """Creates the context of a handler that has begun without one."""
+        ctx = self._context(run)
+        if run.handler.is_async:
+            run.late_watch = LoopWatch()
+        else:
+            run_control.set_main_thread(ctx, self.threads.of_handler(run))
+        run.update_late_context()
+        return ctx
+
+    def log_stacks(self) -> None:
+        """Logs where each async handler waits."""
+        for run in self._running.values():
+            run.log_stack()
+
+    def claims(self) -> list[Any]:
+        """Returns the claims of the tasks and messages that run here, or wait in memory."""
+        return [run.claim for run in self._running.values()]
+
+    def is_running(self, member: str) -> bool:
+        """Returns whether the claim with this key runs here."""
+        return member in self._running
+
+    def extend_timeout(self, claim: Claim, seconds: float) -> None:
+        """Gives a run more time, since it has waited so long for a limit or for memory."""
+        run = self._running.get(claim.key)
+        if run is not None and run.timeout_ms:
+            run.extend_timeout(seconds)
+            if self.on_extended_timeout is not None:
+                self.on_extended_timeout(seconds)
+
+    def _note_wait_for_memory(self, claim: Claim, seconds: float) -> bool:
+        """Pauses the timeout of a run that waits for a full Redis. False: it has to stop."""
+        run = self._running.get(claim.key)
+        if run is None or (run.reason is not None and run.clean_up_left_s() <= 0):
+            return False
+        if not run.waits_for_memory_until:
+            _log.warning(
+                "%s (%s) waits until Redis has room. Run `coordq doctor`", claim.id, claim.name
+            )
+        now = clock.monotonic()
+        new_s = now + seconds - max(now, run.waits_for_memory_until)  # its calls may be parallel
+        run.waits_for_memory_until = now + seconds
+        self.extend_timeout(claim, new_s)
+        if run.ctx is not None:  # all of them, since steps share their calls to Redis
+            run_control.extend_step_timeouts(run.ctx, new_s)
+        if batch := self._batcher.runs.get(claim.key):
+            batch.extend_timeout(new_s)
+        return True
+
+    def is_cleaning_up(self, member: str) -> bool:
+        """Returns whether the run of a claim was stopped, and has begun its clean-up steps."""
+        return member in self._running and self._running[member].clean_up_left_s() > 0
+
+    # Start and end of the worker
+
+    async def boot(self) -> None:
+        """Prepares every handler and calls the boot hooks, before the first claim.
+
+        Raises:
+            InvalidInput: With the code invalid-agent, for type hints that cannot be used.
+            Exception: Whatever a `before_worker_boot` hook raises.
+        """
+        subprocesses.track()
+        for handler in self.handlers.values():
+            handler.prepare()
+        for hooks in self._all_hooks():
+            await hooks.call("before_worker_boot")
+        trace_export.start_from_environment(own_process=bool(logs.configured))
+
+    async def close(self) -> None:
+        """Calls the shutdown hooks and closes shared resources. Call it after the last run."""
+        for hooks in self._all_hooks():
+            await self._middleware.notify(hooks, "before_worker_shutdown")
+        await self._batcher.close()
+        await self._middleware.close()
+        if self._context_backend:
+            await self._context_backend.close(self.grace_s)
+        self._pool.close()
+
+    def _all_hooks(self) -> list[Hooks]:
+        """Returns each set of hooks once, although handlers share them."""
+        hooks_by_id = {id(handler.hooks): handler.hooks for handler in self.handlers.values()}
+        return list(hooks_by_id.values())
+
+    # Cancelling
+
+    def cancel(self, member: str, reason: str = stop_reasons.CANCELLED) -> bool:
+        """Tells a running task to stop. Returns False if it does not run here, or has ended.
+
+        Args:
+            member: The key of the claim.
+            reason: One of the `stop_reasons`.
+        """
+        run = self._running.get(member)
+        return run is not None and run.stop(reason)
+
+    async def give_up(self, member: str) -> TaskOutcome | None:
+        """Returns the outcome of a run that ignores its cancellation, or None for other runs."""
+        run = self._running.get(member)
+        if run is None or not run.ignores_cancellation:
+            return None
+        return await self._stopped(run)
+
+    # Running
+
+    def run(self, claim: Claim) -> Coroutine[Any, Any, TaskOutcome | None]:
+        """Runs a claim's task and returns its outcome; None if the claim was lost.
+
+        Raises nothing of the handler's. A cancellation that did not come through `cancel` is
+        raised as CancelledError once the handler has ended.
+        """
+        run = self._run
+        if "django.db" in sys.modules:
+            with features.loading:
+                from coordq.integrations.django.database import with_own_thread
+            run = partial(with_own_thread, run)
+        if tracing.tracer is None or not self._is_traced or (mode := self._mode_of(claim)) is None:
+            return run(claim)
+        return tracing.tracer.process(claim, mode.handler.agent.name, run)
+
+    async def _run(self, claim: Claim) -> TaskOutcome | None:  # noqa: C901, PLR0912 - calls would cost time
+        """Registers the run, and keeps it open until its handler and its threads have ended."""
+        mode = self._mode_of(claim)
+        if mode is None:
+            return self._unknown(claim)
+        if self.late_options is not None and self.late_options.are_missing(claim):
+            return await self.late_options.give_back(claim)
+        if claim.spec.limit_templates:
+            return await self._fill_keys(claim, with_filled_limits)
+        if claim.spec.partly_declared is not None and self.late_options:
+            declared = mode.handler.declared_options
+            fill = partial(self.late_options.with_key_and_delay, declared=declared)
+            return await self._fill_keys(claim, fill)
+        run = self._running[claim.key] = Execution(claim, mode.handler, grace_s=self.grace_s)
+        if claim.spec.tenant and not has_served_tenant.is_set():  # `set` takes a lock
+            has_served_tenant.set()
+        token = current_claims.set(run.claims)
+        observer_token = memory_wait_observer.set(self._note_wait_for_memory)
+        owner_token = current_owner.set(run.subprocesses)
+        try:
+            try:
+                outcome = await self._outcome(run, mode)
+                if forks.is_fork:
+                    exit_fork(None)
+            except BaseException as error:  # SystemExit and the like end the task, not the worker
+                if forks.is_fork:
+                    exit_fork(error)
+                if isinstance(error, GeneratorExit) and not run.is_current:
+                    raise  # nobody awaits this run any more
+                outcome = await self._raised_or_cancelled(run, error)
+                if self.on_failure is None:  # a test raises it again
+                    drop_tracebacks(error)
+            # A thread cannot be interrupted. The claim is held until it returns, or the next
+            # attempt could run beside it.
+            if self.threads.calls.get(run.claim.key):
+                run.stop_remaining_threads()
+                await self.threads.wait(run)
+            if run.subprocesses.has_started_any and run.must_end_subprocesses:
+                await run.subprocesses.end()
+        finally:
+            claim = run.claim  # a run that has waited in memory has a later one
+            del self._running[claim.key]
+            self.threads.calls.pop(claim.key, None)
+            run.close()
+            if working_directory.after_boot:
+                working_directory.check(is_idle=not self._running and not self._pool.abandoned)
+            # Messages share an asyncio task only while its context variables stay as they were.
+            try:
+                current_claims.reset(token)
+                memory_wait_observer.reset(observer_token)
+                current_owner.reset(owner_token)
+            except ValueError:  # the garbage collector closes an abandoned run in another context
+                pass
+        if run.ctx is not None:
+            await self._add_writes_and_spending(run, run.ctx, outcome)
+            if self.on_failure is None:
+                run_control.release_data(run.ctx)
+        run.claims.release()
+        return outcome
+
+    async def _fill_keys(self, claim: Claim, fill: Callable[[Claim], TaskOutcome]) -> TaskOutcome:
+        """Gives back a task whose keys were unknown until now, so that Redis checks them."""
+        try:
+            return fill(claim)
+        except (InvalidArguments, Refused) as error:
+            return await self.refuse(claim, error)
+        except (*READ_ERRORS, InvalidInput) as error:
+            damaged = UnrecognizedData(f"its limits or arguments: {error!r:.200}", id=claim.id)
+            return await self.refuse(claim, damaged)
+
+    async def _add_writes_and_spending(
+        self, run: Execution, ctx: Context, outcome: TaskOutcome | None
+    ) -> None:
+        may_write = run.reason not in (stop_reasons.LOST, stop_reasons.WRITES_LOST)
+        await run_control.close_writer(ctx, may_write=may_write)
+        await run_control.settle_step_limits(ctx)
+        if self._context_backend is not None:
+            await self._context_backend.spending.end_run(run.claim)
+        if outcome is not None:
+            outcome.units = ctx.spent
+            # The outcome of an isolated handler has the last write of its process.
+            outcome.last_write = run_control.last_write(ctx) or outcome.last_write
+            if outcome.has_clean_up is None and run_control.has_steps_left(ctx):
+                outcome.has_clean_up = True
+
+    async def refuse(self, claim: Claim, error: CoordqError) -> TaskOutcome:
+        """Fails a claim whose arguments cannot be loaded, or whose result cannot be stored."""
+        mode = self._mode_of(claim)
+        if mode is None:
+            return self._unknown(claim)
+        run = Execution(claim, mode.handler, grace_s=self.grace_s)
+        return await self._report_failure(run, outcomes.failed(claim, error, error.code), error)
+
+    def _mode_of(self, claim: Claim) -> _ExecutionMode | None:
+        key = self.handlers.key_of(claim) if self.handlers.shared else claim.handler_name
+        mode = self._modes.get(key)
+        if mode is None and key in self.handlers:
+            mode = self._modes[key] = _ExecutionMode(self.handlers[key])
+        return mode
+
+    @staticmethod
+    def _unknown(claim: Claim) -> TaskOutcome:
+        # During a deploy a newer worker may know it, so this is no failure of the task.
+        _log.warning("task %s: no handler here for %r, left to other workers", claim.id, claim.name)
+        return outcomes.snoozed(claim, UNKNOWN_SNOOZE_S, because="its worker has no handler for it")
+
+    async def _outcome(self, run: Execution, mode: _ExecutionMode) -> TaskOutcome | None:  # noqa: C901, PLR0912 - calls would cost time
+        """Runs the handler. The path of a simple handler does nothing that it does not need.
+
+        `activity.py` knows this method by its name, as the caller of the handler's frames.
+        """
+        handler = mode.handler
+        signature = handler.signature
+        if (signature.secret_names or signature.secret_defaults) and not handler.handles_messages:
+            run.claim.secret_names = signature.secret_names
+            run.claim.secret_defaults = signature.secret_defaults
+        try:
+            arguments = _bind(handler, run.claim)
+        except InvalidArguments as error:
+            refused = await self._unreadable(run, error)
+            return await self._report_failure(run, refused, error)
+        if handler.batch is not None:
+            return await self._run_batched(run, arguments)
+        history = getattr(run.claim, "history", None)  # a message has none
+        if history is not None and run.claim.stop_reason:
+            run.limit_replay(CLEAN_UP_S)
+        elif history is not None and history.stopped_at:
+            return await self.refuse(run.claim, outcomes.cleaned_up(run.claim))
+        elif timeout_ms := run.timeout_ms:
+            run.set_timeout(timeout_ms)
+        if not mode.is_simple:
+            run_handler = self._run_validated if handler.validate_by else self._run_with_middleware
+            return await run_handler(run, arguments)
+        try:
+            if mode.wants_context:
+                ctx = self._context(run)
+                with LoopWatch():
+                    value = await handler.call(ctx, **arguments)
+                await run_control.check_all_awaited(ctx)
+            elif handler.is_async:
+                value = await handler.call(**arguments)
+                if run.ctx is not None:
+                    await run_control.check_all_awaited(run.ctx)
+            else:
+                value = await self.threads.call_handler(run, arguments)
+        except Exception as error:
+            if run.ctx is not None:
+                await run_control.on_error(run.ctx, error)
+            raise
+        except (ContinuedAsNew, BaseExceptionGroup) as error:
+            await run_control.on_continue(run.ctx or self._context(run), error)
+            value = None
+        # Without a stop, a context or a journal, `_returned` would only cost time.
+        is_plain = run.reason is None and run.ctx is None and history is None
+        return self._succeeded(run, value) if is_plain else await self._returned(run, value)
+
+    async def _unreadable(self, run: Execution, error: InvalidArguments) -> TaskOutcome:
+        """Returns the outcome of a run whose arguments do not fit its handler."""
+        if run.handler.handles_messages and self.reroute_message is not None:
+            rerouted = await self.reroute_message(run.claim)
+            if rerouted is not None:
+                return rerouted
+        if not run.handler.handles_messages and run.claim.is_held:
+            return outcomes.still_held(run.claim)
+        if self.rerouter is None or run.handler.handles_messages:
+            return outcomes.failed(run.claim, error, error.code)
+        return await self.rerouter.outcome(run.claim, error)
+
+    async def _run_with_middleware(
+        self, run: Execution, arguments: dict[str, Any]
+    ) -> TaskOutcome | None:
+        """Runs a handler that is more than a plain function."""
+        ctx = self._context(run)
+        if run.handler.isolation == "process":
+            return await self._run_isolated(run, ctx)
+        return await self._returned(run, await self._middleware.call(run, ctx, arguments))
+
+    async def _run_validated(self, run: Execution, arguments: dict[str, Any]) -> TaskOutcome | None:
+        """Runs a handler whose result counts only when a second agent agrees."""
+        body = result_validation.saved_result(run.claim)
+        was_saved = body is not None
+        last_write = 0
+        if body is None:
+            outcome = await self._run_with_middleware(run, arguments)
+            if outcome is None or outcome.kind != "succeeded":
+                return outcome
+            body = outcome.body
+            last_write = outcome.last_write
+        run.reopen()  # the validation may take long, and can be cancelled
+        run.phase = "rejected"
+        ctx = run.ctx or self._context(run)
+        run_control.take_over(ctx, last_write)
+        if not was_saved:
+            await run_control.save_pending_result(ctx, body)
+        elif self._context_backend is not None:
+            body = await self._context_backend.load_blob(body)
+        await result_validation.validate(ctx, run.claim, body, role=run.handler.validate_by)
+        return TaskOutcome("succeeded", run.claim.id, run.claim.fence, body)
+
+    async def _run_batched(self, run: Execution, arguments: dict[str, Any]) -> TaskOutcome | None:
+        """Runs a task whose handler is called for many tasks at once."""
+        result = await self._batcher.join(run, arguments)
+        run.phase = result.phase
+        if result.error is None:
+            return await self._returned(run, result.value)
+        outcome = await self._raised(run, result.error)
+        if self.on_failure is None:
+            # Not at once: the other tasks of the batch are about to store the same traceback.
+            asyncio.get_running_loop().call_soon(drop_tracebacks, result.error)
+        return outcome
+
+    async def _returned(self, run: Execution, value: Any) -> TaskOutcome | None:
+        """Returns the outcome of a handler that has returned."""
+        if run.reason is None and getattr(run.claim, "history", None) is not None:
+            await run_control.check_replay(run.ctx or self._context(run))
+        if run.must_stop and not run.has_outrun_stop:
+            return await self._stopped(run)
+        if run.suspension is not None:
+            return await self._suspended(run, None)
+        if run.ctx is not None:
+            await run_control.on_return(run.ctx)
+            if arguments := await run_control.next_arguments(run.ctx):
+                return TaskOutcome("continue", run.claim.id, run.claim.fence, arguments)
+        return self._succeeded(run, value)
+
+    def _succeeded(self, run: Execution, value: Any) -> TaskOutcome:
+        body = run.handler.dump_result(value)
+        max_bytes = PAYLOAD_MAX if run.handler.handles_messages else self._result_max
+        if len(body) > max_bytes:
+            raise outcomes.result_too_large(run.handler, len(body), max_bytes)
+        return TaskOutcome("succeeded", run.claim.id, run.claim.fence, body)
+
+    def _context(self, run: Execution, *, reporter: ReporterProtocol | None = None) -> Context:
+        """Creates the context of a run, and stores it in `run.ctx`.
+
+        Args:
+            reporter: Replaces the executor's reporter, as for a batch.
+        """
+        claim = run.claim
+        handler = run.handler
+        backend = self._context_backend
+        default_reporter = self.reporter
+        unavailable_reason = ""
+        if handler.handles_messages:
+            backend = None
+            default_reporter = _NO_REPORTER
+            unavailable_reason = _LISTENER
+        if handler.batch:
+            unavailable_reason = _BATCHED
+        ctx = run.ctx = Context(
+            claim,
+            agent=handler.agent.name,
+            persona=handler.agent.metadata.persona,
+            reporter=reporter or default_reporter,
+            client_provider=self._provider,
+            deadline=run.deadline(),
+            backend=None if handler.batch else backend,
+            on_spend=backend.spending.report if backend else None,
+            unavailable_reason=unavailable_reason,
+            asynchronous=handler.is_async,
+            handler=handler,
+            main_task=run.task,
+            draining=self.draining,
+            max_attempts=outcomes.attempts_of(claim, handler),
+        )
+        return ctx
+
+    async def _run_isolated(self, run: Execution, ctx: Context) -> TaskOutcome | None:
+        """Runs the handler in a process of its own, which applies dependencies and middleware."""
+        if "django.db" in sys.modules:
+            with features.loading:
+                from coordq.integrations.django.database import refuse_isolation_in_tests
+            refuse_isolation_in_tests(run.handler.name)
+        if run.cancellation is not None:
+            run.cancellation.end_replay()  # only the process can tell how far that has come
+        targets = self._isolation.targets
+        if run.handler.source:
+            targets = [run.handler.source]
+        elif not targets:
+            targets = [run.handler.original.__code__.co_filename]
+        outcome = await run_isolated(
+            run,
+            replace(self._isolation, targets=targets),
+            reporter=self.reporter,
+            remaining_s=ctx.remaining(),
+            result_max=self._result_max,
+            draining=self.draining,
+        )
+        if run.reason is not None:  # its process has dealt with the stop
+            run.undo_cancellation(None)
+        if outcome is not None and outcome.units is not None:
+            ctx.spend(outcome.units)  # in case the process could not reach Redis
+        return outcome
+
+    # Waiting in memory
+
+    def may_cache(self, claim: Claim, wait_s: float) -> bool:
+        """Returns whether a run may stay in memory for a wait of at least this length."""
+        cache = self.cache
+        if cache is None or not cache.admits(wait_s) or cache.has(claim.id):
+            return False
+        # A task that may have crashed its worker runs alone, and a clean-up has to end.
+        if claim.crashes >= SUSPECT_CRASHES or claim.stop_reason:
+            return False
+        if self.threads.calls.get(claim.key):
+            return False
+        return self._modes[self.handlers.key_of(claim)].may_be_cached
+
+    async def wait_in_cache(self, claim: Claim) -> bool:
+        """Reports the wait or retry of a run, and returns whether it has got the next claim."""
+        run = self._running.get(claim.key)
+        if run is None or run.must_stop or run.ctx is None or run.suspension is None:
+            return False
+        assert self.cache is not None
+        wait = run.suspension
+        outcome = outcomes.of_wait(claim, wait)
+        run.pause()
+        try:
+            if isinstance(wait, StepRetry):
+                await self._report_failure(run, outcome, wait.error)
+            await self._add_writes_and_spending(run, run.ctx, outcome)
+            # Meanwhile the run may have ended, or the cache may have filled.
+            if not self.is_running(claim.key) or not self.may_cache(claim, 0):
+                return False
+            if "django.db" in sys.modules:
+                with features.loading:
+                    from coordq.integrations.django.database import end_own_thread
+                end_own_thread()
+            cached = CachedRun(claim, run.task, partial(self._resume, run))
+            return await self.cache.keep(cached, outcome)
+        finally:
+            if run.is_paused and self.is_running(claim.key):
+                run.evict()
+
+    def _resume(self, run: Execution, claim: Claim, answer: WaitAnswer) -> bool:
+        assert run.ctx is not None
+        old_key = run.claim.key
+        is_unchanged = self.is_running(old_key) and not self.threads.calls.get(old_key)
+        if not is_unchanged or not run_control.resume(run.ctx, claim, answer):
+            return False
+        self._running[claim.key] = self._running.pop(old_key)
+        self.threads.calls.pop(old_key, None)
+        run.resume(claim)
+        return True
+
+    # Outcomes
+
+    async def _raised_or_cancelled(
+        self, run: Execution, error: BaseException
+    ) -> TaskOutcome | None:
+        if isinstance(error, asyncio.CancelledError):
+            return await self._stopped(run, error)
+        return await self._raised(run, error)
+
+    async def _raised(self, run: Execution, error: BaseException) -> TaskOutcome | None:
+        """Returns the outcome of a handler that has raised an exception."""
+        is_before_stop = run.earlier_reason and run.reason is None and run.suspension is None
+        if is_before_stop and self._has_failed_in_replay(run, error):
+            return self._postpone_clean_up(run, error)
+        if run.must_stop:
+            if isinstance(error, Exception) and run.clean_up_left_s():
+                _log.error("%s: its clean-up has failed", run, exc_info=error)
+            return await self._stopped(run)
+        if run.suspension is not None:
+            return await self._suspended(run, error)
+        run.mark_ended()
+        run.subprocesses.has_timed_out = subprocesses.is_own_timeout(error)
+        reason = error.reason if isinstance(error, outcomes.Crashed) else run.phase
+        outcome = self._error_outcome(run, error, reason)
+        if outcome.kind in ("retry", "failed") and self._stays_held(run, error):
+            fields = claim_fields(run.claim)
+            _log.warning("%s stays held: its replay has failed", run, exc_info=error, extra=fields)
+            return outcomes.still_held(run.claim, may_pass=True)
+        return await self._report_failure(run, outcome, error)
+
+    def _stays_held(self, run: Execution, error: BaseException) -> bool:
+        """Returns whether the try of a held task has failed before the code was known to fit.
+
+        Every worker tries such a task, so a broken one would otherwise use up its attempts.
+        """
+        if run.handler.handles_messages or not run.claim.is_held:
+            return False
+        return self._has_failed_in_replay(run, error)
+
+    def _postpone_clean_up(self, run: Execution, error: BaseException) -> TaskOutcome:
+        """Leaves a clean-up to another worker or a later run. Redis limits how long that lasts."""
+        run.mark_ended()
+        fields = claim_fields(run.claim)
+        _log.warning("%s cleans up later: its replay has failed", run, exc_info=error, extra=fields)
+        if run.claim.is_held:
+            return outcomes.still_held(run.claim, may_pass=True)
+        return outcomes.snoozed(run.claim, CLEAN_UP_SNOOZE_S, because="its replay has failed")
+
+    def _has_failed_in_replay(self, run: Execution, error: BaseException) -> bool:
+        if isinstance(error, outcomes.Crashed):  # only its process knew how far the replay was
+            return False
+        return run_control.has_failed_in_replay(run.ctx or self._context(run), error)
+
+    async def _stopped(
+        self, run: Execution, error: asyncio.CancelledError | None = None
+    ) -> TaskOutcome | None:
+        """Returns the outcome of a run that was told to stop, whatever the handler did about it."""
+        await run.finish_stop(error)
+        if run.retries_clean_up or run.cannot_replay_for_clean_up:
+            return await self._suspended(run, run.suspension)
+        return await self._outcome_of_stop(run, error)
+
+    async def _outcome_of_stop(  # noqa: C901, PLR0911 - one case for each reason
+        self, run: Execution, error: asyncio.CancelledError | None
+    ) -> TaskOutcome | None:
+        cause: Exception | None = None
+        match run.reason:
+            case stop_reasons.LOST:
+                return None
+            # The task is not at fault in these two cases, so they use up no attempt.
+            case stop_reasons.SHUTDOWN:
+                return outcomes.interrupted(run.claim, because=self.shutdown_cause)
+            case stop_reasons.WRITES_LOST:
+                return outcomes.interrupted(run.claim, because="Redis had lost writes of its run")
+            case None | stop_reasons.SUSPENDED if run.suspension is not None:
+                return await self._suspended(run, error or run.suspension)
+            case None:
+                cause = RuntimeError("it raised CancelledError, but nobody had cancelled it")
+                outcome = self._error_outcome(run, cause, "exception")
+            case stop_reasons.TIMEOUT if run.is_trying_held_task:
+                fields = claim_fields(run.claim)
+                _log.warning("%s stays held: its replay has timed out", run, extra=fields)
+                return outcomes.still_held(run.claim, may_pass=True)
+            case stop_reasons.TIMEOUT:
+                timeout = format_duration(run.timeout_ms)
+                cause = TimedOut(f"it ran longer than its timeout of {timeout}")
+                outcome = self._error_outcome(run, cause, "timeout")
+            case stop_reasons.DEADLINE:
+                cause = TotalTimeoutExceeded("its total timeout passed while it ran")
+                outcome = outcomes.failed(run.claim, cause, "deadline")
+            case reason:
+                why = "cancelled while it ran" if reason == stop_reasons.CANCELLED else reason
+                if run.cancellation is not None and run.cancellation.is_overdue:
+                    why += "; it has not cleaned up in time"
+                outcome = outcomes.cancelled(run.claim, why)
+        if run.must_stop and run.reason not in {stop_reasons.TIMEOUT, stop_reasons.SUSPENDED}:
+            outcome.has_clean_up = await self._has_clean_up_left(run)
+        if run.is_newly_stopped and outcome.has_clean_up:
+            return outcome  # a failure is reported after its clean-up run
+        return await self._report_failure(run, outcome, cause)
+
+    async def _has_clean_up_left(self, run: Execution) -> bool | None:
+        """Returns whether a stopped run may have left clean-up steps, or None if it has none."""
+        backend = self._context_backend
+        if backend is None or run.handler.handles_messages:
+            return None
+        cancellation = run.cancellation
+        if cancellation is None:  # it was stopped before it got its context
+            return await backend.has_steps(run.claim) if run.claim.has_journal else None
+        if cancellation.is_overdue:
+            return not run.is_newly_stopped  # it gets no more time, but its error has to say so
+        if cancellation.has_steps_left():
+            return True
+        is_in_thread = not run.handler.is_async and bool(self.threads.calls.get(run.claim.key))
+        # Otherwise it was given up, or its process was killed, or it has not come to its `try`.
+        has_unwound = (
+            run.is_current
+            and not is_in_thread
+            and run.handler.isolation == "none"
+            and not cancellation.is_replaying()
+        )
+        return not has_unwound and await backend.has_steps(run.claim)
+
+    async def _suspended(self, run: Execution, error: BaseException | None) -> TaskOutcome:
+        """Returns the outcome of a run that has to wait, whatever the handler did about it.
+
+        Args:
+            error: What the handler raised, or None if it returned.
+        """
+        wait = run.suspension
+        assert wait is not None
+        assert run.ctx is not None
+        run.mark_ended()
+        if isinstance(wait, JournalMismatch):
+            # Each worker tries a held task, and only the first has news.
+            level = logging.INFO if run.claim.is_held else logging.WARNING
+            message = printable(str(wait.error))
+            _log.log(level, "%s is held: %s", run, message, extra=claim_fields(run.claim))
+            return outcomes.held(run.claim, wait)
+        if isinstance(wait, WaitRefused):
+            outcome = self._error_outcome(run, wait.error, "exception")
+            return await self._report_failure(run, outcome, wait.error)
+        # `Suspended` is no `Exception`. MiddlewareChain raises a caught one again, with a cause.
+        was_caught = error is None or isinstance(error, Exception) or error.__cause__ is not None
+        if was_caught:
+            _log.warning(
+                "%s: it caught the exception that suspends it, so its result is ignored", run
+            )
+        outcome = outcomes.of_wait(run.claim, wait)
+        if isinstance(wait, StepRetry):
+            was_reported = run.is_paused
+            return outcome if was_reported else await self._report_failure(run, outcome, wait.error)
+        if run.handler.hooks.has_run_hooks:
+            await self._middleware.notify(run.handler.hooks, "on_suspend", run.ctx, wait=wait)
+        return outcome
+
+    def _error_outcome(self, run: Execution, error: BaseException, reason: str) -> TaskOutcome:
+        return outcomes.of_error(run.claim, run.handler, error, reason=reason, chance=self._chance)
+
+    async def _report_failure(
+        self, run: Execution, outcome: TaskOutcome, cause: BaseException | None
+    ) -> TaskOutcome:
+        """Logs a failure, and calls the hooks for an outcome that is about to be reported."""
+        error = None
+        if cause is not None and outcome.kind in ("retry", "failed"):
+            error = outcomes.attempt_error(outcome, cause)
+            _log_failure(run, outcome, error)
+            if self.on_failure is not None:
+                self.on_failure(run.claim, outcome, cause)
+        hooks = run.handler.hooks
+        if not hooks.has_run_hooks or error is None:
+            return outcome
+        run.make_final()
+        ctx = run.ctx or self._context(run)
+        will_retry = outcome.kind == "retry"
+        await self._middleware.notify(hooks, "on_error", ctx, error=error, will_retry=will_retry)
+        if will_retry:
+            delay = outcome.delay_ms / 1000
+            await self._middleware.notify(hooks, "on_retry", ctx, error=error, delay=delay)
+        return outcome
+
+
+def _log_failure(run: Execution, outcome: TaskOutcome, error: AttemptError) -> None:
+    """Logs a failed attempt: as an error if it was the last one, else as a warning."""
+    claim = run.claim
+    _, cause, frames = error.exc_info
+    level = logging.ERROR
+    consequence = "no retry"
+    if outcome.kind == "retry":
+        level = logging.INFO if isinstance(cause, Retry) else logging.WARNING
+        consequence = f"retry in {format_duration(outcome.delay_ms)}"
+    attempt = f"on attempt {claim.attempt} of {outcomes.attempts_of(claim, run.handler)}"
+    hint = ""
+    if "step" in error:
+        attempt = f"in step {error['step']!r} on attempt {error['attempt']}"
+    if outcome.is_of_step:
+        attempt += f" of {error['max_attempts']}"
+        hint = _FIRST_STEP_RETRY if error["attempt"] == 1 else ""
+    # Not made at import: an application's dictConfig disables the loggers that exist by then.
+    logger = logging.getLogger(TASK_LOGGER)
+    logger.addFilter(logs.add_trace_fields)
+    logger.addFilter(logs.mask_record)
+    logger.log(
+        level,
+        "%s %s (%s) failed %s, %s: %s%s",
+        "message" if run.handler.handles_messages else "task",
+        printable(str(claim.id)),
+        claim.name,
+        attempt,
+        consequence,
+        printable(f"{error['type']}: {error['message']}"),
+        hint,
+        exc_info=error.exc_info if frames and level > logging.INFO else None,
+        extra={**claim_fields(claim), "queue": claim.queue, "reason": error["reason"]},
+    )
+
+
+def _handlers_of(agents: Iterable[Agent] | Mapping[str, Handler]) -> HandlerTable:
+    if isinstance(agents, Mapping):
+        return HandlerTable(agents.values())
+    return HandlerTable(handler for agent in agents for handler in agent.handlers_and_listeners)
+
+
+def _bind(handler: Handler, claim: Claim) -> dict[str, Any]:
+    """Returns the arguments of a claim, as its handler takes them.
+
+    If they do not fit, the other readings of ambiguous values in the task's header are tried.
+
+    Raises:
+        InvalidArguments: If no reading fits.
+    """
+    try:
+        return handler.bind_json(claim.args)
+    except InvalidArguments:
+        header = claim.spec.headers.get(ambiguous_values.HEADER)
+        if header is None:
+            raise
+    args = claim.args
+    with suppress(Exception):  # of a validator, or a damaged header: the arguments stay refused
+        args = ambiguous_values.with_other_readings(args, header, handler.errors_in(args))
+    return handler.bind_json(args)

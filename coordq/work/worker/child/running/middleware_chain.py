@@ -1,0 +1,184 @@
+"""Calls handlers inside their middleware and dependencies: middleware is the outermost layer."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+from collections.abc import Awaitable
+from contextlib import AsyncExitStack
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.base.durations import format_duration
+from coordq.work.handlers import run_control
+from coordq.work.handlers.context import Context
+from coordq.work.handlers.injection import DependencyContainer
+from coordq.work.handlers.replay.inspection.loop_watch import LoopWatch
+from coordq.work.tasks.control_exceptions import ContinuedAsNew, ControlException
+from coordq.work.worker.child.containment.run_threads import RunThreads
+from coordq.work.worker.child.containment.thread_pool import ReservedThread
+from coordq.work.worker.child.running.execution import Execution
+
+if TYPE_CHECKING:
+    from coordq.work.handlers.handler import Handler
+    from coordq.work.handlers.middleware import Hooks
+
+_log: Final = logging.getLogger("coordq.worker")
+
+
+class MiddlewareChain:
+    """Calls the handlers of one executor with everything around them.
+
+    Args:
+        grace_s: How long hooks and the closing of dependencies may take.
+    """
+
+    def __init__(self, threads: RunThreads, *, grace_s: float) -> None:
+        self._threads = threads
+        self._resources = DependencyContainer(threads.call)
+        self._grace_s = grace_s
+
+    async def close(self) -> None:
+        """Closes the dependencies that live as long as the worker."""
+        await self._resources.close(self._grace_s)
+
+    async def notify(self, hooks: Hooks, name: str, *args: Any, **kwargs: Any) -> None:
+        """Calls a hook whose failure, or slowness, has no consequences."""
+        try:
+            async with asyncio.timeout(self._grace_s):
+                await hooks.notify(name, *args, **kwargs)
+        except TimeoutError:
+            limit = format_duration(self._grace_s * 1000)
+            _log.error("%s took longer than %s: cancelled", name, limit)
+
+    def call(self, run: Execution, ctx: Context, arguments: dict[str, Any]) -> Awaitable[Any]:
+        """Calls the handler inside its middleware. Raises what that raises."""
+        # Each layer is a coroutine that costs time, so begin with the first one that is needed.
+        if run.handler.hooks.has_run_hooks:
+            return self._with_hooks(run, ctx, arguments)
+        if run.handler.signature.dependency_graph.calls:
+            return self._with_dependencies(run, ctx, arguments)
+        return self._call_handler(run, ctx, arguments)
+
+    async def _with_hooks(self, run: Execution, ctx: Context, arguments: dict[str, Any]) -> Any:
+        hooks = run.handler.hooks
+        try:
+            await hooks.call("before_run", ctx, arguments)
+        except ControlException as signal:
+            run.mark_ended()
+            await self.notify(hooks, "after_skip", ctx, signal)
+            raise
+
+        async def inside() -> Any:
+            run.reopen()  # a wrap_run may call the handler again
+            return await self._with_dependencies(run, ctx, arguments)
+
+        try:
+            result = await hooks.wrap(ctx, inside)()
+        except BaseException as error:
+            run.mark_ended()
+            await self.notify(hooks, "after_run", ctx, error=error)
+            raise
+        run.mark_ended()
+        await self.notify(hooks, "after_run", ctx, result=result)
+        return result
+
+    async def _with_dependencies(
+        self, run: Execution, ctx: Context, arguments: dict[str, Any]
+    ) -> Any:
+        graph = run.handler.signature.dependency_graph
+        if not graph.calls:
+            return await self._call_handler(run, ctx, arguments)
+        # A session or a transaction may belong to the thread that has opened it.
+        thread = None if run.handler.is_async else ReservedThread()
+        try:
+            return await self._open_call_and_close(run, ctx, arguments, thread)
+        finally:
+            if thread is not None:
+                thread.release()
+
+    async def _open_call_and_close(
+        self, run: Execution, ctx: Context, arguments: dict[str, Any], thread: ReservedThread | None
+    ) -> Any:
+        graph = run.handler.signature.dependency_graph
+        in_thread = partial(self._threads.call_in, thread)
+        stack = AsyncExitStack()
+        try:
+            run.phase = "dependency"
+            dependencies = await self._resources.open_all(graph, ctx, stack, in_thread)
+            run.phase = "exception"
+            value = await self._call_handler(run, ctx, {**arguments, **dependencies}, thread)
+        except BaseException as error:
+            await self._close_dependencies(run, stack, error)
+            raise
+        run.phase = "dependency"
+        await self._close_dependencies(run, stack, None)
+        return value
+
+    async def _close_dependencies(
+        self, run: Execution, stack: AsyncExitStack, error: BaseException | None
+    ) -> None:
+        """Closes the task's dependencies. After a success, a failure to close is a failure.
+
+        Closing a dependency may commit its work: a task must not succeed without that.
+        """
+        run.mark_ended()
+        error_type = type(error) if error else None
+        trace = error.__traceback__ if error is not None else None
+        try:
+            async with asyncio.timeout(self._grace_s):
+                await stack.__aexit__(error_type, error, trace)
+        except Exception as close_error:
+            if error is None:
+                raise
+            if close_error is not error:
+                _log.warning("task %s: closing a dependency failed: %r", run.claim.id, close_error)
+
+    async def _call_handler(
+        self,
+        run: Execution,
+        ctx: Context,
+        arguments: dict[str, Any],
+        thread: ReservedThread | None = None,
+    ) -> Any:
+        """Calls the handler, and raises `Suspended` again if the handler has caught it."""
+        try:
+            value = await self._call(run.handler, ctx, arguments, thread)
+            await run_control.check_all_awaited(ctx)
+        except asyncio.CancelledError:
+            # Dependencies and middleware must stay open while a thread uses them.
+            await run.wait_for_clean_up()
+            await self._threads.wait(run)
+            raise
+        except Exception as error:
+            # Hooks may still use the context, or call the handler again.
+            await run_control.on_error(ctx, error, reopen=run.handler.hooks.has_run_hooks)
+            wait = run_control.stop_reason(ctx)
+            if wait is None:
+                raise
+            raise wait from error  # the handler caught it
+        wait = run_control.stop_reason(ctx)
+        if wait is not None:
+            raise wait from RuntimeError("the handler caught it, and returned")
+        return value
+
+    async def _call(
+        self,
+        handler: Handler,
+        ctx: Context,
+        arguments: dict[str, Any],
+        thread: ReservedThread | None,
+    ) -> Any:
+        positional = (ctx,) if handler.signature.shape.wants_context else ()
+        try:
+            if handler.is_async:
+                with LoopWatch():
+                    return await handler.call(*positional, **arguments)
+            call = partial(handler.call, *positional, **arguments)
+            value = await self._threads.call_in(thread, run_control.call_sync, ctx, call)
+            return await value if inspect.isawaitable(value) else value
+        except (ContinuedAsNew, BaseExceptionGroup) as error:
+            # For middleware and dependencies it has returned, so a transaction is committed.
+            await run_control.on_continue(ctx, error)
+            return None

@@ -1,0 +1,271 @@
+"""Decides which outcome is reported for a run. Pure functions, without a clock or waiting.
+
+    returned            succeeded; a dead letter if the result is not JSON or too large
+    raised              retry after the backoff, or a dead letter if that was the last attempt or
+                        the task does not retry on this exception
+    control exception   as it says
+    suspended           suspended until what it waits for has come: no slot, no attempt
+    journal mismatch    held until other code fits its journal: no slot, no attempt
+    timeout, crash      as raised: both cost an attempt
+    deadline            a dead letter: the total timeout has passed
+    cancelled           cancelled
+    shutdown            released, with its attempt refunded
+    lost                nothing: another worker has the claim, and reports
+
+A stored error has a type, a message, a traceback and a `reason`. The part of a reason before the
+first colon is stable and meant for programs: exception, timeout, dependency, rejected, crashed,
+invalid-arguments, input-not-found, result-not-json, result-too-large, result-count, cancelled,
+deadline, step-failed, and the code of any other error of coordq that a retry cannot repair.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+from coordq.base.json_fields import read_json
+from coordq.errors import (
+    CoordqError,
+    PayloadTooLarge,
+    Refused,
+)
+from coordq.work.handlers.middleware import AttemptError
+from coordq.work.handlers.replay.errors.final_errors import causes, is_final, unrepairable_cause
+from coordq.work.limits.model import encode_limit_name
+from coordq.work.process.main_process import UNKNOWN_EXIT
+from coordq.work.tasks.blobs.model import VALUE_MAX
+from coordq.work.tasks.calls.finish import TaskOutcome
+from coordq.work.tasks.control_exceptions import (
+    ControlException,
+    JournalMismatch,
+    Parked,
+    RateLimited,
+    Reject,
+    Retry,
+    Snooze,
+    StepRetry,
+    Suspended,
+)
+from coordq.work.tasks.spec import MAX_ATTEMPTS
+from coordq.work.tasks.stored_error import (
+    ORIGIN,
+    Cancelled,
+    TotalTimeoutExceeded,
+    error_body,
+    own_frames,
+    reported_error,
+    stored_message,
+)
+from coordq.work.tasks.stored_waits import dump_wait
+
+if TYPE_CHECKING:
+    from coordq.work.handlers.handler import Handler
+    from coordq.work.tasks.calls.claim import Claim
+
+Chance = Callable[[], float]
+"""Returns a random number from 0 to 1, for the jitter of a backoff."""
+REASON_MAX: Final = 500
+SHUTTING_DOWN: Final = "its worker process was shutting down"
+HELD_RETRY_MS: Final = 1000
+"""When a task that an error outside its steps has held is first tried again. Redis doubles it."""
+
+
+class Crashed(Exception):
+    """The process of an isolated task ended without an outcome."""
+
+    def __init__(self, code: int) -> None:
+        """Takes the exit code of the process, or the negated number of the signal."""
+        self.reason = f"crashed: exit code {code}" if code >= 0 else f"crashed: signal {-code}"
+        end = f"exited with code {code}" if code >= 0 else f"was killed by signal {-code}"
+        if code == UNKNOWN_EXIT:
+            self.reason = "crashed"
+            end = "ended"
+        super().__init__(f"its process {end} without an outcome")
+
+
+class BatchResultCountMismatch(Exception):
+    """The result of a batch does not have one entry for each task."""
+
+
+def attempts_of(claim: Claim, handler: Handler) -> int:
+    """Returns how often the task may be tried: its own number, else that of its definition."""
+    return claim.spec.max_attempts or handler.options.max_attempts or MAX_ATTEMPTS
+
+
+def snoozed(claim: Claim, seconds: float, *, because: str) -> TaskOutcome:
+    """Returns an outcome that postpones the task at no attempt. `coordq why` shows `because`."""
+    reason = because[:REASON_MAX].encode(errors="replace")
+    return TaskOutcome("snooze", claim.id, claim.fence, reason, _ms(seconds))
+
+
+def suspended(claim: Claim, wait: Suspended) -> TaskOutcome:
+    """Returns an outcome that frees the task's slot until its wait ends or times out."""
+    text = dump_wait(wait, claim.id, claim.history)
+    # 0 means no timeout, so the shortest real one is 1 ms.
+    return TaskOutcome("suspend", claim.id, claim.fence, text, wait.timeout_ms)
+
+
+def held(claim: Claim, mismatch: JournalMismatch) -> TaskOutcome:
+    """Returns an outcome that keeps the task as it is, for a worker whose code fits its journal."""
+    problem = stored_message(str(mismatch.facts["problem"]))  # it may quote the handler's error
+    body = error_body(mismatch.error, "journal-mismatch", **mismatch.facts | {"problem": problem})
+    delay_ms = HELD_RETRY_MS if mismatch.may_pass else 0
+    return TaskOutcome("hold", claim.id, claim.fence, body, delay_ms)
+
+
+def still_held(claim: Claim, *, may_pass: bool = False) -> TaskOutcome:
+    """Returns the outcome of a held task that this worker could not replay. Its error stays.
+
+    Args:
+        may_pass: Whether the cause is an error that may not come again.
+    """
+    return TaskOutcome("hold", claim.id, claim.fence, delay_ms=HELD_RETRY_MS if may_pass else 0)
+
+
+def of_step_retry(claim: Claim, retry: StepRetry) -> TaskOutcome:
+    """Returns an outcome that runs the task again for one of its steps, at no attempt."""
+    if retry.has_paused_limit:
+        return snoozed(claim, retry.delay_s, because=f"its step {retry.key!r} raised RateLimited")
+    if isinstance(retry.error, Snooze | RateLimited):
+        return _postponed(claim, retry.error, raised_by=f"its step {retry.key!r}")
+    facts = {"step": retry.key, "attempt": retry.attempt, "max_attempts": retry.max_attempts}
+    body = error_body(retry.error, "exception", **facts)
+    return TaskOutcome("retry", claim.id, claim.fence, body, _ms(retry.delay_s), is_of_step=True)
+
+
+def of_wait(claim: Claim, wait: Suspended) -> TaskOutcome:
+    """Returns the outcome of a run that has to wait, perhaps for the retry or limit of a step."""
+    if isinstance(wait, Parked):
+        reason = f"its step {wait.key!r} had to wait for limit {wait.name!r}".encode()
+        return TaskOutcome("park", claim.id, claim.fence, reason, _ms(wait.delay_s))
+    return of_step_retry(claim, wait) if isinstance(wait, StepRetry) else suspended(claim, wait)
+
+
+def released(claim: Claim, *, because: str = SHUTTING_DOWN) -> TaskOutcome:
+    """Returns an outcome that puts the task first in its queue, and refunds its attempt."""
+    return TaskOutcome("release", claim.id, claim.fence, because.encode())
+
+
+def interrupted(claim: Claim, *, because: str = SHUTTING_DOWN) -> TaskOutcome:
+    """Like `released`, for a task whose handler has begun. The history shows the restart."""
+    return TaskOutcome("release", claim.id, claim.fence, because.encode(), is_interrupted=True)
+
+
+def cancelled(claim: Claim, why: str) -> TaskOutcome:
+    """Returns the outcome of a task that somebody has cancelled."""
+    return TaskOutcome("cancelled", claim.id, claim.fence, error_body(Cancelled(why), "cancelled"))
+
+
+def failed(claim: Claim, error: BaseException, reason: str) -> TaskOutcome:
+    """Returns an outcome that makes the task a dead letter."""
+    return TaskOutcome("failed", claim.id, claim.fence, error_body(error, reason))
+
+
+def of_error(
+    claim: Claim,
+    handler: Handler,
+    error: BaseException,
+    *,
+    reason: str = "exception",
+    chance: Chance = random.random,
+) -> TaskOutcome:
+    """Returns the outcome of a run that raised an exception."""
+    raised = error
+    error = _decisive(raised)
+    if isinstance(error, Reject):
+        return failed(claim, error, f"rejected: {error.reason}" if error.reason else "rejected")
+    final_reason = _final_reason(error) or _final_reason(raised)
+    if final_reason:
+        return failed(claim, error, final_reason)
+    if isinstance(error, Snooze | RateLimited):
+        return _postponed(claim, error)
+    if isinstance(error, Retry):
+        reason = f"exception: {error.reason}" if error.reason else "exception"
+    is_permanent = not isinstance(error, ControlException) and not handler.may_retry(error)
+    if is_permanent or claim.attempt >= attempts_of(claim, handler):
+        return failed(claim, error, reason)
+    after = error.after if isinstance(error, Retry) else None
+    if after is None:
+        after = (claim.spec.backoff or handler.backoff).delay(claim.attempt, chance)
+    return TaskOutcome("retry", claim.id, claim.fence, error_body(error, reason), _ms(after))
+
+
+def _postponed(
+    claim: Claim, error: Snooze | RateLimited, raised_by: str = "its handler"
+) -> TaskOutcome:
+    """Returns an outcome that postpones the task. `RateLimited` also pauses a limit."""
+    if isinstance(error, Snooze):
+        return snoozed(claim, error.seconds, because=f"{raised_by} raised Snooze")
+    limit = encode_limit_name(error.key) if error.key else next(iter(claim.spec.limits), "")
+    if not limit:
+        return snoozed(claim, error.seconds, because=f"{raised_by} raised RateLimited")
+    return TaskOutcome("rate-limited", claim.id, claim.fence, limit.encode(), _ms(error.seconds))
+
+
+def _decisive(error: BaseException) -> BaseException:
+    """Returns the exception that decides the outcome, also inside a TaskGroup's errors.
+
+    An error that no retry can repair comes first, then a control exception, then the whole group.
+    """
+    if not isinstance(error, BaseExceptionGroup):
+        return error
+    group = error.subgroup(
+        lambda inner: not isinstance(inner, BaseExceptionGroup) and bool(_final_reason(inner))
+    )
+    if group is None:
+        group = error.subgroup(ControlException)
+    if group is None:
+        return error
+    return _decisive(group.exceptions[0])
+
+
+def _final_reason(error: BaseException) -> str:
+    """Returns the reason of an error that a retry cannot repair; "" for others."""
+    if isinstance(error, BatchResultCountMismatch):
+        return "result-count"
+    if isinstance(error, TotalTimeoutExceeded):
+        return "deadline"
+    if not is_final(error):
+        return ""
+    if isinstance(error, CoordqError):
+        return error.code
+    if wrapped := unrepairable_cause(error):
+        return wrapped.code
+    is_from_step = any("step" in vars(cause).get(ORIGIN, ()) for cause in causes(error))
+    return "step-failed" if is_from_step else "exception"
+
+
+def result_too_large(handler: Handler, size: int, max_bytes: int) -> PayloadTooLarge:
+    """Returns the error for a result of `size` bytes where `max_bytes` are allowed."""
+    advice = "Set COORDQ_BLOB_URL to a folder or an S3 bucket for larger results"
+    if handler.handles_messages or max_bytes == VALUE_MAX:
+        advice = "Store the data elsewhere and return where it is"
+    return PayloadTooLarge(
+        f"task {handler.name!r} returned {size:,} bytes of JSON; "
+        f"{max_bytes:,} are allowed. {advice}.",
+        code="result-too-large",
+        size=size,
+    )
+
+
+def cleaned_up(claim: Claim) -> Refused:
+    """Returns the error for a retry of a task that has cleaned up after a stop."""
+    return Refused(
+        f"Task {claim.id} cannot continue, because it was stopped and has run its clean-up steps. "
+        f"Use `coordq retry {claim.id} --from STEP` with the first step that they have undone, or "
+        "enqueue it anew.",
+        code="cleaned-up",
+        id=claim.id,
+    )
+
+
+def _ms(seconds: float) -> int:
+    return max(0, round(seconds * 1000))
+
+
+def attempt_error(outcome: TaskOutcome, error: BaseException) -> AttemptError:
+    """Returns the whole error of a failed attempt, together with the exception that caused it."""
+    error = reported_error(error)
+    frames = own_frames(error.__traceback__) if error.__traceback__ else None
+    return AttemptError(read_json(outcome.body), (type(error), error, frames))

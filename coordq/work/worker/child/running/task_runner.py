@@ -1,0 +1,479 @@
+"""Runs the handlers of claimed tasks, and decides how each claim ends.
+
+Every claim ends with an outcome that is sent to Redis, also one that was lost or cut off: it is
+released. If another worker has the task by now, Redis refuses the release and records that.
+
+`TaskConsumer` passes each claim to `TaskRunner.start`, with a function that commits its outcome.
+The runner loads its inputs, awaits its turn if it is a suspect (see `suspect_lock.py`), has the
+executor run it, and stores a large result. A run that waits in memory (see `run_cache.py`) has one
+claim after the other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from operator import attrgetter
+from typing import Any, Final, Protocol
+
+from coordq.base import clock, features, metrics
+from coordq.base.background_tasks import BackgroundTasks
+from coordq.base.ids import shard_of
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.codes import END_NOTICE
+from coordq.errors import CoordqError, InvalidInput, UnrecognizedData, is_error
+from coordq.work.handlers.replay.identity import running_task
+from coordq.work.tasks.calls.claim import Claim, ClaimResult
+from coordq.work.tasks.calls.finish import DECODED_MAX, TaskOutcome
+from coordq.work.tasks.calls.maintenance import promote_due
+from coordq.work.tasks.calls.task_data import start_suspect
+from coordq.work.tasks.payload import PAYLOAD_MAX
+from coordq.work.worker.agent_counters import AgentCounterTable
+from coordq.work.worker.child.claiming.slots import ActiveClaim, Slots
+from coordq.work.worker.child.claiming.suspect_lock import POLL_S, SUSPECT_CRASHES, SuspectLock
+from coordq.work.worker.child.reporting.progress_reporter import ProgressReporter
+from coordq.work.worker.child.reporting.time_accounting import TimeAccounting
+from coordq.work.worker.child.reporting.unset_limits import UnsetLimitCheck
+from coordq.work.worker.child.running.input_loader import InputLoader, needs_inputs
+from coordq.work.worker.child.running.outcomes import (
+    SHUTTING_DOWN,
+    failed,
+    interrupted,
+    released,
+    snoozed,
+)
+from coordq.work.worker.child.running.run_cache import RunCache
+from coordq.work.worker.child.running.stop_reasons import LOST
+from coordq.work.worker.shared_claim_table import ClaimPhase, CounterField, SharedClaimTable
+
+INPUTS_RETRY_S: Final = 5.0
+"""For how long a task is put off whose inputs cannot be loaded."""
+OVERDUE_POLL_S: Final = 0.5
+"""How often Redis is reminded of a running task whose total timeout has passed."""
+KILL_GRACE_S: Final = 2.0
+"""How long past its timeout a handler may block the loop before the parent kills the child."""
+SLICE_S: Final = 0.004
+SLICE_FIRST: Final = 8
+SLICE_MAX: Final = 1024
+"""How long a slice of `StartPacer` may take, and how many handlers it has at first and at most."""
+
+_log = logging.getLogger("coordq.worker")
+
+Commit = Callable[[ActiveClaim, TaskOutcome], None]
+
+
+class TaskExecutorProtocol(Protocol):
+    """The part of an executor that a task runner uses."""
+
+    async def run(self, claim: Any, /) -> TaskOutcome | None:
+        """Runs a claim's handler; None gives the task back as if it had not started."""
+
+    def cancel(self, member: str, reason: Any, /) -> Any:
+        """Tells the handler of a claim to stop: cancelled, deadline, shutdown or lost."""
+
+    async def refuse(self, claim: Any, error: CoordqError, /) -> TaskOutcome:
+        """Ends a claim whose arguments cannot be loaded, or whose result cannot be stored."""
+
+
+class TaskRunner:
+    """The running handlers of one child."""
+
+    def __init__(
+        self,
+        slots: Slots,
+        claim_table: SharedClaimTable,
+        *,
+        executor: TaskExecutorProtocol,
+        reporter: ProgressReporter,
+        engine: AsyncEngine,
+        timeouts_ms: Mapping[str, int],
+        delays_s: Mapping[str, float],
+        times: TimeAccounting,
+        agent_counters: AgentCounterTable,
+        on_failure: Callable[[BaseException], None],
+        max_cached_runs: int = 0,
+        handler_key: Callable[[Claim], str] | None = None,
+    ) -> None:
+        self._tasks = BackgroundTasks(on_failure)
+        self._main_task = asyncio.current_task()
+        self._slots = slots
+        self._claim_table = claim_table
+        self._executor = executor
+        self._reporter = reporter
+        self._engine = engine
+        self._input_loader = InputLoader(engine)
+        self._unset_limits = UnsetLimitCheck(engine, self._tasks)
+        self._handler_key: Callable[[Claim], str] = handler_key or attrgetter("handler_name")
+        """Gives the key for timeouts, delays and counters; see `HandlerTable`."""
+        self._timeouts_ms = timeouts_ms
+        self._delays_s = delays_s
+        """How long a task may wait for its batch to fill, before its timeout begins."""
+        self._times = times
+        self._agent_counters = agent_counters
+        self.suspect_lock = SuspectLock(claim_table.get(CounterField.SUSPECT_LOCK))
+        """Held by the task or message that runs as a suspect."""
+        self.cache = RunCache(
+            engine, max_cached_runs, active_claims=slots.active, end_claim=self._end_cached_claim
+        )
+        self._resumed: dict[object, ActiveClaim] = {}
+        """The latest claim of each run that has resumed, by its asyncio task."""
+        self._pacer = StartPacer()
+        self.started = 0
+        self.tasks_started = 0
+        """Without the calls of `on_end`, which would double the processes that are recycled."""
+        self.withholds_outcomes = False
+        """Outcomes stay in their slots, for the parent to commit after this process has ended."""
+        self._succeeded = 0
+        self._failed = 0
+
+    def start(self, claim: Claim, commit: Commit) -> None:
+        """Puts a claim into a slot and runs its handler; `commit` is called with the outcome."""
+        self.started += 1
+        if claim.spec.name != END_NOTICE.NAME:
+            self.tasks_started += 1
+        if claim.spec.limits:
+            self._unset_limits.check(claim.spec)
+        active = self._slots.add(claim)
+        if claim.unreadable:
+            self._fail_unreadable(active, claim.unreadable, commit)
+        elif claim.crashes >= SUSPECT_CRASHES:
+            active.task = self._tasks.start(self._run_suspect(active, commit))
+            self._release_if_cancelled(active, commit)
+        elif needs_inputs(claim):
+            active.task = self._tasks.start(self._load_and_start(active, commit))
+            self._release_if_cancelled(active, commit)
+        else:
+            self._pacer.start(partial(self._start_handler, active, commit))
+
+    def _release_if_cancelled(self, active: ActiveClaim, commit: Commit) -> None:
+        """Gives a waiting claim back if its asyncio task is cancelled, even before that began."""
+
+        def release(task: asyncio.Task[Any]) -> None:
+            if task.cancelled() and not active.ended:
+                self._finish(active, None, commit)
+                active.task = None  # as for the watcher in `_finish`
+
+        assert active.task is not None
+        active.task.add_done_callback(release)
+
+    def count_waits(self, claimed: ClaimResult) -> None:
+        """Records how long claimed tasks had been ready. Redis measures only the middle one."""
+        claims = claimed.claims
+        if claimed.waited_ms < 0:
+            return
+        self._times.add_waits(len(claims), claimed.waited_ms)
+        if metrics.records_runs:
+            middle = (len(claims) - 1) // 2
+            queue = claims[middle].queue
+            amount = [claim.spec.queue for claim in claims].count(queue)
+            metrics.TASK_WAIT.observe(claimed.waited_ms / 1000, queue, times=amount)
+
+    def _fail_unreadable(self, active: ActiveClaim, why: str, commit: Commit) -> None:
+        """Makes a dead letter of a task; its options and arguments stay as they are stored."""
+        _log.error("task %s cannot be read and becomes a dead letter: %s", active.claim.id, why)
+        error = UnrecognizedData(f"The record of task {active.claim.id} cannot be read: {why}.")
+        active.outcome = failed(active.claim, error, "unrecognized-data")
+        self._failed += 1
+        commit(active, active.outcome)
+
+    async def _load_and_start(self, active: ActiveClaim, commit: Commit) -> None:
+        if run := await self.cache.resume(active.claim):
+            active.claim = run.claim
+            active.task = run.task
+            self._resumed[run.task] = active
+            self._mark_running(active)
+            self._start_timing(active, commit)
+            return
+        await self._load_inputs(active, commit)
+        if not active.ended:
+            self._pacer.start(partial(self._start_handler, active, commit))
+
+    async def _load_inputs(self, active: ActiveClaim, commit: Commit) -> None:
+        """Loads what the task needs; if that fails, its claim ends."""
+        claim = active.claim
+        try:
+            active.claim = await self._input_loader.load(claim)
+            active.claim.stored_args = claim.args
+        except Exception as error:  # noqa: BLE001 - the task must not be held for ever
+            if isinstance(error, CoordqError) and is_error(error, InvalidInput, "blob-lost"):
+                self._finish(active, await self._executor.refuse(claim, error), commit)
+                return
+            if isinstance(error, UnrecognizedData) and error.facts.get("id") == claim.id:
+                self._fail_unreadable(active, str(error), commit)
+                return
+            _log.error("task %s (%s): loading its inputs failed: %s", claim.id, claim.name, error)
+            reason = f"its inputs could not be loaded: {error}"
+            self._finish(active, snoozed(claim, INPUTS_RETRY_S, because=reason), commit)
+
+    def _start_handler(self, active: ActiveClaim, commit: Commit) -> None:
+        """Marks the claim as running, and starts the asyncio task of its handler."""
+        self._mark_running(active)
+        active.task = self._tasks.start(self._run(active, commit))
+
+    def _mark_running(self, active: ActiveClaim) -> None:
+        active.waiting = False
+        deadline_ns = self._deadline_ns(active.claim)
+        self._slots.set_phase(active, ClaimPhase.RUNNING, deadline_ns=deadline_ns)
+
+    def release_immediately(self, claim: Claim, commit: Commit) -> None:
+        """Gives a claim back without running it, because it came while the child was draining."""
+        active = self._slots.add(claim)
+        self._finish(active, None, commit)
+
+    def cancel(self, active: ActiveClaim, reason: str) -> None:
+        """Tells a handler to stop. The first reason counts, unless the claim is lost."""
+        if active.ended or active.reason in {reason, LOST}:
+            return
+        active.reason = reason
+        if active.task is None:
+            return  # `_run` checks the reason when it begins
+        if active.waiting:
+            # No handler runs, so the executor does not know this claim.
+            active.task.cancel()
+        else:
+            self._executor.cancel(active.claim.key, reason)
+
+    def cancel_all(
+        self, reason: str, *, where: Callable[[ActiveClaim], bool] = lambda _: True
+    ) -> None:
+        """Tells all handlers to stop, or those for which `where` is true."""
+        for active in list(self._slots.active.values()):
+            if where(active):
+                self.cancel(active, reason)
+
+    def write_counters(self) -> None:
+        """Writes the counters into the claim table."""
+        self._claim_table.put(CounterField.SUCCEEDED, self._succeeded)
+        self._claim_table.put(CounterField.FAILED, self._failed)
+        self._claim_table.put(CounterField.RUNNING, len(self._slots.active))
+
+    def write_times(self) -> None:
+        """Writes times and agents' counters into the claim table, before `write_counters`.
+
+        So when the parent reads how many runs have ended, it finds the times of all of them.
+        """
+        claims = self._slots.active.values()
+        start_times = (active.started_at for active in claims if active.started_at)
+        self._times.write(self._claim_table, start_times)
+        handler_keys = (self._handler_key(active.claim) for active in claims)
+        self._agent_counters.write(self._claim_table, handler_keys)
+
+    async def _run_suspect(self, active: ActiveClaim, commit: Commit) -> None:
+        """Runs a task alone. Redis knows its start and end, so a crash between is its own."""
+        async with self.suspect_lock:
+            await self._prepare_suspect(active, commit)
+            if not active.ended:
+                deadline_ns = self._deadline_ns(active.claim)
+                active.waiting = False
+                self._slots.set_phase(active, ClaimPhase.SUSPECT, deadline_ns=deadline_ns)
+                await self._run(active, commit)
+                # It has ended, though Redis does not know yet: do not blame it for the next crash.
+                # Unless it has cancelled all asyncio tasks: then that crash is its own.
+                if not (self._main_task and self._main_task.cancelling()):
+                    self._slots.set_phase(active, ClaimPhase.WAITING)
+            # Keep the lock until Redis has the outcome.
+            while active.claim.key in self._slots.active:  # noqa: ASYNC110 - others need no event
+                await asyncio.sleep(POLL_S)
+
+    async def _prepare_suspect(self, active: ActiveClaim, commit: Commit) -> None:
+        """Tells Redis that a suspect starts, before loading its inputs, which may crash too."""
+        claim = active.claim
+        try:
+            is_held = await self._engine.run(start_suspect(claim.key))
+        except CoordqError as error:
+            _log.error("task %s (%s) cannot be started: %s", claim.id, claim.name, error)
+            reason = f"it could not be started: {error}"
+            self._finish(active, snoozed(claim, INPUTS_RETRY_S, because=reason), commit)
+            return
+        if not is_held:
+            self._finish(active, None, commit)
+        elif needs_inputs(claim):
+            await self._load_inputs(active, commit)
+
+    async def _run(self, active: ActiveClaim, commit: Commit) -> None:  # noqa: C901 - calls would cost time
+        """Runs the handler, sends its remaining output, and commits its outcome."""
+        outcome = None
+        if active.reason:  # told to stop before it started
+            self._finish(active, None, commit)
+            return
+        self._start_timing(active, commit)
+        failure: BaseException | None = None
+        try:
+            outcome = await self._executor.run(active.claim)
+        except (asyncio.CancelledError, GeneratorExit, Exception) as error:
+            if isinstance(error, GeneratorExit) and running_task() is not active.task:
+                raise  # nobody awaits this run any more
+            failure = error
+        if active.is_cached:
+            active = self._resumed.pop(active.task, active)
+        claim = active.claim
+        if failure is not None:
+            outcome = _outcome_of_failure(active, failure)
+            del failure  # its traceback holds this frame
+        if active.is_cached:  # it was evicted, and its claim has ended before
+            has_clean_up = outcome is None or bool(outcome.has_clean_up)
+            await self.cache.remove(claim, has_clean_up=has_clean_up)
+            return
+        self._stop_timing(active)
+        # Output is sent first, so that Redis has it before anybody sees the task end.
+        if self._reporter.pending(claim.key):
+            await self._reporter.flush(claim.key)
+        inline_max = DECODED_MAX if claim.spec.conditions else PAYLOAD_MAX
+        if outcome is not None and len(outcome.body) > inline_max and outcome.kind == "succeeded":
+            self._release_if_cancelled(active, commit)
+            outcome = await self._store_result(active, outcome)
+        self._finish(active, outcome, commit)
+
+    def _start_timing(self, active: ActiveClaim, commit: Commit) -> None:
+        active.commit = commit
+        active.started_at = clock.monotonic()
+        if active.claim.total_left_ms is not None:
+            watch = self._watch_total_timeout(active, active.claim.total_left_ms)
+            active.watcher = self._tasks.start(watch)
+
+    def _stop_timing(self, active: ActiveClaim) -> None:
+        active.took_s = clock.monotonic() - active.started_at
+        active.started_at = 0.0
+        self._times.add_run(active.took_s)
+
+    def _end_cached_claim(self, claim: Claim, outcome: TaskOutcome) -> None:
+        """Commits the wait of a run that stays in memory."""
+        active = self._slots.active[claim.key]
+        active.is_cached = True
+        self._stop_timing(active)
+
+        async def report() -> None:
+            if self._reporter.pending(claim.key):
+                await self._reporter.flush(claim.key)
+            self._finish(active, outcome, active.commit)
+
+        self._tasks.start(report())
+
+    async def _watch_total_timeout(self, active: ActiveClaim, left_ms: int) -> None:
+        """Lets Redis notice when it has passed. Claims do that, but a full child makes none."""
+        await asyncio.sleep(left_ms / 1000)
+        while not active.reason:  # a heartbeat brings the request to stop
+            with suppress(CoordqError):  # an outage is reported elsewhere
+                await self._engine.run(promote_due(shard_of(active.claim.id)))
+            await asyncio.sleep(OVERDUE_POLL_S)
+
+    async def _store_result(self, active: ActiveClaim, outcome: TaskOutcome) -> TaskOutcome:
+        """Prepares a large result. During an outage of the blob store it waits, with no timeout."""
+        active.waiting = True
+        self._slots.set_phase(active, ClaimPhase.WAITING)
+        try:
+            with features.loading:
+                from coordq.work.flows.large_results import store_result
+            return await store_result(self._engine, active.claim, outcome)
+        except InvalidInput as error:
+            return replace(await self._executor.refuse(active.claim, error), units=outcome.units)
+        except Exception as error:  # noqa: BLE001 - the task must not be held for ever
+            _log.error("task %s: storing its result failed: %s", outcome.id, error)
+            reason = f"its result could not be stored: {error}"
+            put_off = snoozed(active.claim, INPUTS_RETRY_S, because=reason)
+            return replace(put_off, units=outcome.units)
+
+    def _finish(self, active: ActiveClaim, outcome: TaskOutcome | None, commit: Commit) -> None:  # noqa: C901 - calls would cost time
+        """Counts an outcome and commits it. Without an outcome, the task is given back."""
+        # Redis still accepts a success if nobody has taken the claim back. Any other outcome may be
+        # a result of the stop, and must not use up an attempt.
+        if active.reason == LOST and (outcome is None or outcome.kind != "succeeded"):
+            outcome = _given_back(active, because="its worker could not renew its lease")
+        elif outcome is None:
+            outcome = _given_back(active, because=SHUTTING_DOWN)
+        if outcome.kind == "succeeded":
+            self._succeeded += 1
+            counters = self._agent_counters[self._handler_key(active.claim)]
+            counters.succeeded += 1
+            counters.worked_s += active.took_s
+        elif outcome.kind in {"failed", "retry"}:
+            self._failed += 1
+            counters = self._agent_counters[self._handler_key(active.claim)]
+            counters.failed += 1
+            counters.worked_s += active.took_s
+        if metrics.records_runs and active.took_s:
+            metrics.pending_runs[active.claim.spec.name, outcome.kind].append(active.took_s)
+        if metrics.records_runs and outcome.units:
+            metrics.TASK_SPENT.add(outcome.units, active.claim.spec.name)
+        if active.watcher is not None:
+            active.watcher.cancel()
+            active.watcher = None  # it keeps its CancelledError, whose traceback holds the claim
+        active.outcome = outcome
+        if not self.withholds_outcomes:
+            commit(active, outcome)
+
+    def _deadline_ns(self, claim: Claim) -> int:
+        """Returns when the parent may assume that this handler cannot be stopped; 0 for never."""
+        timeout_ms = claim.spec.timeout_ms or self._timeouts_ms.get(self._handler_key(claim), 0)
+        if not timeout_ms:
+            return 0
+        late_s = self._delays_s.get(self._handler_key(claim), 0.0) + KILL_GRACE_S
+        return int((clock.monotonic() + timeout_ms / 1000 + late_s) * 1e9)
+
+
+def _given_back(active: ActiveClaim, *, because: str) -> TaskOutcome:
+    if active.took_s:
+        return interrupted(active.claim, because=because)
+    return released(active.claim, because=because)
+
+
+def _outcome_of_failure(active: ActiveClaim, error: BaseException) -> TaskOutcome | None:
+    """Returns the outcome of a run for which the executor has raised an exception."""
+    claim = active.claim
+    if isinstance(error, Exception):  # a bug of ours must not hold the task for ever
+        _log.error("task %s (%s): the executor failed", claim.id, claim.name, exc_info=error)
+        return failed(claim, error, "executor")
+    if active.reason or active.is_cached:
+        return None
+    # Without a reason, the handler has cancelled or closed the asyncio task of its run.
+    _log.error("task %s (%s) ended with %r, no retry", claim.id, claim.name, error)
+    return failed(claim, error, "exception")
+
+
+class StartPacer:
+    """Limits how many handlers start in one iteration of the event loop.
+
+    A child may receive a hundred tasks at once. If all started at once, handlers that compute would
+    block the loop for a hundred times their duration: the first outcome would not be committed
+    before the last handler had run, and a crash would lose them all. So handlers start in slices,
+    and between these the loop talks to Redis. A slice halves when it takes too long, and doubles
+    when it is short: handlers that compute start one at a time, handlers that wait all at once.
+    """
+
+    def __init__(self) -> None:
+        self._queue: deque[Callable[[], None]] = deque()
+        self._slice = SLICE_FIRST
+        self._began = 0.0
+        self._scheduled = False
+
+    def start(self, begin: Callable[[], None]) -> None:
+        """Calls `begin` in this iteration of the event loop, or in a later one."""
+        self._queue.append(begin)
+        if not self._scheduled:
+            self._scheduled = True
+            asyncio.get_running_loop().call_soon(self._start_slice)
+
+    def _start_slice(self) -> None:
+        if self._began:
+            self._adapt(clock.monotonic() - self._began)
+        if not self._queue:
+            self._scheduled = False
+            self._began = 0.0
+            return
+        for _ in range(min(self._slice, len(self._queue))):
+            begin = self._queue.popleft()
+            begin()
+        self._began = clock.monotonic()
+        # the loop runs what was begun here before it calls this again
+        asyncio.get_running_loop().call_soon(self._start_slice)
+
+    def _adapt(self, took_s: float) -> None:
+        if took_s > SLICE_S:
+            self._slice = max(1, self._slice // 2)
+        elif took_s < SLICE_S / 4:
+            self._slice = min(SLICE_MAX, self._slice * 2)

@@ -1,0 +1,1 @@
+"""Loads the application's agents and publishes their tasks, before the first claim."""

@@ -1,0 +1,121 @@
+"""An executor for dry replays: it runs handlers as a worker does, but stores and reports nothing.
+
+What a handler asks of its context is dropped here. `engine/dry_run.py` stops all other writes.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Any, Final, NoReturn
+
+from coordq.engine import dry_run
+from coordq.work.handlers.handler import HandlerTable
+from coordq.work.worker.child.backend.context_backend import ContextBackend
+from coordq.work.worker.child.backend.spending import SpendingRecorder
+from coordq.work.worker.child.running import outcomes
+from coordq.work.worker.child.running.executor import Executor
+
+if TYPE_CHECKING:
+    from coordq.work.handlers.agent import Agent
+    from coordq.work.handlers.context import ClientProvider
+    from coordq.work.handlers.context_protocols import SpawnRequest
+    from coordq.work.handlers.handler import Handler
+    from coordq.work.tasks.calls.finish import TaskOutcome
+    from coordq.work.tasks.journal.model import Entry, WriteLabel
+    from coordq.work.tasks.output.model import Chunk
+    from coordq.work.worker.child.running.execution import Execution
+
+THREADS: Final = 10_000
+"""The caller limits how many handlers run. Those that hang must not use up the threads."""
+
+
+class DryExecutor(Executor):
+    """Runs claims that have a `dry_replay`.
+
+    Dependencies are opened, and the hooks of the worker and around the handler are called. Those
+    about an outcome are not, such as `on_suspend` and `on_error`, since there is none.
+    """
+
+    _is_traced = False
+
+    def __init__(self, agents: Iterable[Agent], provider: ClientProvider) -> None:
+        handlers = [handler for agent in agents for handler in agent.handlers.values()]
+        table = HandlerTable(map(_in_this_process, handlers))
+        super().__init__(table, provider=provider, threads=THREADS)
+        self.backend = self._context_backend = _DryBackend(self)
+
+    async def _suspended(self, run: Execution, error: BaseException | None) -> TaskOutcome:
+        run.mark_ended()
+        return outcomes.released(run.claim)
+
+    async def _report_failure(
+        self, run: Execution, outcome: TaskOutcome, cause: BaseException | None
+    ) -> TaskOutcome:
+        if cause is not None and self.on_failure is not None:
+            self.on_failure(run.claim, outcome, cause)
+        return outcome
+
+
+def _in_this_process(handler: Handler) -> Handler:
+    """Returns a handler without isolation, since another process would be free to write."""
+    local = copy.copy(handler)
+    local.isolation = "none"
+    return local
+
+
+def _no_engine() -> NoReturn:
+    raise dry_run.refusal("This call of the context")
+
+
+class _NoSpending(SpendingRecorder):
+    def report(self, claim: Any, total: float, /) -> None:
+        """Ignores what a handler has spent."""
+
+
+class _DryBackend(ContextBackend):
+    """Accepts the writes that a replay makes again. It never gets to a new step, spawn or wait."""
+
+    buffers_chunks = False
+
+    def __init__(self, executor: Executor) -> None:
+        is_running = executor.is_running
+        super().__init__(
+            _no_engine,
+            executor.threads,
+            executor.spawn_hooks,
+            stop=executor.cancel,
+            is_running=is_running,
+            may_cache=executor.may_cache,
+            wait_in_cache=executor.wait_in_cache,
+            extend_timeout=executor.extend_timeout,
+        )
+        self.spending = _NoSpending(_no_engine, is_running)
+
+    async def append(self, claim: Any, label: WriteLabel, entries: Sequence[Entry], /) -> None:
+        pass
+
+    async def checkpoint(
+        self, claim: Any, label: WriteLabel, body: bytes, entries: int | None, /
+    ) -> None:
+        pass
+
+    async def check_room_for_chunk(self, claim: Any, /) -> None:
+        pass
+
+    async def emit(self, claim: Any, label: WriteLabel, page: Sequence[Chunk], /) -> None:
+        pass
+
+    async def spawn(
+        self, claim: Any, label: WriteLabel, child: SpawnRequest, entry: Entry, /
+    ) -> str:
+        return ""  # it only confirms a stored spawn, whose id is known
+
+    async def find_missing(self, ids: Sequence[str], /) -> list[str]:
+        return []
+
+    async def store_blob(self, claim: Any, body: bytes, what: str, /) -> bytes:
+        return body
+
+    async def load_blob(self, text: bytes, /) -> bytes:
+        return text  # a saved journal has whole values
