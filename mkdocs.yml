@@ -239,6 +239,7 @@ nav:
           - reference/commands/dev.md
   - Internals:
       - internals/architecture.md
+      - internals/task-path.md
       - internals/decisions.md
       - internals/verdict-protocol.md
       - internals/chaos.md

@@ -5,15 +5,23 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  member    "id|fence": the claim that ended when the run was cached
 ARGV[2]  has_clean_up  1 if its handler has come to clean-up steps, see tasks/lib/clean_up_run
+ARGV[3]  cancelled_wait  the id of a wait that the handler has cancelled while it was cached, or ""
+ARGV[4...] entries  the journal entries that record this cancellation
 
 Returns  1
+
+A cancelled wait ends, so its task is resumed. If an answer has resumed the task already, the answer
+wins and the entries are dropped.
 
 See run_cache/lib/reservation.
 ]]
 --- @include lib/clock
+--- @include journal/lib/entries
 --- @include run_cache/lib/reservation
+--- @include tasks/lib/finalize_task
 --- @include tasks/lib/ready_lists
 --- @include tasks/lib/record
+--- @include tasks/lib/suspend
 local id = string.sub(ARG.member, 1, LENGTH.ID)
 local found = reservation.of_claim(ARG.member)
 if not found then return 1 end
@@ -32,5 +40,11 @@ if reservation.handed_over_at(id, found.process) then
   add_markers(task.queue, '*', 1)
 elseif remove_flag(task, FLAG.CACHED) then
   redis.call('SET', KEYS[1] .. 't:' .. id, format_record(task))
+end
+if ARG.cancelled_wait ~= '' and task.state == STATE.SUSPENDED then
+  append_entries(id, ARGV, ARG_INDEX.entries)
+  add_flag(task, FLAG.HAS_JOURNAL)
+  get_waits().resume(task, { kind = 'cancelled', id = ARG.cancelled_wait })
+  flush_changes()
 end
 return 1

@@ -130,6 +130,11 @@ def stop_reason(ctx: Context) -> Suspended | None:
     return None if ctx._run is None else ctx._run.ended_by
 
 
+def has_given_up_wait(ctx: Context) -> bool:
+    """Returns whether a cached handler has cancelled a wait, or has ended before its waits."""
+    return ctx._run is not None and ctx._run.waits.suspension.note_given_up()
+
+
 def last_write(ctx: Context) -> int:
     """Returns the serial of the last write that Redis has confirmed to the run."""
     return 0 if ctx._run is None else ctx._run.writer.confirmed

@@ -7,13 +7,16 @@ waits for has not happened yet.
 
 from __future__ import annotations
 
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from coordq.base import clock
 from coordq.base.durations import Duration, as_seconds
 from coordq.base.names import check_is_text
 from coordq.base.number_validation import is_number
 from coordq.errors import InvalidOption
+
+if TYPE_CHECKING:
+    from coordq.work.tasks.journal.model import Entry
 
 WAIT_MAX_S: Final = 366 * 86_400.0
 _ROUNDING_S: Final = 0.003
@@ -132,6 +135,8 @@ class Suspended(BaseException):
         """All waits of the run, unless this is its only one and has no alternatives."""
         self.interrupted = ""
         """The work outside steps that was still going on, for people."""
+        self.cancellation: Entry | None = None
+        """The journal entry of a wait that the handler has cancelled while the run was cached."""
         self.name = name
         """Of a signal or a limit."""
         self._timeout_s = None if timeout is None else _to_seconds(f"the wait {key!r}", timeout)

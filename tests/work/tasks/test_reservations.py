@@ -9,6 +9,8 @@ import pytest
 from coordq.work.explain._sync.api import explain_task
 from coordq.work.tasks.calls import run_cache
 from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.journal.calls import read_page
+from coordq.work.tasks.journal.model import CANCELLED, SUCCEEDED, WAIT, Entry
 from tests.work.handlers.waits.wait_helpers import cached_run, resolve
 from tests.work.shard_client import CLAIMANT, ShardClient
 
@@ -122,3 +124,22 @@ def test_after_an_eviction_a_cancel_needs_a_worker_only_for_a_clean_up(
     shard.cancel(first.id)
 
     assert shard.state(first.id) == state
+
+
+@pytest.mark.parametrize("is_answered", [False, True])
+def test_a_cancelled_wait_resumes_its_task_unless_the_answer_was_first(
+    shard: ShardClient, *, is_answered: bool
+) -> None:
+    """The wait has exactly one outcome, even if the eviction is sent twice."""
+    first = cached_run(shard)
+    if is_answered:
+        resolve(shard, first.id, value="yes")
+    cancellation = Entry(WAIT, "k", CANCELLED, body=b"3.5")
+
+    for _ in range(2):
+        shard.run(run_cache.evict(first.key, has_clean_up=False, cancellation=cancellation))
+
+    entries, _ = shard.run(read_page(first.id))
+    expected = [SUCCEEDED] if is_answered else [CANCELLED]
+    assert [entry.status for entry in entries if entry.kind == WAIT] == expected
+    assert shard.claim_only(claimant=OTHER).id == first.id

@@ -15,6 +15,7 @@ import coordq
 from coordq import Agent, Backoff, Client, Context, Depends, Middleware, SyncContext, TaskHandle
 from coordq.errors import TaskCancelled, TaskFailed, WaitExpired
 from coordq.testing import InProcessWorker
+from coordq.work.handlers.replay.waits import suspension
 from coordq.work.worker.child.running import run_cache
 from tests.servers import Server
 from tests.waiting import wait_until
@@ -122,6 +123,96 @@ def test_a_run_goes_on_without_a_replay(client: Client, body: Body, expected: An
     client.limits.set("queue:default", concurrency=1)
     with caching_worker(client, agent_with(body), concurrency=1):
         assert run_without_replay(client, expected).get().attempt == 1
+
+
+@pytest.fixture
+def no_time_for_branches(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Waits begin at once, even if a branch is working."""
+    monkeypatch.setattr(suspension, "BUSY_MAX_S", 0)
+
+
+@pytest.mark.usefixtures("no_time_for_branches")
+def test_the_timers_and_readers_of_libraries_cause_no_replay(client: Client) -> None:
+    """A connection pool has such a timer, and a websocket or MCP client has such a reader."""
+
+    async def read_forever() -> None:
+        async with asyncio.Lock():
+            await asyncio.get_running_loop().create_future()
+
+    async def body(ctx: Context) -> Any:
+        asyncio.get_running_loop().call_later(3600, print)
+        reader = asyncio.create_task(read_forever())
+        try:
+            return await children(ctx)
+        finally:
+            reader.cancel()
+
+    with caching_worker(client, agent_with(body)):
+        run_without_replay(client, [0, 2, 4])
+
+
+def test_a_handler_without_a_context_parameter_is_cached(client: Client) -> None:
+    """The adapters of agent frameworks find the context in the same way."""
+    agent = Agent("cached")
+    agent.task(double)
+
+    @agent.task
+    async def job() -> Any:
+        ctx = coordq.current_context()
+        starts[ctx.task_id] += 1
+        return await children(ctx)
+
+    with caching_worker(client, agent):
+        run_without_replay(client, [0, 2, 4])
+
+
+async def cancel_wait(ctx: Context, deadline: Any) -> str:
+    answer = asyncio.create_task(waits_for_signal(ctx))
+    watchdog = asyncio.create_task(deadline)
+    watchdog.add_done_callback(lambda _: answer.cancel())
+    await asyncio.wait([answer])
+    return "gave up" if answer.cancelled() else "answered"
+
+
+async def cancel_second_wait(ctx: Context, deadline: Any) -> str:
+    other = asyncio.create_task(ctx.wait_signal("other"))
+    try:
+        return await cancel_wait(ctx, deadline)
+    finally:
+        other.cancel()
+
+
+async def raise_beside_wait(ctx: Context, deadline: Any) -> str:
+    async def watchdog() -> None:
+        await deadline
+        raise TimeoutError
+
+    with suppress(TimeoutError):
+        await asyncio.gather(waits_for_signal(ctx), watchdog())
+    return "gave up"
+
+
+@pytest.mark.usefixtures("kept_for_ever", "no_time_for_branches")
+@pytest.mark.parametrize("guarded_wait", [cancel_wait, cancel_second_wait, raise_beside_wait])
+def test_a_watchdog_ends_the_wait_of_a_cached_run(client: Client, guarded_wait: Any) -> None:
+    """The task is suspended in Redis by then, and nothing else would resume it."""
+    has_passed = asyncio.Event()
+
+    async def deadline() -> None:
+        await has_passed.wait()
+        await asyncio.sleep(0.05)  # which the replay has to wait for, too
+
+    agent = agent_with(lambda ctx: guarded_wait(ctx, deadline()))
+
+    @agent.task
+    async def pass_deadline() -> None:
+        has_passed.set()
+
+    with caching_worker(client, agent):
+        handle = suspended_job(client)
+        client.tasks.run("pass_deadline")
+
+        assert (handle.result(60), handle.get().attempt) == ("gave up", 1)
 
 
 def test_a_step_is_retried_in_memory(client: Client) -> None:

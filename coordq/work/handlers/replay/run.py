@@ -20,6 +20,7 @@ from coordq.work.handlers.replay.checkpoints import Checkpoints
 from coordq.work.handlers.replay.errors.cancellation import RunCancellation
 from coordq.work.handlers.replay.errors.clean_up import CleanUp, InnerCleanUps
 from coordq.work.handlers.replay.identity import running_task
+from coordq.work.handlers.replay.inspection.loop_watch import LoopWatch
 from coordq.work.handlers.replay.order.handler_order import HandlerOrder
 from coordq.work.handlers.replay.order.outcome_order import OutcomeOrder
 from coordq.work.handlers.replay.output import OutputWriter
@@ -71,6 +72,8 @@ class DurableRun:
         self.main_thread = main_thread
         self.branches = branches
         self.context_type = context_type
+        self.watch = LoopWatch()
+        """The watch of the handler that has made the latest call."""
         self.history: JournalHistory = claim.history or JournalHistory()
         self.began_at = clock.monotonic()
         self.is_stopped = False

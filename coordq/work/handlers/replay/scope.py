@@ -27,6 +27,7 @@ from coordq.work.handlers.replay.errors.final_errors import is_replayed, mark_re
 from coordq.work.handlers.replay.errors.stored_exceptions import dump_exception, load_exception
 from coordq.work.handlers.replay.identity import ambiguous_key, running_task
 from coordq.work.handlers.replay.inspection import outer_errors
+from coordq.work.handlers.replay.inspection.loop_watch import current_watch
 from coordq.work.handlers.replay.order.outcome_order import OutcomeOrder, OutcomeTurn
 from coordq.work.tasks.control_exceptions import Suspended
 from coordq.work.tasks.journal.model import CANCELLED, FAILED, HANDLED, REFUSED, STEP, Entry
@@ -104,6 +105,11 @@ class DurableCall:
             body=body,
         )
 
+    def cancellation_entry(self) -> Entry:
+        """Returns an entry which says that the handler has just cancelled this call."""
+        after_s = clock.monotonic() - self.scope.run.began_at
+        return self.entry(CANCELLED, b"%.3f" % after_s)
+
 
 class Scope:
     """The calls of a handler, or those inside one attempt of a step.
@@ -162,6 +168,10 @@ class Scope:
             if task is not None and task not in self._branches:
                 self._branches.add(task)
                 task.add_done_callback(self._branches.discard)
+        if task is not None and not self.step_id:
+            watch = current_watch()
+            watch.tasks_in_calls.add(task)
+            self.run.watch = watch
         self.open_calls.add(call)
         self.order.note_call(call)
         self.run.note_call(call)
@@ -271,6 +281,8 @@ class Scope:
             self._note_cancellation(call, error)
         if self.ended_by is not None:
             self.run.in_memory.has_begun_to_unwind = True
+        if not self.step_id:
+            current_watch().tasks_in_calls.discard(running_task())
         self.open_calls.discard(call)
         self.stop_running(call)
         self.release_turn(call)
@@ -282,6 +294,10 @@ class Scope:
     def is_alone(self, call: DurableCall) -> bool:
         """Returns whether nothing runs beside an open call, so that it needs no turn."""
         return not call.is_in_branch and not self._branches and len(self.open_calls) == 1
+
+    def has_made_calls(self, branch: object) -> bool:
+        """Returns whether a running branch has called a step, a spawn or a wait."""
+        return branch in self._branches
 
     def stop_running(self, call: DurableCall) -> None:
         """Notes that the end of the scope does not have to wait for a call any more."""
@@ -360,8 +376,7 @@ class Scope:
     def _note_cancellation(self, call: DurableCall, error: asyncio.CancelledError) -> None:
         mark_replayed(error)
         if call.stored is None or call.stored.status != CANCELLED:
-            after_s = clock.monotonic() - self.run.began_at
-            self.run.writer.add(call.entry(CANCELLED, b"%.3f" % after_s))
+            self.run.writer.add(call.cancellation_entry())
             self._unhandled[call.name] = CANCELLED
 
     # -- the end of the scope --------------------------------------------------------------------

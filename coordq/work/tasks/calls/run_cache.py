@@ -8,10 +8,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from pydantic_core import to_json
+
 from coordq.base.ids import shard_of
 from coordq.engine.call import Call
 from coordq.work.tasks.journal.calls import reading_journal
-from coordq.work.tasks.journal.model import Entry, read_entries
+from coordq.work.tasks.journal.model import HANDLED, Entry, read_entries
 
 
 class WaitAnswer(NamedTuple):
@@ -46,6 +48,17 @@ def read_answer(claim_key: str) -> Call[WaitAnswer | None]:
     return Call("run_cache/read_answer", shard_of(claim_key), (claim_key,), read)
 
 
-def evict(claim_key: str, *, has_clean_up: bool) -> Call[bool]:
-    """Ends the reservation of a task whose handler has unwound."""
-    return Call("run_cache/evict", shard_of(claim_key), (claim_key, int(has_clean_up)), bool)
+def evict(claim_key: str, *, has_clean_up: bool, cancellation: Entry | None = None) -> Call[bool]:
+    """Ends the reservation of a task whose handler has unwound.
+
+    With the `cancellation` of a wait, this also resumes the task if it is still suspended.
+    """
+    wait_id = ""
+    entries: list[bytes] = []
+    if cancellation is not None:
+        wait_id = cancellation.id
+        # A cancellation counts only once the handler is known to have acted on it.
+        handled = Entry(HANDLED, body=to_json({cancellation.call: cancellation.status}))
+        entries = [cancellation.dump(), handled.dump()]
+    arguments: tuple[str | bytes | int, ...] = (claim_key, int(has_clean_up), wait_id, *entries)
+    return Call("run_cache/evict", shard_of(claim_key), arguments, bool)

@@ -9,6 +9,7 @@ from typing import Any, Final
 from coordq.base.json_fields import read_json
 from coordq.work.tasks.blobs.model import read_value
 from coordq.work.tasks.journal.model import (
+    BACKGROUND_WORK,
     CANCELLED,
     CLEAN_UP,
     FAILED,
@@ -85,6 +86,8 @@ class JournalHistory:
         """Whether the handler had emitted outside steps."""
         self.patches: dict[str, Entry] = {}
         """What `ctx.patched` has answered, by name."""
+        self.background_work: set[str] = set()
+        """The functions that were still running outside steps when a wait began."""
         self.reopened: dict[str, Entry] = {}
         """The rejections that a requeue has dropped. The person has to be asked again."""
         self.asked_again: dict[str, int] = {}
@@ -163,6 +166,8 @@ class JournalHistory:
             self.stopped_at = self.stopped_at or entry.number
         elif entry.kind == PATCH:
             self._apply_patch(entry)
+        elif entry.kind == BACKGROUND_WORK:
+            self.background_work.update(read_json(entry.body))
         elif entry.kind == PASS_OVER:
             self._apply_pass_over(entry)
         elif entry.kind == REQUEUE:

@@ -26,6 +26,7 @@ REWIND: Final = "rewind"
 START_OVER: Final = "start-over"
 ROUND: Final = "round"
 STOPPED: Final = "stopped"
+BACKGROUND_WORK: Final = "background-work"
 PATCH: Final = "patch"
 PASS_OVER: Final = "pass-over"  # noqa: S105 - no password
 

@@ -1,7 +1,7 @@
-"""Notes the asyncio tasks and timers that a handler starts.
+"""Records the asyncio tasks and timeouts that a handler starts.
 
-asyncio keeps no record of who has started them. So this module wraps the three methods of the event
-loop through which they all pass, and attributes them by a context variable.
+asyncio does not record which code has started a task or a timer. So this module wraps the three
+methods of the event loop that create them, and finds the handler through a context variable.
 """
 
 from __future__ import annotations
@@ -9,18 +9,26 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Callable
-from contextlib import suppress
 from contextvars import ContextVar
 from functools import cached_property
 from typing import Any, Final, NamedTuple
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary, WeakSet, ref
 
+from coordq.base import clock
 from coordq.work.handlers.replay.identity import current_step, running_task
 
 _current: Final[ContextVar[LoopWatch | None]] = ContextVar("coordq_loop_watch", default=None)
 _wrapped_loops: Final[WeakSet[asyncio.AbstractEventLoop]] = WeakSet()
 
-ASYNC_LIBRARIES: Final = ("asyncio.", "anyio.", "async_timeout")
+_TIMEOUT_MODULES: Final = (
+    "anyio.",
+    "async_timeout",
+    "asyncio.locks",
+    "asyncio.queues",
+    "asyncio.tasks",
+    "asyncio.timeouts",
+)
+"""A timer is a timeout if its callback comes from one of these modules, or is a future's method."""
 
 
 class InheritedError(NamedTuple):
@@ -30,74 +38,93 @@ class InheritedError(NamedTuple):
     handled_by: asyncio.Task[Any]
 
 
-class HandlerTimer(NamedTuple):
-    """A timer of the event loop."""
+class Branch(NamedTuple):
+    """An asyncio task that a handler has started outside steps."""
 
+    parent: ref[asyncio.Task[Any]] | None
+    """The task that started it. A library's task may outlive the run, and must not keep it."""
+    started_at: float
+    """By `clock.monotonic`."""
+
+
+class _Timeout(NamedTuple):
     due: float
     """By the clock of the event loop."""
-    callback: object
-    task: asyncio.Task[Any] | None
-    """The task whose sleep or timeout it is; None if `call_later` was called directly."""
+    task: ref[asyncio.Task[Any]]
+    """The task that started it."""
 
 
 class LoopWatch:
-    """What the handler of one run has started. It is called inside a `with` block of this."""
+    """What the handler of one run has started. The worker calls the handler in its `with` block."""
 
-    is_handler_running = False
+    task: asyncio.Task[Any] | None = None
+    """The asyncio task of the handler, as long as the handler is running."""
     _outer_step: object = None
 
     def __enter__(self) -> None:
-        loop = asyncio.get_running_loop()
-        if loop not in _wrapped_loops:
-            _wrap(loop)
+        task = self.task = asyncio.current_task()
+        assert task is not None
+        if task.get_loop() not in _wrapped_loops:
+            _wrap(task.get_loop())
         self._outer_step = current_step.get()  # a test may run a task inside a step
         self._token = _current.set(self)
-        self.is_handler_running = True
 
     def __exit__(self, *_: object) -> None:
-        self.is_handler_running = False
-        with suppress(ValueError):  # the garbage collector closes a run in another context
+        self.task = None
+        try:  # noqa: SIM105 - every async task passes here, and `suppress` is slow
             _current.reset(self._token)
+        except ValueError:  # the garbage collector closes a run in another context
+            pass
 
-    def include_caller(self, *, main_task: asyncio.Task[Any]) -> None:
-        """Watches the calling asyncio task from now on, for a handler outside a `with` block."""
-        caller = running_task()
-        loop = main_task.get_loop()
-        if _current.get() is self or caller is None or caller.get_loop() is not loop:
-            return
-        if loop not in _wrapped_loops:
-            _wrap(loop)
-        _current.set(self)
-        if caller is not main_task and current_step.get() is None:
-            self.branches.add(caller)
+    @property
+    def is_handler_running(self) -> bool:
+        """Whether the handler has been called and has not ended."""
+        return self.task is not None
 
-    # Most handlers start nothing, so these are made on first use.
+    # Most handlers start nothing, so these collections are created on first use.
 
     @cached_property
-    def branches(self) -> WeakSet[asyncio.Task[Any]]:
+    def branches(self) -> WeakKeyDictionary[Any, Branch]:
         """The tasks that were started outside steps."""
-        return WeakSet()
+        return WeakKeyDictionary()
 
     @cached_property
     def inherited(self) -> WeakKeyDictionary[Any, list[InheritedError]]:
-        """By task, including those inside steps. The innermost error is last."""
+        """The errors during which each task was started, innermost last."""
         return WeakKeyDictionary()
 
     @cached_property
-    def _timers(self) -> WeakKeyDictionary[asyncio.Handle, HandlerTimer]:
+    def tasks_in_calls(self) -> set[object]:
+        """The tasks that are in a step, a spawn or a wait. `Scope` keeps this up to date."""
+        return set()
+
+    @cached_property
+    def _timeouts(self) -> WeakKeyDictionary[asyncio.Handle, _Timeout]:
         return WeakKeyDictionary()
 
-    def pending_timers(self) -> list[HandlerTimer]:
-        """Returns the timers that were started outside steps, and have yet to fire."""
+    def running_tasks(self) -> list[asyncio.Task[Any]]:
+        """Returns the handler's own task and its branches, except for those that have ended."""
+        return [task for task in (self.task, *self.branches) if task and not task.done()]
+
+    def parent_of(self, task: object) -> object:
+        """Returns the task that has started a branch, or None."""
+        branch = self.branches.get(task) if task is not None else None
+        return branch.parent() if branch and branch.parent else None
+
+    def tasks_with_timeout(self) -> set[object]:
+        """Returns the tasks that have started a timeout outside steps which has yet to expire."""
         now = asyncio.get_running_loop().time()
-        timers = self._timers.items()
-        return [timer for handle, timer in timers if timer.due > now and not handle.cancelled()]
+        return {
+            task
+            for handle, timeout in self._timeouts.items()
+            if timeout.due > now and not handle.cancelled() and (task := timeout.task())
+        }
 
     def note_task(self, task: asyncio.Task[Any]) -> None:
-        """Notes a task that the caller has just created."""
-        if current_step.get() is self._outer_step:
-            self.branches.add(task)
+        """Records a task that the caller has just created."""
         creator = running_task()
+        if self._is_in_handler_code(creator):
+            self.branches[task] = Branch(ref(creator) if creator else None, clock.monotonic())
         if creator is None:
             return
         inherited = self.inherited.get(creator, [])
@@ -107,17 +134,19 @@ class LoopWatch:
             self.inherited[task] = inherited
 
     def note_timer(self, handle: asyncio.Handle, due: float, callback: object) -> None:
-        """Notes a timer. It is called by the wrapper of the method that has started it."""
-        module = str(sys._getframe(2).f_globals.get("__name__"))  # noqa: SLF001 - it is documented
-        # In asyncio, `call_later` calls `call_at`. In uvloop it is the other way round.
-        is_own = module.startswith(("coordq.", "asyncio.base_events"))
-        if not is_own and current_step.get() is self._outer_step:
-            task = running_task() if module.startswith(ASYNC_LIBRARIES) else None
-            self._timers[handle] = HandlerTimer(due, callback, task)
+        """Records a timer if it is a timeout, and not a sleep or a library's housekeeping."""
+        is_timeout = isinstance(getattr(callback, "__self__", None), asyncio.Future)
+        is_timeout |= str(getattr(callback, "__module__", "")).startswith(_TIMEOUT_MODULES)
+        task = running_task() if is_timeout else None
+        if task is not None and self._is_in_handler_code(task):
+            self._timeouts[handle] = _Timeout(due, ref(task))
+
+    def _is_in_handler_code(self, task: object) -> bool:
+        return current_step.get() is self._outer_step and task not in self.tasks_in_calls
 
 
 def current_watch() -> LoopWatch:
-    """Returns that of the calling handler, or an empty one."""
+    """Returns the watch of the calling handler, or an empty watch outside handlers."""
     return _current.get() or LoopWatch()
 
 

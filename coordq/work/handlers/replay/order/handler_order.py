@@ -16,8 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 from coordq.errors import Refused
 from coordq.work.handlers.replay.errors.final_errors import is_replayed, refuses_outcome
-from coordq.work.handlers.replay.inspection import activity
-from coordq.work.handlers.replay.inspection.loop_watch import current_watch
+from coordq.work.handlers.replay.inspection import activity, threads
 from coordq.work.handlers.replay.order.outcome_order import OutcomeOrder, OutcomeTurn
 from coordq.work.tasks.control_exceptions import JournalMismatch
 from coordq.work.tasks.journal.model import (
@@ -257,12 +256,10 @@ class HandlerOrder(OutcomeOrder):
     def _is_busy(self) -> bool:
         """Returns whether a branch works outside steps, and so may still come to its call."""
         if self._run.main_task is None:
-            return activity.has_busy_thread(self._run.main_thread)
+            return threads.is_any_busy(self._run.main_thread)
         waiting = {turn.task for turn in self._turns if not turn.is_over}
-        watch = current_watch()
-        if activity.has_busy_task(self._run.main_task, watch, waiting):
-            return True
-        return activity.awaits_shared_lock({self._run.main_task, *watch.branches})
+        handler = activity.of_tasks(self._run.watch, waiting)
+        return handler.is_busy or handler.awaits_lock or bool(handler.other_work)
 
     # -- stopping --------------------------------------------------------------------------------
 

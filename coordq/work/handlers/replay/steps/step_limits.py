@@ -19,7 +19,7 @@ from urllib.parse import unquote
 
 from coordq.base import clock
 from coordq.base.blocking_waits import report_wait
-from coordq.work.handlers.replay.inspection import activity
+from coordq.work.handlers.replay.inspection import activity, threads
 from coordq.work.handlers.spawn import value_digest
 from coordq.work.limits.model import encode_limit_name
 from coordq.work.limits.step_calls import Pause, StepNeed, StepRequest, StepWait
@@ -299,7 +299,7 @@ class StepLimits:
         if self._may_park() and not await run.waits.suspension.races_work():
             handler = await self._activity()
             if handler is not None and _can_be_interrupted(handler) and self._may_park():
-                return await self._park(attempt, may_stay=handler.only_waits)
+                return await self._park(attempt, may_stay=not handler.holds_resource)
         self._lend_slot(is_lent=attempt.waits_for(LONG_WAIT_S) and self._only_waits(run.scope))
         return False
 
@@ -307,10 +307,10 @@ class StepLimits:
         run = self._run
         calls: set[Any] = run.scope.open_calls
         if run.main_thread is None:
-            return await activity.of_task(run.main_task, {call.task for call in calls})
+            return await activity.of_handler({call.task for call in calls})
         if any(call.caller is run.main_thread for call in calls):
             return activity.Activity(awaits_wait=True)
-        return activity.of_thread(run.main_thread, len(calls))
+        return threads.activity_of(run.main_thread, len(calls))
 
     async def _park(self, attempt: LimitedAttempt, *, may_stay: bool) -> bool:
         run = self._run
@@ -416,5 +416,5 @@ def _attempts_around(step: StepCall | None) -> Iterator[LimitedAttempt]:
 
 def _can_be_interrupted(handler: activity.Activity) -> bool:
     """Returns False if a timer or other work may end the wait, which it could not when parked."""
-    has_timer = handler.has_timer or handler.races_timer or handler.timers
+    has_timer = handler.has_timeout or handler.races_timer
     return not (has_timer or handler.races_work or handler.is_busy or handler.other_work)

@@ -502,8 +502,10 @@ class Steps:
             return False
         if not run.in_memory.may_wait(retry.delay_s):
             return False
-        handler = await activity.of_task(run.main_task, {step.task})
-        if handler is None or not handler.only_waits or not step.scope.is_alone(step):
+        handler = await activity.of_handler({step.task})
+        if handler is None or handler.has_timeout or handler.holds_resource:
+            return False
+        if not step.scope.is_alone(step):  # a branch may have made a call meanwhile
             return False
         return await run.in_memory.wait(retry, lambda entry: entry is None)
 

@@ -15,7 +15,7 @@ from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import clock
-from coordq.work.handlers.replay.inspection.loop_watch import LoopWatch, current_watch
+from coordq.work.handlers.replay.inspection.loop_watch import current_watch
 
 if TYPE_CHECKING:
     from coordq.work.handlers.replay.run import DurableRun
@@ -34,8 +34,6 @@ class InMemoryWaits:
         self.has_begun_to_unwind = False
         """Whether a part of the handler has met the closed scope, so that it cannot go on."""
         self._take_answer: Callable[[Entry | None], bool] | None = None
-        self._watch = LoopWatch()
-        """That of the handler, once it has waited."""
 
     def may_wait(self, wait_s: float) -> bool:
         """Returns whether the worker would keep the run for a wait of at least this length."""
@@ -55,7 +53,6 @@ class InMemoryWaits:
         run = self._run
         run.scope.close_for(reason)
         self._take_answer = take_answer
-        self._watch = current_watch()
         try:
             await run.writer.flush()
             return await run.backend.wait_in_cache(run.claim)
@@ -72,7 +69,7 @@ class InMemoryWaits:
         if self.has_begun_to_unwind or self._take_answer is None:
             return False
         # The handler may have ended meanwhile, and left its wait behind in a branch.
-        if not self._watch.is_handler_running or not self._take_answer(answer.entry):
+        if not run.watch.is_handler_running or not self._take_answer(answer.entry):
             return False
         run.claim = claim
         run.writer.continue_with(claim)

@@ -9,14 +9,16 @@ import threading
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from pydantic_core import to_json
+
 from coordq.base import clock
 from coordq.base.wording import join_names
 from coordq.errors import InvalidInput
-from coordq.work.handlers.replay.inspection import activity
-from coordq.work.handlers.replay.inspection.activity import Activity
+from coordq.work.handlers.replay.inspection import activity, threads
+from coordq.work.handlers.replay.inspection.activity import Activity, BackgroundWork
 from coordq.work.handlers.replay.order.handler_order import ANSWER_CHECK
 from coordq.work.tasks.control_exceptions import Suspended, WaitRefused
-from coordq.work.tasks.journal.model import WAIT, Entry
+from coordq.work.tasks.journal.model import BACKGROUND_WORK, WAIT, Entry
 from coordq.work.tasks.stored_waits import CONDITIONS_MAX, PROPOSAL_MAX
 
 if TYPE_CHECKING:
@@ -26,8 +28,6 @@ if TYPE_CHECKING:
 
 BUSY_MAX_S: Final = 2.0
 """How long work outside steps may hold up a wait. It may be a loop that never ends."""
-TIMER_MAX_S: Final = 10.0
-"""How long a timer may hold up a wait, if nothing shows whether it would end that wait."""
 POLL_S: Final = 0.05
 RACE_CHECK_S: Final = 1.0
 """How often a wait looks whether it races against one of the running steps."""
@@ -81,11 +81,9 @@ class Suspension:
         self._steps_since_check = 0
         self._steps_while_blocked = 0
         """How many have started since the last step that had no wait beside it."""
-        self._timers_fired_at: float | None = None
         self._interrupted = ""
-        """The work outside steps over which the run is suspended."""
-        self._only_waits = False
-        """Whether the handler holds and does nothing beside its waits, and so may be cached."""
+        """The names of the functions outside steps that a suspension interrupts."""
+        self._holds_resource = False
         self._answer_count = 0
         """How often the run has gone on after a wait in memory."""
 
@@ -111,7 +109,7 @@ class Suspension:
         if not self._blocked:
             return
         # A timeout around the steps would begin anew in each run, and so never fire.
-        if not handler.has_timer and not handler.races_timer:
+        if not handler.has_timeout and not handler.races_timer:
             raise await step.scope.end_with(self._wait_that_ends_at_once())
         if not handler.awaits_wait and self._may_be_polled(call, step):
             raise self._refuse(call, _BESIDE_TIMED_LOOP)
@@ -174,6 +172,9 @@ class Suspension:
             async with self._deciding:
                 if answer_count == self._answer_count:  # else it has to look for its outcome first
                     await self._decide(call)
+        except asyncio.CancelledError:
+            self.note_given_up(call)
+            raise
         finally:
             del self._blocked[call]
             if scope.is_closed and call.is_in_branch and isinstance(call.task, asyncio.Task):
@@ -189,12 +190,35 @@ class Suspension:
             problem = _AFTER_CONTINUE
         if problem:
             raise self._refuse(call, problem)
-        wait = self._report_interruption(self._wait_for_all())
+        wait = self._wait_for_all()
+        wait.interrupted = self._interrupted
         in_memory = self._run.in_memory
         wait_s = min(_least_duration_s(other.wait) for other in self._blocked)
-        stays = self._only_waits and in_memory.may_wait(wait_s)
+        stays = not self._holds_resource and in_memory.may_wait(wait_s)
         if not stays or not await in_memory.wait(wait, self._take_answer):
+            self._warn_about_interruption(wait)
             raise await scope.end_with(wait)
+
+    def note_given_up(self, call: WaitCall | None = None) -> bool:
+        """Notes that the handler's own code has given up a wait while the run was in memory.
+
+        A handwritten watchdog does that. The run cannot continue, since it has no claim. So the
+        worker stores the cancellation when it evicts the run, and resumes the task. The replay
+        then gives the handler the same time to cancel the wait again.
+
+        Args:
+            call: The cancelled wait. Without it, the handler has ended and left its waits behind.
+
+        Returns:
+            False if coordq itself is ending the run.
+        """
+        run = self._run
+        wait = run.ended_by
+        call = call or next(iter(self._blocked), None)
+        is_unwinding = run.is_stopped or run.in_memory.has_begun_to_unwind
+        if wait is not None and call is not None and not is_unwinding and not wait.cancellation:
+            wait.cancellation = call.cancellation_entry()
+        return wait is not None and wait.cancellation is not None
 
     def _take_answer(self, entry: Entry | None) -> bool:
         """Lets all waits of a cached run look again. Returns False if the entry is for none."""
@@ -212,11 +236,10 @@ class Suspension:
         self._answer_count += 1
         self._first_step_at = None
         self._steps_since_check = 0
-        self._timers_fired_at = None
         return True
 
-    async def _until_idle(self, call: WaitCall) -> str:  # noqa: C901, PLR0911 - one case for each reason
-        """Returns "" as soon as the run may end, or else why its waits are refused."""
+    async def _until_idle(self, call: WaitCall) -> str:
+        """Returns "" as soon as the run may be suspended, or else why its waits are refused."""
         scope = call.scope
         busy_since = clock.monotonic()
         last_received = scope.last_received
@@ -235,52 +258,72 @@ class Suspension:
             handler = await self._activity(call)
             if not self._are_all_blocked():
                 continue
-            if handler.races_work:
-                return _RACE
             if last_received != scope.last_received:
                 last_received = scope.last_received
                 busy_since = clock.monotonic()
             is_overdue = clock.monotonic() - busy_since > BUSY_MAX_S
-            is_idle = not handler.is_busy or (is_overdue and handler.awaits_wait)
-            # If the way to the wait is unknown, any timer may be meant for it.
-            may_be_timed = handler.has_timer and not handler.awaits_wait
-            if is_idle and (handler.has_timer_around_wait or may_be_timed):
-                return _TIMER
-            if handler.races_timer:
-                if is_overdue:  # a shorter sleep may be a part of a branch's work
-                    return _RACE
-            elif is_idle:
-                if self._have_timers_fired(handler):
-                    names = sorted(set(handler.other_work)) or ["its handler"] * handler.is_busy
-                    self._interrupted = join_names(names, _NAMES_MAX)
-                    self._only_waits = handler.only_waits
-                    return ""
-            elif is_overdue and not all(map(self._run.waits.was_overtaken, self._blocked)):
-                return _IN_BACKGROUND
-            await asyncio.sleep(POLL_S)
+            problem = self._find_problem(handler, is_overdue=is_overdue)
+            if problem is None:
+                await asyncio.sleep(POLL_S)
+            elif problem or not await self._store_background_work(handler):
+                names = sorted({work.function for work in handler.other_work})
+                self._interrupted = join_names(names, _NAMES_MAX)
+                self._holds_resource = handler.holds_resource
+                return problem
         return ""
 
-    def _have_timers_fired(self, handler: Activity) -> bool:
-        """Returns False until the timers that are due soon have fired, since one may end a wait."""
-        now = asyncio.get_running_loop().time()
-        if self._timers_fired_at is None:  # once, or a heartbeat would hold up the waits for ever
-            soon = [due for due in handler.timers if due < now + TIMER_MAX_S]
-            if not soon:
-                return True
-            self._timers_fired_at = max(soon) + POLL_S
-        return now >= self._timers_fired_at
+    def _find_problem(self, handler: Activity, *, is_overdue: bool) -> str | None:
+        """Returns why the waits are refused, "" if they may begin, or None if it is too early.
 
-    def _report_interruption(self, wait: Suspended) -> Suspended:
-        wait.interrupted = self._interrupted
-        if self._interrupted:
+        Args:
+            handler: What the handler is doing.
+            is_overdue: Whether work outside steps has held up the waits for `BUSY_MAX_S`.
+        """
+        if handler.races_work:
+            return _RACE
+        if handler.has_timeout_around_wait:
+            return _TIMER
+        if handler.races_timer:  # a short sleep may be a part of a branch's work
+            return _RACE if is_overdue else None
+        if handler.is_busy and not handler.awaits_wait:
+            are_losers = all(map(self._run.waits.was_overtaken, self._blocked))
+            return _IN_BACKGROUND if is_overdue and not are_losers else None
+        may_call_context = handler.is_busy or not all(map(self._has_had_time, handler.other_work))
+        if may_call_context and not is_overdue:
+            return None
+        return _TIMER if handler.has_timeout else ""
+
+    def _has_had_time(self, work: BackgroundWork) -> bool:
+        """Returns whether a branch has let an earlier wait pass without calling the context.
+
+        Heartbeats and the readers of libraries never call the context. They delay only the first
+        wait of a task, even if each wait is followed by a replay.
+        """
+        run = self._run
+        is_known = work.function in run.history.background_work
+        is_older_than_wait = work.started_at < run.waits.last_outcome_at
+        return is_known and is_older_than_wait and not run.scope.has_made_calls(work.task)
+
+    async def _store_background_work(self, handler: Activity) -> bool:
+        """Adds new names of background work to the journal. Returns whether there were any."""
+        run = self._run
+        names = {work.function for work in handler.other_work} - run.history.background_work
+        if not names:
+            return False
+        run.history.background_work |= names
+        run.writer.add(Entry(BACKGROUND_WORK, body=to_json(sorted(names))))
+        await run.writer.flush()
+        return True
+
+    def _warn_about_interruption(self, wait: Suspended) -> None:
+        if wait.interrupted:
             _log.warning(
                 "task %s is suspended, which interrupts work outside steps: %s. That work cannot "
                 "end the wait %r. Move it into a step, or give the wait a timeout",
                 self._run.claim.id,
-                self._interrupted,
+                wait.interrupted,
                 wait.key,
             )
-        return wait
 
     async def _wait_for_steps(self) -> None:
         scope = self._run.scope
@@ -308,11 +351,11 @@ class Suspension:
             if run.main_thread is None or run.main_thread in callers:
                 return Activity(awaits_wait=True)
             await asyncio.sleep(POLL_S)  # for the other threads of a pool to come to their waits
-            return activity.of_thread(run.main_thread, len(call.scope.open_calls))
+            return threads.activity_of(run.main_thread, len(call.scope.open_calls))
         waiting = {
             getattr(other, "task", None) for other in call.scope.open_calls if other.kind == WAIT
         }
-        handler = await activity.of_task(run.main_task or call.caller, waiting)
+        handler = await activity.of_handler(waiting)
         # Without a handler, it is a wait of middleware, or one that the handler has left behind.
         has_lost = run.waits.was_overtaken(call) or run.next_arguments is not None
         is_left_behind = call.is_in_branch and has_lost

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 from collections.abc import Coroutine, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final, Literal
 
+from coordq.base import clock
 from coordq.base.json_fields import read_json
 from coordq.errors import ApprovalRejected, Conflict, CoordqError, WaitExpired, ending_error
 from coordq.work.handlers.replay.errors.final_errors import mark_final, mark_replayed
@@ -77,6 +79,8 @@ class Waits:
         self.suspension = Suspension(run)
         self.outcome_count = 0
         """How many outcomes of waits the handler has got."""
+        self.last_outcome_at = -math.inf
+        """When the handler got the latest of these outcomes, by `clock.monotonic`."""
         self._asked_again: dict[WaitCall, Entry] = {}
         """The unanswered approvals that were rejected before a requeue, with those rejections."""
         self._last_unattended = 0
@@ -180,6 +184,7 @@ class Waits:
         if self._run.dry_replay is not None:
             await self._run.dry_replay.after_outcome()
         self.outcome_count += 1
+        self.last_outcome_at = clock.monotonic()
         outcome: dict[str, Any] = read_json(entry.body)
         if "error" in outcome:
             raise _as_stored(_error_of(call.wait, outcome))

@@ -27,6 +27,7 @@ from coordq.base.subprocesses import SubprocessOwner
 from coordq.base.terminal import printable
 from coordq.work.handlers import run_control
 from coordq.work.handlers.replay.identity import running_task
+from coordq.work.handlers.replay.inspection.asyncio_tasks import stack_of
 from coordq.work.tasks.control_exceptions import JournalMismatch
 from coordq.work.tasks.stored_error import TimedOut, is_own_frame
 from coordq.work.worker.child.running.outcomes import attempts_of
@@ -37,7 +38,6 @@ if TYPE_CHECKING:
     from coordq.work.handlers.context import Context
     from coordq.work.handlers.handler import Handler
     from coordq.work.handlers.replay.errors.cancellation import RunCancellation
-    from coordq.work.handlers.replay.inspection.loop_watch import LoopWatch
     from coordq.work.tasks.calls.claim import Claim
     from coordq.work.tasks.control_exceptions import Suspended
 
@@ -64,7 +64,6 @@ class Execution:
         "handler",
         "has_read_journal",
         "is_paused",
-        "late_watch",
         "phase",
         "reason",
         "subprocesses",
@@ -84,8 +83,6 @@ class Execution:
         self.has_read_journal = False
         """Whether the process of an isolated, held task has reported the end of its replay."""
         self.ctx: Context | None = None
-        self.late_watch: LoopWatch | None = None
-        """That of an async handler without `ctx`, once it has called `current_context`."""
         self.reason: str | None = None
         """Why it was told to stop, if it was."""
         self.phase = "exception"
@@ -401,12 +398,8 @@ class Execution:
 
     def log_stack(self) -> None:
         """Logs where the handler waits at an `await`, which the stacks of threads do not show."""
-        frames = []
-        waiting: object = self.task.get_coro()
-        while frame := getattr(waiting, "cr_frame", None):
-            if not is_own_frame(frame):
-                frames.append((frame, frame.f_lineno))
-            waiting = getattr(waiting, "cr_await", None)
+        frames = [(frame, frame.f_lineno) for _, frame in stack_of(self.task)]
+        frames = [(frame, line) for frame, line in frames if not is_own_frame(frame)]
         stack = "".join(traceback.StackSummary.extract(frames).format()).rstrip()
         if stack:
             _log.warning("%s waits at (most recent call last):\n%s", self, stack)

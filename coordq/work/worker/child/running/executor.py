@@ -225,17 +225,12 @@ class Executor:
         if run is None or run.claim is not claim:
             return None
         with _CREATING_CONTEXT:
-            ctx = run.ctx or self._late_context(run)
-        if run.late_watch is not None:
-            run.late_watch.include_caller(main_task=run.task)
-        return ctx
+            return run.ctx or self._late_context(run)
 
     def _late_context(self, run: Execution) -> Context:
         """Creates the context of a handler that has begun without one."""
         ctx = self._context(run)
-        if run.handler.is_async:
-            run.late_watch = LoopWatch()
-        else:
+        if not run.handler.is_async:
             run_control.set_main_thread(ctx, self.threads.of_handler(run))
         run.update_late_context()
         return ctx
@@ -458,10 +453,7 @@ class Executor:
         return outcomes.snoozed(claim, UNKNOWN_SNOOZE_S, because="its worker has no handler for it")
 
     async def _outcome(self, run: Execution, mode: _ExecutionMode) -> TaskOutcome | None:  # noqa: C901, PLR0912 - calls would cost time
-        """Runs the handler. The path of a simple handler does nothing that it does not need.
-
-        `activity.py` knows this method by its name, as the caller of the handler's frames.
-        """
+        """Runs the handler. The path of a simple handler does nothing that it does not need."""
         handler = mode.handler
         signature = handler.signature
         if (signature.secret_names or signature.secret_defaults) and not handler.handles_messages:
@@ -491,7 +483,8 @@ class Executor:
                     value = await handler.call(ctx, **arguments)
                 await run_control.check_all_awaited(ctx)
             elif handler.is_async:
-                value = await handler.call(**arguments)
+                with LoopWatch():  # it may get its context from `current_context`
+                    value = await handler.call(**arguments)
                 if run.ctx is not None:
                     await run_control.check_all_awaited(run.ctx)
             else:
@@ -679,7 +672,7 @@ class Executor:
                 with features.loading:
                     from coordq.integrations.django.database import end_own_thread
                 end_own_thread()
-            cached = CachedRun(claim, run.task, partial(self._resume, run))
+            cached = CachedRun(claim, run.task, wait, partial(self._resume, run))
             return await self.cache.keep(cached, outcome)
         finally:
             if run.is_paused and self.is_running(claim.key):
@@ -840,7 +833,9 @@ class Executor:
             return await self._report_failure(run, outcome, wait.error)
         # `Suspended` is no `Exception`. MiddlewareChain raises a caught one again, with a cause.
         was_caught = error is None or isinstance(error, Exception) or error.__cause__ is not None
-        if was_caught:
+        if run.is_paused and run_control.has_given_up_wait(run.ctx):
+            _log.warning("%s is replayed: it gave up a wait. Use the wait's timeout= instead", run)
+        elif was_caught:
             _log.warning(
                 "%s: it caught the exception that suspends it, so its result is ignored", run
             )

@@ -28,6 +28,7 @@ from coordq.work.tasks.calls import run_cache as calls
 from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.tasks.calls.run_cache import WaitAnswer
+from coordq.work.tasks.control_exceptions import Suspended
 
 T = TypeVar("T")
 
@@ -50,6 +51,7 @@ class CachedRun:
     claim: Claim
     task: asyncio.Task[Any]
     """The asyncio task in which the executor runs it."""
+    wait: Suspended
     take_claim: Callable[[Claim, WaitAnswer], bool]
     """Makes it go on with a new claim. Returns False if it cannot."""
     resumes: asyncio.Future[bool] = field(default_factory=asyncio.Future)
@@ -138,11 +140,15 @@ class RunCache:
 
     async def remove(self, claim: Claim, *, has_clean_up: bool) -> None:
         """Forgets a run that has unwound, and lets other workers have its task."""
-        self._runs[claim.id].evict()  # a branch may have ended the handler
+        run = self._runs[claim.id]
+        run.evict()  # a branch may have ended the handler
         try:
             while claim.key in self._active_claims:  # noqa: ASYNC110 - only if it is evicted at once
                 await asyncio.sleep(_POLL_S)
-            await self._ask(calls.evict(claim.key, has_clean_up=has_clean_up))
+            cancellation = run.wait.cancellation
+            await self._ask(
+                calls.evict(claim.key, has_clean_up=has_clean_up, cancellation=cancellation)
+            )
         finally:
             del self._runs[claim.id]
 

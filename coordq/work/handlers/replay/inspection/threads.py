@@ -1,0 +1,68 @@
+"""Reads the frames of other threads, to find out what a sync handler is doing."""
+
+# ruff: noqa: SLF001 - `sys._current_frames` and `sys._current_exceptions` are documented
+
+from __future__ import annotations
+
+import concurrent.futures
+import sys
+import threading
+import traceback
+from typing import Any, Final
+
+from coordq.work.handlers.replay.inspection.activity import Activity
+from coordq.work.handlers.replay.inspection.asyncio_tasks import function_name
+
+_BLOCKED: Final = ("threading.", "queue.", "selectors.", "asyncio.")
+_IDLE: Final = (*_BLOCKED, "concurrent.futures.", "coordq.", "redis.")
+
+
+def activity_of(thread: threading.Thread, waiting_count: int) -> Activity:
+    """Returns what a sync handler is doing while `waiting_count` of its other threads wait."""
+    innermost = sys._current_frames().get(thread.ident or 0)
+    if innermost is None:
+        return Activity()
+    activity = Activity(is_busy=not function_name(innermost).startswith(_BLOCKED))
+    call = innermost
+    for frame, _ in traceback.walk_stack(innermost):
+        if not function_name(frame).startswith(("concurrent.futures.", "threading.", "queue.")):
+            # The handler is in a call of coordq, or has returned its thread to the worker.
+            activity.is_busy |= function_name(frame).startswith("coordq.")
+            break
+        call = frame
+    if not activity.is_busy and not function_name(call).startswith(("selectors.", "asyncio.")):
+        activity.has_timeout = call.f_locals.get("timeout") is not None
+        # The losing thread of a race cannot be cancelled, so its pool would wait for it forever.
+        return_when = call.f_locals.get("return_when")
+        activity.races_work = return_when == concurrent.futures.FIRST_COMPLETED
+        if call.f_code is concurrent.futures.as_completed.__code__:
+            # The other threads are not inspected, and one of them may be sleeping.
+            running_count = sum(future.running() for future in call.f_locals.get("pending", ()))
+            activity.is_busy = activity.races_timer = running_count > waiting_count
+    return activity
+
+
+def is_any_busy(main_thread: threading.Thread | None) -> bool:
+    """Returns whether any thread works outside coordq. The thread may belong to another run."""
+    frames = sys._current_frames()
+    others = set(threading.enumerate()) - {threading.main_thread()}
+    for thread in filter(None, {main_thread, *others}):
+        innermost = frames.get(thread.ident or 0)
+        if innermost is not None and not function_name(innermost).startswith(_IDLE):
+            return True
+    return False
+
+
+def error_handled_by(thread: threading.Thread) -> BaseException | None:
+    """Returns the error that a thread is handling, or None."""
+    handled: Any = sys._current_exceptions().get(thread.ident or 0)  # type: ignore[attr-defined,unused-ignore]
+    error = handled[1] if isinstance(handled, tuple) else handled  # a tuple before Python 3.12
+    return error if isinstance(error, BaseException) else None
+
+
+def is_leaving_pool(thread: threading.Thread, error: BaseException) -> bool:
+    """Returns whether a thread is leaving the `with` block of an executor because of an error."""
+    return any(
+        frame.f_code.co_qualname == "Executor.__exit__" and frame.f_locals.get("exc_val") is error
+        for frame, _ in traceback.walk_stack(sys._current_frames().get(thread.ident or 0))
+    )
