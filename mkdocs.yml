@@ -39,9 +39,8 @@ plugins:
               - "!^_"
               - "^__init__$"
               - "!^JSON_"
-              # Methods that only other parts of coordq call.
-              - "!^(for_client|for_handler|begin_call|end_call|needs_refresh|check_result|internal)$"
-              - "!^(handlers_and_listeners|specs|is_dynamic_map)$"
+              # Attributes that the parts of coordq share with each other.
+              - "!^(engine|directory|context|judge_handlers|more_queues|turn_async)$"
             inherited_members: true
             line_length: 80
             members_order: source

@@ -132,7 +132,6 @@ if TYPE_CHECKING:
     from coordq.work.tasks.journal.model import StepRecord as StepRecord
     from coordq.work.tasks.model import Task as Task
     from coordq.work.tasks.model import TaskState as TaskState
-    from coordq.work.tasks.option_table import TaskOptions as TaskOptions
     from coordq.work.tasks.output.model import OutputItem as OutputItem
     from coordq.work.tasks.resume.model import ResumePreview as ResumePreview
     from coordq.work.tasks.resume.model import ResumeRecord as ResumeRecord
@@ -240,7 +239,6 @@ _MODULE_OF = {
     "TaskHandle": "coordq.work.tasks._sync.api",
     "TaskLogFilter": "coordq.work.process.logs",
     "TaskDefinition": "coordq.work.tasks.catalog.model",
-    "TaskOptions": "coordq.work.tasks.option_table",
     "TaskDefaultsDict": "coordq.work.tasks.typed_options",
     "TaskOptionsDict": "coordq.work.tasks.typed_options",
     "TaskState": "coordq.work.tasks.model",

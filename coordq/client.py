@@ -108,7 +108,7 @@ class AsyncClient:
         def __getattr__(self, name: str) -> Any:
             if name not in features.CLIENT_ATTRIBUTES:
                 return object.__getattribute__(self, name)  # raises the usual AttributeError
-            api = features.load_api_async(features.CLIENT_ATTRIBUTES[name]).for_client(self)
+            api = features.load_api_async(features.CLIENT_ATTRIBUTES[name])._for_client(self)  # noqa: SLF001
             return vars(self).setdefault(name, api)  # threads that race all get the first one
 
     def __dir__(self) -> list[str]:

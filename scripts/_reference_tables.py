@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
-import coordq
 from coordq import errors
 from coordq.base.metrics import RECORDED, Metric
 from coordq.base.settings import SETTINGS
@@ -18,7 +17,7 @@ from coordq.engine import agent_keys, keys
 from coordq.fleet.bus import keys as bus_keys
 from coordq.interfaces.metrics import definitions
 from coordq.work.tasks.events.model import EVENTS
-from coordq.work.tasks.option_table import DEPENDS_ON, OPTIONS
+from coordq.work.tasks.option_table import DEPENDS_ON, OPTIONS, TaskOptions
 from generate_task_options import option_helps
 from tests.lua_keys import LUA_KEYS
 
@@ -38,7 +37,7 @@ def table(head: str, rows: list[str]) -> str:
 
 def task_options() -> str:
     """A section for each field of TaskOptions, with its type, default and docstring."""
-    types = coordq.TaskOptions.__annotations__
+    types = TaskOptions.__annotations__
     return "\n\n".join(
         f"## {name}\n\nType: `{types[name]}`. Default: `{OPTIONS[name].default!r}`.\n\n{text}"
         for name, text in option_helps().items()

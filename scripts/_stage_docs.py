@@ -19,6 +19,7 @@ from typing import Final
 import click
 
 import coordq
+from coordq import testing
 from coordq.base import features
 from coordq.interfaces.cli.click_base import GLOBAL_SECTION, option_sections
 from coordq.interfaces.cli.root import SECTIONS, cli
@@ -34,8 +35,8 @@ NO_CONSTRUCTOR: Final = '    options:\n      merge_init_into_class: false\n     
 HIDDEN_MEMBERS: Final = {
     # Only the worker creates a context.
     "Context": NO_CONSTRUCTOR,
-    # Its source has whole rows in place of the defaults, which the page of task options lists.
-    "TaskOptions": NO_CONSTRUCTOR + "      show_attribute_values: false\n",
+    # A test may read which wait has raised it. The other members are for the worker.
+    "Suspended": NO_CONSTRUCTOR + "      members: [kind, key, name]\n",
 }
 
 PROVISIONAL_PAGES: Final = ("consensus", "gossip", "judges", "verdicts", "plans")
@@ -147,7 +148,8 @@ def api_pages() -> dict[str, str]:
     paths = class_paths()
     pages["bus"] += f"\n::: {paths['BusDeadLettersAPI']}\n"
     # What methods return is often not exported. It goes on the first page that returns it.
-    left = {name: path for name, path in paths.items() if name not in coordq._MODULE_OF}  # noqa: SLF001 - the public names
+    exported = {*coordq.__all__, *testing.__all__}
+    left = {name: path for name, path in paths.items() if name not in exported}
     left = {name: path for name, path in left.items() if path not in apis.values()}
     for page, api in (apis | {"client": paths["Client"]}).items():
         for name in returned_names(api):

@@ -32,7 +32,7 @@ class Feature:
     """What one feature adds. Objects are named as "module:attribute"."""
 
     client: Mapping[str, str] = field(default_factory=dict)
-    """Attributes of the client, with their async classes; `for_client` builds one on first use."""
+    """Attributes of the client, with their async classes; each is built on first use."""
     on_close: Mapping[str, str] = field(default_factory=dict)
     """For such an attribute, the method that the client calls when it is closed."""
     leader_services: tuple[str, ...] = ()

@@ -18,6 +18,6 @@ class AsyncAPIBase:
         self._shards = engine.shards
 
     @classmethod
-    def for_client(cls, client: Any) -> Self:
+    def _for_client(cls, client: Any) -> Self:
         """Builds this API as an attribute of a client, which a subclass may use for more."""
         return cls(client.engine)

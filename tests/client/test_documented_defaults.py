@@ -13,6 +13,7 @@ import pytest
 import coordq
 from coordq import testing
 from coordq.base import features
+from coordq.work.tasks.option_table import TaskOptions
 
 STATED = re.compile(r"Defaults to `?(-?\d[\d,_]*(?:\.\d+)?|True|False|None|\"[^\"]*\")")
 ARGUMENT = re.compile(r"^    (\w+): (.*(?:\n        .*)*)", re.MULTILINE)
@@ -54,7 +55,7 @@ def test_defaults_of_parameters(client: coordq.Client) -> None:
 
 def test_the_default_number_of_attempts(client: coordq.Client) -> None:
     """The option defaults to None, so only a stored task shows the number."""
-    source = inspect.getsource(coordq.TaskOptions).partition("max_attempts:")[2]
+    source = inspect.getsource(TaskOptions).partition("max_attempts:")[2]
 
     assert stated_default(source) == [client.tasks.get(client.tasks.enqueue("a").id).max_attempts]
 

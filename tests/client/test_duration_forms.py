@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 
 import coordq
-from coordq import Agent, Backoff, Batch, Client, Context, Flow, Quorum, TaskOptions, testing
+from coordq import Agent, Backoff, Batch, Client, Context, Flow, Quorum, testing
 from coordq.base import features
 from coordq.errors import InvalidOption, Refused, WaitTimeout
 from coordq.interfaces.policy.options import check_options
 from coordq.interfaces.policy.tokens import Caller
 from coordq.testing import InProcessWorker
-from coordq.work.tasks.option_table import DURATION_OPTIONS
+from coordq.work.tasks.option_table import DURATION_OPTIONS, TaskOptions
 
 Definition = ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef
 

@@ -62,7 +62,7 @@ CALLS: dict[str, tuple[Callable[[Client, int], Any], Any, Any]] = {
     "purge": (lambda c, n: c.dead_letters.purge(*[dead_letter(c)] * n), REFUSED, 1),
     "claim names": (lambda c, n: claimed(c, names=["job"] * n), REFUSED, True),
     "claim queues": (lambda c, n: claimed(c, queues=["default"] * n), REFUSED, True),
-    "backoff": (lambda _, n: Backoff.sequence([5] * n).ceiling(2), REFUSED, 5),
+    "backoff": (lambda _, n: Backoff.sequence([5] * n)._ceiling(2), REFUSED, 5),
     "worker": (lambda c, n: bool(InProcessWorker(c, Agent("a"), queues=["q"] * n)), REFUSED, True),
     "publish_many": (lambda c, n: len(c.bus.publish_many([("news", 1)] * n)), 0, 1),
     "on": (lambda _, n: listened_topics(["news"] * n), REFUSED, 1),

@@ -51,7 +51,7 @@ def test_a_repeated_finish_waits_although_a_beat_does_not(trio: Trio, client: Cl
 def test_a_repeated_turn_is_said_once(trio: Trio, client: Client, handler_key: str) -> None:
     """Once it is confirmed, the same words are a new turn."""
     opened = client.sessions.open(agent="ann")
-    session = client.sessions.for_handler(SessionSpeaker(opened.id, "ann", handler_key))
+    session = client.sessions._for_handler(SessionSpeaker(opened.id, "ann", handler_key))
     with frozen(trio.replica):
         unconfirmed(client, lambda: session.say("yes"))
 

@@ -10,9 +10,9 @@ import inspect
 import os
 import pkgutil
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, is_typeddict
 
 import click
 
@@ -57,31 +57,57 @@ def parameters(function: Any) -> str:
     return str(inspect.Signature([plain(one) for one in found if one.name != "self"]))
 
 
-def describe(name: str, value: Any) -> Iterator[str]:
-    """Yields a line for a name, and one for each member that coordq gives it."""
-    yield name + (parameters(value) if inspect.isfunction(value) else "")
-    if not inspect.isclass(value) or value.__name__.startswith("Async"):
-        return  # tests/client/test_parity.py compares those with the sync classes
-    ours = [base for base in value.__mro__ if base.__module__.startswith("coordq")]
+def members_of(kind: type) -> set[str]:
+    """Returns the public members that coordq gives a class."""
+    ours = [base for base in kind.__mro__ if base.__module__.startswith("coordq")]
     members = {one for base in ours for one in [*vars(base), *inspect.get_annotations(base)]}
-    if "TypedDict" in str(getattr(value, "__orig_bases__", "")):
-        members = set(value.__annotations__)
-    for member in members:
-        if not HIDDEN.search(member):
-            found = getattr(value, member, None)
-            is_method = inspect.isfunction(found) or inspect.ismethod(found)
-            yield f"{name}.{member}" + (parameters(found) if is_method else "")
+    return {member for member in members if not HIDDEN.search(member)}
+
+
+def member_line(kind: type, member: str) -> str:
+    """Returns the name of a member, with its parameters if it is a method."""
+    found = getattr(kind, member, None)
+    is_method = inspect.isfunction(found) or inspect.ismethod(found)
+    return member + (parameters(found) if is_method else "")
+
+
+def describe(name: str, value: Any, public: Mapping[Any, str]) -> Iterator[str]:
+    """Yields a line for a name, and one for each member that no public base class has listed."""
+    if not inspect.isclass(value) or value.__name__.startswith("Async"):
+        # tests/client/test_parity.py compares the async classes with the sync ones.
+        yield name + (parameters(value) if inspect.isfunction(value) else "")
+        return
+    if public[value] != name:
+        yield f"{name} is {public[value]}"
+        return
+    if is_typeddict(value):
+        yield f"{name}({', '.join(sorted(value.__annotations__))})"
+        return
+    lines = {member_line(value, member) for member in members_of(value)}
+    base = next((one for one in value.__mro__[1:] if one in public), None)
+    if base is None:
+        yield name
+    else:
+        yield f"{name} extends {public[base]}"
+        lines -= {member_line(base, member) for member in members_of(base)}
+    yield from (f"{name}.{line}" for line in lines)
     if name in {"coordq.Agent", "coordq.Backoff", "coordq.Batch", "coordq.Flow"}:
         yield name + parameters(value.__init__)
 
 
 def python_names() -> Iterator[str]:
     """The exported names, what the reference shows, and what the guides import."""
-    for module in (coordq, coordq.testing):
-        for name in module.__all__:
-            yield from describe(f"{module.__name__}.{name}", getattr(module, name))
+    named = {
+        f"{module.__name__}.{name}": getattr(module, name)
+        for module in (coordq, coordq.testing)
+        for name in module.__all__
+    }
     for path in re.findall(r"^::: (coordq\.\w+\..+)$", "".join(api_pages().values()), re.MULTILINE):
-        yield from describe(path.rpartition(".")[2], pkgutil.resolve_name(path))
+        named[path.rpartition(".")[2]] = pkgutil.resolve_name(path)
+    # A class with two names is described under the first one.
+    public = {value: name for name, value in reversed(named.items()) if inspect.isclass(value)}
+    for name, value in named.items():
+        yield from describe(name, value, public)
     guides = "\n".join(page.read_text() for page in DOCS.rglob("*.md"))
     imports = r"^from (coordq\.(?:integrations|interfaces)\S*) import ([\w, ]+)"
     for module_name, names in re.findall(imports, guides, re.MULTILINE):

@@ -19,7 +19,7 @@ from coordq.work.tasks.calls import cancel, claim, finish, queries
 from coordq.work.tasks.calls import enqueue as ordering
 from coordq.work.tasks.calls import heartbeat as beating
 from coordq.work.tasks.calls.cancel import Cancellation
-from coordq.work.tasks.calls.claim import Claim, ClaimRequest, ClaimResult
+from coordq.work.tasks.calls.claim import Claim, ClaimRequest, ClaimResult, TaskClaim
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.tasks.calls.queries import TaskDetails
@@ -151,7 +151,11 @@ class ShardClient:
         return self.engine.run(finish.finish(self.shard, outcomes, then))
 
     def finish_one(
-        self, held: Claim, kind: str = "succeeded", body: bytes | None = None, delay_ms: int = 0
+        self,
+        held: Claim | TaskClaim,
+        kind: str = "succeeded",
+        body: bytes | None = None,
+        delay_ms: int = 0,
     ) -> str:
         """Commit the outcome of one claim. Returns the status."""
         if body is None:

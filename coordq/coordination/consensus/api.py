@@ -24,7 +24,7 @@ from coordq.coordination.consensus.model import (
     VoterStatus,
 )
 from coordq.coordination.consensus.prefixed_store import ConflictRetries, internal_prefix
-from coordq.coordination.consensus.registry import RegistryEntry, ReplicatedRegistry
+from coordq.coordination.consensus.registry import RegistryEntry, ReplicatedRegistry, decode_entry
 from coordq.coordination.consensus.runner import AsyncConsensusRunner
 from coordq.coordination.consensus.store_connections import (
     OWN_REDIS,
@@ -241,12 +241,12 @@ class AsyncConsensusGroup:
         seen = Register(version=after or 0)
         if after is None:
             seen = await self._on_registry(lambda keys: keys.scope.read(key, stale=stale))
-            yield RegistryEntry.decode(key, seen)
+            yield decode_entry(key, seen)
         while (left_s := deadline - clock.monotonic()) > 0:
             wait = partial(ReplicatedRegistry.wait_for_change, key=key, seen=seen, timeout_s=left_s)
             if (changed := await self._on_registry(wait)) is not None:
                 seen = changed
-                yield RegistryEntry.decode(key, seen)
+                yield decode_entry(key, seen)
 
     def log(self, name: str) -> AsyncConsensusLog:
         """Returns an ordered log; it is empty until its first append."""
@@ -323,13 +323,13 @@ class AsyncConsensusAPI(AsyncConsensusGroup):
         namespace = redis.namespace
         address = ScopeAddress(url or OWN_REDIS, f"{namespace}/user/", timeout_s)
         super().__init__(AsyncConsensusRunner(redis), address)
-        self.internal = AsyncConsensusGroup(
+        self._internal = AsyncConsensusGroup(
             self._runner, ScopeAddress(url, internal_prefix(namespace), timeout_s)
         )
         """The registers of coordq itself, which only etcd keeps; not for applications."""
 
     @classmethod
-    def for_client(cls, client: AsyncClient) -> Self:
+    def _for_client(cls, client: AsyncClient) -> Self:
         """Builds this API as an attribute of a client. Raises ClientClosed."""
         client._check_open()  # noqa: SLF001 - not for users
         return cls(client.consensus_url, client.engine.address)

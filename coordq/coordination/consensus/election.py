@@ -58,17 +58,18 @@ class LeaderInfo(JSONFields):
     candidate_id: str = ""
     """Random, so that candidates with the same `holder` exclude each other too."""
 
-    def encode(self) -> bytes:
-        """Returns the value of the register."""
-        return encode_value(asdict(self))
 
-    @classmethod
-    def decode(cls, register: Register, *, key: str) -> LeaderInfo:
-        """Reads a register. Raises UnrecognizedData."""
-        if register.value is None:
-            return cls()
-        fields = decode_value(register.value, key=key, shape=_SHAPE)
-        return cls(**{name: fields[name] for name in _SHAPE})
+def encode_leader(leader: LeaderInfo) -> bytes:
+    """Returns the value of the register."""
+    return encode_value(asdict(leader))
+
+
+def decode_leader(register: Register, *, key: str) -> LeaderInfo:
+    """Reads a register. Raises UnrecognizedData."""
+    if register.value is None:
+        return LeaderInfo()
+    fields = decode_value(register.value, key=key, shape=_SHAPE)
+    return LeaderInfo(**{name: fields[name] for name in _SHAPE})
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,7 +146,7 @@ class LeaderObserver:
 
     def observe(self, register: Register) -> LeaderObservation:
         """Notes a state that has just arrived. Raises UnrecognizedData."""
-        leader = LeaderInfo.decode(register, key=self.key)
+        leader = decode_leader(register, key=self.key)
         seen = LeaderObservation(leader, register.version, clock.lease_time())
         self._latest = seen.after(self._latest)
         return self._latest
@@ -155,7 +156,7 @@ class LeaderObserver:
         asked_at = clock.lease_time()
         register = await scope.read(self.key, stale=stale)
         if stale:  # an old state says nothing about renewals
-            leader = LeaderInfo.decode(register, key=self.key)
+            leader = decode_leader(register, key=self.key)
             return leader if leader.holder else None
         seen = self.observe(register)
         return seen.leader if seen.wait_s(asked_at) > 0 else None
@@ -267,7 +268,9 @@ class Election:
         return True
 
     def _record(self, epoch: int) -> bytes:
-        return LeaderInfo(self._holder, epoch, self._lease_s, clock.now_ms(), self._id).encode()
+        return encode_leader(
+            LeaderInfo(self._holder, epoch, self._lease_s, clock.now_ms(), self._id)
+        )
 
     async def _keep_renewing(self, lease: LeaderLease, version: int) -> None:
         renew_below_s = self._lease_s * (1 - 1 / RENEWALS_PER_LEASE)
@@ -314,7 +317,7 @@ class Election:
         with suppress(CoordqError):
             register = await scope.read(self._key)
             while (leader := self._observer.observe(register).leader).candidate_id == self._id:
-                vacant = LeaderInfo(epoch=leader.epoch).encode()
+                vacant = encode_leader(LeaderInfo(epoch=leader.epoch))
                 _, register = await scope.write(self._key, vacant, register.version)
         self._may_hold = False
 

@@ -37,12 +37,12 @@ class RegistryEntry(JSONFields):
     def __bool__(self) -> bool:
         return self.exists
 
-    @classmethod
-    def decode(cls, key: str, register: Register) -> RegistryEntry:
-        """Reads a register. Raises UnrecognizedData."""
-        if register.value is None:
-            return cls(key, None, register.version, exists=False)
-        return cls(key, decode_value(register.value, key=key), register.version, exists=True)
+
+def decode_entry(key: str, register: Register) -> RegistryEntry:
+    """Reads a register. Raises UnrecognizedData."""
+    if register.value is None:
+        return RegistryEntry(key, None, register.version, exists=False)
+    return RegistryEntry(key, decode_value(register.value, key=key), register.version, exists=True)
 
 
 def check_version(key: str, register: Register, if_version: int | None) -> None:
@@ -65,7 +65,7 @@ class ReplicatedRegistry:
 
     async def get(self, key: str, *, stale: bool = False) -> RegistryEntry:
         """Returns the entry, also of a key that does not exist."""
-        return RegistryEntry.decode(key, await self.scope.read(key, stale=stale))
+        return decode_entry(key, await self.scope.read(key, stale=stale))
 
     async def set(self, key: str, value: Any, *, if_version: int | None = None) -> RegistryEntry:
         """Writes a value, and returns the entry that this write made."""

@@ -48,7 +48,7 @@ class AsyncGossipAPI:
         )
 
     @classmethod
-    def for_client(cls, client: AsyncClient) -> Self:
+    def _for_client(cls, client: AsyncClient) -> Self:
         """Builds this API as an attribute of a client. Raises ClientClosed."""
         client._check_open()  # noqa: SLF001 - not for users
         return cls(client.engine.address, client.gossip_seeds)

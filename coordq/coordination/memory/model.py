@@ -58,16 +58,16 @@ class MemoryEntry(JSONFields):
 class AddedEntry(JSONFields):
     """The result of adding to the memory."""
 
-    JSON_HIDDEN: ClassVar[tuple[str, ...]] = ("warm_entries", "redis_bytes", "near_limit")
+    JSON_HIDDEN: ClassVar[tuple[str, ...]] = ("_warm_entries", "_redis_bytes", "_near_limit")
 
     entry: MemoryEntry
     created: bool
     """False if the entry was known; then its `count` went up."""
-    warm_entries: int = field(default=0, repr=False, compare=False)
+    _warm_entries: int = field(default=0, repr=False, compare=False)
     """How many entries are warm now, in all namespaces."""
-    redis_bytes: int = field(default=0, repr=False, compare=False)
+    _redis_bytes: int = field(default=0, repr=False, compare=False)
     """The size of all hot and warm entries."""
-    near_limit: bool = field(default=False, repr=False, compare=False)
+    _near_limit: bool = field(default=False, repr=False, compare=False)
     """Whether the memory has nearly used up its share of Redis's `maxmemory`."""
 
     @property

@@ -211,7 +211,7 @@ class AsyncPlan(PlanView, AsyncAPIBase):
 
         Args:
             again: Also starts an item that is done, failed or cancelled, and replaces its run.
-            **options: Of coordq.TaskOptions, except id, unique and on_full="shed".
+            **options: Of coordq.TaskOptionsDict, except id, unique and on_full="shed".
 
         Raises:
             NotFound: The plan has no such item (`plan-item-not-found`).

@@ -22,6 +22,7 @@ from coordq.coordination.verdicts.model import (
     Verdict,
     VerdictRequest,
     read_dissent,
+    read_quorum,
     write_header,
 )
 from coordq.coordination.verdicts.protocol.evidence import Evidence
@@ -75,7 +76,7 @@ class AsyncVerdictHandle(AsyncTaskHandle[Verdict]):
             CoordqError: The errors of a task's handle.
         """
         task = await self._tasks._wait(self.id, timeout)  # noqa: SLF001 - not for users
-        return await self._verdicts.check_result(result_of(task), self._request, self.id)
+        return await self._verdicts._check_result(result_of(task), self._request, self.id)  # noqa: SLF001
 
 
 class AsyncVerdictsAPI(AsyncAPIBase):
@@ -89,7 +90,7 @@ class AsyncVerdictsAPI(AsyncAPIBase):
         self._lists: dict[str, tuple[float, JudgeList]] = {}
 
     @classmethod
-    def for_client(cls, client: AsyncClient) -> Self:
+    def _for_client(cls, client: AsyncClient) -> Self:
         """Builds this API as an attribute of a client."""
         return cls(client.engine, client.tasks, client.judges)
 
@@ -123,7 +124,7 @@ class AsyncVerdictsAPI(AsyncAPIBase):
             CoordqError: The errors of `client.tasks.enqueue`.
         """
         if not isinstance(quorum, Quorum):
-            quorum = Quorum() if quorum is None else Quorum.from_json(quorum)
+            quorum = Quorum() if quorum is None else read_quorum(quorum)
         declared: Mapping[str, Any] = {}
         if hasattr(task, "schedule_item"):
             _, args, declared = task.schedule_item({} if args is None else args)
@@ -162,7 +163,7 @@ class AsyncVerdictsAPI(AsyncAPIBase):
         request = VerdictRequest.of(task.spec.headers, None if has_inputs else task.args)
         if not task.state.ended:
             raise Conflict(f"Task {task_id} has no verdict yet. Ask `coordq why {task_id}`.")
-        verdict = await self.check_result(result_of(task), request, task_id)
+        verdict = await self._check_result(result_of(task), request, task_id)
         key = verdict_keys.verdict_dissent(self._root, verdict.certificate.decision.id)
         with suppress(ValueError, UnrecognizedData):
             dissent = read_dissent(read_json(await self._engine.execute(0, "GET", key)))
@@ -191,7 +192,7 @@ class AsyncVerdictsAPI(AsyncAPIBase):
         """
         headers = write_header(task, quorum or Quorum())
         request = VerdictRequest.of(headers, read_json(dump_args(task, args)))
-        return await self.check_result(result, request, as_id(task_id))
+        return await self._check_result(result, request, as_id(task_id))
 
     async def records(self, group: str = "default") -> dict[str, JudgeRecord]:
         """Returns how each listed judge has behaved, by name, as the workers counted it."""
@@ -223,7 +224,7 @@ class AsyncVerdictsAPI(AsyncAPIBase):
         self._lists[group] = clock.monotonic(), latest
         return latest
 
-    async def check_result(
+    async def _check_result(
         self, result: Any, request: VerdictRequest, task_id: str | None
     ) -> Verdict:
         """Returns the verdict in a result, or raises InvalidInput."""

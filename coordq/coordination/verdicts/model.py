@@ -109,7 +109,7 @@ class Quorum:
 
         Args:
             task: The task that the judges run: its name, or its function, for its name alone.
-            **options: Options of `coordq.TaskOptions`, except those that choose an agent.
+            **options: Options of `coordq.TaskOptionsDict`, except those that choose an agent.
 
         Raises:
             InvalidInput: The name or an option is invalid.
@@ -131,21 +131,21 @@ class Quorum:
         """Returns the fields, as the header of a task holds them."""
         return asdict(self)
 
-    @classmethod
-    def from_json(cls, given: object) -> Quorum:
-        """Reads the fields of a quorum; times may be texts such as "30s".
 
-        Raises:
-            InvalidInput: A field is unknown or not valid.
-        """
-        names = [field.name for field in fields(cls)]
-        if not isinstance(given, Mapping) or not set(given) <= set(names):
-            raise InvalidOption(
-                f"quorum={given!r:.80}: give a coordq.Quorum, or a mapping with some of "
-                f"{', '.join(names)}.",
-                option="quorum",
-            )
-        return cls(**given)
+def read_quorum(given: object) -> Quorum:
+    """Reads the fields of a quorum; times may be texts such as "30s".
+
+    Raises:
+        InvalidInput: A field is unknown or not valid.
+    """
+    names = [field.name for field in fields(Quorum)]
+    if not isinstance(given, Mapping) or not set(given) <= set(names):
+        raise InvalidOption(
+            f"quorum={given!r:.80}: give a coordq.Quorum, or a mapping with some of "
+            f"{', '.join(names)}.",
+            option="quorum",
+        )
+    return Quorum(**given)
 
 
 def write_header(task: str, quorum: Quorum) -> dict[str, str]:
@@ -161,7 +161,7 @@ def read_header(headers: Mapping[str, str]) -> tuple[str, Quorum]:
             "This task asks for no verdict: enqueue it with client.verdicts.enqueue.",
             option="quorum",
         )
-    return check_name("task", values.pop("task")), Quorum.from_json(values)
+    return check_name("task", values.pop("task")), read_quorum(values)
 
 
 @dataclass(frozen=True, slots=True)

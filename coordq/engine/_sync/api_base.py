@@ -17,6 +17,6 @@ class APIBase:
         self._shards = engine.shards
 
     @classmethod
-    def for_client(cls, client: Any) -> Self:
+    def _for_client(cls, client: Any) -> Self:
         """Builds this API as an attribute of a client, which a subclass may use for more."""
         return cls(client.engine)

@@ -72,7 +72,7 @@ class AsyncAgentsAPI(AsyncAPIBase):
         self._breakers = selection.BreakerSnapshot(engine)
 
     @classmethod
-    def for_client(cls, client: AsyncClient) -> Self:
+    def _for_client(cls, client: AsyncClient) -> Self:
         """Builds this API as an attribute of a client."""
         return cls(client.engine, client._fleet_store())  # noqa: SLF001 - not for users
 

@@ -44,7 +44,7 @@ class AsyncGuard:
 
     async def __aenter__(self) -> None:
         """Asks whether the call may be made. Raises BreakerOpen."""
-        self._token = await self._breakers.begin_call(self._subject)
+        self._token = await self._breakers._begin_call(self._subject)  # noqa: SLF001
 
     async def __aexit__(
         self,
@@ -56,7 +56,7 @@ class AsyncGuard:
         failed: bool | None = kind is not None
         if kind is not None and (issubclass(kind, self._ignore) or not issubclass(kind, Exception)):
             failed = None  # it says nothing about the subject, such as a cancellation
-        await self._breakers.end_call(self._subject, failed, self._token)
+        await self._breakers._end_call(self._subject, failed, self._token)  # noqa: SLF001
 
 
 class AsyncBreakersAPI(AsyncAPIBase):
@@ -70,7 +70,7 @@ class AsyncBreakersAPI(AsyncAPIBase):
 
     def __init__(self, engine: AsyncEngine) -> None:
         super().__init__(engine)
-        self.cache = ProcessLocal(BreakerCache)  # or each fork would report its parent's calls
+        self._cache = ProcessLocal(BreakerCache)  # or each fork would report its parent's calls
 
     def guard(
         self,
@@ -171,24 +171,24 @@ class AsyncBreakersAPI(AsyncAPIBase):
 
     # -- for guards and workers ----------------------------------------------------------------
 
-    async def begin_call(self, subject: str) -> str:
+    async def _begin_call(self, subject: str) -> str:
         """Asks whether a call may be made. Returns the token of a probe, else "".
 
         Raises BreakerOpen.
         """
-        state = self.cache.get().state(subject)
-        with self.cache.get().lock:
+        state = self._cache.get().state(subject)
+        with self._cache.get().lock:
             if not state.should_ask_redis(monotonic()):
                 return ""
             report = state.take_report()
         reply = await self._report(state, report, ask=True)
-        with self.cache.get().lock:
+        with self._cache.get().lock:
             if reply is None:
                 state.admit_without_redis(monotonic())
                 return ""
             return state.admit(reply, monotonic())
 
-    async def end_call(
+    async def _end_call(
         self,
         subject: str,
         failed: bool | None,  # noqa: FBT001
@@ -198,10 +198,10 @@ class AsyncBreakersAPI(AsyncAPIBase):
 
         Args:
             failed: Whether the call failed; None if its end says nothing about the subject.
-            token: What `begin_call` or `refresh` has returned for this call.
+            token: What `_begin_call` or `_refresh` has returned for this call.
         """
-        state = self.cache.get().state(subject)
-        with self.cache.get().lock:
+        state = self._cache.get().state(subject)
+        with self._cache.get().lock:
             report_is_due = False
             if failed is not None:
                 report_is_due = state.count_call(failed=failed, now_s=monotonic())
@@ -213,19 +213,19 @@ class AsyncBreakersAPI(AsyncAPIBase):
             report = state.take_report(token, outcome)
         await self._report(state, report)
 
-    def needs_refresh(self, subject: str) -> bool:
-        """Returns whether `refresh` is due before the next call."""
-        state = self.cache.get().state(subject)
-        with self.cache.get().lock:
+    def _needs_refresh(self, subject: str) -> bool:
+        """Returns whether `_refresh` is due before the next call."""
+        state = self._cache.get().state(subject)
+        with self._cache.get().lock:
             return state.is_stale(monotonic())
 
-    async def refresh(self, subject: str) -> str:
+    async def _refresh(self, subject: str) -> str:
         """Updates the cached state for a call that is made in any case. Returns its token."""
-        state = self.cache.get().state(subject)
-        with self.cache.get().lock:
+        state = self._cache.get().state(subject)
+        with self._cache.get().lock:
             report = state.take_report()
         reply = await self._report(state, report, ask=True)
-        with self.cache.get().lock:
+        with self._cache.get().lock:
             if reply is None:
                 state.reply = None
                 return ""
@@ -233,8 +233,8 @@ class AsyncBreakersAPI(AsyncAPIBase):
 
     async def flush(self) -> None:
         """Sends reports that are held back. Closing a client does so, too."""
-        for state in self.cache.get().all_states():
-            with self.cache.get().lock:
+        for state in self._cache.get().all_states():
+            with self._cache.get().lock:
                 report = state.take_report()
             if report != CallReport() and await self._report(state, report) is None:
                 return
@@ -251,10 +251,10 @@ class AsyncBreakersAPI(AsyncAPIBase):
             async with time_limit(REPORT_TIMEOUT_S):
                 reply = await self._engine.run(calls.record_calls(state.subject, report, ask=ask))
         except (ReadOnly, RedisUnreachable, TimeoutError):
-            with self.cache.get().lock:
+            with self._cache.get().lock:
                 state.mark_redis_unreachable(report, monotonic())
             return None
-        with self.cache.get().lock:
+        with self._cache.get().lock:
             state.update(reply, monotonic())
             state.asked_s = began_s
         return reply

@@ -55,8 +55,8 @@ class BreakerReporter:
         if subject is None:
             return await self._executor.run(claim)
         refreshing = None
-        if self._breakers.needs_refresh(subject):
-            refreshing = self._reports.start(self._breakers.refresh(subject))
+        if self._breakers._needs_refresh(subject):  # noqa: SLF001
+            refreshing = self._reports.start(self._breakers._refresh(subject))  # noqa: SLF001
         outcome = None
         try:
             outcome = await self._executor.run(claim)
@@ -81,10 +81,10 @@ class BreakerReporter:
         self,
         subject: str,
         refreshing: asyncio.Task[str] | None,
-        has_failed: bool | None,  # noqa: FBT001 - as `end_call` takes it
+        has_failed: bool | None,  # noqa: FBT001 - as `_end_call` takes it
     ) -> None:
         token = "" if refreshing is None else await refreshing
-        await self._breakers.end_call(subject, has_failed, token)
+        await self._breakers._end_call(subject, has_failed, token)  # noqa: SLF001
 
 
 def counts_as_failure(outcome: TaskOutcome | None) -> bool | None:

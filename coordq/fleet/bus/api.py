@@ -85,7 +85,7 @@ class AsyncBusAPI(AsyncAPIBase):
         self._subscriptions: WeakSet[AsyncSubscription] = WeakSet()
 
     @classmethod
-    def for_client(cls, client: AsyncClient) -> Self:
+    def _for_client(cls, client: AsyncClient) -> Self:
         """Builds this API as an attribute of a client."""
         return cls(client.engine, client.routing, client.topology.view)
 

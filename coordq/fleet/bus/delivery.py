@@ -29,7 +29,7 @@ class AsyncDelivery:
     is closed meanwhile.
     """
 
-    __slots__ = ("_ack", "_buffer", "_nonce", "_replies", "message", "prefetched")
+    __slots__ = ("_ack", "_buffer", "_nonce", "_prefetched", "_replies", "message")
 
     def __init__(
         self,
@@ -39,15 +39,10 @@ class AsyncDelivery:
     ) -> None:
         self._buffer = buffer
         self._ack = ack
-        self.prefetched = prefetched
+        self._prefetched = prefetched
         self._replies = 0
         self._nonce = ""
         self.message: Message = prefetched.message
-
-    @property
-    def entry(self) -> EntryAck:
-        """The entry that is acknowledged. For subscriptions."""
-        return self.prefetched.entry
 
     @property
     def body(self) -> Any:
@@ -62,20 +57,20 @@ class AsyncDelivery:
     @property
     def group(self) -> str:
         """The consumer group that received it."""
-        return self.entry.received.group
+        return self._prefetched.entry.received.group
 
     @property
     def missing(self) -> tuple[MissingMessage, ...]:
         """In causal order: earlier messages that were lost or did not come in time."""
-        return self.prefetched.missing
+        return self._prefetched.missing
 
     async def ack(self) -> None:
         """Acknowledges the message: this group does not receive it again. Counts also when late."""
-        if self.prefetched.acknowledge():
+        if self._prefetched.acknowledge():
             try:
-                await self._buffer.outlast_outage(self._ack, self.entry)
+                await self._buffer.outlast_outage(self._ack, self._prefetched.entry)
             except BaseException:
-                self.entry.undo()
+                self._prefetched.entry.undo()
                 raise
 
     async def nack(self, delay: Duration | None = None, *, reason: str = "") -> None:
@@ -87,7 +82,7 @@ class AsyncDelivery:
                 letter.
         """
         delay_ms = redelivery_delay_ms(arguments.timeout("delay", delay), self.message.attempt)
-        self._buffer.returned(self.prefetched)
+        self._buffer.returned(self._prefetched)
         await self._settle(SETTLEMENT.NACK, delay_ms=delay_ms, reason=" ".join(reason.split()))
 
     async def reject(self, reason: str) -> None:
@@ -96,17 +91,17 @@ class AsyncDelivery:
 
     async def _settle(self, action: str, **more: Any) -> None:
         """Tells Redis what became of the entry, unless it was settled before."""
-        if self.entry.finish():
+        if self._prefetched.entry.finish():
             try:
-                settled = settlements(action, [self.entry], **more)
+                settled = settlements(action, [self._prefetched.entry], **more)
                 await self._buffer.outlast_outage(self._buffer.settle, settled)
             except BaseException:
-                self.entry.undo()
+                self._prefetched.entry.undo()
                 raise
 
     async def extend_visibility(self) -> bool:
         """Keeps the message for another visibility timeout. False: another consumer has it."""
-        return await self._buffer.extend_visibility(self.entry)
+        return await self._buffer.extend_visibility(self._prefetched.entry)
 
     async def reply(self, body: Any, *, more: bool = False, sender: str = "") -> None:
         """Answers a question and acknowledges it.

@@ -97,7 +97,7 @@ class Message(NamedTuple):
     trace_headers: str = ""
     """The rest of its trace context, such as baggage, in the form of a URL's query."""
     audience: str = ""
-    """Whom a broadcast is for, see `is_for`."""
+    """Which agents a broadcast is for."""
     tenant: str = ""
     """The tenant of the handler that sent it, which its listeners get; "" for none."""
     published_ms: int = 0
@@ -114,13 +114,6 @@ class Message(NamedTuple):
         if 0 < self.published_ms <= _TIME_MAX_MS:
             return self.published_ms
         return created_ms(self.id) if is_id(self.id) else 0
-
-    def is_for(self, agent: str) -> bool:
-        """Returns whether it was sent to an agent's mailbox, directly or in a broadcast."""
-        if self.channel != BROADCAST:
-            return self.channel == f"@{agent}"
-        is_named = f" {agent} " in self.audience
-        return is_named if self.audience.startswith(ONLY) else not is_named
 
     def compare(self, other: Message) -> CausalRelation:
         """Returns what this message is to the other one: before, after, concurrent, or the same.
@@ -146,6 +139,14 @@ class Message(NamedTuple):
         )
         values = {name: value for name, value in self._asdict().items() if name not in hidden}
         return {**values, "sent_ms": self.sent_ms}
+
+
+def is_addressed_to(message: Message, agent: str) -> bool:
+    """Returns whether a message was sent to an agent, directly or in a broadcast."""
+    if message.channel != BROADCAST:
+        return message.channel == f"@{agent}"
+    is_named = f" {agent} " in message.audience
+    return is_named if message.audience.startswith(ONLY) else not is_named
 
 
 class OutgoingMessage(NamedTuple):

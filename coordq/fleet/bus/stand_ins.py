@@ -20,8 +20,9 @@ from coordq.fleet.bus import keys as bus_keys
 from coordq.fleet.bus.calls.queries import LEFT_TO_STAND_IN, SENT_BY_STAND_IN
 from coordq.fleet.bus.calls.receive import ReceivedEntry
 from coordq.fleet.bus.channel import BROADCAST, mailbox, shard_of_channel
-from coordq.fleet.bus.model import Message
+from coordq.fleet.bus.model import Message, is_addressed_to
 from coordq.fleet.supervisor import cache_invalidation
+from coordq.fleet.topology.access import can_deliver
 from coordq.fleet.topology.current import TopologyCache, get_stand_ins
 
 CHECK_S: Final = 2.0
@@ -102,7 +103,7 @@ class StandInTracker:
         is_requeued = received.place[1] == CHANNEL.ONE_GROUP
         if is_requeued or int(published_ms) < self._created_ms[own]:
             return ""  # the stand-in's own mailbox has not got it
-        if message.is_for(own[1:]) and not self.return_reason(own, message):
+        if is_addressed_to(message, own[1:]) and not self.return_reason(own, message):
             return LEFT_TO_STAND_IN + own
         return ""
 
@@ -111,5 +112,5 @@ class StandInTracker:
         if group[0] != CHANNEL.MAILBOX or message.channel not in {group, BROADCAST}:
             return ""
         view = self._topology.view
-        decision = view.can_deliver(message.sender, group[1:], message.topology_version)
+        decision = can_deliver(view, message.sender, group[1:], message.topology_version)
         return "" if decision else f"topology-denied: {decision.reason}"

@@ -38,7 +38,7 @@ class AsyncRoutingAPI(AsyncAPIBase):
         self.context = RoutingContext(engine, directory)
 
     @classmethod
-    def for_client(cls, client: AsyncClient) -> Self:
+    def _for_client(cls, client: AsyncClient) -> Self:
         """Builds this API as an attribute of a client."""
         return cls(client.engine, client.agents.directory)
 

@@ -74,14 +74,15 @@ class RouteCacheOptions:
             raise InvalidOption(f"margin={self.margin}: use a number from 0 to 1.", option="margin")
         object.__setattr__(self, "guards", key_terms.check_guards(self.guards))
 
-    def needed(self, similarity: float) -> float:
-        """Returns how clear a decision must be to be used for a text with this similarity.
 
-        What the texts do not have in common may be similar to any phrase: it has the length `(1 -
-        s²)^½`.
-        """
-        unlike = max(0.0, 1 - similarity * similarity) / (1 - SIMILARITY * SIMILARITY)
-        return self.margin * math.sqrt(unlike)
+def needed_clearance(options: RouteCacheOptions, similarity: float) -> float:
+    """Returns how clear a decision must be to be used for a text with this similarity.
+
+    What the texts do not have in common may be similar to any phrase: it has the length `(1 -
+    s²)^½`.
+    """
+    unlike = max(0.0, 1 - similarity * similarity) / (1 - SIMILARITY * SIMILARITY)
+    return options.margin * math.sqrt(unlike)
 
 
 @dataclass(frozen=True, slots=True)
@@ -227,7 +228,7 @@ class RouteCache:
             key = self._keys[slot]
             entry = self._entries[key]
             guard = key_terms.differs(signature, entry.signature, self._guards)
-            if guard is None and entry.clearance < self._settings.needed(score):
+            if guard is None and entry.clearance < needed_clearance(self._settings, score):
                 guard = MARGIN
             if guard is None:
                 return key, score

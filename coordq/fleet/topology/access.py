@@ -8,7 +8,7 @@ from itertools import product
 from typing import Final
 
 from coordq.base.json_fields import JSONFields
-from coordq.fleet.topology.model import Topology
+from coordq.fleet.topology.model import Topology, all_links, reporting_lines
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +57,7 @@ class AccessView:
         self.topology = topology
         self._allowed: Final = AccessDecision(True, "", version)  # noqa: FBT003 - the decision
         self._members = dict.fromkeys(topology.members if topology else ())
-        self._managers: dict[str, str] = dict(topology.reporting_lines()) if topology else {}
+        self._managers: dict[str, str] = dict(reporting_lines(topology)) if topology else {}
         self._peers = _peers(topology) if topology else {}
 
     def can_send(self, sender: str, receiver: str) -> AccessDecision:
@@ -94,19 +94,6 @@ class AccessView:
             "non_members=allow.",
             self.version,
         )
-
-    def can_deliver(self, sender: str, receiver: str, sent_under: int) -> AccessDecision:
-        """Returns whether a message that was sent under an older version is still delivered.
-
-        Args:
-            sent_under: The version under which it was sent, 0 for none. With in_flight=deliver it
-                is delivered if it was allowed then; with in_flight=return only if it is allowed
-                now.
-        """
-        returns = self.topology is not None and self.topology.in_flight == "return"
-        if returns and sent_under < self.version:
-            return self.can_send(sender, receiver)
-        return self._allowed
 
     def peers(self, agent: str) -> frozenset[str]:
         """Returns the members to which an agent may send, without itself."""
@@ -151,12 +138,26 @@ class AccessView:
         return f"{start}they have no link{version}."
 
 
+def can_deliver(view: AccessView, sender: str, receiver: str, sent_under: int) -> AccessDecision:
+    """Returns whether a message that was sent under an older version is still delivered.
+
+    Args:
+        sent_under: The version under which it was sent, 0 for none. With in_flight=deliver it
+            is delivered if it was allowed then; with in_flight=return only if it is allowed
+            now.
+    """
+    returns = view.topology is not None and view.topology.in_flight == "return"
+    if returns and sent_under < view.version:
+        return view.can_send(sender, receiver)
+    return AccessDecision(ok=True, reason="", version=view.version)
+
+
 def _peers(topology: Topology) -> dict[str, set[str]]:
     """Returns to whom each agent may send. It is empty for a mesh, which allows all."""
     peers: dict[str, set[str]] = {}
     if topology.kind == "mesh":
         return peers
-    for source, target in topology.all_links():
+    for source, target in all_links(topology):
         peers.setdefault(source, set()).add(target)
         if not topology.one_way:
             peers.setdefault(target, set()).add(source)

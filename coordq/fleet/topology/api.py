@@ -42,7 +42,7 @@ class AsyncTopologyAPI(AsyncAPIBase):
         self._cache = current.TopologyCache(engine)
 
     @classmethod
-    def for_client(cls, client: AsyncClient) -> Self:
+    def _for_client(cls, client: AsyncClient) -> Self:
         """Builds this API as an attribute of a client."""
         return cls(client.engine, client.agents.directory, client._fleet_store())  # noqa: SLF001 - not for users
 

@@ -10,7 +10,7 @@ from coordq.base.untrusted_data import count_or_zero
 from coordq.base.wording import one_line
 from coordq.engine.call import Call, NamedArguments, named_call, paged
 from coordq.errors import Conflict, UnrecognizedData
-from coordq.fleet.topology.model import Topology, load_topology
+from coordq.fleet.topology.model import Topology, encode_topology, load_topology
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +66,7 @@ def set_topology(
 def stored_texts(topology: Topology | None, by: str, reason: str) -> tuple[str, str, str, str]:
     """Returns the topology, who set it, why, and a summary, as they are stored."""
     return (
-        "" if topology is None else topology.to_text(),
+        "" if topology is None else encode_topology(topology),
         one_line(by) or "-",
         one_line(reason),
         "none: all agents may send to each other" if topology is None else topology.describe(),

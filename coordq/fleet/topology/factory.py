@@ -10,7 +10,13 @@ from coordq.base.names import check_name
 from coordq.base.number_validation import is_whole
 from coordq.base.wording import did_you_mean
 from coordq.fleet.topology.adaptive_rules import STAGES, AdaptiveRules, kind_for
-from coordq.fleet.topology.model import KINDS, Topology, invalid_topology, read_topology
+from coordq.fleet.topology.model import (
+    KINDS,
+    Topology,
+    invalid_topology,
+    named_agents,
+    read_topology,
+)
 from coordq.fleet.topology.reconcile import rearrange, regroup, tree_reports
 
 FANOUT: Final = 4
@@ -56,7 +62,7 @@ def make_topology(kind: str, members: Iterable[str] = (), /, **options: Any) -> 
     fanout = options.pop("fanout", None)
     size = options.pop("group_size", None)
     facts: dict[str, Any] = {"kind": kind, **options}
-    facts["members"] = named_members or read_topology({**facts, "members": []}).named_agents()
+    facts["members"] = named_members or named_agents(read_topology({**facts, "members": []}))
     names: list[str] = facts["members"]
     if kind == "star" and not facts.get("hub"):
         facts["hub"] = names[0] if names else ""

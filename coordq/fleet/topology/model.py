@@ -51,41 +51,6 @@ class Topology:
     adapt: AdaptiveRules | None = None
     """How the leading supervisor adapts the topology to the fleet; None: not at all."""
 
-    def all_links(self) -> Iterator[Pair]:
-        """Yields each link once; of a graph as given."""
-        match self.kind:
-            case "mesh":
-                yield from combinations(self.members, 2)
-            case "star":
-                yield from ((self.hub, agent) for agent in self.members if agent != self.hub)
-            case "ring":
-                yield from pairwise((*self.members, *self.members[:1]))
-            case "tree":
-                yield from self.reports
-            case "groups":
-                for group in self.groups:
-                    yield from combinations(group, 2)
-                yield from combinations([group[0] for group in self.groups if group], 2)
-            case _:
-                yield from self.links
-
-    def reporting_lines(self) -> Iterator[Pair]:
-        """Yields the reporting lines: (agent, the one it reports to)."""
-        match self.kind:
-            case "star":
-                yield from ((agent, self.hub) for agent in self.members if agent != self.hub)
-            case "groups":
-                yield from ((agent, group[0]) for group in self.groups for agent in group[1:])
-            case _:
-                yield from self.reports
-
-    def named_agents(self) -> list[str]:
-        """Returns all agents in groups, reports and links, managers before their reports."""
-        names = [agent for group in self.groups for agent in group]
-        names += [agent for report, manager in self.reports for agent in (manager, report)]
-        names += [agent for link in self.links for agent in link]
-        return list(dict.fromkeys(([self.hub] if self.hub else []) + names))
-
     def to_json(self) -> dict[str, Any]:
         """Returns the fields without defaults; `read_topology` reads them."""
         return {
@@ -93,10 +58,6 @@ class Topology:
             for field in fields(self)
             if (value := getattr(self, field.name)) != field.default
         }
-
-    def to_text(self) -> str:
-        """Returns the text that Redis stores."""
-        return json.dumps(self.to_json(), separators=(",", ":"))
 
     def describe(self) -> str:
         """Returns a description: `star of 5, around planner`."""
@@ -108,6 +69,53 @@ class Topology:
         adaptive = ", adaptive" if self.adapt is not None else ""
         kind = "mesh" if self.kind == "groups" else self.kind
         return f"{kind} of {len(self.members)}{more.get(self.kind, '')}{adaptive}"
+
+
+def all_links(topology: Topology) -> Iterator[Pair]:
+    """Yields each link once; of a graph as given."""
+    match topology.kind:
+        case "mesh":
+            yield from combinations(topology.members, 2)
+        case "star":
+            yield from (
+                (topology.hub, agent) for agent in topology.members if agent != topology.hub
+            )
+        case "ring":
+            yield from pairwise((*topology.members, *topology.members[:1]))
+        case "tree":
+            yield from topology.reports
+        case "groups":
+            for group in topology.groups:
+                yield from combinations(group, 2)
+            yield from combinations([group[0] for group in topology.groups if group], 2)
+        case _:
+            yield from topology.links
+
+
+def reporting_lines(topology: Topology) -> Iterator[Pair]:
+    """Yields the reporting lines: (agent, the one it reports to)."""
+    match topology.kind:
+        case "star":
+            yield from (
+                (agent, topology.hub) for agent in topology.members if agent != topology.hub
+            )
+        case "groups":
+            yield from ((agent, group[0]) for group in topology.groups for agent in group[1:])
+        case _:
+            yield from topology.reports
+
+
+def named_agents(topology: Topology) -> list[str]:
+    """Returns all agents in groups, reports and links, managers before their reports."""
+    names = [agent for group in topology.groups for agent in group]
+    names += [agent for report, manager in topology.reports for agent in (manager, report)]
+    names += [agent for link in topology.links for agent in link]
+    return list(dict.fromkeys(([topology.hub] if topology.hub else []) + names))
+
+
+def encode_topology(topology: Topology) -> str:
+    """Returns the text that Redis stores."""
+    return json.dumps(topology.to_json(), separators=(",", ":"))
 
 
 # -- parsing ---------------------------------------------------------------------------------------

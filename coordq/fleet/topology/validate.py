@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from coordq.base.json_fields import JSONFields
 from coordq.base.wording import join_names
 from coordq.errors import InvalidInput
-from coordq.fleet.topology.model import MEMBERS_MAX, Topology
+from coordq.fleet.topology.model import MEMBERS_MAX, Topology, all_links, named_agents
 
 NAMED_MAX = 10
 """Agents that a message lists; the error has all of them."""
@@ -94,7 +94,7 @@ def _duplicates(names: Sequence[str]) -> list[str]:
 def _names(topology: Topology) -> Iterator[Problem]:
     """Yields the problems of agents that are no members, and of a missing hub."""
     members = set(topology.members)
-    unknown = [agent for agent in topology.named_agents() if agent not in members]
+    unknown = [agent for agent in named_agents(topology) if agent not in members]
     if unknown:
         yield _problem("unknown-agent", "Agents that are not members: {}.", unknown)
     if topology.kind == "star" and not topology.hub and topology.members:
@@ -117,7 +117,7 @@ def _loops(topology: Topology) -> Iterator[Problem]:
 def _graph_problems(topology: Topology) -> Iterator[Problem]:
     if topology.kind not in {"tree", "groups", "graph"}:
         return
-    graph = make_graph(topology.members, topology.all_links(), one_way=False)
+    graph = make_graph(topology.members, all_links(topology), one_way=False)
     if topology.kind == "tree":
         yield from _roots(topology)
     yield from _reports(topology)
@@ -133,7 +133,7 @@ def _graph_problems(topology: Topology) -> Iterator[Problem]:
         yield _problem("disconnected", template, cut_off)
     if topology.acyclic:
         yield from _cycle(
-            topology.all_links(), "The links have a cycle: {}.", one_way=topology.one_way
+            all_links(topology), "The links have a cycle: {}.", one_way=topology.one_way
         )
 
 

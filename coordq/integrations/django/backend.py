@@ -72,7 +72,7 @@ _STATUSES: Final = {
 
 
 class CoordqBackend(BaseTaskBackend):
-    """Runs Django's tasks on coordq's workers. Its `OPTIONS` are those of `coordq.TaskOptions`."""
+    """Runs Django's tasks on coordq's workers. `OPTIONS` is a `coordq.TaskOptionsDict`."""
 
     supports_defer = supports_async_task = supports_get_result = supports_priority = True
 

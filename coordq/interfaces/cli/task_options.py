@@ -7,7 +7,6 @@ from typing import Any, Final
 
 import click
 
-import coordq
 from coordq.interfaces.cli.click_base import option, option_group
 from coordq.interfaces.cli.param_types import DURATION, DURATIONS, PAIR, TIME
 from coordq.interfaces.cli.shared_options import given_options
@@ -117,4 +116,6 @@ def apply_quorum(name: str, options: dict[str, Any]) -> tuple[str, dict[str, Any
     if options.get("quorum") is None:
         return name, options
     others = {key: value for key, value in options.items() if key != "quorum"}
-    return coordq.Quorum.from_json(options["quorum"]).as_task(name, **others)
+    from coordq.coordination.verdicts.model import read_quorum  # few commands need verdicts
+
+    return read_quorum(options["quorum"]).as_task(name, **others)

@@ -9,7 +9,7 @@ from dataclasses import replace
 from itertools import pairwise
 from typing import Final
 
-from coordq.fleet.topology.model import Topology
+from coordq.fleet.topology.model import Topology, all_links, reporting_lines
 from coordq.interfaces.dashboard.page import Context
 from coordq.work.flows.render.graph import Graph, RenderEdge, RenderNode
 from coordq.work.flows.render.layout import (
@@ -127,7 +127,7 @@ def draw_topology(topology: Topology, states: Mapping[str, str]) -> Context | No
     names = [name for group in topology.groups for name in group] or topology.members
     nodes = tuple(RenderNode(name, name, name, state=states.get(name, "unknown")) for name in names)
     if topology.kind in {"star", "tree"}:
-        lines = tuple(RenderEdge(above, below) for below, above in topology.reporting_lines())
+        lines = tuple(RenderEdge(above, below) for below, above in reporting_lines(topology))
         return _layers(Graph(topology.kind, nodes, lines))
     width = max(map(_width, nodes), default=0)
     # The boxes lie on an ellipse, which is wide enough for neighbours at its top not to overlap.
@@ -142,7 +142,7 @@ def draw_topology(topology: Topology, states: Mapping[str, str]) -> Context | No
         )
         for index, node in enumerate(nodes)
     }
-    ends = ((places[source], places[target]) for source, target in topology.all_links())
+    ends = ((places[source], places[target]) for source, target in all_links(topology))
     return {
         "width": round(2 * (MARGIN + radius_x) + width),
         "height": max((place.y for place in places.values()), default=0) + 2 * MARGIN,

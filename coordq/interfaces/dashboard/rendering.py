@@ -22,6 +22,8 @@ from coordq.errors import CoordqError
 from coordq.fleet.bus.calls.queries import describe_lags
 from coordq.interfaces.dashboard.page import PAGE_SIZE
 from coordq.interfaces.text_format import format_size, json_text, value_text
+from coordq.work.tasks.catalog.model import options_to_show
+from coordq.work.tasks.model import format_attempt, format_failed_step, format_state
 
 TEXT_MAX: Final = 400
 BLOCK_MAX: Final = 20_000
@@ -82,7 +84,14 @@ TEMPLATES: Final = Environment(
     lstrip_blocks=True,
     auto_reload=False,
 )
-TEMPLATES.globals.update({"BLOCK_MAX": BLOCK_MAX, "PAGE_SIZE": PAGE_SIZE})
+TEMPLATES.globals.update(
+    BLOCK_MAX=BLOCK_MAX,
+    PAGE_SIZE=PAGE_SIZE,
+    format_attempt=format_attempt,
+    format_failed_step=format_failed_step,
+    format_state=format_state,
+    options_to_show=options_to_show,
+)
 TEMPLATES.tests["error"] = lambda value: isinstance(value, CoordqError)
 TEMPLATES.filters |= {
     "ago": _ago,

@@ -24,7 +24,7 @@ from coordq.interfaces.mcp.tool import Answer, Tool, Wait, shortened, without_em
 from coordq.interfaces.policy.flows import get_task_or_flow
 from coordq.interfaces.policy.reporting import public_task_error
 from coordq.work.flows.status.view import FlowView
-from coordq.work.tasks.model import Task
+from coordq.work.tasks.model import Task, format_failed_step
 
 FAILED_NODES_SHOWN: Final = 10
 SCANNED_MAX: Final = 20_000
@@ -136,7 +136,7 @@ async def _full_status(
 
 async def _failed_steps(ctx: ToolContext, task: Task, max_chars: int) -> Any:
     """Reads the steps that have failed or are retrying, the latest first."""
-    if not task.format_failed_step():
+    if not format_failed_step(task):
         return None
     steps = [
         {

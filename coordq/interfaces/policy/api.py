@@ -28,6 +28,7 @@ from coordq.work.tasks.blobs.model import INLINE_MAX, VALUE_MAX
 from coordq.work.tasks.builtin_names import DJANGO_TASK, RQ_JOB, check_not_reserved
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
+from coordq.work.tasks.history.model import summary_as_task
 from coordq.work.tasks.key_templates import fill_keys
 from coordq.work.tasks.listing.search import read_specs
 from coordq.work.tasks.model import Task, task_not_found
@@ -308,7 +309,7 @@ class CallerPolicy:
         if self.can_exist(task_id):
             with suppress(TaskNotFound):
                 summary = await self.client.history.get(task_id)
-                if self.may_see(summary.as_task()):
+                if self.may_see(summary_as_task(summary)):
                     return TaskNotFound(
                         f"Task {task_id} ({summary.name}) has ended as {summary.state}, and its "
                         "arguments and result have expired.",

@@ -35,6 +35,7 @@ from coordq.work.tasks import arguments
 from coordq.work.tasks.backoff import Backoff
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls.agent_totals import AgentTotals, add_agent_totals
+from coordq.work.tasks.calls.claim import as_task_claim
 from coordq.work.tasks.calls.finish import TaskOutcome, finish
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.calls.task_data import append_output
@@ -76,7 +77,8 @@ class AsyncClaimedTask(AsyncAPIBase):
         super().__init__(client.engine)
         self._held = held
         self._client = client
-        self.claim = held.claim
+        self._claim = held.claim
+        self.claim = as_task_claim(held.claim)
         """Its `spec` has the options of the task."""
         self.me = held.claimant
         self.id = held.claim.id
@@ -93,7 +95,7 @@ class AsyncClaimedTask(AsyncAPIBase):
     @property
     def memory(self) -> AsyncMemoryAPI:
         """`client.memory` with `me` as author, and for the tenant of this task; see its `using`."""
-        return self._client.memory.using(me=self.me, tenant=self.claim.spec.tenant)
+        return self._client.memory.using(me=self.me, tenant=self._claim.spec.tenant)
 
     async def beat(self, lease: Duration | None = None) -> None:
         """Renews the lease.
@@ -121,14 +123,14 @@ class AsyncClaimedTask(AsyncAPIBase):
             InvalidInput: A value is not valid.
             RedisFull: Redis has no memory left. The lease was renewed all the same.
         """
-        secrets = secrets_of(self.claim)
+        secrets = secrets_of(self._claim)
         report = make_progress(
             done, total, message, unit=unit, blockers=blockers, remaining=remaining, secrets=secrets
         )
         await self.beat()
-        if not await self._engine.run(append_output(self.claim.key, progress=report.to_json())):
+        if not await self._engine.run(append_output(self._claim.key, progress=report.to_json())):
             raise claim_lost(self.id)
-        if self.claim.queue == PLAN_ITEMS_QUEUE:
+        if self._claim.queue == PLAN_ITEMS_QUEUE:
             shard = shard_of(self.id)
             key = keys.progress(keys.root(self._namespace, shard), self.id)
             await self._engine.execute(shard, "PEXPIRE", key, PLAN_ITEM_KEPT_S * 1000)
@@ -180,7 +182,7 @@ class AsyncClaimedTask(AsyncAPIBase):
             PayloadTooLarge: The value is too large.
             BlobStoreUnavailable: The store for large values cannot be reached.
         """
-        outcome = self._outcome("succeeded", dump_result(self.claim, result))
+        outcome = self._outcome("succeeded", dump_result(self._claim, result))
         await self._end(outcome, cost, (TaskState.SUCCEEDED,))
 
     async def fail(
@@ -206,7 +208,7 @@ class AsyncClaimedTask(AsyncAPIBase):
         if delay is not None and not retry:
             raise InvalidOption("A task that is not retried takes no delay.", option="delay")
         cause = Exception(error) if isinstance(error, str) else error
-        with masking_secrets_of(self.claim):
+        with masking_secrets_of(self._claim):
             body = error_body(cause, "exception" if retry else "rejected")
         if retry:
             delay_s = None if delay is None else to_seconds("delay", delay)
@@ -228,13 +230,13 @@ class AsyncClaimedTask(AsyncAPIBase):
         if kind in {"failed", "retry"}:  # a released task keeps the error of an earlier claim
             # The fence tells `_check_repeat` which claim has stored the error.
             open_object = body.removesuffix(b"}")
-            body = b'%b,"fence":%d}' % (open_object, self.claim.fence)
-        return TaskOutcome(kind, self.id, self.claim.fence, body, round(delay_s * 1000))
+            body = b'%b,"fence":%d}' % (open_object, self._claim.fence)
+        return TaskOutcome(kind, self.id, self._claim.fence, body, round(delay_s * 1000))
 
     def _failed_attempt(self, body: bytes, delay_s: float | None = None) -> TaskOutcome:
         """Returns a retry, or a final failure if this was the last attempt."""
-        spec = self.claim.spec
-        attempt = self.claim.attempt
+        spec = self._claim.spec
+        attempt = self._claim.attempt
         if attempt >= (spec.max_attempts or MAX_ATTEMPTS):
             return self._outcome("failed", body)
         if delay_s is None:
@@ -255,7 +257,7 @@ class AsyncClaimedTask(AsyncAPIBase):
         if status.standing == "ended":
             await self._check_repeat(outcome, status)
             return
-        stored = await store_result(self._engine, self.claim, replace(outcome, units=units))
+        stored = await store_result(self._engine, self._claim, replace(outcome, units=units))
         if not await self._commit(stored):
             # Either the reply was lost, or another process with the token came first.
             latest_status = await self._renew(self._held.lease_ms, leads_to)
@@ -306,7 +308,7 @@ class AsyncClaimedTask(AsyncAPIBase):
             StaleClaim: If the claim was lost, has timed out or has ended.
         """
         task_id = self.id
-        status = await run_renewal(self._engine, renew_claim(self.claim.key, lease_ms))
+        status = await run_renewal(self._engine, renew_claim(self._claim.key, lease_ms))
         if status is None:
             raise claim_lost(task_id)
         if status.standing == "held" or status.state in accepted_states:
@@ -325,7 +327,9 @@ class AsyncClaimedTask(AsyncAPIBase):
     def _stopped(self, reason: str) -> tuple[TaskOutcome, str]:
         """Returns the outcome of a run that must stop, and the reason in words."""
         if reason == "timeout":
-            why = f"it ran longer than its timeout of {format_duration(self.claim.spec.timeout_ms)}"
+            why = (
+                f"it ran longer than its timeout of {format_duration(self._claim.spec.timeout_ms)}"
+            )
             return self._failed_attempt(error_body(TimedOut(why), reason)), why
         if reason == "deadline":
             why = "its total timeout passed while it ran"
@@ -352,13 +356,15 @@ class AsyncClaimedTask(AsyncAPIBase):
         succeeded = int(outcome.kind == "succeeded")
         counts = {self.me: AgentTotals(succeeded=succeeded, failed=1 - succeeded, worked_ms=ran_ms)}
         try:
-            await self._engine.run(add_agent_totals(self.claim.key, counts, {}, keep_ms=COUNTED_MS))
+            await self._engine.run(
+                add_agent_totals(self._claim.key, counts, {}, keep_ms=COUNTED_MS)
+            )
         except CoordqError as error:  # the outcome is stored, so the caller must not see a failure
             _log.warning("task %s is not counted for %s: %s", outcome.id, self.me, error)
 
     def to_json(self) -> dict[str, Any]:
         """Returns what `coordq task claim --json` prints."""
-        spec = self.claim.spec
+        spec = self._claim.spec
         return {
             "token": self.token,
             "id": self.id,

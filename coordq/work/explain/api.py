@@ -44,7 +44,7 @@ from coordq.work.tasks.calls.task_data import get_checkpoints
 from coordq.work.tasks.history.api import find_summary
 from coordq.work.tasks.journal.api import get_children, get_steps
 from coordq.work.tasks.listing.search import read_specs
-from coordq.work.tasks.model import Task, TaskState, read_task
+from coordq.work.tasks.model import Task, TaskState, format_failed_step, read_task
 from coordq.work.tasks.queues.stats import read_workers
 from coordq.work.tasks.rewind.api import read_advice
 
@@ -222,7 +222,7 @@ async def _handed_over_to(engine: AsyncEngine, task: Task) -> str | None:
 
 async def _explain_step_retries(engine: AsyncEngine, task: Task) -> str:
     """Names the steps that need another attempt. The task's error may be of one that is over."""
-    if task.state.ended or not task.format_failed_step():
+    if task.state.ended or not format_failed_step(task):
         return ""
     try:
         steps = await get_steps(engine, task.id, load_blobs=False)

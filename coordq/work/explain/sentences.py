@@ -17,9 +17,9 @@ from coordq.work.tasks.builtin_names import EXPAND, PLAN, VERDICT, is_for_every_
 from coordq.work.tasks.calls.claim import can_serve
 from coordq.work.tasks.calls.queries import RetentionStatus, TaskDetails, TenantPosition
 from coordq.work.tasks.calls.read_only import ReadOnlyMode
-from coordq.work.tasks.history.model import TaskSummary
+from coordq.work.tasks.history.model import TaskSummary, summary_as_task
 from coordq.work.tasks.journal.model import RETRYING, StepRecord, step_name
-from coordq.work.tasks.model import Task, TaskState
+from coordq.work.tasks.model import Task, TaskState, format_attempt, format_failed_step
 from coordq.work.tasks.queues.calls import WorkerView
 from coordq.work.tasks.spec import read_requirement
 from coordq.work.tasks.stored_waits import open_conditions
@@ -275,10 +275,10 @@ def _explain_dead_letter(task: Task) -> str:
             f"{cause.rstrip('.')}. No live worker could read its arguments (versions of the code "
             f"tried: {error['versions_tried']}): correct the call, or deploy a version that can"
         )
-    if step := task.format_failed_step():
+    if step := format_failed_step(task):
         return f"It is a dead letter ({reason}) after {step}: {cause.removesuffix('.')}."
     return (
-        f"It is a dead letter ({reason}) after attempt {task.format_attempt()} and "
+        f"It is a dead letter ({reason}) after attempt {format_attempt(task)} and "
         f"{pluralize(task.crashes, 'crash')}: {cause.removesuffix('.')}."
     )
 
@@ -300,9 +300,9 @@ def _explain_scheduled(task: Task) -> str:
             "worker with another version of the code, and has used no attempt for that. Whether "
             f"one is alive or may be restarting is checked {when}."
         )
-    if task.attempt and task.error and not task.format_failed_step():
+    if task.attempt and task.error and not format_failed_step(task):
         return (
-            f"Attempt {task.format_attempt()} failed "
+            f"Attempt {format_attempt(task)} failed "
             f"({task.error.get('type')}: {_message(task)}); it is tried again {when}."
         )
     return f"It is scheduled: it becomes ready {when}."
@@ -602,7 +602,7 @@ _EXPLAIN: Final[dict[TaskState, Callable[[Task], str]]] = {
 
 def explain_expired(summary: TaskSummary) -> str:
     """Says how a task has ended that only the history knows."""
-    task = summary.as_task()
+    task = summary_as_task(summary)
     if task.state is TaskState.FAILED:
         return f"It failed: {_message(task)}. Its dead letter has been deleted."
     if task.state is TaskState.CANCELLED:

@@ -35,7 +35,7 @@ from coordq.work.flows.status import calls as status_calls
 from coordq.work.flows.status.calls import check_id
 from coordq.work.flows.status.causes import causing_nodes
 from coordq.work.flows.status.progress import FlowProgress
-from coordq.work.flows.status.view import FlowView
+from coordq.work.flows.status.view import FlowView, last_nodes
 from coordq.work.flows.submission import retry_flow, submit_flow
 from coordq.work.tasks import arguments
 from coordq.work.tasks.blobs import api as blobs
@@ -131,7 +131,7 @@ class AsyncFlowsAPI(AsyncAPIBase):
         self._poller = AsyncFlowPoller(engine, FLOWS)
 
     @classmethod
-    def for_client(cls, client: AsyncClient) -> Self:
+    def _for_client(cls, client: AsyncClient) -> Self:
         """Builds this API as an attribute of a client."""
         return cls(client)
 
@@ -209,7 +209,7 @@ class AsyncFlowsAPI(AsyncAPIBase):
             return (await blobs.load_value(self._engine, view.result),)
         wanted = {
             key: node.id
-            for key, node in view.last_nodes().items()
+            for key, node in last_nodes(view).items()
             if node.state == TaskState.SUCCEEDED
         }
         results: dict[str, Any] = {}

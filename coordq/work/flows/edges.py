@@ -162,7 +162,7 @@ def set_condition(
         why = f"a condition on {parent.key!r} needs its result: use on='success'"
     elif edge.condition is not None:
         why = f"its edge from {parent.key!r} has a condition: {edge.condition.text}"
-    elif flow.is_dynamic_map(parent):
+    elif flow._is_dynamic_map(parent):  # noqa: SLF001
         why = f"{parent.key!r} is many tasks: put the condition on a task after it"
     elif parent.kind == "timer":
         why = f"timer {parent.key!r} has no result for a condition"

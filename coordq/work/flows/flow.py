@@ -79,7 +79,7 @@ class Flow:
         ttl: How long the flow and its tasks are kept after its end.
         description: A text for people.
         labels: Names and values for people.
-        **options: Defaults for all tasks, as in coordq.TaskOptions.
+        **options: Defaults for all tasks, as in coordq.TaskOptionsDict.
 
     Raises:
         InvalidInput: A name is not valid (`invalid-name`).
@@ -116,12 +116,7 @@ class Flow:
         """The keys of all nodes."""
         return tuple(self._keys)
 
-    @property
-    def specs(self) -> Mapping[Node, NodeSpec]:
-        """Everything about the nodes."""
-        return self._specs
-
-    def is_dynamic_map(self, node: Node) -> bool:
+    def _is_dynamic_map(self, node: Node) -> bool:
         """Returns whether a node is a map over a result, which creates its tasks when it runs."""
         spec = self._specs.get(node)
         return spec is not None and spec.map_args is not None
@@ -164,7 +159,7 @@ class Flow:
             fallback: Runs in its place when it fails with no retries left: a task, a (task, args)
                 pair, a node, or a list of these, tried in order. A fallback without arguments gets
                 those of the task.
-            **options: As in coordq.TaskOptions.
+            **options: As in coordq.TaskOptionsDict.
 
         Keyword Args:
             after (Node | list): Its parents, which are nodes, groups and `node.link(...)`s.
@@ -490,9 +485,9 @@ class Flow:
             other.name,
             lambda name: any(f"{name}.{inner_key}" in self._keys for inner_key in other.keys),
         )
-        if not other.specs:
+        if not other._specs:
             return self._empty_group(prefix, {"after": after})
-        copies = copy_nodes(self, prefix, other.specs, tuple(links(self, prefix, after)))
+        copies = copy_nodes(self, prefix, other._specs, tuple(links(self, prefix, after)))
         for spec in copies:
             spec.template = inherit_tenant(spec.template, self._tasks.tenant)
             self._register(spec)

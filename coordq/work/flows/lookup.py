@@ -17,7 +17,7 @@ from coordq.work.flows.status.calls import check_id
 from coordq.work.flows.status.causes import describe_cause
 from coordq.work.flows.status.critical_path import read_durations
 from coordq.work.flows.status.progress import ACTIVE_STATES, FlowProgress, compute_progress
-from coordq.work.flows.status.view import EdgeView, FlowView, NodeView
+from coordq.work.flows.status.view import EdgeView, FlowView, NodeView, returned_node
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.model import TaskState, read_task
 from coordq.work.tasks.progress import Progress, parse_progress
@@ -43,7 +43,7 @@ async def _with_nodes(engine: AsyncEngine, view: FlowView) -> FlowView:
         pages = page.pages
     whole = replace(view, nodes=tuple(node_views), edges=tuple(edges))
     whole = replace(whole, cause=describe_cause(whole))
-    node = whole.returned_node()
+    node = returned_node(whole)
     if node is None or view.state != TaskState.SUCCEEDED or node.state != TaskState.SUCCEEDED:
         return whole
     record = (await blobs.read_records(engine, [node.id]))[node.id]  # it may have expired since

@@ -214,7 +214,7 @@ class Agent:
             validate_by: A role. A result counts only if an agent with this role accepts it: its
                 task `validate(task, args, result)` returns true, false, or {"ok": ..., "note":
                 ...}. Otherwise the attempt fails with CoordqError (result-rejected).
-            **options: As in coordq.TaskOptions (queue, priority, timeout, max_attempts, backoff,
+            **options: As in coordq.TaskOptionsDict (queue, priority, timeout, max_attempts,
                 ...); those of a producer override them. `unique` and `limits` may name parameters,
                 as in `unique="user:{user_id}"`.
 
@@ -405,24 +405,24 @@ class Agent:
                 )
         self.listeners[new.name] = new
 
-    @property
-    def handlers_and_listeners(self) -> tuple[Handler, ...]:
-        """All its handlers, of tasks and of messages."""
-        return (*self.handlers.values(), *self.listeners.values())
-
     def prepare(self) -> None:
         """Compiles all type hints now.
 
         Raises:
             InvalidInput: A type hint cannot be used (`invalid-agent`).
         """
-        for handler in self.handlers_and_listeners:
+        for handler in handlers_and_listeners(self):
             handler.prepare()
         for schedule in self.schedules.values():
             schedule.build()
 
     def __repr__(self) -> str:
         return f"<Agent {self.name}: {', '.join(self.handlers) or 'no tasks'}>"
+
+
+def handlers_and_listeners(agent: Agent) -> tuple[Handler, ...]:
+    """Returns the handlers of all tasks and messages of an agent."""
+    return (*agent.handlers.values(), *agent.listeners.values())
 
 
 def _check_name(kind: str, text: object) -> str:

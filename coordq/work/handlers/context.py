@@ -658,7 +658,7 @@ class Context(Generic[ClientT]):
             after: Ids of tasks that must succeed first.
             detached: It goes on when this task or its flow is cancelled, is no part of the flow,
                 and its result is kept beyond result_ttl only once it has been waited for.
-            **options: As in coordq.TaskOptions, except `id`.
+            **options: As in coordq.TaskOptionsDict, except `id`.
 
         Raises:
             InvalidInput: A value is not valid, or parallel calls use the same key
@@ -1045,7 +1045,7 @@ class Context(Generic[ClientT]):
             raise CoordqError(
                 "The message belongs to no session; use client.sessions.get(id, agent=...)."
             )
-        return self._any_client.sessions.for_handler(speaker)
+        return self._any_client.sessions._for_handler(speaker)  # noqa: SLF001
 
     @overload
     def reply(

@@ -212,7 +212,7 @@ class TaskFunction(Generic[P, R]):
         return self.handler.name
 
     def options(self, **changes: Unpack[EnqueueOptionsDict]) -> TaskFunction[P, R]:
-        """Returns the same task with other options: those of coordq.TaskOptions, and `depends_on`.
+        """Returns the same task with other options: see coordq.TaskOptionsDict, and `depends_on`.
 
         Raises:
             InvalidOption: An option is not valid.

@@ -18,7 +18,7 @@ from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import QueueFull
 from coordq.work.schedules import calls, occurrences, operations
-from coordq.work.schedules.calls import ScheduleView
+from coordq.work.schedules.calls import ScheduleView, due_occurrences_ms
 from coordq.work.schedules.changes import change_call
 from coordq.work.schedules.declared import build_schedule, refuse_unique_key
 from coordq.work.schedules.model import Schedule
@@ -47,7 +47,7 @@ class AsyncSchedulesAPI(AsyncAPIBase):
         self._tasks = tasks
 
     @classmethod
-    def for_client(cls, client: AsyncClient) -> Self:
+    def _for_client(cls, client: AsyncClient) -> Self:
         """Builds this API as an attribute of a client."""
         return cls(client.engine, client.tasks)
 
@@ -69,8 +69,8 @@ class AsyncSchedulesAPI(AsyncAPIBase):
             paused: It waits for `resume`.
             replace: Whether it replaces another schedule of this name, whose history and due runs
                 it keeps. By default only one of the same task and tenant.
-            **options: Those of `coordq.TaskOptions`, for each task. In a handler, `tenant` defaults
-                to the handler's own.
+            **options: Those of `coordq.TaskOptionsDict`, for each task. In a handler, `tenant`
+                defaults to the handler's own.
 
         Keyword Args:
             every (Duration): The interval between runs, such as 30 or "5m".
@@ -202,7 +202,7 @@ class AsyncSchedulesAPI(AsyncAPIBase):
 
 def _upcoming(view: ScheduleView, *, now_ms: int, amount: int) -> list[datetime]:
     """Returns the next runs of a schedule, in its time zone."""
-    due = view.due_ms(now_ms)[:1]
+    due = due_occurrences_ms(view, now_ms)[:1]
     rest = occurrences.occurrences_after(view.schedule, anchor_ms=view.anchor_ms, after_ms=now_ms)
     wanted = min(amount, SHOWN_MAX)
     upcoming = [*due, *islice(rest, wanted)][:wanted]

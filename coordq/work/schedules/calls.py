@@ -85,23 +85,24 @@ class ScheduleView(JSONFields):
             return "paused"
         return "over" if self.next_ms is None else "active"
 
-    def due_ms(self, now_ms: int) -> list[int]:
-        """Returns the occurrences that are due and have not fired; if paused, those from before."""
-        if self.paused:
-            return list(self.kept.occurrences) if self.kept else []
-        if self.next_ms is None or self.next_ms > now_ms:
-            return []
-        return due_occurrences(
-            self.schedule,
-            anchor_ms=self.anchor_ms,
-            due_ms=self.next_ms,
-            now_ms=now_ms,
-            kept=self.kept,
-        )
-
     def to_json(self) -> dict[str, Any]:
         """Returns the fields of the schedule and of its history."""
         return {**self.schedule.to_json(), **JSONFields.to_json(self)}
+
+
+def due_occurrences_ms(view: ScheduleView, now_ms: int) -> list[int]:
+    """Returns the occurrences that are due and have not fired; if paused, those from before."""
+    if view.paused:
+        return list(view.kept.occurrences) if view.kept else []
+    if view.next_ms is None or view.next_ms > now_ms:
+        return []
+    return due_occurrences(
+        view.schedule,
+        anchor_ms=view.anchor_ms,
+        due_ms=view.next_ms,
+        now_ms=now_ms,
+        kept=view.kept,
+    )
 
 
 class SchedulePage(NamedTuple):

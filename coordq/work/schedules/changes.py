@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from coordq.engine.call import Call
 from coordq.work.schedules import calls, occurrences
-from coordq.work.schedules.calls import ScheduleView
+from coordq.work.schedules.calls import ScheduleView, due_occurrences_ms
 from coordq.work.schedules.model import Schedule
 
 
@@ -37,7 +37,7 @@ def change_call(
 
 def still_due(schedule: Schedule, old: ScheduleView | None, now_ms: int) -> tuple[int, ...]:
     """Returns the due occurrences of the old schedule that lie before the end of the new one."""
-    due = old.due_ms(now_ms) if old else []
+    due = due_occurrences_ms(old, now_ms) if old else []
     return tuple(due_ms for due_ms in due if schedule.end_ms is None or due_ms < schedule.end_ms)
 
 

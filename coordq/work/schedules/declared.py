@@ -29,7 +29,7 @@ def build_schedule(
     *,
     inherited_tenant: str = "",
 ) -> Schedule:
-    """Builds a schedule from its own options and those of coordq.TaskOptions.
+    """Builds a schedule from its own options and those of coordq.TaskOptionsDict.
 
     A task function checks the arguments, and its options are the defaults.
 

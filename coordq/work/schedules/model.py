@@ -47,7 +47,7 @@ class Schedule(JSONFields):
     task: str
     args: Mapping[str, Any]
     options: Mapping[str, Any]
-    """As in coordq.TaskOptions, but as plain JSON: seconds for times, text for the backoff."""
+    """As in coordq.TaskOptionsDict, but as plain JSON: seconds for times, text for the backoff."""
     every_ms: int = 0
     """0: `cron` says when."""
     cron: str = ""

@@ -43,7 +43,7 @@ from coordq.work.tasks import arguments, operations
 from coordq.work.tasks.blobs import api as blobs
 from coordq.work.tasks.calls import approvals_and_signals, claim, enqueue, queries
 from coordq.work.tasks.calls.cancel import Cancellation, cancel_first_page
-from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.calls.claim import TaskClaim
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, with_task_ids
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.catalog.cache import AsyncCatalogCache
@@ -169,7 +169,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         self._streams: dict[str, AsyncOutputStreams] = {}  # filled on first use, by any thread
 
     @classmethod
-    def for_client(cls, client: AsyncClient) -> Self:
+    def _for_client(cls, client: AsyncClient) -> Self:
         """Builds this API as an attribute of a client."""
         return cls(client)
 
@@ -182,7 +182,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         /,
         **options: Unpack[EnqueueOptionsDict],
     ) -> AsyncTaskHandle[Any]:
-        """Enqueues a task by name. Takes the options of coordq.TaskOptions, and `depends_on`.
+        """Enqueues a task by name. Takes the options of coordq.TaskOptionsDict, and `depends_on`.
 
         The task gets the options of its decorator from `client.catalog`; those of the call win. If
         no worker has declared it yet, it gets them when one does.
@@ -934,7 +934,7 @@ class AsyncTasksAPI(AsyncAPIBase):
     @overload
     async def claim(
         self, task_id: Id, *, expected_version: int | None = None, me: str
-    ) -> Claim: ...
+    ) -> TaskClaim: ...
 
     @overload
     async def claim(
@@ -963,7 +963,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         queues: Collection[str] | None = None,
         lease: Duration = CLAIM_LEASE_S,
         wait: Duration | None = 0,
-    ) -> Claim | AsyncClaimedTask | None:
+    ) -> TaskClaim | AsyncClaimedTask | None:
         """Claims one task, which the caller then runs itself, without a worker.
 
         Without `task_id` it returns the most urgent task that fits, or None if none may start.
@@ -1007,9 +1007,8 @@ class AsyncTasksAPI(AsyncAPIBase):
         task_id = queries.check_task_id(task_id)
         version = -1 if expected_version is None else whole("expected_version", expected_version)
         arguments.claimant(me)
-        return await self._engine.run(
-            claim.claim_one(task_id, version=version, claimant=me, nonce=uuid4().hex)
-        )
+        call = claim.claim_one(task_id, version=version, claimant=me, nonce=uuid4().hex)
+        return claim.as_task_claim(await self._engine.run(call))
 
     async def claimed(self, token: str, *, me: str = "") -> AsyncClaimedTask:
         """Returns a task that was claimed before, also by another process, and renews its lease.

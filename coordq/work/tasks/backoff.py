@@ -141,7 +141,7 @@ class Backoff:
         """Returns a backoff with these delays in seconds, in order. The last one repeats."""
         return cls(jitter=jitter, kind="sequence", delays=delays)
 
-    def ceiling(self, attempt: int) -> float:
+    def _ceiling(self, attempt: int) -> float:
         """Returns the longest delay in seconds after failed attempt number `attempt` (from 1)."""
         failures = max(attempt, 1) - 1
         if self.kind == "sequence":
@@ -159,33 +159,34 @@ class Backoff:
         Args:
             chance: Returns a random number from 0 up to, but not including, 1.
         """
-        ceiling = self.ceiling(attempt)
+        ceiling = self._ceiling(attempt)
         if self.jitter == "none":
             return ceiling
         if self.jitter == "equal":
             return ceiling / 2 + ceiling / 2 * chance()
         return ceiling * chance()
 
-    def encode(self) -> str:
-        """Returns the policy as text without spaces, for the task's record."""
-        jitter = _JITTERS[self.jitter]
-        if self.kind == "sequence":
-            return f"s:{','.join(map(_write_ms, self.delays))}:{jitter}"
-        if self.kind == "fixed":
-            return f"c:{_write_ms(self.base)}:{jitter}"
-        factor = repr(self.factor).removesuffix(".0")
-        return f"e:{_write_ms(self.base)}:{factor}:{_write_ms(self.max)}:{jitter}"
 
-    @classmethod
-    def decode(cls, text: str) -> Backoff:
-        """Reads what `encode` wrote. Raises InvalidOption for anything else."""
-        try:
-            return _decode(text)
-        except (ValueError, KeyError, TypeError, OverflowError) as error:
-            raise InvalidOption(
-                f"{text!r} is not a backoff: expected text such as e:1000:2:600000:f.",
-                option="backoff",
-            ) from error
+def encode_backoff(backoff: Backoff) -> str:
+    """Returns the policy as text without spaces, for the task's record."""
+    jitter = _JITTERS[backoff.jitter]
+    if backoff.kind == "sequence":
+        return f"s:{','.join(map(_write_ms, backoff.delays))}:{jitter}"
+    if backoff.kind == "fixed":
+        return f"c:{_write_ms(backoff.base)}:{jitter}"
+    factor = repr(backoff.factor).removesuffix(".0")
+    return f"e:{_write_ms(backoff.base)}:{factor}:{_write_ms(backoff.max)}:{jitter}"
+
+
+def decode_backoff(text: str) -> Backoff:
+    """Reads what `encode_backoff` wrote. Raises InvalidOption for anything else."""
+    try:
+        return _decode(text)
+    except (ValueError, KeyError, TypeError, OverflowError) as error:
+        raise InvalidOption(
+            f"{text!r} is not a backoff: expected text such as e:1000:2:600000:f.",
+            option="backoff",
+        ) from error
 
 
 def _read_ms(text: str) -> float:

@@ -128,19 +128,6 @@ class Task(JSONFields):
         """How often it may be tried, unless the definition of its handler says otherwise."""
         return self.spec.max_attempts or MAX_ATTEMPTS
 
-    def format_attempt(self, separator: str = " of ") -> str:
-        """Returns "2 of 5", or "2" if the limit is that of the handler, which only workers know."""
-        limit = self.spec.max_attempts
-        return f"{self.attempt}{separator}{limit}" if limit else str(self.attempt)
-
-    def format_state(self) -> str:
-        """Returns its state as lists show it: "held" if it is only scheduled for that reason."""
-        return HELD if self.held and self.state is TaskState.SCHEDULED else self.state.value
-
-    def format_failed_step(self) -> str:
-        """Returns "step 'draft', attempt 2 of 9" if its error is that of a step, or else ""."""
-        return describe_failed_step(self.error or {})
-
     @property
     def reason(self) -> str | None:
         """Why it failed or was cancelled, in one word."""
@@ -167,6 +154,22 @@ class Task(JSONFields):
             "schedule": self.spec.schedule or None,
             "occurrence_ms": self.spec.occurrence_ms or None,
         }
+
+
+def format_attempt(task: Task, separator: str = " of ") -> str:
+    """Returns "2 of 5", or "2" if the limit is that of the handler, which only workers know."""
+    limit = task.spec.max_attempts
+    return f"{task.attempt}{separator}{limit}" if limit else str(task.attempt)
+
+
+def format_state(task: Task) -> str:
+    """Returns the state as lists show it: "held" if the task is only scheduled for that reason."""
+    return HELD if task.held and task.state is TaskState.SCHEDULED else task.state.value
+
+
+def format_failed_step(task: Task) -> str:
+    """Returns "step 'draft', attempt 2 of 9" if a step has caused the error, or else ""."""
+    return describe_failed_step(task.error or {})
 
 
 def _int_at(fields: list[str], index: int) -> int:

@@ -77,8 +77,10 @@ def check_text(option: str, value: object) -> None:
 
 
 def check_backoff(option: str, value: object) -> None:
-    """Refuses what is no Backoff, without the cost of importing that class."""
-    if isinstance(value, str) or not hasattr(value, "encode"):
+    """Raises InvalidOption unless the value is a Backoff."""
+    from coordq.work.tasks.backoff import Backoff  # only a task with a backoff pays for the import
+
+    if not isinstance(value, Backoff):
         raise InvalidOption(f"{option}={value!r}: give a coordq.Backoff.", option=option)
 
 

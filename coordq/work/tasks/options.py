@@ -39,7 +39,7 @@ from coordq.work.tasks.option_table import (
     TaskOptions,
 )
 from coordq.work.tasks.option_values import DURATION_MAX_S, to_seconds, to_unix_ms, write_headers
-from coordq.work.tasks.spec import TaskSpec, write_spec
+from coordq.work.tasks.spec import TaskSpec, write_backoff, write_spec
 
 DEBOUNCE_DELAYS_MAX: Final = 10
 """A debounced task waits at most so many delays, unless `unique_for` says how long."""
@@ -277,16 +277,16 @@ def _value_to_json(name: str, value: Any) -> Any:
         return sorted(value)
     if isinstance(value, Mapping):
         return dict(value)
-    return value.encode() if name == "backoff" and value is not None else value
+    return write_backoff(value) if name == "backoff" and value is not None else value
 
 
 def options_from_json(options: Mapping[str, Any]) -> dict[str, Any]:
     """Reverses `options_to_json`."""
     converted = dict(options)
     if isinstance(converted.get("backoff"), str):
-        from coordq.work.tasks.backoff import Backoff
+        from coordq.work.tasks.backoff import decode_backoff
 
-        converted["backoff"] = Backoff.decode(converted["backoff"])
+        converted["backoff"] = decode_backoff(converted["backoff"])
     for name in ("capabilities", "limits"):
         if isinstance(converted.get(name), list):
             converted[name] = tuple(converted[name])

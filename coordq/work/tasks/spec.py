@@ -159,7 +159,7 @@ def write_spec(spec: TaskSpec) -> str:
         OPTION.MAX_ATTEMPTS: str(spec.max_attempts or ""),
         OPTION.MAX_CRASHES: str(spec.max_crashes or ""),
         OPTION.RESULT_TTL: "" if spec.result_ttl is None else str(spec.result_ttl),
-        OPTION.BACKOFF: spec.backoff.encode() if spec.backoff else "",
+        OPTION.BACKOFF: write_backoff(spec.backoff) if spec.backoff else "",
         OPTION.UNIQUE: spec.unique,
         OPTION.HEADERS: write_headers(spec.headers) if spec.headers else "",
         OPTION.SCHEDULE: f"{spec.schedule}@{spec.occurrence_ms}" if spec.schedule else "",
@@ -269,9 +269,16 @@ def _headers(token: str) -> dict[str, str]:
     return dict(check_shape(read_json(unquote(token)), {str: str}))
 
 
+def write_backoff(backoff: Backoff) -> str:
+    """Returns the stored form. Only a task that has a backoff pays for the import."""
+    from coordq.work.tasks.backoff import encode_backoff
+
+    return encode_backoff(backoff)
+
+
 def _backoff(token: str | None) -> Backoff | None:
     if not token:
         return None
-    from coordq.work.tasks.backoff import Backoff
+    from coordq.work.tasks.backoff import decode_backoff
 
-    return Backoff.decode(token)
+    return decode_backoff(token)

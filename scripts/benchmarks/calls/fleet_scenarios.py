@@ -151,7 +151,11 @@ async def messages(run: ScenarioRun) -> None:
         await bus.group(run.name)
         await held[0].extend_visibility()
         await run.call(
-            receive.start_deliveries(0, run.name, [delivery.entry.received for delivery in held])
+            receive.start_deliveries(
+                0,
+                run.name,
+                [delivery._prefetched.entry.received for delivery in held],  # noqa: SLF001
+            )
         )
         await run.call(receive.extend_consumer(0, run.name, keep_s=60))
         await run_concurrently(delivery.reject("wrong") for delivery in held)

@@ -21,7 +21,7 @@ from coordq.coordination.verdicts.judges.files import create_key, write_judge_li
 from coordq.coordination.verdicts.model import VerdictRequest
 from coordq.coordination.verdicts.protocol.decision import Decision
 from coordq.coordination.verdicts.protocol.encoding import canonical_json
-from coordq.coordination.verdicts.protocol.judge_list import JudgeInfo, JudgeList
+from coordq.coordination.verdicts.protocol.judge_list import JudgeInfo, new_judge_list
 from coordq.coordination.verdicts.protocol.messages import decision_id_of
 from coordq.coordination.verdicts.protocol.vote_tally import VoteTally
 from coordq.coordination.verdicts.streams import OPEN, WORKERS, JudgeStreams
@@ -79,7 +79,7 @@ class JudgeGroup:
                 JudgeInfo(name, key.public_key, f"owner of {name}", f"role {name}", "model-1")
                 for name, key in self.keys.items()
             ]
-            judge_list = JudgeList.create(
+            judge_list = new_judge_list(
                 self.operator, namespace=self.client.namespace, judges=judges
             )
             write_judge_list(self.list_file, judge_list)

@@ -202,7 +202,7 @@ class MessageProducer:
 
         def attempt() -> Any:
             session_speaker = SessionSpeaker(self._session, speaker, key=f"turn-{self._turns}")
-            return client.sessions.for_handler(session_speaker).say(body)
+            return client.sessions._for_handler(session_speaker).say(body)  # noqa: SLF001
 
         try:
             turn = retry_until_accepted(attempt)

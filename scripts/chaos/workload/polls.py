@@ -40,7 +40,7 @@ def add_polls(agent: Agent, recorder: Recorder) -> None:
         session_id = child_id(ctx.task_id, "session")
         recorder.journal.write("poll-opening", session_id)
         await sessions.open(participants=(*VOTERS, ADVISER), id=session_id, idle_timeout=IDLE_S)
-        session = sessions.for_handler(SessionSpeaker(session_id, ADVISER, key="call"))
+        session = sessions._for_handler(SessionSpeaker(session_id, ADVISER, key="call"))  # noqa: SLF001
         await session.say({"please": "vote"}, to=VOTERS)
         recorder.run_ended(ctx)
 

@@ -24,6 +24,8 @@ from coordq.coordination.consensus.election import (
     LeaderInfo,
     LeaderLease,
     LeaderObservation,
+    decode_leader,
+    encode_leader,
     next_epoch,
     valid_until,
 )
@@ -116,7 +118,9 @@ async def test_a_short_try_is_told_how_long_it_takes_to_replace_a_dead_leader(
     """Each run of a job is a new client, so trying again would never help. The advice does."""
     async with two_links(store_url, namespace) as (a, _):
         for name, lease_s in (("slow", 3600), ("fast", 0.1)):
-            await a.scope.write(f"leader/{name}", LeaderInfo("ann", 1, lease_s, 0, "a").encode(), 0)
+            await a.scope.write(
+                f"leader/{name}", encode_leader(LeaderInfo("ann", 1, lease_s, 0, "a")), 0
+            )
         slow, fast = (Election(a.scope, one, holder="bob", lease_s=60) for one in ("slow", "fast"))
 
         with pytest.raises(WaitTimeout, match=r"lease .* timeout of more than 3600 s") as caught:
@@ -157,7 +161,7 @@ async def test_a_leader_without_replies_ends_before_the_next_begins(
         await ann.resign()
 
         assert new.epoch > old.epoch
-        assert LeaderInfo.decode(await b.scope.read("leader/job"), key="").epoch == new.epoch
+        assert decode_leader(await b.scope.read("leader/job"), key="").epoch == new.epoch
         await bob.resign()
 
 
@@ -192,7 +196,7 @@ async def test_a_candidate_back_from_a_cut_does_not_unseat_the_leader(
         await wait_until_async(lambda: b.writes_done)
 
         assert lease.is_valid
-        assert LeaderInfo.decode(await a.scope.read("leader/job"), key="").epoch == lease.epoch
+        assert decode_leader(await a.scope.read("leader/job"), key="").epoch == lease.epoch
         assert campaign.cancel()
         await ann.resign()
 
@@ -202,7 +206,7 @@ async def test_a_candidate_asks_again_when_a_renewal_is_overdue(
 ) -> None:
     """A leader that dies within a renewal announces nothing; the wait starts when it is seen."""
     async with two_links(store_url, namespace) as (a, b):
-        await a.scope.write("leader/job", LeaderInfo("ann", 1, 60.0, 0, "a").encode(), 0)
+        await a.scope.write("leader/job", encode_leader(LeaderInfo("ann", 1, 60.0, 0, "a")), 0)
         campaign = asyncio.create_task(Election(b.scope, "job", holder="bob", lease_s=3).campaign())
         await wait_until_async(lambda: b.waits_s)
 
@@ -236,7 +240,7 @@ async def test_a_cancelled_campaign_gives_back_what_it_won(
         a.passes_replies.set()
         await ann.resign()
 
-        assert LeaderInfo.decode(await a.scope.read("leader/job"), key="").holder == ""
+        assert decode_leader(await a.scope.read("leader/job"), key="").holder == ""
 
 
 LEADER = """
@@ -342,7 +346,7 @@ async def test_the_loser_of_a_race_is_told_to_try_again(
             Election(a.scope, "job", holder="ann", lease_s=60).campaign(timeout_s=0)
         )
         await wait_until_async(lambda: "write" in a.calls)
-        await b.scope.write("leader/job", LeaderInfo(winner, 1, 60.0, 0, "b").encode(), 0)
+        await b.scope.write("leader/job", encode_leader(LeaderInfo(winner, 1, 60.0, 0, "b")), 0)
         a.passes_writes.set()
 
         with pytest.raises(WaitTimeout, match="Try again, or wait longer"):
@@ -365,7 +369,7 @@ async def test_a_leader_that_finds_a_successor_stops_and_says_so(
 
         async def take_over() -> bool:
             version = (await b.scope.read("leader/job")).version
-            bob = LeaderInfo("bob", lease.epoch + 1, 60.0, 0, "b").encode()
+            bob = encode_leader(LeaderInfo("bob", lease.epoch + 1, 60.0, 0, "b"))
             return (await b.scope.write("leader/job", bob, version)).written
 
         await wait_until_async(take_over)

@@ -105,7 +105,7 @@ def test_namespaces_groups_and_coordq_have_their_own_keys(
         coordq.connect_consensus(store_url, namespace=f"{namespace}-2") as other,
     ):
         scopes = [top, other, top.group("value"), top.group("value").group("k")]
-        scopes += [top.internal] if store_url else []
+        scopes += [top._internal] if store_url else []
         for number, scope in enumerate(scopes):
             scope.set("k", number, if_version=0)
             scope.log("k").append([number], if_last_index=0)

@@ -11,6 +11,7 @@ import pytest
 from coordq import Client
 from coordq.coordination.memory.model import new_entry
 from coordq.coordination.memory.tiers.retention import surplus
+from coordq.coordination.memory.work_history.model import rule_matches
 
 
 def test_traces_decisions_and_solutions_keep_their_options(client: Client) -> None:
@@ -78,10 +79,10 @@ def test_a_rule_keeps_its_options_and_needs_all_to_match(client: Client) -> None
 
     assert (rule.importance, rule.tags, rule.scope) == (0.8, ("smtp",), "team:red")
     assert (rule.namespace, rule.payloads) == ("ops", False)
-    assert rule.matches("cancelled", task="send_all", queue="mail")
-    assert not rule.matches("failed", task="send_all", queue="mail")
-    assert not rule.matches("cancelled", task="resend", queue="mail")
-    assert not rule.matches("cancelled", task="send_all", queue="default")
+    assert rule_matches(rule, "cancelled", task="send_all", queue="mail")
+    assert not rule_matches(rule, "failed", task="send_all", queue="mail")
+    assert not rule_matches(rule, "cancelled", task="resend", queue="mail")
+    assert not rule_matches(rule, "cancelled", task="send_all", queue="default")
 
 
 @pytest.mark.parametrize(

@@ -594,7 +594,7 @@ def test_a_client_moves_entries_when_the_warm_tier_is_far_too_large(
     """Adding a hot entry never waits for that."""
     tiers.cold.limits = TierLimits(warm_bytes=100)
     added = coordq.AddedEntry(
-        coordq.MemoryEntry("id", "", tier=tier), created=True, redis_bytes=redis_bytes
+        coordq.MemoryEntry("id", "", tier=tier), created=True, _redis_bytes=redis_bytes
     )
 
     assert tiers.mover().is_overdue(added) == is_overdue

@@ -17,7 +17,7 @@ from itertools import count
 from typing import Any
 
 from coordq.coordination.verdicts.protocol.decision import Decision
-from coordq.coordination.verdicts.protocol.judge_list import JudgeInfo, JudgeList
+from coordq.coordination.verdicts.protocol.judge_list import JudgeInfo, JudgeList, new_judge_list
 from coordq.coordination.verdicts.protocol.judge_machine import JudgeMachine
 from coordq.coordination.verdicts.protocol.messages import (
     NEVER,
@@ -45,7 +45,7 @@ def judge_info(number: int) -> JudgeInfo:
 @cache
 def list_of(size: int, namespace: str = "main", group: str = "default") -> JudgeList:
     judges = map(judge_info, range(size))
-    return JudgeList.create(OPERATOR, namespace=namespace, group=group, judges=judges)
+    return new_judge_list(OPERATOR, namespace=namespace, group=group, judges=judges)
 
 
 class CachingDecision(Decision):

@@ -12,6 +12,7 @@ from coordq.coordination.verdicts import keys as verdict_keys
 from coordq.coordination.verdicts.calls import record_decision
 from coordq.coordination.verdicts.judges.files import write_judge_list
 from coordq.coordination.verdicts.protocol.decision import Decision
+from coordq.coordination.verdicts.protocol.judge_list import admit_judge
 from coordq.coordination.verdicts.protocol.judge_record import JudgeRecord
 from coordq.coordination.verdicts.protocol.messages import Phase, SignedVote, VoteMessage, digest_of
 from coordq.coordination.verdicts.protocol.vote_tally import VoteTally
@@ -100,7 +101,7 @@ def test_a_new_list_begins_a_new_decision_and_the_old_one_counts_against_nobody(
     old = client.judges.list()
     requested(client, old)
 
-    write_judge_list(list_file, new := old.admit(judge_info(4), OPERATOR))
+    write_judge_list(list_file, new := admit_judge(old, judge_info(4), OPERATOR))
     answer(client, requested(client, new), [b"1"] * 3)
 
     assert handle.result(60).certificate.decision.judge_list.version == 2

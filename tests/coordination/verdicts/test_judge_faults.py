@@ -160,7 +160,7 @@ def test_the_list_may_be_in_the_consensus_store(redis_url: str) -> None:
         os.environ["COORDQ_CONSENSUS"] = voters.url
         os.environ["COORDQ_OPERATOR_PUBLIC_KEY"] = listed.operator_public_key
         with connect(four.url) as client:
-            client.consensus.internal.set("judges/default", listed.to_json())
+            client.consensus._internal.set("judges/default", listed.to_json())
             for process in (four.worker, *four.judges.values()):
                 process.end()
             four.start_worker()

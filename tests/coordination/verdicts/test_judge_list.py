@@ -21,6 +21,14 @@ import coordq
 from coordq.coordination.verdicts.judges._sync.api import JudgesAPI
 from coordq.coordination.verdicts.judges.files import read_judge_list, read_key, write_judge_list
 from coordq.coordination.verdicts.judges.judge import set_up_dev_judges
+from coordq.coordination.verdicts.protocol.judge_list import (
+    admit_judge,
+    exclude_judge,
+    new_judge_list,
+    readmit_judge,
+    remove_judge,
+    replace_judge_key,
+)
 from coordq.coordination.verdicts.protocol.messages import Phase
 from coordq.coordination.verdicts.protocol.signing_key import SigningKey
 from coordq.interfaces.checks.coordination_checks import check_judges
@@ -125,7 +133,7 @@ def test_an_exclusion_is_reversible_and_needs_new_evidence_then() -> None:
 def test_evidence_for_a_future_list_excludes_nobody() -> None:
     """It would stay valid after every readmission."""
     with raises_code("invalid-evidence", match="from version 9"):
-        list_of(5).exclude(evidence_against_j0(replace(list_of(5), version=9)), OPERATOR)
+        exclude_judge(list_of(5), evidence_against_j0(replace(list_of(5), version=9)), OPERATOR)
 
 
 def test_a_key_is_replaced_in_the_smallest_group() -> None:
@@ -157,8 +165,8 @@ def test_a_proof_of_work_admits_one_key_to_one_group(redis_url: str) -> None:
 
 def test_a_client_refuses_a_list_that_does_not_follow_the_last() -> None:
     """Who can write the file or the register cannot bring an excluded judge back."""
-    stranger = coordq.JudgeList.create(KEYS[9], namespace="main")
-    fork = list_of(4).admit(judge_info(5), OPERATOR)
+    stranger = new_judge_list(KEYS[9], namespace="main")
+    fork = admit_judge(list_of(4), judge_info(5), OPERATOR)
     with coordq.connect_consensus() as consensus:
         api = JudgesAPI(consensus, "main")
         api.admit("eve", NEW, owner="eve", key="op")
@@ -270,16 +278,16 @@ def test_a_change_that_was_made_already_makes_no_new_version() -> None:
     """Operators repeat a command whose reply was lost, and each version restarts open decisions."""
     listed = list_of(4)
 
-    assert listed.admit(judge_info(0), OPERATOR) == listed
-    assert listed.readmit("j0", OPERATOR) == listed
-    assert listed.replace_key("j0", KEYS[0].public_key, OPERATOR) == listed
+    assert admit_judge(listed, judge_info(0), OPERATOR) == listed
+    assert readmit_judge(listed, "j0", OPERATOR) == listed
+    assert replace_judge_key(listed, "j0", KEYS[0].public_key, OPERATOR) == listed
 
 
 def test_a_judge_may_leave_a_list_that_is_still_being_filled() -> None:
     """It decides nothing yet."""
-    assert len(list_of(3).remove("j0", OPERATOR).judges) == 2
+    assert len(remove_judge(list_of(3), "j0", OPERATOR).judges) == 2
     with raises_code("too-few-judges"):
-        list_of(4).remove("j0", OPERATOR)
+        remove_judge(list_of(4), "j0", OPERATOR)
 
 
 MISTAKES: dict[str, tuple[Callable[[Any], object], str]] = {

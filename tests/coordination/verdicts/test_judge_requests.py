@@ -19,6 +19,7 @@ from coordq.coordination.verdicts.judges import judge as judge_module
 from coordq.coordination.verdicts.judges.handlers import JudgeHandlers
 from coordq.coordination.verdicts.judges.journal import JudgeJournal
 from coordq.coordination.verdicts.protocol.decision import Decision
+from coordq.coordination.verdicts.protocol.judge_list import remove_judge
 from coordq.coordination.verdicts.protocol.messages import decision_id_of
 from coordq.coordination.verdicts.streams import CLOSE, OPEN, WORKERS, JudgeStreams
 from coordq.engine import keys
@@ -154,7 +155,7 @@ async def test_a_request_for_a_newer_list_makes_the_judge_read_it(
     monkeypatch.setattr(judge_module, "LIST_EVERY_S", 3600)
     caplog.set_level(logging.INFO, "coordq.verdicts")
     async with running_judge(url, tmp_path) as requester:
-        requester.published = requester.published.remove("j0", OPERATOR)
+        requester.published = remove_judge(requester.published, "j0", OPERATOR)
 
         await requester.ask("newer", judges=("j1", "j2", "j3", "j4"))
 

@@ -10,9 +10,15 @@ from typing import Any
 
 import pytest
 
-from coordq import Certificate, Evidence, JudgeList
+from coordq import Certificate, Evidence
+from coordq.coordination.verdicts.protocol.certificate import certificate_message
 from coordq.coordination.verdicts.protocol.decision import Decision, quorum_size
 from coordq.coordination.verdicts.protocol.encoding import VALUE_BYTES_MAX
+from coordq.coordination.verdicts.protocol.judge_list import (
+    admit_judge,
+    new_judge_list,
+    remove_judge,
+)
 from coordq.coordination.verdicts.protocol.judge_machine import JudgeMachine
 from coordq.coordination.verdicts.protocol.judge_record import JudgeRecord, choose_judges
 from coordq.coordination.verdicts.protocol.messages import JUDGES_MAX, Phase, VoteMessage
@@ -153,7 +159,7 @@ def test_votes_of_another_request_neither_certify_nor_accuse(change: dict[str, A
 
 def test_a_requester_cannot_choose_a_group_that_liars_control() -> None:
     """Two liars among seven would be two among four."""
-    seven = JudgeList.create(OPERATOR, namespace="main", faults=2, judges=list_of(7).judges)
+    seven = new_judge_list(OPERATOR, namespace="main", faults=2, judges=list_of(7).judges)
 
     with raises_code("invalid-decision", match="7 to 64 judges"):
         decision_of(4, judge_list=seven)
@@ -168,7 +174,7 @@ def test_a_requester_cannot_choose_a_group_that_liars_control() -> None:
 def test_hostile_certificates_are_refused() -> None:
     """Each has signatures that are real."""
     good = certificate_of(decision_of())
-    own_list = JudgeList.create(KEYS[9], namespace="main", judges=list_of(4).judges)
+    own_list = new_judge_list(KEYS[9], namespace="main", judges=list_of(4).judges)
     later_view = vote_of(good.decision, Phase.COMMIT, 2, b"1", view=1)
     for bad in (
         replace(good, value=b"2"),
@@ -181,23 +187,26 @@ def test_hostile_certificates_are_refused() -> None:
         certificate_of(decision_of(judge_list=list_of(4, group="other"))),
     ):
         with raises_code("invalid-certificate"):
-            bad.verify(list_of(4).admit(judge_info(4), OPERATOR))
+            bad.verify(admit_judge(list_of(4), judge_info(4), OPERATOR))
 
 
 def test_keys_that_left_cannot_certify_for_an_old_list() -> None:
     """Over time a thief may collect more than f of them."""
     certificate = certificate_of(decision_of(judge_list=list_of(6)))
-    one_left = list_of(6).remove("j0", OPERATOR)
+    one_left = remove_judge(list_of(6), "j0", OPERATOR)
 
     certificate.verify(one_left)
     with raises_code("invalid-certificate", match="more than 1 of its signers"):
-        certificate.verify(one_left.remove("j1", OPERATOR))
+        certificate.verify(remove_judge(one_left, "j1", OPERATOR))
 
 
 def test_every_byte_of_a_message_counts() -> None:
     """No change, cut or addition is accepted, and none raises."""
     decision = decision_of()
-    for data in (certificate_of(decision).to_message(), message(decision, Phase.PREPARE, 0, b"1")):
+    for data in (
+        certificate_message(certificate_of(decision)),
+        message(decision, Phase.PREPARE, 0, b"1"),
+    ):
         tally = VoteTally(decision)
         assert tally.receive(data)
 
@@ -281,7 +290,7 @@ def test_silence_changes_the_choice_and_dissent_does_not() -> None:
 def test_judges_on_one_model_are_warned_of() -> None:
     """Their agreement proves little."""
     alike = [replace(judge, model="m1") for judge in list_of(4).judges]
-    decision = decision_of(judge_list=JudgeList.create(OPERATOR, namespace="main", judges=alike))
+    decision = decision_of(judge_list=new_judge_list(OPERATOR, namespace="main", judges=alike))
 
     assert "All 4 agents have the model 'm1'" in decision.warnings[0]
     assert not decision_of().warnings
@@ -353,7 +362,7 @@ def test_votes_of_different_views_are_no_contradiction() -> None:
 
 def test_a_certificate_of_an_earlier_list_is_read_with_that_list() -> None:
     """It stays valid after another judge was admitted."""
-    later = list_of(4).admit(judge_info(4), OPERATOR)
+    later = admit_judge(list_of(4), judge_info(4), OPERATOR)
 
     certificate = Certificate.decode(certificate_of(decision_of()).encode(), later)
 

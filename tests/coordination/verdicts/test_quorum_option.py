@@ -7,12 +7,13 @@ from typing import Any
 
 import pytest
 
-from coordq import Agent, CoordqError, Quorum, TaskOptions
+from coordq import Agent, CoordqError, Quorum
 from coordq.coordination.verdicts.model import (
     JSON_BYTES_MAX,
     VerdictRequest,
     is_answer,
     read_dissent,
+    read_quorum,
     to_dissent_views,
     write_header,
 )
@@ -20,6 +21,7 @@ from coordq.coordination.verdicts.protocol.vote_tally import Dissent
 from coordq.work.handlers.context_protocols import SpawnRequest
 from coordq.work.handlers.spawn import spawn_digest
 from coordq.work.tasks.ambiguous_values import HEADER
+from coordq.work.tasks.option_table import TaskOptions
 from coordq.work.tasks.options import make_template
 from tests.raising import raises_code
 
@@ -44,7 +46,7 @@ from tests.raising import raises_code
 def test_a_bad_quorum_is_refused(quorum: Any, code: str, words: str) -> None:
     """None of them makes an ordinary task."""
     with pytest.raises(CoordqError) as raised:
-        Quorum.from_json(quorum)
+        read_quorum(quorum)
 
     assert raised.value.code == code
     assert words in raised.value.message

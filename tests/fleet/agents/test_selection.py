@@ -63,7 +63,7 @@ def test_an_interrupt_is_not_a_failure(client: Client) -> None:
     with pytest.raises(KeyboardInterrupt), balancer.next_agent():
         raise KeyboardInterrupt
 
-    seen = balancer.balancer._seen["ann"]
+    seen = balancer._balancer._seen["ann"]
     assert (seen.in_flight, seen.trust) == (0, 1.0)
 
 

@@ -245,7 +245,7 @@ def test_calls_are_made_while_redis_is_down(
         with client.breakers.guard("api"):
             pass
         server.stop()
-        client.breakers.cache.get().state("api").updated_s = float("-inf")
+        client.breakers._cache.get().state("api").updated_s = float("-inf")
 
         for _ in range(5):
             with client.breakers.guard("api"):
@@ -301,7 +301,7 @@ def test_the_end_of_a_probe_decides_the_state(
     fail(client, 5)
     pass_time(shard, 600_000)
 
-    client.breakers.end_call("api", failed, client.breakers.refresh("api"))
+    client.breakers._end_call("api", failed, client.breakers._refresh("api"))
 
     assert client.breakers.get("api").state == state
 
@@ -323,4 +323,4 @@ def test_a_worker_makes_its_call_without_a_token_while_redis_is_down(
     with coordq.connect(proxy.url, namespace=namespace, redis_timeout=0) as client:
         proxy.refuse()
 
-        assert client.breakers.refresh("api") == ""
+        assert client.breakers._refresh("api") == ""

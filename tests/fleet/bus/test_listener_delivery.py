@@ -11,7 +11,7 @@ import pytest
 
 from coordq import Client
 from coordq.engine.codes import SETTLEMENT
-from coordq.fleet.bus.calls.consumer_group import ConsumerGroup, unsubscribe
+from coordq.fleet.bus.calls.consumer_group import ConsumerGroup, encode_group, unsubscribe
 from coordq.fleet.bus.calls.listener_registry import (
     RegisteredListener,
     get_listeners,
@@ -339,7 +339,7 @@ def test_a_renewal_restores_the_topics_of_a_worker(bus: BusShard, damage: str) -
     if damage == "deleted":
         bus.execute("HDEL", groups, "g")
     else:
-        bus.execute("HSET", groups, "g", ConsumerGroup("g", ("a",)).text())
+        bus.execute("HSET", groups, "g", encode_group(ConsumerGroup("g", ("a",))))
 
     bus.run(register_listeners(0, "w", version, "renew"))
 

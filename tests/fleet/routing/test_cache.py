@@ -13,7 +13,7 @@ from benchmarks.routing_data import (
     request_stream,
 )
 from coordq.base.confidence_interval import wilson_interval
-from coordq.fleet.routing.cache import RouteCacheOptions
+from coordq.fleet.routing.cache import RouteCacheOptions, needed_clearance
 from coordq.fleet.routing.router import SemanticRouter
 from tests.models import EMBEDDERS, embedder_named
 
@@ -124,10 +124,10 @@ def test_more_similar_texts_need_less_margin() -> None:
     """They have less that may be similar to something else."""
     caching = RouteCacheOptions(margin=0.15)
 
-    needed = [caching.needed(similarity) for similarity in (0.85, 0.95, 0.99, 1.0)]
+    needed = [needed_clearance(caching, similarity) for similarity in (0.85, 0.95, 0.99, 1.0)]
 
     assert needed == pytest.approx([0.15, 0.0889, 0.0402, 0.0], abs=1e-4)
-    assert RouteCacheOptions(margin=0.15, similarity=0.5).needed(0.5) > 0.15
+    assert needed_clearance(RouteCacheOptions(margin=0.15, similarity=0.5), 0.5) > 0.15
 
 
 @pytest.mark.parametrize("size", [1, 8])

@@ -16,6 +16,7 @@ from coordq.fleet.supervisor.stored_settings import (
     copy_settings,
 )
 from coordq.fleet.topology.factory import make_topology
+from coordq.fleet.topology.model import encode_topology
 from tests.raising import raises_code
 from tests.work.shard_client import ShardClient
 
@@ -81,7 +82,7 @@ def test_the_topology_of_the_store_replaces_another_of_the_same_version(
     """Redis may have counted on its own after it had lost its data."""
     client.topology.set("star", ["a", "b"])
     bind(shard)
-    mesh = StoredTopology(1, 1, make_topology("mesh", ["a", "b", "c"]).to_text(), "ada")
+    mesh = StoredTopology(1, 1, encode_topology(make_topology("mesh", ["a", "b", "c"])), "ada")
 
     shard.run(copy_settings("s", 1, StoredSettings(mesh)))
 

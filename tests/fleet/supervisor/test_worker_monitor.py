@@ -28,7 +28,7 @@ from coordq.fleet.supervisor.membership.partition import DetectorState, Partitio
 from coordq.fleet.supervisor.membership.status import WorkerStatus
 from coordq.fleet.supervisor.services.worker_monitor import WorkerMonitor
 from coordq.fleet.supervisor.settings import SupervisorSettings
-from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.calls.claim import TaskClaim
 from coordq.work.tasks.calls.finish import TaskOutcome, finish
 from coordq.work.tasks.calls.heartbeat import reclaim_expired
 from tests.fixtures.processes import NewSupervisor, NewWorker
@@ -75,7 +75,7 @@ def status_of(client: Client, name: str) -> WorkerStatus:
     return found
 
 
-def expired_claim(client: Client) -> Claim:
+def expired_claim(client: Client) -> TaskClaim:
     """Return a claim that was reclaimed, though its worker may still run it."""
     task_id = client.tasks.enqueue("unknown-to-all", {}).id
     claim = client.tasks.claim(task_id, me="hand/0:a")

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from coordq.fleet.topology.access import AccessView
+from coordq.fleet.topology.access import AccessView, can_deliver
 from coordq.fleet.topology.factory import make_topology
-from coordq.fleet.topology.model import Topology
+from coordq.fleet.topology.model import Topology, all_links
 
 FIVE = ("a", "b", "c", "d", "e")
 ALL: dict[str, Topology] = {
@@ -89,7 +89,7 @@ def test_reporting_lines_can_be_read() -> None:
 def test_checks_agree_with_the_links(kind: str) -> None:
     """For every pair of agents."""
     topology = ALL[kind]
-    linked = {frozenset(pair) for pair in topology.all_links()}
+    linked = {frozenset(pair) for pair in all_links(topology)}
     view = AccessView(1, topology)
 
     for one in FIVE:
@@ -108,11 +108,11 @@ def test_messages_in_flight_are_delivered_or_returned(
     """By the version under which they were sent, or by the present one."""
     view = AccessView(7, make_topology("star", FIVE, in_flight=in_flight))
 
-    decision = view.can_deliver("b", "c", sent_under)
+    decision = can_deliver(view, "b", "c", sent_under)
 
     assert bool(decision) == delivered
     assert delivered or "go through a" in decision.reason
-    assert view.can_deliver("b", "a", 7)
+    assert can_deliver(view, "b", "a", 7)
 
 
 # -- differences -----------------------------------------------------------------------------------

@@ -13,7 +13,7 @@ from coordq.errors import Conflict, StaleEpoch, UnrecognizedData
 from coordq.fleet.supervisor.calls import publish_epoch
 from coordq.fleet.topology import calls
 from coordq.fleet.topology.factory import make_topology
-from coordq.fleet.topology.model import Topology
+from coordq.fleet.topology.model import Topology, encode_topology
 from tests.lost_reply import late_repeat, run_sync
 from tests.proxy import LossyProxy
 from tests.servers import Server
@@ -212,5 +212,5 @@ def test_a_large_mesh_is_small(engine: Engine) -> None:
     """Its links are not stored."""
     names = [f"agent-{number}" for number in range(1000)]
 
-    assert len(make_topology("mesh", names).to_text()) < 14_000
+    assert len(encode_topology(make_topology("mesh", names))) < 14_000
     assert engine.run(calls.set_topology(make_topology("mesh", names), by="ada")) == 1

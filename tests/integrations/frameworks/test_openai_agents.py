@@ -18,6 +18,7 @@ from benchmarks.provider import HttpRefusal, LocalProvider, script
 from coordq import Client
 from coordq.errors import BudgetExceeded, TaskFailed
 from coordq.testing import InProcessWorker
+from coordq.work.tasks.model import format_state
 from tests.integrations.frameworks.application import new_client
 from tests.waiting import wait_until
 
@@ -571,7 +572,7 @@ def test_a_deploy_that_removes_a_called_tool_holds_the_task(client: Client, remo
     wait_until(lambda: handle.get().state == "suspended")
     tool = tools.pop(removed)
     approve(client, handle)
-    wait_until(lambda: handle.get().format_state() in {"held", "failed"})
+    wait_until(lambda: format_state(handle.get()) in {"held", "failed"})
     assert handle.get().held
 
     tools[removed] = tool
@@ -635,7 +636,7 @@ def test_an_approved_call_waits_for_a_release_that_accepts_its_arguments(
     wait_until(lambda: handle.get().state == "suspended")
     deploy({"required": with_required, "text": with_text, "model": with_model}[change])
     approve(client, handle)
-    wait_until(lambda: handle.get().format_state() in {"held", "succeeded"})
+    wait_until(lambda: format_state(handle.get()) in {"held", "succeeded"})
     assert handle.get().held
 
     deploy(WithOptional())

@@ -135,7 +135,8 @@ def test_a_callback_does_not_decide_what_a_failure_means() -> None:
     flow.on_failure("page", {"why": first.error})
 
     assert {
-        spec.node.key: [edge.policy for edge in spec.edges.values()] for spec in flow.specs.values()
+        spec.node.key: [edge.policy for edge in spec.edges.values()]
+        for spec in flow._specs.values()
     } == {
         "a": [],
         "cheer": ["skip"],

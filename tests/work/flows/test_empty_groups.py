@@ -145,7 +145,7 @@ def test_an_empty_map_in_a_file_keeps_its_parents() -> None:
     }
     flow = parse_file(json.dumps({"name": "order", "tasks": tasks}), Path("flow.json"))
 
-    parents = {node.key: [one.key for one in spec.edges] for node, spec in flow.specs.items()}
+    parents = {node.key: [one.key for one in spec.edges] for node, spec in flow._specs.items()}
     assert parents == {"charge": [], "pack.empty": ["charge"], "receipt": ["pack.empty"]}
 
 

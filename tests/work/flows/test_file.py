@@ -13,6 +13,7 @@ from coordq.work.flows.file.parser import parse_file, read_file
 from coordq.work.flows.model import CompiledNode
 from coordq.work.flows.render.graph import graph_of_compiled
 from coordq.work.flows.render.text import text as text_of
+from coordq.work.tasks.backoff import encode_backoff
 
 WHOLE = """
 name: audit
@@ -61,7 +62,7 @@ def test_all_keys_of_a_file() -> None:
     assert json.loads(nodes["list_files"].args) == {"repository": "r/9"}
     assert (deep.queue, deep.timeout_ms, deep.capabilities) == ("audits", 300_000, ("http", "llm"))
     assert deep.backoff is not None
-    assert deep.backoff.encode().startswith("s:1000,10000:")
+    assert encode_backoff(deep.backoff).startswith("s:1000,10000:")
     assert nodes["two.0"].parents[0].on == "always"
     assert (nodes["heard"].signal, nodes["pause"].delay_ms) == ("deploy", 300_000)
     assert nodes["hooray"].template.spec.name == "cheer"

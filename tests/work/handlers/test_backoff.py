@@ -11,7 +11,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coordq.errors import InvalidOption
-from coordq.work.tasks.backoff import DELAY_MAX_S, FACTOR_MAX, Backoff
+from coordq.work.tasks.backoff import (
+    DELAY_MAX_S,
+    FACTOR_MAX,
+    Backoff,
+    decode_backoff,
+    encode_backoff,
+)
 from coordq.work.tasks.control_exceptions import Reject, Retry, Snooze
 from tests.raising import raises_code
 
@@ -75,19 +81,19 @@ def test_every_delay_is_between_zero_and_a_year(
 def test_growing_delays_never_shrink(backoff: Backoff, attempt: int) -> None:
     """A later failure has no lower ceiling, except with listed delays."""
     if backoff.kind != "sequence":
-        assert backoff.ceiling(attempt) <= backoff.ceiling(attempt + 1)
+        assert backoff._ceiling(attempt) <= backoff._ceiling(attempt + 1)
 
 
 @given(policies)
 def test_a_policy_can_be_encoded_and_decoded(backoff: Backoff) -> None:
     """A worker without the code of the task uses the policy that the producer chose."""
-    assert Backoff.decode(backoff.encode()) == backoff
+    assert decode_backoff(encode_backoff(backoff)) == backoff
 
 
 @given(policies)
 def test_an_encoded_policy_fits_into_the_record(backoff: Backoff) -> None:
     """The record is split at spaces and at the first '='."""
-    assert not set(backoff.encode()) & set(" =\n|")
+    assert not set(encode_backoff(backoff)) & set(" =\n|")
 
 
 def test_unused_fields_do_not_matter() -> None:
@@ -146,7 +152,7 @@ def test_an_invalid_policy_is_refused(wrong: dict[str, Any]) -> None:
 def test_an_invalid_encoded_policy_is_refused(text: str) -> None:
     """A record that another program wrote must not cause a surprising delay."""
     with pytest.raises(InvalidOption):
-        Backoff.decode(text)
+        decode_backoff(text)
 
 
 @pytest.mark.parametrize("wrong", [-1, float("nan"), float("inf"), "soon", True, 1e12, None])

@@ -22,6 +22,7 @@ from tests.proxy import LossyProxy
 from tests.servers import Server
 from tests.waiting import wait_until, wait_until_async
 from tests.work.handlers.test_steps import agent, failure, start
+from tests.work.shard_client import ShardClient
 from tests.work.tasks.retention.spawn_helpers import spawn_many_call
 
 STORED = b"*1\r\n:1\r\n"
@@ -223,7 +224,7 @@ def test_a_cancelled_spawn_does_not_disturb_those_in_its_call(
 def test_racing_copies_of_a_call_spawn_each_child_once(redis_url: str, namespace: str) -> None:
     """A repeat may meet its first copy."""
     with coordq.connect(redis_url, namespace=namespace) as client, ThreadPoolExecutor() as pool:
-        parent = client.tasks.claim(client.tasks.enqueue("manual").id, me="test")
+        parent = ShardClient(client.engine).claim_by_id(client.tasks.enqueue("manual").id)
 
         replies = list(pool.map(client.engine.run, [spawn_many_call(parent, "abc")] * 8))
 

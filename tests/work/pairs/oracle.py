@@ -157,7 +157,7 @@ def check_options(trial: Trial) -> Complaints:
         if value is not None and stored != value and not is_agents_own:
             yield f"Its {field} is {stored!r} instead of {value!r}."
     backoff = trial.task.spec.backoff
-    if "backoff" in options and (backoff is None or backoff.ceiling(2) != case["backoff"]):
+    if "backoff" in options and (backoff is None or backoff._ceiling(2) != case["backoff"]):
         yield f"Its backoff is {backoff}."
     if trial.own_options.get("id", trial.task.id) != trial.task.id:
         yield "It has not got the chosen id."

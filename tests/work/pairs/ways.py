@@ -89,7 +89,7 @@ class Ways:
         self._client.tasks.enqueue("planner", {"plan": self._name})
 
     def _write_plan(self) -> None:
-        as_json = json.dumps(self._options, default=lambda backoff: backoff.ceiling(1))
+        as_json = json.dumps(self._options, default=lambda backoff: backoff._ceiling(1))
         options = json.loads(as_json)
         with self._client.plans.open(self._name, me="operator") as plan:
             plan.add("item", task=self._name, args=self._args, options=options)
@@ -210,7 +210,7 @@ def _flag(option: str, value: Any) -> str:
         case "force":
             return "--force"
         case "backoff":
-            value = value.ceiling(1)
+            value = value._ceiling(1)
         case "capabilities":
             option, value = "capability", value[0]
         case "limits":

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from coordq.work.schedules.calls import ScheduleView
+from coordq.work.schedules.calls import ScheduleView, due_occurrences_ms
 from coordq.work.schedules.changes import anchor_of, still_due
 from coordq.work.schedules.model import make_schedule
 from coordq.work.schedules.occurrences import choose_missed
@@ -18,9 +18,9 @@ STORED = ScheduleView(HOURLY, next_ms=HOUR_MS)
 
 def test_an_occurrence_is_due_from_its_own_millisecond() -> None:
     """A change at that moment would otherwise lose the run."""
-    assert STORED.due_ms(HOUR_MS - 1) == []
-    assert STORED.due_ms(HOUR_MS) == [HOUR_MS]
-    assert STORED.due_ms(2 * HOUR_MS) == [HOUR_MS, 2 * HOUR_MS]
+    assert due_occurrences_ms(STORED, HOUR_MS - 1) == []
+    assert due_occurrences_ms(STORED, HOUR_MS) == [HOUR_MS]
+    assert due_occurrences_ms(STORED, 2 * HOUR_MS) == [HOUR_MS, 2 * HOUR_MS]
 
 
 @pytest.mark.parametrize(("late_ms", "skipped"), [(60_000, 0), (60_001, 1)])

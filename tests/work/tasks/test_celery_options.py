@@ -8,10 +8,10 @@ import pytest
 from pydantic import SecretStr
 from pydantic_core import to_json
 
-from coordq import Agent, Flow, SyncContext, TaskOptions, get_client
+from coordq import Agent, Flow, SyncContext, get_client
 from coordq.errors import InvalidArguments, InvalidOption
 from coordq.testing import InlineRunner
-from coordq.work.tasks.option_table import NAMES, OPTIONS, UNSET_BY_NONE
+from coordq.work.tasks.option_table import NAMES, OPTIONS, UNSET_BY_NONE, TaskOptions
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from typing import Any, get_args, get_type_hints
 import click
 import pytest
 
-from coordq import Backoff, TaskOptions
+from coordq import Backoff
 from coordq.engine.codes import OPTION
 from coordq.errors import InvalidInput
 from coordq.interfaces.cli.task_options import enqueue_options, execution_options, to_options
@@ -20,7 +20,7 @@ from coordq.work.flows.file.values import FieldReader, read_data
 from coordq.work.tasks.builtin_names import check_not_reserved
 from coordq.work.tasks.catalog.declared_options import TOO_LATE, with_declared_options
 from coordq.work.tasks.catalog.late_declarations import make_declaration
-from coordq.work.tasks.option_table import NAMES, NOT_IN_FLOWS, OPTIONS, STORED, Option
+from coordq.work.tasks.option_table import NAMES, NOT_IN_FLOWS, OPTIONS, STORED, Option, TaskOptions
 from coordq.work.tasks.options import DEFAULTS, make_template, merge_options
 from coordq.work.tasks.spec import LETTERS, TaskSpec, read_spec, write_spec
 from tests.raising import raises_code

@@ -12,6 +12,7 @@ import coordq
 from coordq import Agent, Client
 from coordq.engine.async_engine import AsyncEngine, open_async_engine
 from coordq.work.schedules import calls
+from coordq.work.schedules.calls import due_occurrences_ms
 from coordq.work.schedules.declared import declared_schedules
 from coordq.work.tasks.calls.heartbeat import unregister_worker
 from coordq.work.worker import schedule_registrar
@@ -157,7 +158,7 @@ def test_a_due_run_outlasts_a_change_of_the_winner(fleet: Fleet, client: Client)
 
     assert fleet.crons() == {"invoice": DAILY}
     view = schedules.view("invoice")
-    assert (view.fired, view.due_ms(schedules.shard.now_ms())) == (1, [])
+    assert (view.fired, due_occurrences_ms(view, schedules.shard.now_ms())) == (1, [])
 
 
 def test_an_outage_of_redis_deletes_nothing(fleet: Fleet, client: Client) -> None:

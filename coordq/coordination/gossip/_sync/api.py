@@ -47,7 +47,7 @@ class GossipAPI:
         )
 
     @classmethod
-    def for_client(cls, client: Client) -> Self:
+    def _for_client(cls, client: Client) -> Self:
         """Builds this API as an attribute of a client. Raises ClientClosed."""
         client._check_open()  # noqa: SLF001 - not for users
         return cls(client.engine.address, client.gossip_seeds)

@@ -68,8 +68,9 @@ class TierMover:
     def is_overdue(self, added: AddedEntry) -> bool:
         """Whether the warm tier is so far over its limits that no leader seems to work."""
         limits = self._cold.limits
-        over = added.warm_entries > 1.1 * limits.warm or added.redis_bytes > 1.5 * limits.warm_bytes
-        return added.near_limit or (over and added.entry.tier == "warm")
+        has_too_many = added._warm_entries > 1.1 * limits.warm  # noqa: SLF001
+        is_too_large = added._redis_bytes > 1.5 * limits.warm_bytes  # noqa: SLF001
+        return added._near_limit or ((has_too_many or is_too_large) and added.entry.tier == "warm")  # noqa: SLF001
 
     async def is_due(self) -> bool:
         """Whether the warm tier is so full that the leader should move entries at once."""

@@ -56,11 +56,10 @@ class MemoryRule(JSONFields):
     namespace: str
     payloads: bool
 
-    def matches(self, event: str, *, task: str, queue: str) -> bool:
-        """Returns whether it keeps this kind of event of such a task."""
-        return (
-            event in self.events and fnmatchcase(task, self.task) and fnmatchcase(queue, self.queue)
-        )
+
+def rule_matches(rule: MemoryRule, event: str, *, task: str, queue: str) -> bool:
+    """Returns whether the rule keeps this kind of event of such a task."""
+    return event in rule.events and fnmatchcase(task, rule.task) and fnmatchcase(queue, rule.queue)
 
 
 NEW_RULE: Final = MemoryRule(

@@ -19,7 +19,19 @@ from coordq.coordination.verdicts.judges.files import (
 )
 from coordq.coordination.verdicts.protocol.encoding import canonical_json
 from coordq.coordination.verdicts.protocol.evidence import Evidence
-from coordq.coordination.verdicts.protocol.judge_list import JudgeInfo, JudgeList
+from coordq.coordination.verdicts.protocol.judge_list import (
+    JudgeInfo,
+    JudgeList,
+    admit_judge,
+    check_follows,
+    check_operator,
+    check_signature,
+    exclude_judge,
+    new_judge_list,
+    readmit_judge,
+    remove_judge,
+    replace_judge_key,
+)
 from coordq.coordination.verdicts.protocol.signing_key import SigningKey, check_public_key
 from coordq.engine.async_concurrency import run_in_thread
 from coordq.errors import Conflict, InvalidInput, InvalidSetting, NotFound, is_error
@@ -40,12 +52,12 @@ class AsyncJudgesAPI:
     """
 
     def __init__(self, consensus: AsyncConsensusAPI, namespace: str) -> None:
-        self._registry = consensus.internal
+        self._registry = consensus._internal  # noqa: SLF001
         self._namespace = namespace
         self._latest: dict[tuple[str, str], JudgeList] = {}
 
     @classmethod
-    def for_client(cls, client: AsyncClient) -> Self:
+    def _for_client(cls, client: AsyncClient) -> Self:
         """Builds this API as an attribute of a client."""
         return cls(client.consensus, client.namespace)
 
@@ -116,7 +128,7 @@ class AsyncJudgesAPI:
             Conflict: There is a list with another key or other numbers.
         """
         operator = await run_in_thread(lambda: read_key(key))
-        new = JudgeList.create(
+        new = new_judge_list(
             operator, namespace=self._namespace, group=group, faults=faults, work_bits=work_bits
         )
 
@@ -161,7 +173,7 @@ class AsyncJudgesAPI:
             key,
             group,
             file,
-            lambda old, operator: old.admit(judge, operator, proof_of_work=proof_of_work),
+            lambda old, operator: admit_judge(old, judge, operator, proof_of_work=proof_of_work),
         )
 
     async def exclude(
@@ -184,7 +196,7 @@ class AsyncJudgesAPI:
                 code="invalid-evidence",
             )
         return await self._change(
-            key, group, file, lambda old, operator: old.exclude(evidence, operator)
+            key, group, file, lambda old, operator: exclude_judge(old, evidence, operator)
         )
 
     async def readmit(
@@ -196,7 +208,7 @@ class AsyncJudgesAPI:
             NotFound: There is no such judge (`judge-not-found`).
         """
         return await self._change(
-            key, group, file, lambda old, operator: old.readmit(name, operator)
+            key, group, file, lambda old, operator: readmit_judge(old, name, operator)
         )
 
     async def remove(
@@ -209,7 +221,7 @@ class AsyncJudgesAPI:
             Refused: Too few judges would be left (`too-few-judges`).
         """
         return await self._change(
-            key, group, file, lambda old, operator: old.remove(name, operator)
+            key, group, file, lambda old, operator: remove_judge(old, name, operator)
         )
 
     async def replace_key(
@@ -227,7 +239,10 @@ class AsyncJudgesAPI:
             NotFound: There is no such judge (`judge-not-found`).
         """
         return await self._change(
-            key, group, file, lambda old, operator: old.replace_key(name, public_key, operator)
+            key,
+            group,
+            file,
+            lambda old, operator: replace_judge_key(old, name, public_key, operator),
         )
 
     async def _change(
@@ -244,7 +259,7 @@ class AsyncJudgesAPI:
 
         def change_as_operator(stored: JudgeList | None) -> JudgeList:
             old = self._check(stored, group, known)
-            old.check_operator(operator)  # also if nothing changes: the result is trusted
+            check_operator(old, operator)  # also if nothing changes: the result is trusted
             return change(old, operator)
 
         return await self._commit(path, group, change_as_operator)
@@ -288,9 +303,9 @@ class AsyncJudgesAPI:
         )
         if trusted is not None:
             check_public_key(trusted, of="the operator")
-            stored.check_signature(trusted)
+            check_signature(stored, trusted)
         if known:
-            stored.check_follows(known)
+            check_follows(stored, known)
         return stored
 
     def _remember(self, path: str, judge_list: JudgeList) -> JudgeList:

@@ -23,7 +23,12 @@ from coordq.coordination.verdicts.judges.handlers import JudgeHandlers
 from coordq.coordination.verdicts.judges.journal import JudgeJournal
 from coordq.coordination.verdicts.model import TIMEOUT_MAX_S
 from coordq.coordination.verdicts.protocol.decision import Decision
-from coordq.coordination.verdicts.protocol.judge_list import JudgeInfo, JudgeList
+from coordq.coordination.verdicts.protocol.judge_list import (
+    JudgeInfo,
+    JudgeList,
+    check_follows,
+    new_judge_list,
+)
 from coordq.coordination.verdicts.protocol.judge_machine import JudgeActions, JudgeMachine
 from coordq.coordination.verdicts.protocol.messages import decision_id_of, digest_of
 from coordq.coordination.verdicts.protocol.signing_key import SigningKey
@@ -144,7 +149,7 @@ class Judge:
             self._list_is_old.clear()
             try:
                 latest = await self._read_list()
-                latest.check_follows(self._list)
+                check_follows(latest, self._list)
                 if latest.version > self._list.version:
                     await self._use_list(latest)
             except CoordqError as error:
@@ -346,7 +351,7 @@ async def _run_judge(
         # The published list may be stale or rolled back, so a newer one in the journal wins.
         known = JudgeList.decode(journal.judge_list) if journal.judge_list else published
         older, latest = sorted((known, published), key=lambda judge_list: judge_list.version)
-        latest.check_follows(older)
+        check_follows(latest, older)
         # without engine/hello: a judge may run no scripts
         engine = AsyncEngine(settings.address, redis_timeout_s=REDIS_TIMEOUT_S, name="coordq:judge")
         engine.limit_only_retries(REDIS_TIMEOUT_S)
@@ -429,7 +434,7 @@ def set_up_dev_judges(
         }
         judges = [JudgeInfo(name, keys[name].public_key, name, model="dev") for name in names]
         write_judge_list(
-            list_file, JudgeList.create(keys["operator"], namespace=namespace, judges=judges)
+            list_file, new_judge_list(keys["operator"], namespace=namespace, judges=judges)
         )
     elif not folder.exists():
         raise Conflict(f"{list_file} was not made by `coordq judges dev`. Name a new file.")

@@ -13,7 +13,11 @@ from coordq.coordination.verdicts.protocol.encoding import (
     read_document,
     to_base64,
 )
-from coordq.coordination.verdicts.protocol.judge_list import JudgeList
+from coordq.coordination.verdicts.protocol.judge_list import (
+    JudgeList,
+    check_follows,
+    check_signature,
+)
 from coordq.coordination.verdicts.protocol.messages import SignedVote, VoteMessage, digest_of
 from coordq.errors import InvalidInput, InvalidSetting
 
@@ -55,8 +59,8 @@ class Certificate:
         decision = self.decision
         try:
             if decision.judge_list is not judge_list:
-                decision.judge_list.check_signature(judge_list.operator_public_key)
-            judge_list.check_follows(decision.judge_list)
+                check_signature(decision.judge_list, judge_list.operator_public_key)
+            check_follows(judge_list, decision.judge_list)
         except InvalidInput as error:
             raise InvalidInput(
                 f"The certificate is for another list. {error}", code="invalid-certificate"
@@ -81,15 +85,11 @@ class Certificate:
             f"The certificate is invalid: {problem}. Do not act on it.", code="invalid-certificate"
         )
 
-    def to_message(self) -> bytes:
-        """Returns the message from which a judge that lags learns the verdict."""
-        return VoteMessage(self.decision.id, self.votes[0], self.votes[1:], self.value).encode()
-
     def to_json(self) -> dict[str, Any]:
         return {
             "judge_list": self.decision.judge_list.to_json(),
             "decision": self.decision.to_json(),
-            "message": to_base64(self.to_message()),
+            "message": to_base64(certificate_message(self)),
         }
 
     def encode(self) -> bytes:
@@ -125,3 +125,10 @@ class Certificate:
                 code="invalid-certificate",
             )
         return cls(decision, message.value, (message.vote, *message.proof))
+
+
+def certificate_message(certificate: Certificate) -> bytes:
+    """Returns the message from which a judge that lags learns the verdict."""
+    return VoteMessage(
+        certificate.decision.id, certificate.votes[0], certificate.votes[1:], certificate.value
+    ).encode()

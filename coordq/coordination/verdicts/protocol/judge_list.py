@@ -66,7 +66,7 @@ class JudgeInfo(JSONFields):
 
 @dataclass(frozen=True)
 class JudgeList(JSONFields):
-    """One version of the list of a group. `create` and `decode` make one."""
+    """One version of the list of a group. `client.judges` changes it."""
 
     namespace: str
     group: str
@@ -104,21 +104,6 @@ class JudgeList(JSONFields):
                     )
                 seen[entry] = f"the judge {judge.name!r}"
 
-    @classmethod
-    def create(
-        cls,
-        operator: SigningKey,
-        *,
-        namespace: str,
-        group: str = "default",
-        faults: int = 1,
-        work_bits: int = 0,
-        judges: Iterable[JudgeInfo] = (),
-    ) -> JudgeList:
-        """Returns version 1. It decides nothing until it has 3 * faults + 1 judges."""
-        first = cls(namespace, group, 1, faults, work_bits, tuple(judges), operator.public_key)
-        return replace(first, signature=operator.sign(first.statement).hex())
-
     @cached_property
     def statement(self) -> bytes:
         """What the operator signs."""
@@ -138,125 +123,11 @@ class JudgeList(JSONFields):
         """Returns a judge, also an excluded one; None if it is not listed."""
         return next((judge for judge in self.judges if judge.name == name), None)
 
-    def admit(
-        self, judge: JudgeInfo, operator: SigningKey, *, proof_of_work: int | None = None
-    ) -> JudgeList:
-        """Returns the list with this judge; the same list if it is there already.
-
-        Raises:
-            InvalidInput: The name, key or owner is taken (`invalid-judge-list`).
-            InvalidOption: The list asks for a proof of work, and this is none.
-        """
-        known = self.get(judge.name)
-        if known and known == replace(judge, since_version=known.since_version):
-            return self
-        challenge = self._challenge(judge.public_key)
-        if self.work_bits and not is_proof(challenge, self.work_bits, proof_of_work):
-            raise InvalidOption(
-                f"The judge {judge.name!r} has no valid proof of work. Its owner finds one with "
-                f"`JudgeList.find_proof_of_work`, in about {2**self.work_bits:,} hashes."
-            )
-        return self._next_version(
-            [*self.judges, replace(judge, since_version=self.version + 1)], operator
-        )
-
     def find_proof_of_work(self, public_key: str) -> int:
-        """Computes the proof that `admit` wants for a key: 2**work_bits hashes on average."""
+        """Computes the proof that `judges.admit` needs: 2**work_bits hashes on average."""
         check_public_key(public_key, of="the judge")
-        challenge = self._challenge(public_key)
+        challenge = _challenge(self, public_key)
         return next(proof for proof in count() if is_proof(challenge, self.work_bits, proof))
-
-    def exclude(self, evidence: Evidence, operator: SigningKey) -> JudgeList:
-        """Returns the list with the accused judge excluded; the same list if it is already.
-
-        Raises:
-            InvalidInput: The evidence is not valid, or older than the judge's admission
-                (`invalid-evidence`).
-            Refused: Too few judges would be left (`too-few-judges`).
-        """
-        evidence.verify(self)
-        judge = self._require(evidence.judge)
-        if judge.excluded:
-            return self
-        if not judge.since_version <= evidence.list_version <= self.version:
-            raise InvalidInput(
-                f"The evidence against {judge.name!r} is from version {evidence.list_version} of "
-                f"the list. Only evidence since its last admission counts: versions "
-                f"{judge.since_version} to {self.version}.",
-                code="invalid-evidence",
-            )
-        self._check_enough_without(judge)
-        return self._replacing(replace(judge, excluded=True), operator)
-
-    def readmit(self, name: str, operator: SigningKey) -> JudgeList:
-        """Returns the list with an exclusion reversed.
-
-        Raises:
-            NotFound: There is no such judge (`judge-not-found`).
-        """
-        judge = self._require(name)
-        if not judge.excluded:
-            return self
-        readmitted = replace(judge, excluded=False, since_version=self.version + 1)
-        return self._replacing(readmitted, operator)
-
-    def remove(self, name: str, operator: SigningKey) -> JudgeList:
-        """Returns the list without a judge that leaves.
-
-        Raises:
-            NotFound: There is no such judge (`judge-not-found`).
-            Refused: Too few judges would be left (`too-few-judges`).
-        """
-        judge = self._require(name)
-        # A list that is still being filled has too few judges anyway, so anybody may leave it.
-        is_complete = len(self.active) > 3 * self.faults
-        if is_complete and not judge.excluded:
-            self._check_enough_without(judge)
-        return self._next_version([other for other in self.judges if other is not judge], operator)
-
-    def replace_key(self, name: str, public_key: str, operator: SigningKey) -> JudgeList:
-        """Returns the list with a judge's new key; an exclusion stays.
-
-        Raises:
-            NotFound: There is no such judge (`judge-not-found`).
-        """
-        judge = self._require(name)
-        if judge.public_key == public_key:
-            return self
-        return self._replacing(replace(judge, public_key=public_key), operator)
-
-    def check_follows(self, known: JudgeList) -> None:
-        """Raises InvalidInput unless this is the list `known`, or a later version of it."""
-        if (self.namespace, self.group) != (known.namespace, known.group):
-            problem = f"is not that of the group {known.group!r} in {known.namespace!r}"
-        elif self.operator_public_key != known.operator_public_key:
-            problem = "is signed by another operator"
-        elif self.version < known.version:
-            problem = f"is older than version {known.version}"
-        elif self.version == known.version and self.digest != known.digest:
-            problem = "differs from another list with that version"
-        else:
-            return
-        raise InvalidInput(
-            f"Version {self.version} of the list of judges {problem}. "
-            "Get the latest list from its operator.",
-            code="invalid-judge-list",
-        )
-
-    def check_signature(self, operator_public_key: str | None = None) -> None:
-        """Raises InvalidInput unless it is signed by this key; None: by the key it names."""
-        if operator_public_key not in (None, self.operator_public_key):
-            problem = f"is signed by another operator, {self.operator_public_key}"
-        elif not is_signed_by(
-            self.operator_public_key, self.statement, bytes.fromhex(self.signature)
-        ):
-            problem = "was changed after it was signed"
-        else:
-            return
-        raise InvalidInput(
-            f"The list of judges {problem}. Get it again from your operator.",
-            code="invalid-judge-list",
-        )
 
     def encode(self) -> bytes:
         """Returns it as JSON, for a file or a register."""
@@ -278,7 +149,7 @@ class JudgeList(JSONFields):
             check_public_key(operator_public_key, of="the operator")
         try:
             judge_list = cls(**_list_fields(read_document(data)))
-            judge_list.check_signature(operator_public_key)
+            check_signature(judge_list, operator_public_key)
         except ValueError as error:
             if is_error(error, "invalid-judge-list", InvalidSetting):
                 raise
@@ -289,53 +160,206 @@ class JudgeList(JSONFields):
             ) from error
         return judge_list
 
-    def _challenge(self, public_key: str) -> bytes:
-        parts = [
-            "coordq admission 1",
-            self.operator_public_key,
-            self.namespace,
-            self.group,
-            public_key,
-        ]
-        return sha256(canonical_json(parts)).digest()
 
-    def _require(self, name: str) -> JudgeInfo:
-        judge = self.get(name)
-        if judge is None:
-            raise NotFound(
-                f"The group {self.group!r} has no judge {name!r:.110}. See `coordq judges list`.",
-                code="judge-not-found",
-                name=name,
-            )
-        return judge
+def check_follows(judge_list: JudgeList, known: JudgeList) -> None:
+    """Raises InvalidInput unless `judge_list` is the list `known`, or a later version of it."""
+    if (judge_list.namespace, judge_list.group) != (known.namespace, known.group):
+        problem = f"is not that of the group {known.group!r} in {known.namespace!r}"
+    elif judge_list.operator_public_key != known.operator_public_key:
+        problem = "is signed by another operator"
+    elif judge_list.version < known.version:
+        problem = f"is older than version {known.version}"
+    elif judge_list.version == known.version and judge_list.digest != known.digest:
+        problem = "differs from another list with that version"
+    else:
+        return
+    raise InvalidInput(
+        f"Version {judge_list.version} of the list of judges {problem}. "
+        "Get the latest list from its operator.",
+        code="invalid-judge-list",
+    )
 
-    def _check_enough_without(self, judge: JudgeInfo) -> None:
-        left = len(self.active) - 1
-        needed = 3 * self.faults + 1
-        if left < needed:
-            raise Refused(
-                f"Without {judge.name!r} the group {self.group!r} would have {left} judges, and "
-                f"it needs {needed}. Admit another judge first.",
-                code="too-few-judges",
-            )
 
-    def _replacing(self, judge: JudgeInfo, operator: SigningKey) -> JudgeList:
-        judges = [judge if other.name == judge.name else other for other in self.judges]
-        return self._next_version(judges, operator)
+def check_signature(judge_list: JudgeList, operator_public_key: str | None = None) -> None:
+    """Raises InvalidInput unless the list is signed by this key, or else by the key it names."""
+    if operator_public_key not in (None, judge_list.operator_public_key):
+        problem = f"is signed by another operator, {judge_list.operator_public_key}"
+    elif not is_signed_by(
+        judge_list.operator_public_key, judge_list.statement, bytes.fromhex(judge_list.signature)
+    ):
+        problem = "was changed after it was signed"
+    else:
+        return
+    raise InvalidInput(
+        f"The list of judges {problem}. Get it again from your operator.",
+        code="invalid-judge-list",
+    )
 
-    def check_operator(self, operator: SigningKey) -> None:
-        """Raises InvalidInput (invalid-signing-key) unless this key may change the list."""
-        if operator.public_key != self.operator_public_key:
-            raise InvalidInput(
-                f"Only the operator {self.operator_public_key} changes this list. Give the key "
-                "that created it.",
-                code="invalid-signing-key",
-            )
 
-    def _next_version(self, judges: list[JudgeInfo], operator: SigningKey) -> JudgeList:
-        self.check_operator(operator)
-        changed = replace(self, version=self.version + 1, judges=tuple(judges))
-        return replace(changed, signature=operator.sign(changed.statement).hex())
+def check_operator(judge_list: JudgeList, operator: SigningKey) -> None:
+    """Raises InvalidInput (invalid-signing-key) unless this key may change the list."""
+    if operator.public_key != judge_list.operator_public_key:
+        raise InvalidInput(
+            f"Only the operator {judge_list.operator_public_key} changes this list. Give the key "
+            "that created it.",
+            code="invalid-signing-key",
+        )
+
+
+def new_judge_list(
+    operator: SigningKey,
+    *,
+    namespace: str,
+    group: str = "default",
+    faults: int = 1,
+    work_bits: int = 0,
+    judges: Iterable[JudgeInfo] = (),
+) -> JudgeList:
+    """Returns version 1. It decides nothing until it has 3 * faults + 1 judges."""
+    first = JudgeList(namespace, group, 1, faults, work_bits, tuple(judges), operator.public_key)
+    return replace(first, signature=operator.sign(first.statement).hex())
+
+
+def admit_judge(
+    judge_list: JudgeList,
+    judge: JudgeInfo,
+    operator: SigningKey,
+    *,
+    proof_of_work: int | None = None,
+) -> JudgeList:
+    """Returns the list with this judge; the same list if it is there already.
+
+    Raises:
+        InvalidInput: The name, key or owner is taken (`invalid-judge-list`).
+        InvalidOption: The list asks for a proof of work, and this is none.
+    """
+    known = judge_list.get(judge.name)
+    if known and known == replace(judge, since_version=known.since_version):
+        return judge_list
+    challenge = _challenge(judge_list, judge.public_key)
+    if judge_list.work_bits and not is_proof(challenge, judge_list.work_bits, proof_of_work):
+        raise InvalidOption(
+            f"The judge {judge.name!r} has no valid proof of work. Its owner finds one with "
+            f"`JudgeList.find_proof_of_work`, in about {2**judge_list.work_bits:,} hashes."
+        )
+    return _next_version(
+        judge_list,
+        [*judge_list.judges, replace(judge, since_version=judge_list.version + 1)],
+        operator,
+    )
+
+
+def exclude_judge(judge_list: JudgeList, evidence: Evidence, operator: SigningKey) -> JudgeList:
+    """Returns the list with the accused judge excluded; the same list if it is already.
+
+    Raises:
+        InvalidInput: The evidence is not valid, or older than the judge's admission
+            (`invalid-evidence`).
+        Refused: Too few judges would be left (`too-few-judges`).
+    """
+    evidence.verify(judge_list)
+    judge = _require(judge_list, evidence.judge)
+    if judge.excluded:
+        return judge_list
+    if not judge.since_version <= evidence.list_version <= judge_list.version:
+        raise InvalidInput(
+            f"The evidence against {judge.name!r} is from version {evidence.list_version} of "
+            f"the list. Only evidence since its last admission counts: versions "
+            f"{judge.since_version} to {judge_list.version}.",
+            code="invalid-evidence",
+        )
+    _check_enough_without(judge_list, judge)
+    return _replacing(judge_list, replace(judge, excluded=True), operator)
+
+
+def readmit_judge(judge_list: JudgeList, name: str, operator: SigningKey) -> JudgeList:
+    """Returns the list with an exclusion reversed.
+
+    Raises:
+        NotFound: There is no such judge (`judge-not-found`).
+    """
+    judge = _require(judge_list, name)
+    if not judge.excluded:
+        return judge_list
+    readmitted = replace(judge, excluded=False, since_version=judge_list.version + 1)
+    return _replacing(judge_list, readmitted, operator)
+
+
+def remove_judge(judge_list: JudgeList, name: str, operator: SigningKey) -> JudgeList:
+    """Returns the list without a judge that leaves.
+
+    Raises:
+        NotFound: There is no such judge (`judge-not-found`).
+        Refused: Too few judges would be left (`too-few-judges`).
+    """
+    judge = _require(judge_list, name)
+    # A list that is still being filled has too few judges anyway, so anybody may leave it.
+    is_complete = len(judge_list.active) > 3 * judge_list.faults
+    if is_complete and not judge.excluded:
+        _check_enough_without(judge_list, judge)
+    return _next_version(
+        judge_list, [other for other in judge_list.judges if other is not judge], operator
+    )
+
+
+def replace_judge_key(
+    judge_list: JudgeList, name: str, public_key: str, operator: SigningKey
+) -> JudgeList:
+    """Returns the list with a judge's new key; an exclusion stays.
+
+    Raises:
+        NotFound: There is no such judge (`judge-not-found`).
+    """
+    judge = _require(judge_list, name)
+    if judge.public_key == public_key:
+        return judge_list
+    return _replacing(judge_list, replace(judge, public_key=public_key), operator)
+
+
+def _challenge(judge_list: JudgeList, public_key: str) -> bytes:
+    parts = [
+        "coordq admission 1",
+        judge_list.operator_public_key,
+        judge_list.namespace,
+        judge_list.group,
+        public_key,
+    ]
+    return sha256(canonical_json(parts)).digest()
+
+
+def _require(judge_list: JudgeList, name: str) -> JudgeInfo:
+    judge = judge_list.get(name)
+    if judge is None:
+        raise NotFound(
+            f"The group {judge_list.group!r} has no judge {name!r:.110}. See `coordq judges list`.",
+            code="judge-not-found",
+            name=name,
+        )
+    return judge
+
+
+def _check_enough_without(judge_list: JudgeList, judge: JudgeInfo) -> None:
+    left = len(judge_list.active) - 1
+    needed = 3 * judge_list.faults + 1
+    if left < needed:
+        raise Refused(
+            f"Without {judge.name!r} the group {judge_list.group!r} would have {left} judges, and "
+            f"it needs {needed}. Admit another judge first.",
+            code="too-few-judges",
+        )
+
+
+def _replacing(judge_list: JudgeList, judge: JudgeInfo, operator: SigningKey) -> JudgeList:
+    judges = [judge if other.name == judge.name else other for other in judge_list.judges]
+    return _next_version(judge_list, judges, operator)
+
+
+def _next_version(
+    judge_list: JudgeList, judges: list[JudgeInfo], operator: SigningKey
+) -> JudgeList:
+    check_operator(judge_list, operator)
+    changed = replace(judge_list, version=judge_list.version + 1, judges=tuple(judges))
+    return replace(changed, signature=operator.sign(changed.statement).hex())
 
 
 def _list_fields(document: Any) -> dict[str, Any]:

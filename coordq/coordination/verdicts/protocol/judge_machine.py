@@ -23,6 +23,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
+from coordq.coordination.verdicts.protocol.certificate import certificate_message
 from coordq.coordination.verdicts.protocol.decision import Decision
 from coordq.coordination.verdicts.protocol.encoding import VALUE_BYTES_MAX
 from coordq.coordination.verdicts.protocol.messages import (
@@ -171,7 +172,7 @@ class JudgeMachine:
     def _resend(self) -> None:
         self._resends += 1
         if self.tally.certificate:
-            self._actions.send.append(self.tally.certificate.to_message())
+            self._actions.send.append(certificate_message(self.tally.certificate))
         else:
             self._actions.send.extend(message.encode() for message in self._signed.values())
 
@@ -204,7 +205,7 @@ class JudgeMachine:
         if Phase.COMMIT not in self._signed or self.view != tally.certificate.view:
             # This judge has no COMMIT in the deciding view, so it sends the certificate instead.
             # The judges that did vote send the certificate only when another one lags.
-            self._actions.send.append(tally.certificate.to_message())
+            self._actions.send.append(certificate_message(tally.certificate))
 
     def _view_has_failed(self) -> bool:
         """Returns whether it is of no use to wait for the time-out."""

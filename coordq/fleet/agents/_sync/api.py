@@ -72,7 +72,7 @@ class AgentsAPI(APIBase):
         self._breakers = selection.BreakerSnapshot(engine)
 
     @classmethod
-    def for_client(cls, client: Client) -> Self:
+    def _for_client(cls, client: Client) -> Self:
         """Builds this API as an attribute of a client."""
         return cls(client.engine, client._fleet_store())  # noqa: SLF001 - not for users
 

@@ -53,9 +53,9 @@ class AsyncLoadBalancer:
     """Spreads work over agents, and learns from how each piece went. Keep one for a purpose."""
 
     def __init__(self, balancer: Balancer, pick: Callable[[], Awaitable[AgentView]]) -> None:
-        self.balancer = balancer
+        self._balancer = balancer
         self._pick = pick
 
     def next_agent(self) -> AsyncBalancedCall:
         """Returns a context manager that picks an agent for one piece of work."""
-        return AsyncBalancedCall(self.balancer, self._pick)
+        return AsyncBalancedCall(self._balancer, self._pick)

@@ -43,7 +43,7 @@ class Guard:
 
     def __enter__(self) -> None:
         """Asks whether the call may be made. Raises BreakerOpen."""
-        self._token = self._breakers.begin_call(self._subject)
+        self._token = self._breakers._begin_call(self._subject)  # noqa: SLF001
 
     def __exit__(
         self,
@@ -55,7 +55,7 @@ class Guard:
         failed: bool | None = kind is not None
         if kind is not None and (issubclass(kind, self._ignore) or not issubclass(kind, Exception)):
             failed = None  # it says nothing about the subject, such as a cancellation
-        self._breakers.end_call(self._subject, failed, self._token)
+        self._breakers._end_call(self._subject, failed, self._token)  # noqa: SLF001
 
 
 class BreakersAPI(APIBase):
@@ -69,7 +69,7 @@ class BreakersAPI(APIBase):
 
     def __init__(self, engine: Engine) -> None:
         super().__init__(engine)
-        self.cache = ProcessLocal(BreakerCache)  # or each fork would report its parent's calls
+        self._cache = ProcessLocal(BreakerCache)  # or each fork would report its parent's calls
 
     def guard(
         self,
@@ -170,24 +170,24 @@ class BreakersAPI(APIBase):
 
     # -- for guards and workers ----------------------------------------------------------------
 
-    def begin_call(self, subject: str) -> str:
+    def _begin_call(self, subject: str) -> str:
         """Asks whether a call may be made. Returns the token of a probe, else "".
 
         Raises BreakerOpen.
         """
-        state = self.cache.get().state(subject)
-        with self.cache.get().lock:
+        state = self._cache.get().state(subject)
+        with self._cache.get().lock:
             if not state.should_ask_redis(monotonic()):
                 return ""
             report = state.take_report()
         reply = self._report(state, report, ask=True)
-        with self.cache.get().lock:
+        with self._cache.get().lock:
             if reply is None:
                 state.admit_without_redis(monotonic())
                 return ""
             return state.admit(reply, monotonic())
 
-    def end_call(
+    def _end_call(
         self,
         subject: str,
         failed: bool | None,  # noqa: FBT001
@@ -197,10 +197,10 @@ class BreakersAPI(APIBase):
 
         Args:
             failed: Whether the call failed; None if its end says nothing about the subject.
-            token: What `begin_call` or `refresh` has returned for this call.
+            token: What `_begin_call` or `_refresh` has returned for this call.
         """
-        state = self.cache.get().state(subject)
-        with self.cache.get().lock:
+        state = self._cache.get().state(subject)
+        with self._cache.get().lock:
             report_is_due = False
             if failed is not None:
                 report_is_due = state.count_call(failed=failed, now_s=monotonic())
@@ -212,19 +212,19 @@ class BreakersAPI(APIBase):
             report = state.take_report(token, outcome)
         self._report(state, report)
 
-    def needs_refresh(self, subject: str) -> bool:
-        """Returns whether `refresh` is due before the next call."""
-        state = self.cache.get().state(subject)
-        with self.cache.get().lock:
+    def _needs_refresh(self, subject: str) -> bool:
+        """Returns whether `_refresh` is due before the next call."""
+        state = self._cache.get().state(subject)
+        with self._cache.get().lock:
             return state.is_stale(monotonic())
 
-    def refresh(self, subject: str) -> str:
+    def _refresh(self, subject: str) -> str:
         """Updates the cached state for a call that is made in any case. Returns its token."""
-        state = self.cache.get().state(subject)
-        with self.cache.get().lock:
+        state = self._cache.get().state(subject)
+        with self._cache.get().lock:
             report = state.take_report()
         reply = self._report(state, report, ask=True)
-        with self.cache.get().lock:
+        with self._cache.get().lock:
             if reply is None:
                 state.reply = None
                 return ""
@@ -232,8 +232,8 @@ class BreakersAPI(APIBase):
 
     def flush(self) -> None:
         """Sends reports that are held back. Closing a client does so, too."""
-        for state in self.cache.get().all_states():
-            with self.cache.get().lock:
+        for state in self._cache.get().all_states():
+            with self._cache.get().lock:
                 report = state.take_report()
             if report != CallReport() and self._report(state, report) is None:
                 return
@@ -250,10 +250,10 @@ class BreakersAPI(APIBase):
             with time_limit(REPORT_TIMEOUT_S):
                 reply = self._engine.run(calls.record_calls(state.subject, report, ask=ask))
         except (ReadOnly, RedisUnreachable, TimeoutError):
-            with self.cache.get().lock:
+            with self._cache.get().lock:
                 state.mark_redis_unreachable(report, monotonic())
             return None
-        with self.cache.get().lock:
+        with self._cache.get().lock:
             state.update(reply, monotonic())
             state.asked_s = began_s
         return reply

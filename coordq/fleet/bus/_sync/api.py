@@ -83,7 +83,7 @@ class BusAPI(APIBase):
         self._subscriptions: WeakSet[Subscription] = WeakSet()
 
     @classmethod
-    def for_client(cls, client: Client) -> Self:
+    def _for_client(cls, client: Client) -> Self:
         """Builds this API as an attribute of a client."""
         return cls(client.engine, client.routing, client.topology.view)
 

@@ -77,22 +77,23 @@ class ConsumerGroup(JSONFields):
         _check_seconds("idle_timeout", self.abandon_s, 0, ABANDON_MAX_S)
         whole("max_deliveries", self.max_deliveries, 1, DELIVERIES_MAX)
 
-    @property
-    def wants_events(self) -> bool:
-        """Whether it subscribes to events of coordq, too."""
-        return any(map(includes_events, self.patterns))
 
-    def text(self) -> str:
-        """Returns the value in HASH bus:groups, see lua/bus/lib/group.lua."""
-        numbers = (
-            round(self.visibility_s * 1000),
-            self.max_deliveries,
-            int(self.ordered),
-            int(self.ephemeral),
-            round(self.abandon_s * 1000),
-            int(self.wants_events),
-        )
-        return " ".join(map(str, (*numbers, *self.patterns)))
+def encode_group(group: ConsumerGroup) -> str:
+    """Returns the value in HASH bus:groups, see lua/bus/lib/group.lua."""
+    numbers = (
+        round(group.visibility_s * 1000),
+        group.max_deliveries,
+        int(group.ordered),
+        int(group.ephemeral),
+        round(group.abandon_s * 1000),
+        int(wants_events(group)),
+    )
+    return " ".join(map(str, (*numbers, *group.patterns)))
+
+
+def wants_events(group: ConsumerGroup) -> bool:
+    """Returns whether the group also subscribes to events of coordq."""
+    return any(map(includes_events, group.patterns))
 
 
 def _check_seconds(option: str, value: object, minimum: float, maximum: float) -> None:
@@ -165,8 +166,8 @@ def subscribe(
     named = explicit_settings(changed)
     args: NamedArguments = {
         "group": group.name,
-        "settings": group.text(),
-        "events": int(group.wants_events),
+        "settings": encode_group(group),
+        "events": int(wants_events(group)),
         "only_new": int(only_new),
         "for_session": int(for_session),
         "named": named,

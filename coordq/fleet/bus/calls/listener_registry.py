@@ -11,7 +11,7 @@ from coordq.base.content_hash import short_hash
 from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.call import Call, NamedArguments, named_call
-from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
+from coordq.fleet.bus.calls.consumer_group import ConsumerGroup, encode_group
 
 RENEW_S: Final = 10.0
 """How often a worker renews its registration, which lasts three times as long."""
@@ -43,7 +43,7 @@ def group_version(
     Args:
         named: `explicit_settings`.
     """
-    text = f"{group.text()}\n{json.dumps(listeners, separators=(',', ':'))}\n"
+    text = f"{encode_group(group)}\n{json.dumps(listeners, separators=(',', ':'))}\n"
     text += "".join(map(str, named))
     return GroupVersion(group.name, short_hash(text.encode()), text)
 
@@ -87,7 +87,7 @@ def register_subscription(
         "worker": consumer,
         "group": group.name,
         "version": version,
-        "text": group.text(),
+        "text": encode_group(group),
         "named": named,
     }
     return named_call("bus/register_listeners", shard, args, int)

@@ -323,10 +323,10 @@ class CausalContext:
             del self._after[oldest]
             self.forgotten += 1
 
-    def draw(self, channel: str, amount: int = 1) -> ClockReservation:
+    def _draw(self, channel: str, amount: int = 1) -> ClockReservation:
         """Reserves clocks for messages to one channel, each after the one before.
 
-        They count as sent; `undo` takes that back. Hold `turn` from here until the reply.
+        They count as sent; `_undo` takes that back. Hold `turn` from here until the reply.
         """
         with self._lock:
             if self._pid != os.getpid():
@@ -351,7 +351,7 @@ class CausalContext:
             self._trim()
             return ClockReservation(channel, clocks, before)
 
-    def undo(self, reservation: ClockReservation, sent: int = 0) -> None:
+    def _undo(self, reservation: ClockReservation, sent: int = 0) -> None:
         """Releases clocks: only the first `sent` of them were published."""
         with self._lock:
             own_stream = reservation.channel, reservation.clocks[0].publisher

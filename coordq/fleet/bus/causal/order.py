@@ -97,23 +97,23 @@ async def _publish_run(
     causal: CausalContext,
 ) -> list[PublishResult]:
     """Publishes messages of one channel and priority in one call, which takes the first ones."""
-    reserved = causal.draw(run[0].channel, len(run))
+    reserved = causal._draw(run[0].channel, len(run))  # noqa: SLF001
     clocked = [
         message.with_clock(clock) for message, clock in zip(run, reserved.clocks, strict=True)
     ]
     try:
         results = await publish_messages(engine, clocked, policy)
     except ChannelFull as error:
-        causal.undo(reserved, len(run) - len(error.facts["ids"]))
+        causal._undo(reserved, len(run) - len(error.facts["ids"]))  # noqa: SLF001
         raise
     except (InvalidInput, NotFound, Refused):
-        causal.undo(reserved)
+        causal._undo(reserved)  # noqa: SLF001
         raise
     sent = sum(result.receivers > 0 and not result.shed for result in results)
     for message, clock in zip(run[:sent], reserved.clocks, strict=False):
         _clock_log.debug("published %s in %s: %s", message.id, message.channel, clock)
     if sent < len(run):
-        causal.undo(reserved, sent)
+        causal._undo(reserved, sent)  # noqa: SLF001
     return results
 
 

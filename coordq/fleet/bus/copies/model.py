@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.fleet.bus.channel import BROADCAST, PRIORITIES
-from coordq.fleet.bus.model import PACKED, Message, dump, read_message
+from coordq.fleet.bus.model import PACKED, Message, dump, is_addressed_to, read_message
 
 PREVIEW_BYTES: Final = 2048
 
@@ -40,7 +40,7 @@ def read_copy(fields: Sequence[bytes], agent: str) -> MessageCopy | None:
         message = read_message(channel, PRIORITIES[place[0]], header, body)
     except (*READ_ERRORS, zlib.error):
         return None
-    is_involved = message.sender == agent or message.is_for(agent)
+    is_involved = message.sender == agent or is_addressed_to(message, agent)
     return MessageCopy(message, truncated) if is_involved else None
 
 

@@ -24,7 +24,7 @@ from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine, DedicatedConnection
 from coordq.errors import CoordqError
 from coordq.fleet.bus import keys as bus_keys
-from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
+from coordq.fleet.bus.calls.consumer_group import ConsumerGroup, wants_events
 from coordq.fleet.bus.calls.receive import ListenerLimits, extend_visibility
 from coordq.fleet.bus.subscriptions.prefetch_buffer import EVENTS_EVERY_S
 
@@ -62,7 +62,7 @@ class WakeupWaiter:
         self._engine = engine
         self._consumer = consumer
         self._names = tuple(group.name for group in groups)
-        self._reads_events = any(group.wants_events for group in groups)
+        self._reads_events = any(wants_events(group) for group in groups)
         visibility_s = min(group.visibility_s for group in groups)
         self._block_s = max(BLOCK_S, min(BLOCK_MAX_S, visibility_s / 3))
         self._room = room

@@ -521,7 +521,7 @@ class AsyncSessionsAPI(AsyncAPIBase):
         name = check_name("agent", agent) if agent else ""
         return AsyncSession(self._engine, SessionSpeaker(arguments.check_session(session_id), name))
 
-    def for_handler(self, speaker: SessionSpeaker, /) -> AsyncSession:
+    def _for_handler(self, speaker: SessionSpeaker, /) -> AsyncSession:
         """Returns the session in which a handler speaks. For workers."""
         return AsyncSession(self._engine, speaker)
 

@@ -219,11 +219,11 @@ class AsyncSubscription(AsyncAPIBase):
 
     async def ack_many(self, deliveries: Sequence[AsyncDelivery]) -> None:
         """Acknowledges many messages in one round trip per shard."""
-        await self._buffer.ack_many([delivery.prefetched for delivery in deliveries])
+        await self._buffer.ack_many([delivery._prefetched for delivery in deliveries])  # noqa: SLF001
 
     async def _give_back(self, deliveries: Sequence[AsyncDelivery]) -> None:
         """Makes messages unread again. Unlike `nack`, it does not count as a failed delivery."""
-        await self._buffer.give_back([delivery.prefetched for delivery in deliveries])
+        await self._buffer.give_back([delivery._prefetched for delivery in deliveries])  # noqa: SLF001
 
     async def _ack(self, entry: EntryAck) -> None:
         """Acknowledges an entry, together with others that are acknowledged at the same time."""

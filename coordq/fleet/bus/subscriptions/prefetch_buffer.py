@@ -28,7 +28,7 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import BLOCK_S, chunks
 from coordq.engine.codes import SETTLEMENT
 from coordq.errors import ClientClosed, NotReplicated, RedisUnreachable
-from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
+from coordq.fleet.bus.calls.consumer_group import ConsumerGroup, wants_events
 from coordq.fleet.bus.calls.receive import (
     EVENTS,
     ReceivedEntry,
@@ -188,7 +188,7 @@ class PrefetchBuffer:
 
         Returns for how many seconds to wait if nothing came.
         """
-        must_poll = self.group.wants_events or self.member.stand_ins.replaced
+        must_poll = wants_events(self.group) or self.member.stand_ins.replaced
         wait_s = EVENTS_EVERY_S if must_poll else BLOCK_S
         want = max(limit, self._batch_size())
         first = self.next_shard

@@ -89,7 +89,8 @@ class Subscription(APIBase):
         self._buffer.check_process()
         timeout_s = arguments.timeout("timeout", timeout)
         deadline = None if timeout_s is None else monotonic() + timeout_s
-        complete = [delivery.entry for delivery in ack if delivery.prefetched.acknowledge()]
+        handled = [delivery._prefetched for delivery in ack]  # noqa: SLF001
+        complete = [message.entry for message in handled if message.acknowledge()]
         try:
             messages = self._receive(limit, deadline, settlements(SETTLEMENT.ACK, complete))
         except BaseException as error:
@@ -169,7 +170,7 @@ class Subscription(APIBase):
 
     def ack_many(self, deliveries: Sequence[Delivery]) -> None:
         """Acknowledges many messages in one round trip per shard."""
-        self._buffer.ack_many([delivery.prefetched for delivery in deliveries])
+        self._buffer.ack_many([delivery._prefetched for delivery in deliveries])  # noqa: SLF001
 
     def _ack(self, entry: EntryAck) -> None:
         """Acknowledges an entry."""

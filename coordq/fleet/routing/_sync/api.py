@@ -37,7 +37,7 @@ class RoutingAPI(APIBase):
         self.context = RoutingContext(engine, directory)
 
     @classmethod
-    def for_client(cls, client: Client) -> Self:
+    def _for_client(cls, client: Client) -> Self:
         """Builds this API as an attribute of a client."""
         return cls(client.engine, client.agents.directory)
 

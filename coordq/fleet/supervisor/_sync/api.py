@@ -41,7 +41,7 @@ class FleetAPI(APIBase):
         self._store = store
 
     @classmethod
-    def for_client(cls, client: Client) -> Self:
+    def _for_client(cls, client: Client) -> Self:
         """Builds this API as an attribute of a client."""
         return cls(client.engine, client._fleet_store())  # noqa: SLF001 - not for users
 

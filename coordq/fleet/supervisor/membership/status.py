@@ -115,13 +115,6 @@ class FleetStatus:
             zones.setdefault(worker.zone, Counter())[worker.health.value] += 1
         return {zone: dict(zones[zone]) for zone in sorted(zones)}
 
-    def least_healthy_first(self) -> list[WorkerStatus]:
-        """Returns the workers, sorted by health, zone and name."""
-        return sorted(
-            self.workers,
-            key=lambda worker: (WORST_FIRST.index(worker.health.value), worker.zone, worker.name),
-        )
-
     def to_json(self) -> dict[str, Any]:
         """Returns the fields as plain JSON."""
         return {
@@ -146,6 +139,14 @@ class FleetStatus:
             "groups": list(self.groups),
             "rates": self.rates,
         }
+
+
+def least_healthy_first(status: FleetStatus) -> list[WorkerStatus]:
+    """Returns the workers, sorted by health, zone and name."""
+    return sorted(
+        status.workers,
+        key=lambda worker: (WORST_FIRST.index(worker.health.value), worker.zone, worker.name),
+    )
 
 
 def _leader(leader: Leader | None, now_ms: int) -> dict[str, Any] | None:

@@ -42,7 +42,7 @@ class TopologyAPI(APIBase):
         self._cache = current.TopologyCache(engine)
 
     @classmethod
-    def for_client(cls, client: Client) -> Self:
+    def _for_client(cls, client: Client) -> Self:
         """Builds this API as an attribute of a client."""
         return cls(client.engine, client.agents.directory, client._fleet_store())  # noqa: SLF001 - not for users
 

@@ -7,6 +7,7 @@ from typing import Final
 import click
 
 from coordq.base.wording import pluralize
+from coordq.fleet.supervisor.membership.status import least_healthy_first
 from coordq.interfaces.cli.click_base import CLICommand, CommandSpec, LazyGroup, option
 from coordq.interfaces.cli.consensus_option import consensus_option
 from coordq.interfaces.cli.global_options import GlobalOptions
@@ -71,7 +72,7 @@ def status_command(cli: GlobalOptions) -> None:
         return
     print_fields(fleet_fields(status))
     print_text("")
-    print_table(FLEET_COLUMNS, status.least_healthy_first(), empty="There are no workers.")
+    print_table(FLEET_COLUMNS, least_healthy_first(status), empty="There are no workers.")
 
 
 @click.command("ping", cls=CLICommand)

@@ -24,7 +24,7 @@ def preview_lines(previews: Sequence[ResumePreview | RewindPreview]) -> Iterator
         return
     tasks: dict[str, dict[str, set[str]]] = defaultdict(lambda: defaultdict(set))
     for preview in previews:
-        for title, names in preview.lists().items():
+        for title, names in preview._lists().items():  # noqa: SLF001
             ids_by_name = tasks[title]  # also for an empty list, to keep the order of the titles
             for name in names:
                 ids_by_name[name].add(preview.id)

@@ -12,6 +12,7 @@ from coordq.base.terminal import printable
 from coordq.interfaces.cli.views.flows import outcome_counts
 from coordq.interfaces.cli.views.tasks import progress_line, state_cell
 from coordq.interfaces.text_format import format_number, one_line
+from coordq.work.tasks.model import format_state
 from coordq.work.tasks.progress import read_progress
 
 if TYPE_CHECKING:
@@ -92,7 +93,7 @@ def task_bars(tasks: Iterable[Task]) -> list[Bar]:
     bars = []
     for task in tasks:
         progress = read_progress(task.progress)
-        text = progress_line(task.progress) or task.format_state()
+        text = progress_line(task.progress) or format_state(task)
         if progress and progress.remaining_s is None and not task.state.ended:
             left_s = progress.left_s((redis_now_ms() - task.since_ms) / 1000)
             text += "" if left_s is None else f", about {format_duration(left_s * 1000)} left"

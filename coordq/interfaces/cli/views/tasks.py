@@ -28,6 +28,8 @@ from coordq.interfaces.text_format import (
     one_line,
     value_text,
 )
+from coordq.work.tasks.history.model import failure_as_error
+from coordq.work.tasks.model import format_attempt, format_failed_step, format_state
 from coordq.work.tasks.progress import read_progress
 
 if TYPE_CHECKING:
@@ -71,11 +73,11 @@ def _due(in_ms: int) -> str:
 
 TASK_COLUMNS: Final[Columns[Task]] = (
     Column("ID", lambda task: task.id),
-    Column("State", lambda task: state_cell(task.format_state())),
+    Column("State", lambda task: state_cell(format_state(task))),
     Column("Name", lambda task: task.name, drop=1),
     Column("Queue", lambda task: task.queue, drop=4),
     Column("Priority", lambda task: task.priority, drop=6),
-    Column("Attempt", lambda task: task.format_attempt("/"), right=True, drop=5),
+    Column("Attempt", lambda task: format_attempt(task, "/"), right=True, drop=5),
     Column("In state", lambda task: format_age(task.since_ms), right=True, drop=3),
     Column("Note", _task_note, truncate=True, truncated_min=40, drop=2),
 )
@@ -113,7 +115,7 @@ def task_fields(task: Task) -> Fields:
         ("id", task.id),
         ("name", task.name),
         ("queue", task.queue),
-        ("state", state_cell(task.format_state())),
+        ("state", state_cell(format_state(task))),
         ("since", f"{format_time(task.since_ms)} ({format_age(task.since_ms)} ago)"),
         ("created", format_time(task.created_ms)),
         ("priority", task.priority),
@@ -193,11 +195,11 @@ def attempt_line(error: AttemptFailure) -> str:
     step = f", step {error.step!r}" if error.step else ""
     release = f" (release {error.release})" if error.release else ""
     moment = format_time(error.ended_ms)
-    return one_line(f"{what}{step} at {moment}{release}: {error_line(error.as_error())}")
+    return one_line(f"{what}{step} at {moment}{release}: {error_line(failure_as_error(error))}")
 
 
 def _attempt(task: Task) -> str:
-    if not task.attempt and task.format_failed_step():
+    if not task.attempt and format_failed_step(task):
         return "none used; each step counts its own"
     if task.attempt > task.max_attempts:  # a deploy has raised the limit since it was enqueued
         return str(task.attempt)

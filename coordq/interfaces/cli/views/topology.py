@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from coordq.base.durations import format_duration
 from coordq.base.wording import join_names
+from coordq.fleet.topology.model import reporting_lines
 from coordq.interfaces.cli.views.table import Fields
 from coordq.interfaces.text_format import format_number, format_time, one_line
 
@@ -50,7 +51,7 @@ def draw(topology: Topology) -> list[Line]:
 def _tree(topology: Topology) -> Iterator[Line]:
     """Each agent below the one that it reports to."""
     below: dict[str, list[str]] = {}
-    managers = dict(topology.reporting_lines())
+    managers = dict(reporting_lines(topology))
     for agent, manager in managers.items():
         below.setdefault(manager, []).append(agent)
     todo = [(member, "", "") for member in reversed(topology.members) if member not in managers]

@@ -17,7 +17,7 @@ from coordq.base import settings
 from coordq.base.wording import did_you_mean
 from coordq.errors import InvalidOption
 from coordq.work.handlers import default_client
-from coordq.work.handlers.agent import Agent
+from coordq.work.handlers.agent import Agent, handlers_and_listeners
 from coordq.work.handlers.catalog_entry import module_of
 
 
@@ -109,10 +109,10 @@ def _option_words(option: click.Option, value: Any) -> list[str]:
 
 def _agent_targets(agent: Agent) -> list[str]:
     """Returns a target `module:variable` for each module with tasks or listeners of an agent."""
-    if not agent.handlers_and_listeners:
+    if not handlers_and_listeners(agent):
         raise InvalidOption(f"Agent {agent.name!r} has no tasks. Import their modules first.")
     targets = []
-    for name in dict.fromkeys(map(module_of, agent.handlers_and_listeners)):
+    for name in dict.fromkeys(map(module_of, handlers_and_listeners(agent))):
         module_globals = vars(sys.modules[name]) if name in sys.modules else {}
         variables = [variable for variable, value in module_globals.items() if value is agent]
         if not variables or "__file__" not in module_globals:

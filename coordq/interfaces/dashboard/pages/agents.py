@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from coordq.fleet.topology.model import all_links
 from coordq.interfaces.dashboard.page import PAGE_SIZE, Action, Context, Page, Visit
 from coordq.interfaces.dashboard.pictures import draw_topology
 
@@ -29,7 +30,7 @@ def _topology(visit: Visit) -> Context:
     states = {agent.name: agent.state for agent in visit.shared(visit.client.agents.list)}
     members = visit.slice(topology.members)
     peers: dict[str, list[str]] = {name: [] for name in members.rows}
-    links = () if topology.kind == "mesh" else topology.all_links()  # a mesh links all pairs
+    links = () if topology.kind == "mesh" else all_links(topology)  # a mesh links all pairs
     for source, target in links:
         if source in peers:
             peers[source].append(target)

@@ -7,6 +7,7 @@ from typing import Final
 
 from coordq.base.untrusted_data import has_shape
 from coordq.errors import NotFound
+from coordq.fleet.supervisor.membership.status import least_healthy_first
 from coordq.interfaces.dashboard.page import Action, Context, Page, Question, Visit
 from coordq.interfaces.dashboard.pages.filters import paging, task_list
 from coordq.work.tasks.listing._sync.search import TaskSearch
@@ -20,7 +21,7 @@ def _workers(visit: Visit) -> Context:
     fleet = visit.shared(visit.client.fleet.status)
     infos = {worker.name: worker.info for worker in visit.shared(visit.client.workers.list)}
     rows = []
-    for worker in fleet.least_healthy_first():
+    for worker in least_healthy_first(fleet):
         info = infos.get(worker.name, {})  # a worker that Redis does not hear has none
         texts = (info.get(name, "") for name in ("host", "queues", *VERSIONS))
         if visit.matches(worker.name, *texts) and visit.params["zone"].strip() in {"", worker.zone}:

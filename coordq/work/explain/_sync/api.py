@@ -43,7 +43,7 @@ from coordq.work.tasks.calls.task_data import get_checkpoints
 from coordq.work.tasks.history._sync.api import find_summary
 from coordq.work.tasks.journal._sync.api import get_children, get_steps
 from coordq.work.tasks.listing._sync.search import read_specs
-from coordq.work.tasks.model import Task, TaskState, read_task
+from coordq.work.tasks.model import Task, TaskState, format_failed_step, read_task
 from coordq.work.tasks.queues._sync.stats import read_workers
 from coordq.work.tasks.rewind._sync.api import read_advice
 
@@ -221,7 +221,7 @@ def _handed_over_to(engine: Engine, task: Task) -> str | None:
 
 def _explain_step_retries(engine: Engine, task: Task) -> str:
     """Names the steps that need another attempt. The task's error may be of one that is over."""
-    if task.state.ended or not task.format_failed_step():
+    if task.state.ended or not format_failed_step(task):
         return ""
     try:
         steps = get_steps(engine, task.id, load_blobs=False)

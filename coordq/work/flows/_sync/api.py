@@ -35,7 +35,7 @@ from coordq.work.flows.status import calls as status_calls
 from coordq.work.flows.status.calls import check_id
 from coordq.work.flows.status.causes import causing_nodes
 from coordq.work.flows.status.progress import FlowProgress
-from coordq.work.flows.status.view import FlowView
+from coordq.work.flows.status.view import FlowView, last_nodes
 from coordq.work.tasks import arguments
 from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.model import TaskState, read_task, task_not_found
@@ -128,7 +128,7 @@ class FlowsAPI(APIBase):
         self._poller = FlowPoller(engine, FLOWS)
 
     @classmethod
-    def for_client(cls, client: Client) -> Self:
+    def _for_client(cls, client: Client) -> Self:
         """Builds this API as an attribute of a client."""
         return cls(client)
 
@@ -206,7 +206,7 @@ class FlowsAPI(APIBase):
             return (blobs.load_value(self._engine, view.result),)
         wanted = {
             key: node.id
-            for key, node in view.last_nodes().items()
+            for key, node in last_nodes(view).items()
             if node.state == TaskState.SUCCEEDED
         }
         results: dict[str, Any] = {}

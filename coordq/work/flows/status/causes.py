@@ -16,7 +16,7 @@ from coordq.base.ids import shard_of
 from coordq.base.json_fields import parse_object
 from coordq.base.wording import join_names
 from coordq.engine.call import Call, NamedArguments, named_call
-from coordq.work.flows.status.view import GONE, SKIPPED, FlowView, NodeView
+from coordq.work.flows.status.view import GONE, SKIPPED, FlowView, NodeView, unused_fallback_ids
 from coordq.work.tasks.model import TaskState
 from coordq.work.tasks.stored_waits import open_conditions
 
@@ -175,11 +175,8 @@ def causing_nodes(view: FlowView) -> list[NodeView]:
                 needed.add(parent_id)
             elif edge.on == "success" or edge.policy != "ignore":  # or it has only cleaned up
                 handled.add(parent_id)
-    cancelled = [
-        node
-        for node in view.nodes
-        if _was_cancelled(node) and node.id not in view.unused_fallback_ids
-    ]
+    unused = unused_fallback_ids(view)
+    cancelled = [node for node in view.nodes if _was_cancelled(node) and node.id not in unused]
     blamed = [node for node in cancelled if node.id in needed]
     if not blamed and view.outcome == TaskState.FAILED:
         blamed = [node for node in cancelled if node.id not in handled]

@@ -156,49 +156,17 @@ class FlowView(JSONFields):
         """The key of the node whose result the flow returns; "" if it returns results by key."""
         return str(self.about.get("returns", ""))
 
-    def returned_node(self) -> NodeView | None:
-        """Returns the node whose result the flow returns, or its fallback.
-
-        None if there is none.
-        """
-        matches = (node for node in self.nodes if node.key == self.returns)
-        return next((self.effective_node(node) for node in matches), None)
-
     def failures(self) -> tuple[NodeView, ...]:
         """Returns the nodes that have failed, and were not replaced by a fallback."""
         failed = (node for node in self.nodes if node.state == TaskState.FAILED)
         unreplaced = (node for node in failed if self.effective_node(node) is node)
-        return tuple(node for node in unreplaced if node.id not in self.unused_fallback_ids)
-
-    @cached_property
-    def unused_fallback_ids(self) -> frozenset[str]:
-        """The ids of the fallbacks that have ended without taking over."""
-        fallback_ids = {node.fallback for node in self.nodes}
-        return frozenset(
-            node.id for node in self.nodes if node.ended_waiting and node.id in fallback_ids
-        )
+        unused = unused_fallback_ids(self)
+        return tuple(node for node in unreplaced if node.id not in unused)
 
     def parents_of(self, task_id: str) -> tuple[NodeView, ...]:
         """Returns the parents of a node, or their fallbacks."""
         parents = (self.by_id.get(edge.parent) for edge in self.edges if edge.child == task_id)
         return tuple(self.effective_node(node) for node in parents if node is not None)
-
-    def last_nodes(self) -> dict[str, NodeView]:
-        """Returns the last nodes of the flow, after which no other one runs on success, by key.
-
-        A node that was replaced by its fallback keeps its key. Callbacks, maps over a result and
-        empty groups are left out.
-        """
-        excluded = {node.id for node in self.nodes if node.is_callback}
-        before = {
-            edge.parent
-            for edge in self.edges
-            if edge.on != "failure" and edge.child not in excluded
-        }
-        excluded |= {node.id for node in self.nodes if node.name in (EXPAND, EMPTY)}
-        excluded |= {node.fallback for node in self.nodes if node.fallback is not None}
-        ends = (node for node in self.nodes if node.id not in excluded)
-        return {node.key: self.effective_node(node) for node in ends if node.id not in before}
 
     def effective_node(self, node: NodeView) -> NodeView:
         """Returns the node itself, or the fallback that replaced it."""
@@ -212,6 +180,39 @@ class FlowView(JSONFields):
     def to_json(self) -> dict[str, Any]:
         """As plain JSON. Times that have not come are null."""
         return _null_times(JSONFields.to_json(self))
+
+
+def returned_node(flow: FlowView) -> NodeView | None:
+    """Returns the node whose result the flow returns, or its fallback.
+
+    None if there is none.
+    """
+    matches = (node for node in flow.nodes if node.key == flow.returns)
+    return next((flow.effective_node(node) for node in matches), None)
+
+
+def last_nodes(flow: FlowView) -> dict[str, NodeView]:
+    """Returns the last nodes of the flow, after which no other one runs on success, by key.
+
+    A node that was replaced by its fallback keeps its key. Callbacks, maps over a result and
+    empty groups are left out.
+    """
+    excluded = {node.id for node in flow.nodes if node.is_callback}
+    before = {
+        edge.parent for edge in flow.edges if edge.on != "failure" and edge.child not in excluded
+    }
+    excluded |= {node.id for node in flow.nodes if node.name in (EXPAND, EMPTY)}
+    excluded |= {node.fallback for node in flow.nodes if node.fallback is not None}
+    ends = (node for node in flow.nodes if node.id not in excluded)
+    return {node.key: flow.effective_node(node) for node in ends if node.id not in before}
+
+
+def unused_fallback_ids(flow: FlowView) -> frozenset[str]:
+    """Returns the ids of the fallbacks that have ended without taking over."""
+    fallback_ids = {node.fallback for node in flow.nodes}
+    return frozenset(
+        node.id for node in flow.nodes if node.ended_waiting and node.id in fallback_ids
+    )
 
 
 def _null_times(values: dict[str, Any]) -> dict[str, Any]:

@@ -43,7 +43,7 @@ from coordq.work.tasks._sync import operations
 from coordq.work.tasks.blobs._sync import api as blobs
 from coordq.work.tasks.calls import approvals_and_signals, claim, enqueue, queries
 from coordq.work.tasks.calls.cancel import Cancellation, cancel_first_page
-from coordq.work.tasks.calls.claim import Claim
+from coordq.work.tasks.calls.claim import TaskClaim
 from coordq.work.tasks.calls.enqueue import EnqueueResult, TaskRequest, with_task_ids
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.catalog._sync.cache import CatalogCache
@@ -167,7 +167,7 @@ class TasksAPI(APIBase):
         self._streams: dict[str, OutputStreams] = {}  # filled on first use, by any thread
 
     @classmethod
-    def for_client(cls, client: Client) -> Self:
+    def _for_client(cls, client: Client) -> Self:
         """Builds this API as an attribute of a client."""
         return cls(client)
 
@@ -180,7 +180,7 @@ class TasksAPI(APIBase):
         /,
         **options: Unpack[EnqueueOptionsDict],
     ) -> TaskHandle[Any]:
-        """Enqueues a task by name. Takes the options of coordq.TaskOptions, and `depends_on`.
+        """Enqueues a task by name. Takes the options of coordq.TaskOptionsDict, and `depends_on`.
 
         The task gets the options of its decorator from `client.catalog`; those of the call win. If
         no worker has declared it yet, it gets them when one does.
@@ -929,7 +929,7 @@ class TasksAPI(APIBase):
         return self.get(task_id, load_blobs=False)
 
     @overload
-    def claim(self, task_id: Id, *, expected_version: int | None = None, me: str) -> Claim: ...
+    def claim(self, task_id: Id, *, expected_version: int | None = None, me: str) -> TaskClaim: ...
 
     @overload
     def claim(
@@ -958,7 +958,7 @@ class TasksAPI(APIBase):
         queues: Collection[str] | None = None,
         lease: Duration = CLAIM_LEASE_S,
         wait: Duration | None = 0,
-    ) -> Claim | ClaimedTask | None:
+    ) -> TaskClaim | ClaimedTask | None:
         """Claims one task, which the caller then runs itself, without a worker.
 
         Without `task_id` it returns the most urgent task that fits, or None if none may start.
@@ -1002,9 +1002,8 @@ class TasksAPI(APIBase):
         task_id = queries.check_task_id(task_id)
         version = -1 if expected_version is None else whole("expected_version", expected_version)
         arguments.claimant(me)
-        return self._engine.run(
-            claim.claim_one(task_id, version=version, claimant=me, nonce=uuid4().hex)
-        )
+        call = claim.claim_one(task_id, version=version, claimant=me, nonce=uuid4().hex)
+        return claim.as_task_claim(self._engine.run(call))
 
     def claimed(self, token: str, *, me: str = "") -> ClaimedTask:
         """Returns a task that was claimed before, also by another process, and renews its lease.

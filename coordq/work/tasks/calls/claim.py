@@ -93,6 +93,29 @@ class Claim:
         return self.spec.queue
 
 
+@dataclass(frozen=True, slots=True)
+class TaskClaim:
+    """The right to run a task until the lease ends, as an agent outside workers holds it."""
+
+    id: str
+    """The id of the task."""
+    name: str
+    """The name of the task."""
+    attempt: int
+    """The number of this attempt, from 1."""
+    fence: int
+    """The fencing token, which is greater with each claim of the task."""
+    key: str
+    """Identifies the claim for `client.tasks.claimed`."""
+    spec: TaskSpec
+    """The options of the task, as in `Task.spec`."""
+
+
+def as_task_claim(claim: Claim) -> TaskClaim:
+    """Returns the claim without the state that only a worker needs."""
+    return TaskClaim(claim.id, claim.name, claim.attempt, claim.fence, claim.key, claim.spec)
+
+
 def without_data(claim: Claim) -> Claim:
     """Returns a copy without the arguments, checkpoint and journal, for after its run."""
     return replace(claim, args=b"{}", stored_args=b"", saved_state=None, history=None)

@@ -40,17 +40,17 @@ class TaskDefinition(JSONFields):
     is_live: bool
     """Whether a worker runs this version of the task now."""
 
-    @property
-    def shown_options(self) -> dict[str, Any]:
-        """`options` without the header that names the task's secrets, which coordq has added."""
-        shown = dict(self.options)
-        if headers := own_headers(shown.pop("headers", None)):
-            shown["headers"] = headers
-        return shown
-
     def to_json(self) -> dict[str, Any]:
-        """Returns the fields as plain JSON, with `shown_options` as the options."""
-        return JSONFields.to_json(self) | {"options": plain(self.shown_options)}
+        """Returns the fields as plain JSON, without the header that names secrets."""
+        return JSONFields.to_json(self) | {"options": plain(options_to_show(self))}
+
+
+def options_to_show(definition: TaskDefinition) -> dict[str, Any]:
+    """Returns the options without the header that coordq adds to name the task's secrets."""
+    shown = dict(definition.options)
+    if headers := own_headers(shown.pop("headers", None)):
+        shown["headers"] = headers
+    return shown
 
 
 def read_schemas(text: bytes | None) -> dict[str, Any]:

@@ -40,9 +40,10 @@ class AttemptFailure(JSONFields):
         """Whether the task was put back to start again, without using an attempt."""
         return self.reason in {"interrupted", "crashed"}
 
-    def as_error(self) -> dict[str, Any]:
-        """Returns it in the form of `Task.error`."""
-        return {"type": self.type, "message": self.message, "reason": self.reason}
+
+def failure_as_error(failure: AttemptFailure) -> dict[str, Any]:
+    """Returns the failure in the form of `Task.error`."""
+    return {"type": failure.type, "message": failure.message, "reason": failure.reason}
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,27 +90,28 @@ class TaskSummary(JSONFields):
         """When it was enqueued."""
         return created_ms(self.id)
 
-    def as_task(self) -> Task:
-        """Returns it as a task that has expired, for a list."""
-        has_error = self.state is not TaskState.SUCCEEDED and self.errors
-        return Task(
-            id=self.id,
-            name=self.name,
-            queue=self.queue,
-            state=self.state,
-            version=0,
-            fence=0,
-            attempt=self.attempt,
-            crashes=sum(error.reason == "crashed" for error in self.errors),
-            spec=self.spec,
-            created_ms=self.created_ms,
-            since_ms=self.ended_ms,
-            worker=self.worker,
-            cancel_requested=False,
-            args=None,
-            error=self.errors[-1].as_error() if has_error else None,
-            expired=True,
-        )
+
+def summary_as_task(summary: TaskSummary) -> Task:
+    """Returns the summary as a task that has expired, for a list."""
+    has_error = summary.state is not TaskState.SUCCEEDED and summary.errors
+    return Task(
+        id=summary.id,
+        name=summary.name,
+        queue=summary.queue,
+        state=summary.state,
+        version=0,
+        fence=0,
+        attempt=summary.attempt,
+        crashes=sum(error.reason == "crashed" for error in summary.errors),
+        spec=summary.spec,
+        created_ms=summary.created_ms,
+        since_ms=summary.ended_ms,
+        worker=summary.worker,
+        cancel_requested=False,
+        args=None,
+        error=failure_as_error(summary.errors[-1]) if has_error else None,
+        expired=True,
+    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -76,9 +76,10 @@ def expired_task(row: ScanRow) -> Task | None:
     if not row.summary:
         return None
     with features.loading:
-        from coordq.work.tasks.history.model import read_summary  # not needed to enqueue
+        # A process that only enqueues does not need this module.
+        from coordq.work.tasks.history.model import read_summary, summary_as_task
     try:
-        return read_summary(row.id, row.summary).as_task()
+        return summary_as_task(read_summary(row.id, row.summary))
     except READ_ERRORS as error:
         log_unreadable("the history of task", row.id, error)
         return None

@@ -49,7 +49,7 @@ class ResumePreview(JSONFields):
     open_waits: tuple[str, ...]
     """The waits without an answer. They are withdrawn unless the code asks for them."""
 
-    def lists(self) -> dict[str, tuple[str, ...]]:
+    def _lists(self) -> dict[str, tuple[str, ...]]:
         """Returns the problem and the lists by their titles, the most important first."""
         return {
             "Held because": (self.problem,),
@@ -62,7 +62,7 @@ class ResumePreview(JSONFields):
         }
 
     def __str__(self) -> str:
-        return "\n".join(titled_lists(self.lists(), NAMED_MAX))
+        return "\n".join(titled_lists(self._lists(), NAMED_MAX))
 
 
 @dataclass(frozen=True, slots=True)

@@ -49,7 +49,7 @@ class RewindPreview(JSONFields):
     withdrawn_waits: tuple[str, ...] = ()
     """The open waits of a held task, with the answers that are dropped with them."""
 
-    def lists(self) -> dict[str, tuple[str, ...]]:
+    def _lists(self) -> dict[str, tuple[str, ...]]:
         """Returns the lists by their titles."""
         return {
             "Steps that run again": self.steps,
@@ -61,7 +61,7 @@ class RewindPreview(JSONFields):
         }
 
     def __str__(self) -> str:
-        lines = titled_lists(self.lists(), NAMED_MAX)
+        lines = titled_lists(self._lists(), NAMED_MAX)
         if self.drops_checkpoint:
             lines.append("The checkpoint is dropped, so all code outside steps runs again.")
         return "\n".join(lines)

@@ -11,7 +11,7 @@ import pytest
 
 from coordq import Client, connect_async
 from coordq.base.background_tasks import cancel_and_wait
-from coordq.coordination.consensus.election import LeaderInfo
+from coordq.coordination.consensus.election import decode_leader
 from coordq.coordination.consensus.majority_guard import MajorityGuard
 from coordq.coordination.consensus.model import Register
 from coordq.coordination.consensus.store_election import StoreElection
@@ -139,7 +139,7 @@ async def test_a_leader_that_redis_no_longer_answers_gives_up_its_place_in_the_s
 
         async def has_resigned() -> bool:
             register = await store.read(f"{namespace}/fleet/leader/supervisors", timeout_s=60)
-            return not LeaderInfo.decode(register, key="").holder
+            return not decode_leader(register, key="").holder
 
         await wait_until_async(lambda: terms)
         proxy.refuse()

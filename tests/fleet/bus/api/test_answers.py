@@ -69,7 +69,7 @@ def open_session(client: Client, **options: Any) -> Session:
 
 def new_run(client: Client, session: Session, name: str) -> Session:
     """The session in a new run of an agent's handler, always for the same turn."""
-    return client.sessions.for_handler(SessionSpeaker(session.id, name, key="turn"))
+    return client.sessions._for_handler(SessionSpeaker(session.id, name, key="turn"))
 
 
 def test_two_agents_that_ask_the_same_get_their_own_answers(client: Client) -> None:

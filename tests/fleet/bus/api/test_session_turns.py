@@ -250,10 +250,12 @@ def test_an_error_reply_raises_in_the_asker(
 def test_a_repeated_run_does_not_duplicate_turns(client: Client) -> None:
     """A handler that crashed after its first turn continues with its second."""
     sessions = open_session(client)
-    first_run = client.sessions.for_handler(SessionSpeaker(sessions["ada"].id, "ada", key="task7"))
+    first_run = client.sessions._for_handler(SessionSpeaker(sessions["ada"].id, "ada", key="task7"))
     first_run.say("one")
 
-    second_run = client.sessions.for_handler(SessionSpeaker(sessions["ada"].id, "ada", key="task7"))
+    second_run = client.sessions._for_handler(
+        SessionSpeaker(sessions["ada"].id, "ada", key="task7")
+    )
     appended = [second_run.say("one"), second_run.say("two")]
 
     assert [one.turn for one in appended] == [1, 2]
@@ -263,7 +265,7 @@ def test_a_repeated_run_does_not_duplicate_turns(client: Client) -> None:
 def test_a_repeated_question_gets_the_original_reply(client: Client) -> None:
     """The transcript still has the reply when its own key is gone."""
     sessions = open_session(client)
-    before = client.sessions.for_handler(SessionSpeaker(sessions["ada"].id, "ada", key="task7"))
+    before = client.sessions._for_handler(SessionSpeaker(sessions["ada"].id, "ada", key="task7"))
     with pytest.raises(WaitTimeout):
         before.ask("bob", "?", timeout=0.01)
     sessions["bob"].reply(sessions["bob"].transcript()[0], "yes")
@@ -271,7 +273,7 @@ def test_a_repeated_question_gets_the_original_reply(client: Client) -> None:
     question = sessions["bob"].transcript()[0].message.id
     client.engine.execute(0, "DEL", bu_keys.replies(root, question))
 
-    again = client.sessions.for_handler(SessionSpeaker(sessions["ada"].id, "ada", key="task7"))
+    again = client.sessions._for_handler(SessionSpeaker(sessions["ada"].id, "ada", key="task7"))
 
     assert again.ask("bob", "?", timeout=60) == "yes"
     assert len(sessions["ada"].transcript()) == 2
@@ -397,7 +399,7 @@ def test_a_turn_of_a_stand_in_names_it(client: Client) -> None:
     """The speaker is still the agent that takes part."""
     session_id = open_session(client)["ada"].id
     for acting in ("ada", "bob"):
-        client.sessions.for_handler(SessionSpeaker(session_id, "ada", acting=acting)).say(1)
+        client.sessions._for_handler(SessionSpeaker(session_id, "ada", acting=acting)).say(1)
 
     turns = client.sessions.get(session_id).transcript()
 
@@ -435,7 +437,7 @@ def test_a_second_run_asks_again_what_was_answered_with_an_error(
 
     def run() -> Any:
         speaker = SessionSpeaker(session_id, "ada", key="turn")
-        return client.sessions.for_handler(speaker).ask("bob", "now?", timeout=60)
+        return client.sessions._for_handler(speaker).ask("bob", "now?", timeout=60)
 
     with ThreadPoolExecutor(1) as pool:
         first = pool.submit(run)
@@ -454,7 +456,7 @@ def test_a_question_of_a_listener_counts_a_hop(client: Client) -> None:
     """So two listeners cannot ask each other for ever."""
     session_id = open_session(client)["ada"].id
     handled = Message(new_id(), f"~{session_id}", 1, hops=3, turn=1)
-    ada = client.sessions.for_handler(SessionSpeaker(session_id, "ada", handles=handled))
+    ada = client.sessions._for_handler(SessionSpeaker(session_id, "ada", handles=handled))
 
     with pytest.raises(WaitTimeout):
         ada.ask("bob", 1, timeout=0.001)

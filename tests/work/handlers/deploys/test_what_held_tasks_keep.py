@@ -14,6 +14,7 @@ from coordq import Agent, Client, Context
 from coordq.base.ids import new_id, shard_of
 from coordq.testing import InProcessWorker, run_burst
 from coordq.work.tasks.audit._sync.api import Audit
+from coordq.work.tasks.model import format_state
 from coordq.work.worker.child.startup.loader import load
 from tests.waiting import wait_until
 from tests.work.handlers.deploys.refunds import asking, held_refund, hold_all, paying
@@ -113,7 +114,7 @@ def test_it_keeps_its_attempts_and_timers_through_a_retry_and_a_resume(client: C
         task = client.tasks.retry(handle.id)
         assert (task.state, task.held, task.attempt, task.error) == ("ready", True, 1, error)
     assert "It is being tried again" in client.tasks.why(handle.id)
-    assert run(client, handle, paying).format_state() == "held"
+    assert format_state(run(client, handle, paying)) == "held"
 
     assert client.tasks.resume(handle.id).attempt == 1
     assert shard.execute(*timers) == before
@@ -214,7 +215,7 @@ def test_the_timeout_of_an_isolated_try_counts_only_after_the_replay(
 
     run_burst(client, *load([str(file)]))
 
-    assert handle.get().format_state() == state
+    assert format_state(handle.get()) == state
 
 
 @pytest.mark.integration

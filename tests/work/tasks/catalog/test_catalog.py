@@ -18,7 +18,7 @@ from coordq.errors import InvalidArguments, NotFound, Refused
 from coordq.testing import InProcessWorker, run_burst
 from coordq.work.tasks.catalog import calls
 from coordq.work.tasks.catalog.declared_options import Declaration, choose, get_declarations
-from coordq.work.tasks.catalog.model import read_schemas, unknown_task
+from coordq.work.tasks.catalog.model import options_to_show, read_schemas, unknown_task
 from tests.servers import Server
 from tests.waiting import wait_until
 
@@ -271,7 +271,7 @@ def test_a_task_cannot_be_deleted_while_a_worker_has_it(client: Client) -> None:
             client.catalog.delete("send")
 
         (definition,) = client.catalog.list(agent="mailer")
-        assert definition.shown_options["headers"] == {"team": "mail"}
+        assert options_to_show(definition)["headers"] == {"team": "mail"}
         assert client.catalog.list(agent="other") == []
 
 

@@ -191,7 +191,7 @@ def test_default_retries_outlive_an_outage_of_two_minutes() -> None:
     retried = range(1, 1 + [end.kind for end in ends].index("failed"))
 
     assert sum(ends[n - 1].delay_ms for n in retried) > 120_000
-    assert sum(backoff.ceiling(n) for n in retried) < 300
+    assert sum(backoff._ceiling(n) for n in retried) < 300
 
 
 def test_options_of_the_producer_override_those_of_the_task() -> None:

@@ -16,7 +16,7 @@ from typing import Any, Final
 from coordq.base.untrusted_data import READ_ERRORS, log_unreadable
 from coordq.coordination.memory.model import MemoryEntry
 from coordq.coordination.memory.work_history._sync.task_summaries import OUTCOMES, summarize
-from coordq.coordination.memory.work_history.model import FLEET_EVENTS, MemoryRule
+from coordq.coordination.memory.work_history.model import FLEET_EVENTS, MemoryRule, rule_matches
 from coordq.coordination.memory.work_history.recorder_settings import (
     RecorderSettings,
     get_settings,
@@ -193,6 +193,6 @@ class EventRecorder:
 def _rule_for(kind: str, event: Event, settings: RecorderSettings) -> MemoryRule | None:
     """Returns the first rule that keeps an event as this kind."""
     for since_ms, rule in settings.rules:
-        if rule.matches(kind, task=event.name, queue=event.queue) and event.ms >= since_ms:
+        if rule_matches(rule, kind, task=event.name, queue=event.queue) and event.ms >= since_ms:
             return rule
     return None

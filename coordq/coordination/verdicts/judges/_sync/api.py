@@ -18,7 +18,19 @@ from coordq.coordination.verdicts.judges.files import (
 )
 from coordq.coordination.verdicts.protocol.encoding import canonical_json
 from coordq.coordination.verdicts.protocol.evidence import Evidence
-from coordq.coordination.verdicts.protocol.judge_list import JudgeInfo, JudgeList
+from coordq.coordination.verdicts.protocol.judge_list import (
+    JudgeInfo,
+    JudgeList,
+    admit_judge,
+    check_follows,
+    check_operator,
+    check_signature,
+    exclude_judge,
+    new_judge_list,
+    readmit_judge,
+    remove_judge,
+    replace_judge_key,
+)
 from coordq.coordination.verdicts.protocol.signing_key import SigningKey, check_public_key
 from coordq.engine.sync_concurrency import run_in_thread
 from coordq.errors import Conflict, InvalidInput, InvalidSetting, NotFound, is_error
@@ -39,12 +51,12 @@ class JudgesAPI:
     """
 
     def __init__(self, consensus: ConsensusAPI, namespace: str) -> None:
-        self._registry = consensus.internal
+        self._registry = consensus._internal  # noqa: SLF001
         self._namespace = namespace
         self._latest: dict[tuple[str, str], JudgeList] = {}
 
     @classmethod
-    def for_client(cls, client: Client) -> Self:
+    def _for_client(cls, client: Client) -> Self:
         """Builds this API as an attribute of a client."""
         return cls(client.consensus, client.namespace)
 
@@ -115,7 +127,7 @@ class JudgesAPI:
             Conflict: There is a list with another key or other numbers.
         """
         operator = run_in_thread(lambda: read_key(key))
-        new = JudgeList.create(
+        new = new_judge_list(
             operator, namespace=self._namespace, group=group, faults=faults, work_bits=work_bits
         )
 
@@ -160,7 +172,7 @@ class JudgesAPI:
             key,
             group,
             file,
-            lambda old, operator: old.admit(judge, operator, proof_of_work=proof_of_work),
+            lambda old, operator: admit_judge(old, judge, operator, proof_of_work=proof_of_work),
         )
 
     def exclude(
@@ -182,7 +194,9 @@ class JudgesAPI:
                 f"{evidence!r:.60} is not Evidence. Without any, use `remove`.",
                 code="invalid-evidence",
             )
-        return self._change(key, group, file, lambda old, operator: old.exclude(evidence, operator))
+        return self._change(
+            key, group, file, lambda old, operator: exclude_judge(old, evidence, operator)
+        )
 
     def readmit(
         self, name: str, *, key: str | Path, group: str = "default", file: str | Path | None = None
@@ -192,7 +206,9 @@ class JudgesAPI:
         Raises:
             NotFound: There is no such judge (`judge-not-found`).
         """
-        return self._change(key, group, file, lambda old, operator: old.readmit(name, operator))
+        return self._change(
+            key, group, file, lambda old, operator: readmit_judge(old, name, operator)
+        )
 
     def remove(
         self, name: str, *, key: str | Path, group: str = "default", file: str | Path | None = None
@@ -203,7 +219,9 @@ class JudgesAPI:
             NotFound: There is no such judge (`judge-not-found`).
             Refused: Too few judges would be left (`too-few-judges`).
         """
-        return self._change(key, group, file, lambda old, operator: old.remove(name, operator))
+        return self._change(
+            key, group, file, lambda old, operator: remove_judge(old, name, operator)
+        )
 
     def replace_key(
         self,
@@ -220,7 +238,10 @@ class JudgesAPI:
             NotFound: There is no such judge (`judge-not-found`).
         """
         return self._change(
-            key, group, file, lambda old, operator: old.replace_key(name, public_key, operator)
+            key,
+            group,
+            file,
+            lambda old, operator: replace_judge_key(old, name, public_key, operator),
         )
 
     def _change(
@@ -237,7 +258,7 @@ class JudgesAPI:
 
         def change_as_operator(stored: JudgeList | None) -> JudgeList:
             old = self._check(stored, group, known)
-            old.check_operator(operator)  # also if nothing changes: the result is trusted
+            check_operator(old, operator)  # also if nothing changes: the result is trusted
             return change(old, operator)
 
         return self._commit(path, group, change_as_operator)
@@ -281,9 +302,9 @@ class JudgesAPI:
         )
         if trusted is not None:
             check_public_key(trusted, of="the operator")
-            stored.check_signature(trusted)
+            check_signature(stored, trusted)
         if known:
-            stored.check_follows(known)
+            check_follows(stored, known)
         return stored
 
     def _remember(self, path: str, judge_list: JudgeList) -> JudgeList:

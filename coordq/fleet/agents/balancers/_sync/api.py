@@ -52,9 +52,9 @@ class LoadBalancer:
     """Spreads work over agents, and learns from how each piece went. Keep one for a purpose."""
 
     def __init__(self, balancer: Balancer, pick: Callable[[], AgentView]) -> None:
-        self.balancer = balancer
+        self._balancer = balancer
         self._pick = pick
 
     def next_agent(self) -> BalancedCall:
         """Returns a context manager that picks an agent for one piece of work."""
-        return BalancedCall(self.balancer, self._pick)
+        return BalancedCall(self._balancer, self._pick)

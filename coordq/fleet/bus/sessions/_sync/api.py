@@ -520,7 +520,7 @@ class SessionsAPI(APIBase):
         name = check_name("agent", agent) if agent else ""
         return Session(self._engine, SessionSpeaker(arguments.check_session(session_id), name))
 
-    def for_handler(self, speaker: SessionSpeaker, /) -> Session:
+    def _for_handler(self, speaker: SessionSpeaker, /) -> Session:
         """Returns the session in which a handler speaks. For workers."""
         return Session(self._engine, speaker)
 

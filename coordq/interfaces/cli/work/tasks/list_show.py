@@ -44,6 +44,7 @@ from coordq.interfaces.task_history import (
     with_plan_items,
 )
 from coordq.interfaces.text_format import format_time, value_text
+from coordq.work.tasks.history.model import summary_as_task
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
@@ -211,7 +212,7 @@ def _print_journal(
 
 def _print_expired(cli: GlobalOptions, summary: TaskSummary) -> None:
     if cli.json:
-        print_json(summary.as_task().to_json() | summary.to_json())
+        print_json(summary_as_task(summary).to_json() | summary.to_json())
         return
     print_fields(expired_task_fields(summary))
     if summary.errors:

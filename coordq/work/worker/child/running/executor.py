@@ -36,6 +36,7 @@ from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import CoordqError, InvalidArguments, InvalidInput, Refused, UnrecognizedData
 from coordq.work.handlers import current, run_control
+from coordq.work.handlers.agent import handlers_and_listeners
 from coordq.work.handlers.batch import SIZE_MAX
 from coordq.work.handlers.context import (
     ClientProvider,
@@ -911,7 +912,7 @@ def _log_failure(run: Execution, outcome: TaskOutcome, error: AttemptError) -> N
 def _handlers_of(agents: Iterable[Agent] | Mapping[str, Handler]) -> HandlerTable:
     if isinstance(agents, Mapping):
         return HandlerTable(agents.values())
-    return HandlerTable(handler for agent in agents for handler in agent.handlers_and_listeners)
+    return HandlerTable(handler for agent in agents for handler in handlers_and_listeners(agent))
 
 
 def _bind(handler: Handler, claim: Claim) -> dict[str, Any]:

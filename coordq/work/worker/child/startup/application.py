@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import cached_property
 
 from coordq.engine.codes import END_NOTICE
-from coordq.work.handlers.agent import Agent
+from coordq.work.handlers.agent import Agent, handlers_and_listeners
 from coordq.work.tasks.catalog.late_declarations import ShardDeclaration
 from coordq.work.worker.blocked_timeouts import retry_rules
 from coordq.work.worker.child.claiming.claim_filter import served_queues
@@ -54,6 +54,6 @@ class LoadedApplication:
     def prepare(self) -> None:
         """Derives everything now. Raises InvalidInput (invalid-agent) for an unusable type hint."""
         for agent in (*self.agents, *self.notice_agents):
-            for handler in agent.handlers_and_listeners:
+            for handler in handlers_and_listeners(agent):
                 handler.prepare()
         _ = self.code_version, self.catalog, self.manifest, self.declarations

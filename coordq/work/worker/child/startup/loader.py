@@ -33,7 +33,7 @@ from coordq.base import features, settings
 from coordq.base.content_hash import short_hash
 from coordq.base.module_paths import APP, import_root
 from coordq.errors import CoordqError, InvalidInput, is_error, suppress_errors
-from coordq.work.handlers.agent import Agent
+from coordq.work.handlers.agent import Agent, handlers_and_listeners
 from coordq.work.handlers.default_client import check_worker_address
 
 if TYPE_CHECKING:
@@ -269,7 +269,7 @@ def _agents_of(target: _Target) -> list[Agent]:
         raise _refusal(
             target.text, "it defines no agent (agent = Agent('name'))" + _files_hint(target)
         )
-    handlers = [handler for agent in agents for handler in agent.handlers_and_listeners]
+    handlers = [handler for agent in agents for handler in handlers_and_listeners(agent)]
     if not handlers:
         cause = "its agents have no tasks (@agent.task) and no listeners"
         raise _refusal(target.text, cause + _files_hint(target))
@@ -484,7 +484,7 @@ def distinct_agents(agents: list[Agent]) -> list[Agent]:
     unique = list({id(agent): agent for agent in agents}.values())
     by_name: dict[str, list[Handler]] = {}
     for agent in unique:
-        for handler in agent.handlers_and_listeners:
+        for handler in handlers_and_listeners(agent):
             for other in by_name.setdefault(handler.name, []):
                 if not _is_same_task(other, handler):
                     raise _clash(other, handler)

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from coordq.base.content_hash import short_hash
-from coordq.work.handlers.agent import Agent
+from coordq.work.handlers.agent import Agent, handlers_and_listeners
 from coordq.work.handlers.catalog_entry import module_of
 
 HASH_LENGTH: Final = 8
@@ -23,7 +23,7 @@ def hash_of_code(agents: Iterable[Agent]) -> str:
     The application is every loaded package that has a handler, or that is not an installed library.
     All files of such a package count, since handlers may import some only when they run.
     """
-    handlers = (handler for agent in agents for handler in agent.handlers_and_listeners)
+    handlers = (handler for agent in agents for handler in handlers_and_listeners(agent))
     with_handlers = {module_of(handler).partition(".")[0] for handler in handlers}
     digests: set[str] = set()
     for name, module in list(sys.modules.items()):
