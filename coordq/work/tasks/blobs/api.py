@@ -195,7 +195,7 @@ async def _read_outcomes(engine: AsyncEngine, ids: Sequence[str]) -> Any:
 async def run_resolver(
     engine: AsyncEngine, resolver: Generator[Collection[str], Any, T], *, patient: bool = True
 ) -> T:
-    """Sends a generator of `flows/resolve_inputs.py` the records that it asks for.
+    """Sends a generator of `tasks/resolve_inputs.py` the records that it asks for.
 
     Returns its result. Raises its errors, and those of `load`.
     """

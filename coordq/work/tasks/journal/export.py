@@ -18,6 +18,7 @@ from coordq.work.tasks.journal.calls import get_task_and_args, reading_journal
 from coordq.work.tasks.journal.model import WAIT, Entry
 from coordq.work.tasks.journal.saved_journal import SavedJournal, dump_value, read_open_waits
 from coordq.work.tasks.journal.saved_state import read_saved_state
+from coordq.work.tasks.resolve_inputs import resolve, resolve_outcomes
 
 READS_MAX: Final = 10
 """How often a task is read that keeps changing its state in between."""
@@ -25,8 +26,6 @@ READS_MAX: Final = 10
 
 async def export_journal(engine: AsyncEngine, task_id: str) -> SavedJournal:
     """Returns the journal of a task, with its secrets. Raises as `client.tasks.journal`."""
-    from coordq.work.flows.resolve_inputs import resolve
-
     task, args = await engine.run(get_task_and_args(task_id))
     for _ in range(READS_MAX):
         # The checkpoint comes first, so that a running task's journal has all entries before it.
@@ -65,8 +64,6 @@ async def _get_checkpoint(engine: AsyncEngine, task_id: str) -> dict[str, bytes]
 
 async def _with_whole_body(engine: AsyncEngine, entry: Entry) -> Entry:
     """Returns an entry with its blob, or with the results that a wait found too large to copy."""
-    from coordq.work.flows.resolve_inputs import resolve_outcomes
-
     if entry.kind != WAIT or not entry.body.startswith(b'{"large"'):
         return replace(entry, body=await blobs.load(engine, entry.body))
     tasks = read_json(entry.body)["tasks"]

@@ -186,7 +186,7 @@ def _read_outcomes(engine: Engine, ids: Sequence[str]) -> Any:
 def run_resolver(
     engine: Engine, resolver: Generator[Collection[str], Any, T], *, patient: bool = True
 ) -> T:
-    """Sends a generator of `flows/resolve_inputs.py` the records that it asks for.
+    """Sends a generator of `tasks/resolve_inputs.py` the records that it asks for.
 
     Returns its result. Raises its errors, and those of `load`.
     """

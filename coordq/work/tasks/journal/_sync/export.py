@@ -17,6 +17,7 @@ from coordq.work.tasks.journal.calls import get_task_and_args, reading_journal
 from coordq.work.tasks.journal.model import WAIT, Entry
 from coordq.work.tasks.journal.saved_journal import SavedJournal, dump_value, read_open_waits
 from coordq.work.tasks.journal.saved_state import read_saved_state
+from coordq.work.tasks.resolve_inputs import resolve, resolve_outcomes
 
 READS_MAX: Final = 10
 """How often a task is read that keeps changing its state in between."""
@@ -24,8 +25,6 @@ READS_MAX: Final = 10
 
 def export_journal(engine: Engine, task_id: str) -> SavedJournal:
     """Returns the journal of a task, with its secrets. Raises as `client.tasks.journal`."""
-    from coordq.work.flows.resolve_inputs import resolve
-
     task, args = engine.run(get_task_and_args(task_id))
     for _ in range(READS_MAX):
         # The checkpoint comes first, so that a running task's journal has all entries before it.
@@ -64,8 +63,6 @@ def _get_checkpoint(engine: Engine, task_id: str) -> dict[str, bytes]:
 
 def _with_whole_body(engine: Engine, entry: Entry) -> Entry:
     """Returns an entry with its blob, or with the results that a wait found too large to copy."""
-    from coordq.work.flows.resolve_inputs import resolve_outcomes
-
     if entry.kind != WAIT or not entry.body.startswith(b'{"large"'):
         return replace(entry, body=blobs.load(engine, entry.body))
     tasks = read_json(entry.body)["tasks"]

@@ -35,7 +35,6 @@ from coordq.errors import (
     TaskCancelled,
     TaskNotFound,
 )
-from coordq.work.flows.resolve_inputs import resolve_outcomes
 from coordq.work.handlers.context_protocols import SpawnRequest, SpawnWrite
 from coordq.work.handlers.replay.errors.final_errors import mark_final
 from coordq.work.handlers.spawn import (
@@ -60,6 +59,7 @@ from coordq.work.tasks.options import with_tenant, without_shedding
 from coordq.work.tasks.output.calls import ChunkWrite
 from coordq.work.tasks.output.model import Chunk
 from coordq.work.tasks.output.sender import ChunkSender
+from coordq.work.tasks.resolve_inputs import resolve_outcomes
 from coordq.work.tasks.result_refs import ParentOutcome
 from coordq.work.tasks.shards.api import flush_outbox
 from coordq.work.tasks.shards.placement import check_shards_exist

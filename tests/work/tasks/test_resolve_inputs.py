@@ -9,7 +9,7 @@ import pytest
 
 from coordq.base.ids import new_id
 from coordq.errors import InvalidArguments
-from coordq.work.flows.resolve_inputs import read_outcome, resolve
+from coordq.work.tasks.resolve_inputs import read_outcome, resolve
 from coordq.work.tasks.result_refs import attach_inputs
 from tests.raising import raises_code
 
