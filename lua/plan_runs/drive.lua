@@ -5,9 +5,10 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  plan      its name
 ARGV[2]  id        the task
-ARGV[3]  replaces  "" or an earlier driver, which the caller knows to have ended
-ARGV[4]  seen      "", or a count of changes: if there was no further one, the next wakes the task
-ARGV[5]  terms     of a new driver: "<1 if it has a budget, else 0> <its tenant>"
+ARGV[3]  seen      "", or a count of changes: if there was no further one, the next wakes the task
+ARGV[4]  replaces  "" or an earlier driver, which the caller knows to have ended
+ARGV[5]  tenant    of a new driver; "" for none
+ARGV[6]  has_budget  of a new driver: 1 or 0
 
 Returns  {driver, changes}  see plan_runs/lib/plan_changed; another driver: nothing was changed
          {}                 there is no such plan
@@ -17,8 +18,11 @@ local key = KEYS[1] .. 'plan:' .. ARG.plan
 redis.call('PERSIST', key)
 local plan_id, driver, changes = unpack(redis.call('HMGET', key, 'id', 'driver', 'changes'))
 if not plan_id then return {} end
-changes = changes or '0'
+changes = tonumber(changes) or 0
 if driver and driver ~= ARG.id and driver ~= ARG.replaces then return { driver, changes } end
-if driver ~= ARG.id then redis.call('HSET', key, 'driver', ARG.id, 'terms', ARG.terms) end
-if ARG.seen == changes then redis.call('HSET', key, 'sleeper', ARG.id) end
+if driver ~= ARG.id then
+  redis.call('HSET', key, 'driver', ARG.id)
+  redis.call('HSET', key, 'driver_tenant', ARG.tenant, 'driver_has_budget', ARG.has_budget)
+end
+if tonumber(ARG.seen) == changes then redis.call('HSET', key, 'sleeper', ARG.id) end
 return { ARG.id, changes }

@@ -19,8 +19,8 @@ from coordq.coordination.plans.plan_copy import AsyncPlanCopy, read_copy
 from coordq.coordination.plans.replication import storage
 from coordq.coordination.plans.replication.open_plans import OpenPlans
 from coordq.coordination.plans.replication.stored_plan import first_cursor
+from coordq.coordination.plans.runs.driver_handover import DriverHandover
 from coordq.coordination.plans.runs.parent import ItemParent
-from coordq.coordination.plans.runs.runner import ItemRuns
 from coordq.engine import keys
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_concurrency import result_of, run_in_thread
@@ -134,8 +134,10 @@ class AsyncPlansAPI(AsyncAPIBase):
             )
         await storage.load(self._engine, cursor)  # it raises if there is no such plan
         tenant = options.get("tenant") or current_tenant()
-        runs = ItemRuns(self._engine, name, cursor.shard)
-        await runs.check_may_drive(str(tenant), has_budget=options.get("budget") is not None)
+        handover = DriverHandover(self._engine, name, cursor.shard)
+        last = await handover.last_driver()
+        has_budget = options.get("budget") is not None
+        await handover.check_may_follow(last, str(tenant), has_budget=has_budget)
         handle: AsyncTaskHandle[Any] = await self._client.tasks.enqueue(
             PLAN, {"plan": name, "again": bool(again)}, **options
         )

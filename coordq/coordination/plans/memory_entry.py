@@ -21,7 +21,7 @@ from coordq.coordination.memory.tiers.calls import tier_status
 from coordq.coordination.memory.work_history.model import SNAPSHOT_NAMESPACE, snapshot_tag
 from coordq.coordination.memory.work_history.task_entries import storable
 from coordq.coordination.plans.plan_copy import read_copy
-from coordq.coordination.plans.runs.runner import ItemRuns
+from coordq.coordination.plans.runs.driver_handover import DriverHandover
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import NamedArguments, named_call
 
@@ -47,7 +47,9 @@ async def read_plan_entry(
     """
     plan = await read_copy(engine, name)
     cursor = plan._cursor  # noqa: SLF001 - not for users
-    tenant = tenant or await ItemRuns(engine, name, cursor.shard).tenant()
+    if not tenant:
+        driver = await DriverHandover(engine, name, cursor.shard).last_driver()
+        tenant = driver.tenant
 
     def make_entry() -> MemoryEntry:
         items: dict[str, Any] = {}

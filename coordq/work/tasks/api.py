@@ -693,7 +693,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         is a lower bound, and its `exact` is False.
         """
         search = self._search(select(state, **filters))
-        return TaskCount(len(await search.rows(max_scanned)), exact=not search.positions)
+        return TaskCount(len(await search.rows(max_scanned)), exact=search.is_exhausted)
 
     async def cancel_many(
         self,

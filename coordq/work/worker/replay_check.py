@@ -35,8 +35,9 @@ from coordq.work.tasks.journal.export import export_journal
 from coordq.work.tasks.journal.history import JournalHistory
 from coordq.work.tasks.journal.model import STOPPED, Entry, describe_call
 from coordq.work.tasks.journal.saved_journal import SavedJournal, dump_value
-from coordq.work.tasks.listing.model import ScanRow, select
+from coordq.work.tasks.listing.model import select
 from coordq.work.tasks.listing.search import AsyncTaskSearch
+from coordq.work.tasks.listing.sources import ScanRow
 from coordq.work.tasks.model import TaskState
 from coordq.work.tasks.record import StatusWord, status_word, status_words
 from coordq.work.tasks.secret_arguments import secrets_of
@@ -242,7 +243,7 @@ async def _find_begun_tasks(engine: AsyncEngine, names: Collection[str]) -> Asyn
     seen: set[str] = set()
     for name in names or [""]:
         search = AsyncTaskSearch(engine, select(name=name), ended=False)
-        while search.positions:
+        while not search.is_exhausted:
             rows = {row.id: row for row in await search.next_rows()}
             for task_id, record in (await read_records(engine, rows.keys() - seen)).items():
                 flags = status_word(status_words(record or b""), StatusWord.FLAGS)

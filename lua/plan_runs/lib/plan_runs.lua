@@ -1,7 +1,7 @@
 --[[
 plan_runs/lib/plan_runs: which task, its run, was started for an item of a plan.
 
-  HASH plan-runs:<plan>    item:<item> -> "<id> task <name> <estimate_ms> <incarnation>"
+  HASH plan-runs:<plan>    item:<item> -> "<id> <name> <estimate_ms> <incarnation>"
                            <id>        -> "" until it has ended, see store_plan_outcome of
                                        tasks/lib/finalize_task
                            cost:<id>   -> the units that it has spent, see plan_runs/lib/run_cost

@@ -13,7 +13,7 @@ from coordq.coordination.memory.model import StoredEntry
 from coordq.coordination.memory.tiers import calls as tiers
 from coordq.coordination.memory.work_history.recorder_settings import forget_summary
 from coordq.coordination.plans import calls as plan_calls
-from coordq.coordination.plans.runs.runner import ItemRuns
+from coordq.coordination.plans.runs.calls import count_changes
 from coordq.engine.call import Call
 from coordq.engine.durability import skip_replica_wait
 from coordq.fleet.agents.calls import reserve_name
@@ -307,7 +307,7 @@ async def plans(run: ScenarioRun) -> None:
         await plan.refresh()
         await plan.detach("task")
     lead, *_ = await run.claim(f"{run.name}/0.0:a")
-    await run.call(ItemRuns(run.client.engine, run.name, 0).drive_call(lead.id, wake_after="0"))
+    await run.call(count_changes(0, run.name, lead.id, wake_after=0))
     await run.client.tasks.cancel_many(queue=run.name, force=True)
     cursor = plan_calls.PlanCursor(run.name, 0)
     cursor = (await run.call(plan_calls.exchange(cursor))).cursor

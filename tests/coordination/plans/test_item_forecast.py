@@ -19,6 +19,7 @@ RUN = ItemRun(
     name="build",
     estimate_ms=8000,
     status="running",
+    incarnation="w#1",
     since_ms=NOW_MS - 2000,
 )
 

@@ -15,6 +15,7 @@ import pytest
 import coordq
 from coordq import Client, Flow, Plan
 from coordq.coordination.plans import keys as plan_keys
+from coordq.coordination.plans.runs import calls as run_calls
 from coordq.coordination.plans.runs._sync.parent import ItemParent
 from coordq.coordination.plans.runs._sync.runner import ItemRuns
 from coordq.coordination.plans.runs.model import ItemStart
@@ -165,9 +166,9 @@ def test_each_script_has_one_effect_after_a_lost_reply(
         runs.start_task_call(
             ItemStart("b", "w#2"), child, parent=ItemParent(client.engine, lead, 0)
         ),
-        runs.detach_call("a", request.id, removed=True),
-        runs.get_call(["a", "b"]),
-        runs.drive_call(lead.id, wake_after="0"),
+        run_calls.detach(0, plan.name, "a", request.id, removed=True),
+        run_calls.get_runs(0, plan.name, ["a", "b"]),
+        run_calls.count_changes(0, plan.name, lead.id, wake_after=0),
     ]
     replies = []
     for call in calls:
@@ -180,7 +181,7 @@ def test_each_script_has_one_effect_after_a_lost_reply(
     assert (proxy.dropped, replies[0].created, replies[1].created) == (5, True, True)
     assert (list(client.tasks.children(lead.id).values()), replies[4]) == (
         [child.id],
-        "0",
+        0,
     )
     assert [run.id for run in replies[3]] == [child.id]
     assert len(client.tasks.list(state="ready")) == 2
@@ -251,7 +252,7 @@ def test_a_refused_start_changes_nothing(client: Client, plan: Plan) -> None:
     assert plan.start("c").created
 
 
-@pytest.mark.parametrize("damage", [b"", b"\xff" * 30, b"v" * 22 + b" flow f 0"], ids=str)
+@pytest.mark.parametrize("damage", [b"", b"\xff" * 30, b"v" * 22 + b" build 0"], ids=str)
 def test_a_damaged_run_harms_only_its_item(
     client: Client, plan: Plan, redis_server: Server, damage: bytes
 ) -> None:

@@ -25,6 +25,7 @@ from coordq.work.tasks.journal.calls import append, read_page
 from coordq.work.tasks.journal.model import Entry, WriteLabel
 from coordq.work.tasks.listing import calls as listing
 from coordq.work.tasks.listing.model import Selection
+from coordq.work.tasks.listing.sources import Source, TaskIndex
 from coordq.work.tasks.queues import calls as queue_calls
 from coordq.work.tasks.resume.calls import resume_task
 from coordq.work.tasks.rewind.calls import rewind_task
@@ -598,7 +599,7 @@ def list_tasks(shard: ShardClient) -> tuple[Call[Any], Check]:
     def check(found: Any) -> None:
         assert len(found.rows) == 1
 
-    return listing.list_tasks(0, "q", Selection(), position="", want=10), check
+    return listing.list_tasks(Source(TaskIndex.READY, 0), Selection(), want=10), check
 
 
 @case

@@ -7,6 +7,8 @@ import math
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Self, Unpack
 
+from coordq.coordination.plans.runs._sync.driver_handover import DriverHandover
+
 from coordq.base.durations import Duration
 from coordq.base.number_validation import whole
 from coordq.base.process_local import ProcessLocal
@@ -19,7 +21,6 @@ from coordq.coordination.plans.replication._sync import storage
 from coordq.coordination.plans.replication.open_plans import OpenPlans
 from coordq.coordination.plans.replication.stored_plan import first_cursor
 from coordq.coordination.plans.runs._sync.parent import ItemParent
-from coordq.coordination.plans.runs._sync.runner import ItemRuns
 from coordq.engine import keys
 from coordq.engine._sync.api_base import APIBase
 from coordq.engine.sync_concurrency import result_of, run_in_thread
@@ -133,8 +134,10 @@ class PlansAPI(APIBase):
             )
         storage.load(self._engine, cursor)  # it raises if there is no such plan
         tenant = options.get("tenant") or current_tenant()
-        runs = ItemRuns(self._engine, name, cursor.shard)
-        runs.check_may_drive(str(tenant), has_budget=options.get("budget") is not None)
+        handover = DriverHandover(self._engine, name, cursor.shard)
+        last = handover.last_driver()
+        has_budget = options.get("budget") is not None
+        handover.check_may_follow(last, str(tenant), has_budget=has_budget)
         handle: TaskHandle[Any] = self._client.tasks.enqueue(
             PLAN, {"plan": name, "again": bool(again)}, **options
         )

@@ -13,6 +13,8 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any, Final
 
+from coordq.coordination.plans.runs._sync.driver_handover import DriverHandover
+
 from coordq.coordination.memory.calls import SHARD, forget
 from coordq.coordination.memory.model import MemoryEntry, new_entry
 from coordq.coordination.memory.scopes import in_tenant
@@ -20,7 +22,6 @@ from coordq.coordination.memory.tiers.calls import tier_status
 from coordq.coordination.memory.work_history.model import SNAPSHOT_NAMESPACE, snapshot_tag
 from coordq.coordination.memory.work_history.task_entries import storable
 from coordq.coordination.plans._sync.plan_copy import read_copy
-from coordq.coordination.plans.runs._sync.runner import ItemRuns
 from coordq.engine.call import NamedArguments, named_call
 from coordq.engine.sync_engine import Engine
 
@@ -44,7 +45,9 @@ def read_plan_entry(engine: Engine, name: str, tenant: str = "") -> Callable[[],
     """
     plan = read_copy(engine, name)
     cursor = plan._cursor  # noqa: SLF001 - not for users
-    tenant = tenant or ItemRuns(engine, name, cursor.shard).tenant()
+    if not tenant:
+        driver = DriverHandover(engine, name, cursor.shard).last_driver()
+        tenant = driver.tenant
 
     def make_entry() -> MemoryEntry:
         items: dict[str, Any] = {}

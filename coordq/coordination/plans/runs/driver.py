@@ -19,6 +19,8 @@ from typing import TYPE_CHECKING, Any, Final
 from coordq.base import clock, inline
 from coordq.base.blocking_waits import waiting
 from coordq.base.ids import created_ms, is_id
+from coordq.coordination.plans.runs import calls
+from coordq.coordination.plans.runs.driver_handover import DriverHandover
 from coordq.coordination.plans.runs.item_updates import is_ended_by_hand
 from coordq.coordination.plans.runs.model import ItemRun, ItemStart
 from coordq.coordination.plans.runs.outlook import PlanOutlook, classify_items
@@ -92,11 +94,12 @@ class _PlanDriver:
         self._ends_at = clock.monotonic() + RUN_MAX_S
 
     async def run(self) -> dict[str, str]:
-        await self._runs.become_driver(self._ctx.task_id, self._ctx._claim.spec)
-        changes = ""
+        handover = DriverHandover(self._plan._engine, self._runs.plan, self._runs.shard)
+        await handover.become_driver(self._ctx.task_id, self._ctx._claim.spec)
+        changes = 0
         while clock.monotonic() < self._ends_at:
             if not (self._refused or self._without_room):  # any change since may have resolved them
-                changes = await self._runs.count_changes(self._ctx.task_id)
+                changes = await self._count_changes()
             await self._plan.refresh()
             await self._plan.sync()  # afterwards, for the items that a task has added at its end
             await self._free_lost_items()
@@ -106,11 +109,16 @@ class _PlanDriver:
             self._ctx.progress(len(outlook.done), len(outlook.statuses), outlook.describe_wait())
             if outlook.can_go_on or self._without_room:
                 await self._wait_for_change(changes)
-            elif await self._runs.count_changes(self._ctx.task_id) == changes:
+            elif await self._count_changes() == changes:
                 return await self._conclude(outlook)
             self._refused.clear()
             self._without_room.clear()
         raise Snooze(0)
+
+    async def _count_changes(self, *, wake_after: int | None = None) -> int:
+        runs = self._runs
+        call = calls.count_changes(runs.shard, runs.plan, self._ctx.task_id, wake_after=wake_after)
+        return await self._plan._engine.run(call)
 
     async def _free_lost_items(self) -> None:
         """Makes the items ready again whose runs a failover has lost."""
@@ -220,17 +228,16 @@ class _PlanDriver:
             self._refused[start.item] = f"It has a run that cannot be read. {advice}"
         self._started.add(run.id)
 
-    async def _wait_for_change(self, seen: str) -> None:
+    async def _wait_for_change(self, seen: int) -> None:
         """Returns if the plan changes within a moment, and raises Snooze otherwise."""
-        task_id = self._ctx.task_id
         # The items may need the slot of its tenant, or the only thread of a test.
         is_in_the_way = getattr(self._ctx._claim, "holds_slots", False) or inline.runner is not None
         quiet_at = clock.monotonic() + (0 if is_in_the_way else QUIET_S)
         while clock.monotonic() < quiet_at:
             await asyncio.sleep(POLL_S)
-            if await self._runs.count_changes(task_id) != seen:
+            if await self._count_changes() != seen:
                 break
-        if await self._runs.count_changes(task_id, wake_after=seen) == seen:
+        if await self._count_changes(wake_after=seen) == seen:
             raise Snooze(TRY_AGAIN_S if self._without_room else SNOOZE_S)
 
     async def _conclude(self, outlook: PlanOutlook) -> dict[str, str]:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from coordq.work.tasks.progress import Progress
+
+RunStatus = Literal["queued", "running", "blocked", "done", "failed", "cancelled"]
 
 FOLLOWED_FIELDS: Final = frozenset({"exists", "run", "status", "progress", "assignee"})
 ENDED_STATUSES: Final = ("done", "failed", "cancelled")
@@ -28,6 +30,16 @@ class ItemStart:
 
 
 @dataclass(frozen=True, slots=True)
+class LastDriver:
+    """The last task that has run a plan, or that runs it now."""
+
+    id: str
+    """Empty if no task has run the plan."""
+    tenant: str
+    has_budget: bool
+
+
+@dataclass(frozen=True, slots=True)
 class ItemRun:
     """The task of an item, as Redis has it now."""
 
@@ -35,9 +47,8 @@ class ItemRun:
     id: str
     name: str
     estimate_ms: int
-    status: str
-    """queued, running, blocked, done, failed or cancelled."""
-    incarnation: str = ""
+    status: RunStatus
+    incarnation: str
     """The id of an edit that added the item for which it was started."""
     has_record: bool = True
     """False when its record has expired, and only its outcome is left."""

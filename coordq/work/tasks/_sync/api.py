@@ -691,7 +691,7 @@ class TasksAPI(APIBase):
         is a lower bound, and its `exact` is False.
         """
         search = self._search(select(state, **filters))
-        return TaskCount(len(search.rows(max_scanned)), exact=not search.positions)
+        return TaskCount(len(search.rows(max_scanned)), exact=search.is_exhausted)
 
     def cancel_many(
         self,

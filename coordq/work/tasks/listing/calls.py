@@ -3,54 +3,51 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 from coordq.base import features
 from coordq.base.json_fields import parse_object
 from coordq.base.untrusted_data import READ_ERRORS, log_unreadable
 from coordq.engine.call import PAGE, Call, NamedArguments, named_call
-from coordq.engine.codes import STATE
 from coordq.errors import UnrecognizedData
 from coordq.work.tasks.blobs.model import inline_part
-from coordq.work.tasks.listing.model import NEVER_MS, ScanRow, Selection
+from coordq.work.tasks.listing.model import Selection
+from coordq.work.tasks.listing.sources import START, Position, Scan, ScanRow, Source
 from coordq.work.tasks.model import Task, read_task, unrecognized_task
 
 
-class Scan(NamedTuple):
-    """What one call has found in one index."""
-
-    rows: list[ScanRow]
-    scanned: int
-    position: str
-    """Where to go on; "" at the end."""
-    last_ms: int = NEVER_MS
-    """The time of the last entry that it looked at, if that is known."""
-
-
 def list_tasks(
-    shard: int, states: str, wanted: Selection, *, position: str, want: int, errors: bool = False
+    source: Source,
+    wanted: Selection,
+    *,
+    position: Position = START,
+    want: int,
+    errors: bool = False,
 ) -> Call[Scan]:
-    """Finds up to `want` tasks in `states`, given as letters. With `errors`, read their errors."""
+    """Finds up to `want` tasks in a source. With `errors`, it also reads their errors."""
+    index, shard = source
     by_error = bool(wanted.error or wanted.group)
-    is_in_history = states[0] in (STATE.SUCCEEDED, STATE.CANCELLED)
 
     def read_row(text: bytes) -> ScanRow:
         head, after, stored = text.decode(errors="replace").split("\n", 2)
         task_id, since_ms, name = head.rsplit(" ", 2)
-        if is_in_history:
-            return ScanRow(task_id, int(since_ms), after, shard, name, summary=stored.encode())
+        if index.is_history:
+            return ScanRow(
+                task_id, int(since_ms), Position(after), shard, name, summary=stored.encode()
+            )
         error = _read_error(inline_part(stored.encode()), name) if errors or by_error else ("", "")
-        return ScanRow(task_id, int(since_ms), after, shard, name, error)
+        return ScanRow(task_id, int(since_ms), Position(after), shard, name, error)
 
     def read(reply: Any) -> Scan:
         scanned, next_position, last_ms, *texts = reply
         rows = [read_row(text) for text in texts]
         if by_error:  # the script cannot filter by errors
             rows = [row for row in rows if wanted.matches_error(*row.error)]
-        return Scan(rows, scanned, next_position.decode(errors="replace"), last_ms)
+        after = Position(next_position.decode(errors="replace")) if next_position else None
+        return Scan(rows, scanned, after, last_ms)
 
     args: NamedArguments = {
-        "states": states,
+        "states": index.value,
         "position": position,
         "want": PAGE if by_error else want,
         "queue": wanted.queue,
@@ -59,10 +56,17 @@ def list_tasks(
         "since_ms": wanted.since_ms,
         "until_ms": wanted.until_ms,
     }
-    if is_in_history:
+    if index.is_history:
         return named_call("history/list", shard, args, read)
     args = {**args, "errors": int(errors or by_error), "worker": wanted.worker}
     return named_call("tasks/list_tasks", shard, args, read)
+
+
+def dead_letters_up_to(failed_ms: int) -> Position:
+    """Returns the position in the dead letters that skips all failures after `failed_ms`."""
+    # tasks/list_tasks continues below a score and a member, and no id sorts above this one.
+    above_all_ids = "z"
+    return Position(f"{failed_ms} {above_all_ids}")
 
 
 def _read_error(stored: bytes, name: str) -> tuple[str, str]:

@@ -4,21 +4,21 @@ from __future__ import annotations
 
 import base64
 import hashlib
-import json
 import re
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import lru_cache
-from typing import Final, NamedTuple, TypedDict, Unpack
+from typing import Final, TypedDict, Unpack
 
-from coordq.base.json_fields import JSONFields, read_json
+from coordq.base.json_fields import JSONFields, dump_json, read_json
 from coordq.base.names import check_is_text
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.errors import InvalidInput
 from coordq.work.tasks import arguments
+from coordq.work.tasks.listing.sources import Position, ScanRow, Source, TaskIndex
 from coordq.work.tasks.model import HELD, Task, TaskState
 from coordq.work.tasks.option_values import to_unix_ms
 from coordq.work.tasks.stored_error import MESSAGE_MAX
@@ -105,21 +105,6 @@ def select_dead_letters(
     return replace(select(TaskState.FAILED, **filters), error=error, group=group)
 
 
-class ScanRow(NamedTuple):
-    """A task that a scan has found."""
-
-    id: str
-    since_ms: int
-    position: str
-    """Where the scan goes on after it."""
-    shard: int = 0
-    name: str = ""
-    error: tuple[str, str] = ("", "")
-    """Type and message, if they were asked for."""
-    summary: bytes = b""
-    """What the history has about a task that has succeeded or was cancelled."""
-
-
 class TaskPage(list[Task]):
     """A list of tasks that also says where the next page begins."""
 
@@ -201,21 +186,25 @@ def _digest(text: str) -> str:
     ).hexdigest()
 
 
-def write_cursor(positions: dict[str, str], search: str) -> str:
-    """Encodes the positions of a search, with a checksum that also covers its description."""
-    text = base64.urlsafe_b64encode(json.dumps(positions).encode()).decode().rstrip("=")
-    return _digest(search + text) + text
+def write_cursor(positions: Mapping[Source, Position], wanted: Selection) -> str:
+    """Encodes the positions of a search, with a checksum that also covers its filters."""
+    entries = [[*source, position] for source, position in positions.items()]
+    encoded = base64.urlsafe_b64encode(dump_json(entries)).decode().rstrip("=")
+    return _digest(f"{wanted}{encoded}") + encoded
 
 
-def read_cursor(cursor: object, search: str) -> dict[str, str]:
+def read_cursor(cursor: object, wanted: Selection) -> dict[Source, Position]:
     """Decodes what `write_cursor` returned. Raises InvalidInput (invalid-cursor)."""
     text = cursor if isinstance(cursor, str) else ""
     checksum = text[:_DIGEST_LENGTH]
     encoded = text[_DIGEST_LENGTH:]
-    if checksum == _digest(search + encoded):
+    if checksum == _digest(f"{wanted}{encoded}"):
         with suppress(*READ_ERRORS):
-            positions = read_json(base64.urlsafe_b64decode(encoded + "=="))
-            return {source: str(position) for source, position in positions.items()}
+            entries = read_json(base64.urlsafe_b64decode(encoded + "=="))
+            return {
+                Source(TaskIndex(index), shard): Position(str(position))
+                for index, shard, position in entries
+            }
     raise InvalidInput(
         "The cursor is not one of this list. Pass the cursor of the previous page with the same "
         "filters, or begin again without a cursor.",

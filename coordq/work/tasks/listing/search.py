@@ -4,8 +4,7 @@
 
 from __future__ import annotations
 
-import heapq
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from math import inf, isfinite
 from typing import Final
@@ -15,29 +14,32 @@ from coordq.base.number_validation import whole
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import PAGE
-from coordq.engine.codes import FLAG, STATE
 from coordq.engine.schema import read_time
 from coordq.work.tasks.calls.queries import by_shard
 from coordq.work.tasks.listing import calls
-from coordq.work.tasks.listing.calls import Scan
-from coordq.work.tasks.listing.model import ScanRow, Selection, TaskPage, read_cursor, write_cursor
+from coordq.work.tasks.listing.model import Selection, TaskPage, read_cursor, write_cursor
+from coordq.work.tasks.listing.sources import (
+    SHOWN_ORDER,
+    START,
+    Position,
+    Scan,
+    ScanRow,
+    Source,
+    TaskIndex,
+    merge_scans,
+)
 from coordq.work.tasks.model import HELD_RETRY_MAX_MS, Task, TaskState
 
-UNFINISHED: Final = (STATE.WAITING, STATE.SCHEDULED, STATE.READY, STATE.RUNNING, STATE.SUSPENDED)
-"""In the order of a task's life, so that a task that moves on during a search is still found."""
-_SHOWN_ORDER: Final = (
-    FLAG.HELD,
-    STATE.RUNNING,
-    STATE.SUSPENDED,
-    STATE.READY,
-    STATE.SCHEDULED,
-    STATE.WAITING,
-    STATE.FAILED,
-    STATE.SUCCEEDED,
-    STATE.CANCELLED,
+_UNFINISHED: Final = (
+    TaskIndex.WAITING,
+    TaskIndex.SCHEDULED,
+    TaskIndex.READY,
+    TaskIndex.RUNNING,
+    TaskIndex.SUSPENDED,
 )
+"""In the order of a task's life, so that a task that moves on during a search is still found."""
 _CALL_WORK: Final = 40
-"""A call that stopped early counts as so many entries, since it may have seen only empty queues."""
+"""The minimum work of a call that stopped early, in entries. It may have seen only empty queues."""
 
 
 async def read_specs(engine: AsyncEngine, ids: Sequence[str]) -> dict[str, Task]:
@@ -51,41 +53,47 @@ async def read_specs(engine: AsyncEngine, ids: Sequence[str]) -> dict[str, Task]
     return found
 
 
-class AsyncTaskSearch:
-    """One search through several sources.
+def _indexes_to_search(wanted: Selection, *, ended: bool) -> list[TaskIndex]:
+    if wanted.held:
+        return [TaskIndex.HELD]
+    if wanted.state:
+        indexes = [TaskIndex(wanted.state.letter)]
+    else:
+        indexes = [*_UNFINISHED, TaskIndex.FAILED, TaskIndex.SUCCEEDED_OR_CANCELLED]
+    return [index for index in indexes if ended or index in _UNFINISHED]
 
-    A source is the index of a state on a shard. Its name is `<letters of states> <shard>`.
-    The held tasks have the letter FLAG.HELD.
+
+class AsyncTaskSearch:
+    """One search through the indexes of all shards. It remembers its position in each of them.
+
+    Args:
+        wanted: The filters.
+        ended: Whether to include tasks that have ended.
+        errors: Whether the rows have the errors of their tasks.
     """
 
     def __init__(
         self, engine: AsyncEngine, wanted: Selection, *, ended: bool = True, errors: bool = False
     ) -> None:
-        """Begins a search.
-
-        Without `ended` it skips the tasks that have ended. With `errors` it reads their errors.
-        """
         self._engine = engine
         self._wanted = wanted
         self._errors = errors
-        if wanted.held:
-            indexes = [FLAG.HELD]
-        elif wanted.state:
-            indexes = [wanted.state.letter]
-        else:
-            indexes = [*UNFINISHED, STATE.FAILED, STATE.SUCCEEDED + STATE.CANCELLED]
-        self.positions = {
-            f"{letters} {shard}": ""
-            for letters in indexes
-            if ended or wanted.held or letters in UNFINISHED
+        self._positions = {
+            Source(index, shard): START
+            for index in _indexes_to_search(wanted, ended=ended)
             for shard in range(engine.shards)
         }
-        """Where to go on in each source that is not exhausted."""
-        self.scanned = 0
+        """Where to continue in each source. A source is removed when it is exhausted."""
+        self._scanned = 0
         self._work = 0
-        self._description = str(wanted)
+        """What counts towards `max_scanned`; see _CALL_WORK."""
         self.large_results = True
         """Whether the tasks of a page have their results, however large they are."""
+
+    @property
+    def is_exhausted(self) -> bool:
+        """Whether every source has been read to its end."""
+        return not self._positions
 
     async def page(
         self, limit: int, cursor: str | None = None, max_scanned: int | None = None
@@ -93,84 +101,89 @@ class AsyncTaskSearch:
         """Returns the next tasks. Raises InvalidOption, InvalidInput (invalid-cursor)."""
         whole("limit", limit)
         if cursor is not None:
-            known = read_cursor(cursor, self._description)
-            self.positions = {source: known[source] for source in self.positions if source in known}
-        tasks_by_id: dict[str, Task] = {}
-        while self._goes_on(max_scanned) and len(tasks_by_id) < limit:
-            for task in await self._load(await self.next_rows(limit - len(tasks_by_id))):
-                tasks_by_id.setdefault(task.id, task)
-        tasks = sorted(tasks_by_id.values(), key=lambda task: _SHOWN_ORDER.index(task.state.letter))
-        after = write_cursor(self.positions, self._description) if self.positions else None
-        return TaskPage(tasks, after, self.scanned)
+            self._resume(cursor)
+        found: dict[str, Task] = {}
+        while self._may_continue(max_scanned) and len(found) < limit:
+            rows = await self.next_rows(limit - len(found))
+            for task in await self._load(rows):
+                found.setdefault(task.id, task)
+        tasks = sorted(found.values(), key=lambda task: SHOWN_ORDER[TaskIndex(task.state.letter)])
+        next_cursor = None if self.is_exhausted else write_cursor(self._positions, self._wanted)
+        return TaskPage(tasks, next_cursor, self._scanned)
 
     async def rows(self, max_scanned: int | None = None) -> list[ScanRow]:
         """Returns the rows of all tasks that match, each once. Raises InvalidOption."""
         rows_by_id: dict[str, ScanRow] = {}
-        while self._goes_on(max_scanned):
+        while self._may_continue(max_scanned):
             rows_by_id |= {row.id: row for row in await self.next_rows()}
         return list(rows_by_id.values())
 
-    def _goes_on(self, max_scanned: int | None) -> bool:
-        may_scan_more = max_scanned is None or self._work < whole("max_scanned", max_scanned, 1)
-        return may_scan_more and bool(self.positions)
-
     async def next_rows(self, limit: int | None = None) -> list[ScanRow]:
-        """Reads each source once, and moves on by up to `limit` rows.
+        """Scans each source once, and returns up to `limit` rows.
 
-        The shards of a state that has ended are merged by time. All other sources take turns.
+        A page of tasks in one ended state has the newest first, whichever shards they are on.
         """
-        by_time = bool(limit and self._wanted.state and self._wanted.state.ended)
-        sources = []
-        for source, position in self.positions.items():
-            scan = await self._scan(source, position, limit or PAGE)
-            self.scanned += scan.scanned
-            self._work += max(scan.scanned, _CALL_WORK if scan.position else 0)
-            sources.append(_ranked_rows(source, scan, by_time=by_time))
-        taken: list[ScanRow] = []
-        is_full = False
-        passed_over = set()  # sources whose next row belongs to the next page
-        for _, _, source, row in heapq.merge(*sources):
-            if source in passed_over or (row.id and is_full):
-                passed_over.add(source)
-                continue
-            self.positions[source] = row.position
-            if row.id:
-                taken.append(row)
-            elif not row.position:
-                del self.positions[source]
-            # After the last row that a shard has sent, its next one may be the newest of all.
-            has_unread_rows = not row.id and bool(row.position)
-            if len(taken) == limit or (by_time and has_unread_rows):
-                is_full = True
-        if by_time and taken and self._wanted.state is TaskState.FAILED:
-            start = f"{taken[-1].since_ms} z"  # for shards without a row yet: skips later failures
-            self.positions = {
-                source: position or start for source, position in self.positions.items()
-            }
-        return taken
+        state = self._wanted.state
+        by_time = bool(limit and state and state.ended)
+        scans = {source: await self._scan(source, limit or PAGE) for source in self._positions}
+        merged = merge_scans(scans, limit, by_time=by_time)
+        self._advance(merged.positions)
+        if by_time and merged.rows and state is TaskState.FAILED:
+            self._skip_failures_after(merged.rows[-1].since_ms)
+        return merged.rows
 
-    async def _scan(self, source: str, position: str, want: int) -> Scan:
-        letters, shard = source.split(" ")
+    def _resume(self, cursor: str) -> None:
+        saved = read_cursor(cursor, self._wanted)
+        self._positions = {source: saved[source] for source in self._positions if source in saved}
+
+    def _may_continue(self, max_scanned: int | None) -> bool:
+        may_scan_more = max_scanned is None or self._work < whole("max_scanned", max_scanned, 1)
+        return may_scan_more and not self.is_exhausted
+
+    async def _scan(self, source: Source, limit: int) -> Scan:
+        position = self._positions[source]
+        # One more row than needed shows whether there is a next page.
         call = calls.list_tasks(
-            int(shard), letters, self._wanted, position=position, want=want + 1, errors=self._errors
+            source, self._wanted, position=position, want=limit + 1, errors=self._errors
         )
-        return await self._engine.run(call)
+        scan = await self._engine.run(call)
+        self._scanned += scan.scanned
+        self._work += scan.scanned if scan.position is None else max(scan.scanned, _CALL_WORK)
+        return scan
+
+    def _advance(self, positions: Mapping[Source, Position | None]) -> None:
+        for source, position in positions.items():
+            if position is None:
+                del self._positions[source]
+            else:
+                self._positions[source] = position
+
+    def _skip_failures_after(self, failed_ms: int) -> None:
+        """Keeps later pages in order if a task fails on a shard that has not given a row yet."""
+        for source, position in self._positions.items():
+            if position == START:
+                self._positions[source] = calls.dead_letters_up_to(failed_ms)
 
     async def _load(self, rows: Sequence[ScanRow]) -> list[Task]:
         """Reads the tasks of rows, except those that are gone or have left the wanted state."""
-        tasks: dict[str, Task | None] = {}
-        for shard in {row.shard for row in rows}:
-            ids = [row.id for row in rows if row.shard == shard]
-            while ids:
-                call = calls.get_records(shard, ids[:PAGE], large=self.large_results)
-                read = await self._engine.run(call)
-                tasks |= zip(ids, read, strict=False)
-                del ids[: len(read)]
-        tasks |= await self._with_due_times([task for task in tasks.values() if task])
-        in_order = (tasks[row.id] or calls.expired_task(row) for row in rows)
+        tasks = await self._read_records(rows)
+        tasks |= await self._with_due_times(tasks.values())
+        in_order = (tasks.get(row.id) or calls.expired_task(row) for row in rows)
         return [task for task in in_order if task and self._wanted.matches_state(task)]
 
-    async def _with_due_times(self, tasks: Sequence[Task]) -> dict[str, Task]:
+    async def _read_records(self, rows: Sequence[ScanRow]) -> dict[str, Task]:
+        """Returns the tasks that still have a record, by id."""
+        found: dict[str, Task] = {}
+        for shard in {row.shard for row in rows}:
+            unread = [row.id for row in rows if row.shard == shard]
+            while unread:
+                call = calls.get_records(shard, unread[:PAGE], large=self.large_results)
+                tasks = await self._engine.run(call)
+                found |= {task.id: task for task in tasks if task}
+                del unread[: len(tasks)]
+        return found
+
+    async def _with_due_times(self, tasks: Iterable[Task]) -> dict[str, Task]:
         """Returns the scheduled tasks with `due_in_ms`, which their records do not have."""
         engine = self._engine
         scheduled = {task.id: task for task in tasks if task.state is TaskState.SCHEDULED}
@@ -186,17 +199,3 @@ class AsyncTaskSearch:
                 if isfinite(left_ms) and not waits_for_code:
                     scheduled[task_id] = replace(task, due_in_ms=round(left_ms))
         return scheduled
-
-
-def _ranked_rows(source: str, scan: Scan, *, by_time: bool) -> list[tuple[int, int, str, ScanRow]]:
-    """Returns the rows of a scan, each after the keys by which all sources are merged.
-
-    A last row without an id marks where the scan ended. It has no position if nothing is left.
-    """
-    end = ScanRow("", scan.last_ms, scan.position)
-    state_order = _SHOWN_ORDER.index(source[0])
-    ranked = []
-    for turn, row in enumerate([*scan.rows, end]):
-        rank = -row.since_ms if by_time else turn
-        ranked.append((rank, state_order, source, row))
-    return ranked

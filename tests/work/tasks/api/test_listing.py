@@ -15,6 +15,7 @@ from coordq.errors import InvalidInput, InvalidOption
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.tasks.listing import calls
 from coordq.work.tasks.listing.model import Selection, TaskPage, group_key
+from coordq.work.tasks.listing.sources import Source, TaskIndex
 from tests.fixtures.commands import end
 from tests.raising import raises_code
 from tests.work.manual_worker import claim_task, claim_tasks, fail, succeed
@@ -169,7 +170,7 @@ def test_large_records_are_read_a_few_at_a_time(client: Client) -> None:
     ids = enqueue(client, 3)
     for held in claim_tasks(client, want=3):
         fail(client, held, "x" * 400_000 + " needle")
-    scan = calls.list_tasks(0, "f", Selection(), position="", want=9, errors=True)
+    scan = calls.list_tasks(Source(TaskIndex.FAILED, 0), Selection(), want=9, errors=True)
 
     assert len(client.engine.run(scan).rows) == 1
     assert len(client.engine.run(calls.get_records(0, ids))) == 1

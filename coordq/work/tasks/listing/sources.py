@@ -1,0 +1,124 @@
+"""The indexes that a search reads, its positions in them, and how their rows are merged. No I/O."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterator, Mapping
+from enum import StrEnum
+from typing import Final, NamedTuple, NewType
+
+from coordq.engine.codes import FLAG, STATE
+
+Position = NewType("Position", str)
+"""Where a scan of an index continues. Only the script that scans the index interprets it."""
+START: Final = Position("")
+
+
+class TaskIndex(StrEnum):
+    """An index of tasks, in the order in which lists show them. Scripts receive the value."""
+
+    HELD = FLAG.HELD
+    RUNNING = STATE.RUNNING
+    SUSPENDED = STATE.SUSPENDED
+    READY = STATE.READY
+    SCHEDULED = STATE.SCHEDULED
+    WAITING = STATE.WAITING
+    FAILED = STATE.FAILED
+    SUCCEEDED_OR_CANCELLED = STATE.SUCCEEDED + STATE.CANCELLED
+    SUCCEEDED = STATE.SUCCEEDED
+    CANCELLED = STATE.CANCELLED
+
+    @property
+    def is_history(self) -> bool:
+        """Whether its tasks are found in the history, which outlives their records."""
+        return self in {TaskIndex.SUCCEEDED_OR_CANCELLED, TaskIndex.SUCCEEDED, TaskIndex.CANCELLED}
+
+
+SHOWN_ORDER: Final = {index: number for number, index in enumerate(TaskIndex)}
+
+
+class Source(NamedTuple):
+    """One index on one shard."""
+
+    task_index: TaskIndex
+    shard: int
+
+
+class ScanRow(NamedTuple):
+    """A task that a scan has found."""
+
+    id: str
+    since_ms: int
+    position: Position
+    """Where the scan continues after this task."""
+    shard: int
+    name: str
+    error: tuple[str, str] = ("", "")
+    """Type and message, if they were asked for."""
+    summary: bytes = b""
+    """What the history has about a task that has succeeded or was cancelled."""
+
+
+class Scan(NamedTuple):
+    """What one call has found in one source."""
+
+    rows: list[ScanRow]
+    scanned: int
+    """How many entries it has looked at, including those that do not match."""
+    position: Position | None
+    """Where the next call continues, or None at the end of the source."""
+    last_ms: int
+    """The time of the last entry that it has looked at, or NEVER_MS if that is unknown."""
+
+
+class MergedScans(NamedTuple):
+    """The rows that were taken from several scans."""
+
+    rows: list[ScanRow]
+    positions: dict[Source, Position | None]
+    """The new position of each source that has advanced, or None if it is exhausted."""
+
+
+class _Step(NamedTuple):
+    """One step through a scan: either past a row, or from its last row to its end."""
+
+    source: Source
+    rank: int
+    """Steps with a lower rank are taken first."""
+    row: ScanRow | None
+    position: Position | None
+
+
+def merge_scans(scans: Mapping[Source, Scan], limit: int | None, *, by_time: bool) -> MergedScans:
+    """Takes up to `limit` rows from the scans. No source advances past a row that was not taken.
+
+    Args:
+        by_time: Whether the newest rows come first. Otherwise the sources take turns.
+    """
+    merged = MergedScans([], {})
+    is_full = False
+    stopped: set[Source] = set()
+    steps_of_sources = [_steps(source, scan, by_time=by_time) for source, scan in scans.items()]
+    for step in heapq.merge(*steps_of_sources, key=_merge_order):
+        if step.row is not None and is_full:
+            stopped.add(step.source)
+        if step.source in stopped:
+            continue
+        merged.positions[step.source] = step.position
+        if step.row is not None:
+            merged.rows.append(step.row)
+            is_full = len(merged.rows) == limit
+        elif by_time and step.position is not None:
+            # The unread rows of this source may be newer than the remaining rows of the others.
+            is_full = True
+    return merged
+
+
+def _steps(source: Source, scan: Scan, *, by_time: bool) -> Iterator[_Step]:
+    for turn, row in enumerate(scan.rows):
+        yield _Step(source, -row.since_ms if by_time else turn, row, row.position)
+    yield _Step(source, -scan.last_ms if by_time else len(scan.rows), None, scan.position)
+
+
+def _merge_order(step: _Step) -> tuple[int, int, int]:
+    return step.rank, SHOWN_ORDER[step.source.task_index], step.source.shard
