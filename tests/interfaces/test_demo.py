@@ -121,11 +121,11 @@ def test_lines_are_counted_as_python_does(tmp_path: Path) -> None:
 
 @pytest.mark.quick
 def test_the_standard_library_is_the_default() -> None:
-    """Without installed packages."""
+    """Without installed packages, and without its tests, which would slow the demo down."""
     found = find_sources(None)
 
     assert len(found) > 500
-    assert not [file for file in found if "site-packages" in file.parts]
+    assert not [file for file in found if {"site-packages", "idle_test"} & set(file.parts)]
     assert Path(os.__file__).resolve() in found
 
 

@@ -28,8 +28,8 @@ def demo_command(cli: GlobalOptions, **options: Any) -> None:
 
     Four workers in two zones measure the Python files of a folder, and publish their findings to a
     slow consumer. Meanwhile the demo kills a worker, kills the leader of the two supervisors, and
-    freezes a zone. It takes about a minute. The exit code is 1 if anything is lost or wrong, or if
-    the fleet does not react to a fault.
+    freezes a zone. It takes about 40 seconds. The exit code is 1 if anything is lost or wrong, or
+    if the fleet does not react to a fault.
 
     It uses a private Redis unless --url is given. With `coordq[web]` it prints a link to the
     dashboard.

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 TOPIC: Final = "audit.findings"
 CAPACITY: Final = 50
-SLOW_S: Final = 60.0
+SLOW_S: Final = 20.0
 """At its slow pace, the consumer would need this long for all findings."""
 
 

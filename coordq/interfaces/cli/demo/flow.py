@@ -23,6 +23,8 @@ COMPLEX: Final = 25
 SKIPPED_FOLDERS: Final = frozenset(
     {"site-packages", "dist-packages", "node_modules", "__pycache__"}
 )
+STDLIB_TESTS: Final = frozenset({"test", "tests", "idle_test"})
+"""Only some installations of Python have these folders, which more than double the work."""
 
 
 def audit_flow(files: Sequence[Path]) -> Flow:
@@ -50,14 +52,15 @@ def _analyze(flow: Flow, audit: Node, file: Path) -> Node:
 def find_sources(path: Path | None, limit: int | None = None) -> list[Path]:
     """Returns the Python files in `path`, by default those of Python's standard library.
 
-    Skips installed packages, caches and hidden folders. Raises InvalidOption if there are too few.
+    Skips installed packages, caches and hidden folders, and the standard library's own tests.
+    Raises InvalidOption if there are too few files.
     """
     root = path if path is not None else Path(sysconfig.get_path("stdlib"))
     if not root.is_dir():
         raise InvalidOption(f"There is no folder {str(root)!r} to audit.", option="path")
-    readable = (
-        file for file in _walk(root.resolve()) if os.access(file, os.R_OK) and file.is_file()
-    )
+    skipped = SKIPPED_FOLDERS if path is not None else SKIPPED_FOLDERS | STDLIB_TESTS
+    found = _walk(root.resolve(), skipped)
+    readable = (file for file in found if os.access(file, os.R_OK) and file.is_file())
     files = sorted(readable)[:limit]
     if len(files) < FILES_MIN:
         raise InvalidOption(
@@ -68,9 +71,9 @@ def find_sources(path: Path | None, limit: int | None = None) -> list[Path]:
     return files
 
 
-def _walk(root: Path) -> Iterator[Path]:
+def _walk(root: Path, skipped: frozenset[str]) -> Iterator[Path]:
     for folder, subfolders, names in os.walk(root):
         subfolders[:] = [
-            name for name in subfolders if name not in SKIPPED_FOLDERS and not name.startswith(".")
+            name for name in subfolders if name not in skipped and not name.startswith(".")
         ]
         yield from (Path(folder, name) for name in names if name.endswith(".py"))

@@ -85,6 +85,10 @@ class Demo:
                 other_zone = self._kill_worker()
                 self._kill_leader()
                 self._freeze(other_zone)
+                self._speed_up()  # the fleet works off its backlog while the partition heals
+                self._wait_for_report("partition-healed", other_zone)
+            else:
+                self._speed_up()
             totals = self._finish()
         except _NotObserved as error:
             missed = str(error)
@@ -147,12 +151,13 @@ class Demo:
         for worker in workers:
             self._fleet.send(worker, signal.SIGCONT)
         self._say(f"Resumed zone {zone} with SIGCONT.")
-        self._wait_for_report("partition-healed", zone)
+
+    def _speed_up(self) -> None:
+        self._consumer.catch_up()
+        self._say(f"The consumer speeds up, after {len(self._consumer.findings):,} findings.")
 
     def _finish(self) -> dict[str, Any] | None:
         """Lets the fleet finish its work, and returns the result of the flow if it has one."""
-        self._consumer.catch_up()
-        self._say(f"The consumer speeds up, after {len(self._consumer.findings):,} findings.")
         tasks = len(self._flow.nodes)
         self._wait_for("all tasks to end", lambda: len(self._history.outcomes) == tasks)
         self._wait_for("the last findings", lambda: not self._client.bus.channel(TOPIC).entries)
