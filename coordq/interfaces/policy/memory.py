@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from coordq.base.ids import is_id
-from coordq.coordination.memory.scopes import ANY_TEAM, check_scope, in_tenant
+from coordq.coordination.memory.scopes import ANY_TEAM, MemoryCaller, check_scope, in_tenant
 from coordq.coordination.memory.validation import check_forgettable_id
 from coordq.coordination.memory.work_history.model import REFINED_TAG, TASK_EVENT_TAG
 from coordq.errors import InvalidOption, NotFound
@@ -45,16 +46,16 @@ class CallerMemory:
         """Returns the full name of a scope, by default the one to write to. Raises Refused."""
         if wanted == "agent" and not self.agent:
             raise InvalidOption("The scope 'agent' needs your name as `agent`.", option="scope")
-        own = self._own_scopes()
-        short_names = {"": own[0], "agent": own[-1]} | ({"tenant": own[0]} if self._tenant else {})
-        is_inner = wanted.startswith(("team:", "agent:"))
-        scope = in_tenant(self._tenant, wanted) if is_inner else short_names.get(wanted, wanted)
-        if self._has(scope):
-            return check_scope(scope)
-        if scope != "tenant":
-            check_scope(scope)  # a typo gets the better message
+        # The memory's own errors give advice for its Python API, so they are replaced below.
+        with suppress(InvalidOption):
+            scope = self._caller.full_scope(wanted or None)
+            if self._has(scope):
+                return scope
+        if wanted != "tenant":
+            check_scope(wanted)  # a typo gets the better message
+        own = " or ".join(self._own_scopes())
         raise permission_denied(
-            f"The scope {wanted!r:.80} is not yours. Use {' or '.join(own)}.", option="scope"
+            f"The scope {wanted!r:.80} is not yours. Use {own}.", option="scope"
         )
 
     def search_scopes(self, wanted: str = "") -> list[str]:
@@ -82,10 +83,14 @@ class CallerMemory:
     def _tenant(self) -> str:
         return self.policy.caller.tenant or ""
 
+    @property
+    def _caller(self) -> MemoryCaller:
+        return MemoryCaller(self._tenant, team="", agent=self.agent, sees_all_tenants=False)
+
     def _own_scopes(self) -> list[str]:
         """Returns the scope that the caller shares with others, and then its private one."""
-        private = [in_tenant(self._tenant, f"agent:{self.agent}")] if self.agent else []
-        return [in_tenant(self._tenant), *private]
+        private = [self._caller.full_scope("agent")] if self.agent else []
+        return [self._caller.default_scope, *private]
 
     def _has(self, scope: str) -> bool:
         return scope.startswith(in_tenant(self._tenant, "team:")) or scope in self._own_scopes()
