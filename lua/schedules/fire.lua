@@ -63,8 +63,16 @@ local function live_runs(runs)
   return live
 end
 
-local function report_skipped(why)
-  redis.call('HSET', key, 'note', now .. ' ' .. words .. ': ' .. why)
+-- `blocked_by` is the id of the run that was in the way, if there was one.
+local function report_skipped(why, blocked_by)
+  redis.call(
+    'HSET',
+    key,
+    'note',
+    now .. ' ' .. words .. ': ' .. why,
+    'blocked_by',
+    blocked_by or ''
+  )
   report('schedule-skipped', words .. ': ' .. why)
 end
 
@@ -79,10 +87,10 @@ local function advance()
   )
 end
 
-local function skip(why)
+local function skip(why, blocked_by)
   redis.call('HINCRBY', key, 'skipped', 1)
   advance()
-  report_skipped(why)
+  report_skipped(why, blocked_by)
   return { 'skipped', why }
 end
 
@@ -151,7 +159,7 @@ local function fire(runs)
     return { 'waiting', live[1].id }
   end
   if #live > 0 and ARG.overlap == 'skip' then
-    return skip('run ' .. live[1].id .. ' has not ended')
+    return skip('run ' .. live[1].id .. ' has not ended', live[1].id)
   end
   local enqueued = create_tasks(ARG.on_full, { group })
   if group.refusal then return refuse_order(string.sub(group.refusal, 2)) end

@@ -20,8 +20,9 @@ Returns  {"ok", version}       also when an earlier call did it
 
 ZSET schedules ranks names by their next occurrence. HASH schedule:<name>: version, what, anchor,
 paused, added, kept; checked, missed_until (see schedules/fire); fired, skipped, missed (how often);
-last (occurrence), note (why one was skipped last), runs (the last ones, a line each, see
-tasks/lib/finalize_task). A new definition keeps the history.
+last (occurrence), note (why one was skipped last), blocked_by (the run that caused that skip, or
+""), runs (the last ones, a line each, see tasks/lib/finalize_task). A new definition keeps the
+history.
 ]]
 --- @once
 --- @include lib/layout

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import shlex
+from collections.abc import Callable
 from pathlib import Path
 from threading import Event
 from typing import Any
@@ -292,17 +293,23 @@ def test_a_retry_waits_for_the_next_end_of_the_flow(shell: Shell, client: Client
 def test_a_wait_is_explained_only_while_nothing_works_on_the_task(client: Client) -> None:
     """A notice about healthy work is noise, but an expired lease is worth one."""
     task_id = client.tasks.enqueue("job").id
-    assert "No worker is alive" in notices.why_task_waits(client, task_id)
+    assert "No worker is alive" in text_of(notices.why_task_waits(client, task_id))
 
     held = claim_task(client)
     report_output(client, held, progress={"done": 1})
-    assert notices.why_task_waits(client, task_id) == ""
+    assert notices.why_task_waits(client, task_id) is None
     leases = f"{keys.root(client.namespace, 0)}lease"
     client.engine.execute(0, "ZADD", leases, 1, held.key)
-    assert "expired" in notices.why_task_waits(client, task_id)
+    assert "expired" in text_of(notices.why_task_waits(client, task_id))
 
     succeed(client, held)
-    assert notices.why_task_waits(client, task_id) == ""
+    assert notices.why_task_waits(client, task_id) is None
+
+
+def text_of(notice: notices.WaitNotice | None) -> str:
+    """Returns the text of a notice that must exist."""
+    assert notice is not None
+    return notice.text
 
 
 def test_a_flow_is_explained_by_the_node_that_is_next(client: Client) -> None:
@@ -314,13 +321,13 @@ def test_a_flow_is_explained_by_the_node_that_is_next(client: Client) -> None:
     assert "It is a callback" in client.tasks.why(handle.get().node("cheer").id)
 
     for name in ("first", "second", "cheer"):
-        assert notices.why_flow_waits(client, handle.id).startswith(f"node {name}: ")
+        assert text_of(notices.why_flow_waits(client, handle.id)).startswith(f"node {name}: ")
         assert f"waits for its node {name}: " in client.tasks.why(handle.id)
         held = claim_task(client, name)
-        assert notices.why_flow_waits(client, handle.id) == ""
+        assert notices.why_flow_waits(client, handle.id) is None
         succeed(client, held)
 
-    assert notices.why_flow_waits(client, handle.id) == ""
+    assert notices.why_flow_waits(client, handle.id) is None
     assert client.tasks.why(handle.id) == "Flow 'f' has succeeded."
 
 
@@ -338,7 +345,7 @@ def test_a_wait_without_a_limit_outlasts_a_failover(
     """Sentinel needs longer than other commands wait for Redis."""
     with connect(sentinel_group.url, namespace=namespace, redis_timeout=30) as client:
         cli = GlobalOptions(redis_timeout=chosen, _client=client)
-        with notices.explaining_wait(cli, lambda *_: "", "it", timeout):
+        with notices.explaining_wait(cli, lambda *_: None, "it", timeout):
             assert client.engine.redis_timeout_s == expected
 
 
@@ -347,18 +354,25 @@ def test_a_wait_prints_each_new_reason_once(
 ) -> None:
     """A position that only counts down must not fill the terminal with notices."""
     monkeypatch.setattr(notices, "FIRST_CHECK_S", 0.001)
-    reasons, all_given = ["3 before it", "", "2 before it", "it is paused"], Event()
+    _, first, waiting = (client.tasks.enqueue("job").id for _ in range(3))
+    assert client.tasks.claim(me="ada")
+    changes: list[Callable[[], object]] = [
+        lambda: None,
+        lambda: client.tasks.cancel(first),
+        lambda: client.queues.pause("default"),
+    ]
+    all_given = Event()
 
-    def explain(_client: Client, _subject: str) -> str:
-        if reasons:
-            return reasons.pop(0)
-        all_given.set()
-        return ""
+    def explain(_client: Client, _subject: str) -> notices.WaitNotice | None:
+        if not changes:
+            all_given.set()
+            return None
+        changes.pop(0)()
+        return notices.why_task_waits(client, waiting)
 
     with notices.explaining_wait(GlobalOptions(_client=client), explain, "it", None):
         assert all_given.wait(60)
 
-    assert capsys.readouterr().err.splitlines() == [
-        "coordq: waiting for it: 3 before it",
-        "coordq: waiting for it: it is paused",
-    ]
+    position, paused = capsys.readouterr().err.splitlines()
+    assert position.startswith("coordq: waiting for it: It waits its turn: 1 tasks are before it")
+    assert paused.startswith("coordq: waiting for it: Queue 'default' is paused.")

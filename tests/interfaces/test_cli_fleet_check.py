@@ -64,7 +64,7 @@ def test_each_check_fails_alone(fleet: Client, shell: Shell) -> None:
     fleet.fleet.set_read_only(on=True, reason="moving", by="ada")
     assert failures(shell) == {
         "read-only": "an operator, ada, has made the fleet read-only (moving): "
-        "no task is enqueued or started. Run: coordq fleet read-only off"
+        "no task is enqueued or started. Run `coordq fleet read-only off`"
     }
     fleet.fleet.set_read_only(on=False)
 

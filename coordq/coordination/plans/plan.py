@@ -55,7 +55,6 @@ from coordq.errors import (
     RedisFull,
     Refused,
     UnrecognizedData,
-    invalid_time,
     suppress_errors,
 )
 from coordq.fleet.agents.selection import update_directory
@@ -513,10 +512,7 @@ class AsyncPlan(PlanView, AsyncAPIBase):
             earlier = milestones.get(name)
             by_ms = earlier.get("by", 0) if isinstance(earlier, dict) else 0
         else:
-            try:
-                by_ms = 0 if by is None else to_unix_ms(by)
-            except InvalidOption as error:
-                raise invalid_time("by", error.message.replace("at=", "by=", 1)) from None
+            by_ms = 0 if by is None else to_unix_ms(by, "by")
         milestones[name] = {"needs": sorted(ids), "by": by_ms}
 
     def remove_milestone(self, name: str) -> None:

@@ -68,7 +68,7 @@ def check_breakers(inspection: Inspection) -> Iterator[CheckFinding]:
     client = inspection.client
     breakers = inspection.read(client.breakers.list)
     if subjects := [breaker.subject for breaker in breakers if breaker.state == "open"]:
-        message = f"open for {join_names(subjects)}. See: coordq fleet breaker list"
+        message = f"open for {join_names(subjects)}. See `coordq fleet breaker list`"
         found = finding("breakers", "warn", one_line(message), open=subjects)
         found = found.with_title(pluralize(len(subjects), "open circuit breaker"))
         yield found.with_link("See the breakers", "/agents", view="breakers")

@@ -34,7 +34,7 @@ def check_full_channels(inspection: Inspection) -> Iterator[CheckFinding]:
     first, *others = [channel.name for channel in channels]
     subject = f"the mailbox {first}" if first.startswith("@") else f"the topic {first}"
     also = f" Also full: {join_names(others)}." if others else ""
-    message = f"{subject} is full: {describe_lags(channels[0].lags)}.{also} See: coordq bus groups"
+    message = f"{subject} is full: {describe_lags(channels[0].lags)}.{also} See `coordq bus groups`"
     found = finding("topics", "bad", one_line(message), full=[first, *others])
     found = found.with_title(f"Full: {subject}")
     yield found.with_link("See who is behind", "/agents", view="topics", channel=first)
@@ -63,7 +63,7 @@ def check_dead_messages(inspection: Inspection) -> Iterator[CheckFinding]:
     for letter in client.bus.dead_letters.list(limit=1):
         message = (
             f"there are dead letters, the newest on {letter.channel} ({letter.reason}). "
-            "See: coordq bus dead-letter list"
+            "See `coordq bus dead-letter list`"
         )
         found = finding("messages", "warn", one_line(message)).with_title("Failed messages")
         yield found.with_link("Review the messages", "/dead-letters/messages")

@@ -20,7 +20,7 @@ from coordq.interfaces.checks.finding import CheckFinding, Grade, finding
 TIMEOUT_S: Final = 3.0
 _UNFINISHED: Final = "Repeat the unfinished `coordq consensus add`, `replace` or `remove`"
 _ADVICE: Final[dict[str, tuple[Grade, str]]] = {
-    "unreachable": ("warn", "Start it, or run: coordq consensus replace {0} NEW"),
+    "unreachable": ("warn", "Start it, or run `coordq consensus replace {0} NEW`"),
     "wrong-identity": ("bad", "Name only the members of one cluster"),
     "catching-up": ("warn", _UNFINISHED),
     "voting": ("warn", ""),
@@ -104,7 +104,7 @@ def check_voters(status: ConsensusStatus) -> Iterator[CheckFinding]:
         grade, advice = _ADVICE[voter.state]
         if voter.state == "unreachable" and not status.has_majority:
             advice = "Check its address, or start it with its data"
-        problem = voter.problem.removeprefix(f"{voter.address}: ").rstrip(".")
+        problem = voter.problem.rstrip(".")
         problem = f": {problem}" if problem else ""
         message = f"{voter.address} ({voter.state}){problem}. {advice.format(voter.address)}"
         yield finding("voter", grade, message.strip(), address=voter.address, state=voter.state)

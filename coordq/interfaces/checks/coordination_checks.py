@@ -54,7 +54,7 @@ def check_gossip(inspection: Inspection) -> Iterator[CheckFinding]:
         yield _check_udp(own, reports, silent)
         key_ids = own.node.key_ids()
     if len(key_ids) > 1 or any(report.key_ids != key_ids for report in reports.values()):
-        message = "a rotation has not ended on all members. See: coordq fleet gossip rotate-key -h"
+        message = "a rotation has not ended on all members. See `coordq fleet gossip rotate-key -h`"
         yield finding("gossip keys", "warn", message)
     yield check_versions(
         [kinship_version(), *(report.kinship_version for report in reports.values())]
@@ -117,7 +117,7 @@ def check_judges(inspection: Inspection) -> Iterator[CheckFinding]:
     message = f"version {judges.version} of the list: {admitted} admitted, {needed} needed"
     if admitted < needed:
         grade = "bad"
-        message = f"{message}. Run: coordq judges admit"
+        message = f"{message}. Run `coordq judges admit`"
     elif settings.get("OPERATOR_PUBLIC_KEY") is None:
         grade = "warn"
         message += ". Whoever can write the file chooses the judges: set COORDQ_OPERATOR_PUBLIC_KEY"

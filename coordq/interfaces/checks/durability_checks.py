@@ -39,12 +39,12 @@ def describe_durability(status: DurabilityStatus) -> tuple[Grade, str]:
     if not status.is_on:
         preparation = "" if replicas and replicas > 1 else "give each primary two replicas, and "
         return "info", (
-            f"off: a failover can lose the last writes. To prevent that, {preparation}run: "
-            "coordq durability on"
+            f"off: a failover can lose the last writes. To prevent that, {preparation}run "
+            "`coordq durability on`"
         )
     if not replicas:
         problem = "Redis does not list its replicas" if replicas is None else "no replica keeps up"
-        return "bad", f"on, but {problem}, so calls fail. Mend that, or run: coordq durability off"
+        return "bad", f"on, but {problem}, so calls fail. Mend that, or run `coordq durability off`"
     if replicas == 1:
         return "warn", (
             "on, but a primary has only one replica. When either of them fails, calls fail until "

@@ -35,7 +35,7 @@ def check_workers(inspection: Inspection) -> Iterator[CheckFinding]:
     if stalled := [worker.name for worker in workers if worker.info.get("state") == "stalled"]:
         message += (
             f"; stalled: {join_names(stalled)}, whose event loop is blocked. "
-            "Run: coordq fleet workers dump-stacks NAME"
+            "Run `coordq fleet workers dump-stacks NAME`"
         )
         grade = "bad"
         title = pluralize(len(stalled), "stalled worker")
@@ -44,7 +44,7 @@ def check_workers(inspection: Inspection) -> Iterator[CheckFinding]:
 
     members = inspection.read(client.fleet.status).workers
     if silent := [member.name for member in members if member.health != "healthy"]:
-        message = f"heartbeats are missing from {join_names(silent)}. See: coordq fleet status"
+        message = f"heartbeats are missing from {join_names(silent)}. See `coordq fleet status`"
         found = finding("heartbeats", "warn", one_line(message), workers=silent)
         found = found.with_title(f"{pluralize(len(silent), 'worker')} with missing heartbeats")
         yield found.with_link("See the workers", "/workers")
@@ -58,14 +58,14 @@ def check_supervisors(inspection: Inspection) -> Iterator[CheckFinding]:
     store = status.consensus or ""
     yield from _check_election(store, status.supervisors)
     if leader is None and store and status.supervisors:
-        message = "none of them is elected, so schedules do not run. See: coordq consensus status"
+        message = "none of them is elected, so schedules do not run. See `coordq consensus status`"
         standby = [supervisor.name for supervisor in status.supervisors]
         yield finding("supervisors", "warn", message, leader=None, standby=standby)
         return
     if leader is None:
         message = (
             "none is running: tasks and schedules run, and workers take back expired claims; but "
-            "partitions are not detected. Run: coordq supervisor"
+            "partitions are not detected. Run `coordq supervisor`"
         )
         yield finding("supervisors", "info", message, leader=None, standby=[])
         return
@@ -149,7 +149,9 @@ def check_read_only(inspection: Inspection) -> Iterator[CheckFinding]:
     if mode is None:
         yield finding("read-only", "ok", "no: tasks can be enqueued and started", read_only=False)
         return
-    command = "Run: coordq fleet read-only off" if mode.by_operator else "See: coordq fleet status"
+    command = (
+        "Run `coordq fleet read-only off`" if mode.by_operator else "See `coordq fleet status`"
+    )
     reason = f" ({mode.reason})" if mode.reason else ""
     message = (
         f"{mode.role}, {mode.who}, has made the fleet read-only{reason}: "

@@ -139,7 +139,7 @@ def check_dead_letters(inspection: Inspection) -> Iterator[CheckFinding]:
     if dead := inspection.stats.dead_letters:
         message = (
             f"{pluralize(dead, 'task')} failed, and will run again only if requeued. "
-            "See: coordq dead-letter list"
+            "See `coordq dead-letter list`"
         )
         found = finding("dead-letters", "warn", message, dead=dead)
         found = found.with_title(pluralize(dead, "dead letter"))

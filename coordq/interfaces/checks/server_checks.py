@@ -204,7 +204,7 @@ def _eviction(info: dict[str, str]) -> CheckFinding:
         return finding("eviction", "ok", message, policy=policy)
     message = (
         f"its maxmemory-policy is {policy}: with a maxmemory, Redis would delete tasks, and "
-        "coordq would refuse it. Run: redis-cli config set maxmemory-policy noeviction"
+        "coordq would refuse it. Run `redis-cli config set maxmemory-policy noeviction`"
     )
     return finding("eviction", "warn", message, policy=policy).with_title("Redis may evict keys")
 
@@ -254,7 +254,7 @@ def _persistence(info: dict[str, str]) -> CheckFinding:
     problem = (
         "only snapshots: a crash loses all later changes" if has_snapshot else "persistence is off"
     )
-    message = f"{problem}. Run: redis-cli config set appendonly yes"
+    message = f"{problem}. Run `redis-cli config set appendonly yes`"
     return finding("persistence", "warn", message, aof=False).with_title(
         "A crash of Redis would lose tasks"
     )
@@ -271,7 +271,7 @@ def _replicas(info: dict[str, str]) -> CheckFinding:
         message = (
             f"{replicas} connected, but the primary has no append-only file. If it restarts empty "
             "or from an old snapshot before a failover, its replicas discard their data too. "
-            "Run: redis-cli config set appendonly yes"
+            "Run `redis-cli config set appendonly yes`"
         )
         return finding("replicas", "warn", message, replicas=replicas)
     return finding("replicas", "ok", f"{replicas} connected", replicas=replicas)

@@ -45,7 +45,7 @@ def check_tasks(inspection: Inspection) -> Iterator[CheckFinding]:
     findings = list(islice(_unserved(inspection), SHOWN_MAX + 1))
     yield from findings[:SHOWN_MAX]
     if len(findings) > SHOWN_MAX:
-        message = "there are more. See: coordq list --state ready"
+        message = "there are more. See `coordq list --state ready`"
         yield finding("tasks", "warn", message).with_title(_UNSERVED)
     elif not findings and not held:
         yield finding("tasks", "ok", "none was found that no worker can run")
@@ -66,8 +66,8 @@ def _held(client: Client, total: int) -> Iterator[CheckFinding]:
         release = f" (release {error['release']})" if "release" in error else ""
         message = (
             f"the handler {name} has {amount}, such as {first.id}{release}: "
-            f"{one_line(str(error.get('problem')))}. Roll the deploy back, or see: "
-            f"coordq why {first.id}"
+            f"{one_line(str(error.get('problem')))}. Roll the deploy back, or see "
+            f"`coordq why {first.id}`"
         )
         found = finding("tasks", "warn", message, task=name, id=first.id, held=len(tasks))
         found = found.with_title(pluralize(total, "held task"))
@@ -146,22 +146,24 @@ def check_schedules(inspection: Inspection) -> Iterator[CheckFinding]:
     views = inspection.read(client.schedules.list)
     workers = inspection.stats.workers
     claimants = inspection.read(active_claimants, client.engine)
-    problems: dict[str, list[str]] = {}
+    names_by_problem: dict[str, list[str]] = {}
     for view in views:
         unserved = ""
         if view.state == "active":
             schedule = with_declared_options(client.engine, view).schedule
             spec = schedule.task_request(0, shard=0).template.spec
             unserved = _why_unserved(client, spec.queue, spec.route, workers, claimants)
-        for problem in filter(None, (view.problem, view.warning, unserved)):
-            problems.setdefault(problem, []).append(view.name)
-    for problem, names in problems.items():
-        is_named = problem.startswith("Schedule ")
-        message = problem if is_named else f"schedule {join_names(names)}: {problem}"
+        for problem in filter(None, (view.problem, unserved)):
+            names_by_problem.setdefault(problem, []).append(view.name)
+    # A warning names its schedule itself.
+    messages = {view.warning: [view.name] for view in views if view.warning}
+    for problem, names in names_by_problem.items():
+        messages[f"schedule {join_names(names)}: {problem}"] = names
+    for message, names in messages.items():
         found = finding("schedules", "warn", message, schedules=names)
         found = found.with_title("Schedules that do not run")
         yield found.with_link("See the schedules", "/schedules")
-    if not problems:
+    if not messages:
         yield finding("schedules", "ok", pluralize(len(views), "schedule"))
 
 

@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from threading import Event
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from coordq.errors import CoordqError, FlowNotFound, TaskNotFound
 from coordq.interfaces.cli.global_options import GlobalOptions
@@ -15,17 +15,26 @@ from coordq.interfaces.cli.task_arguments import parse_value
 from coordq.interfaces.cli.views.table import print_text
 from coordq.interfaces.task_history import find_summary
 from coordq.interfaces.text_format import json_text
-from coordq.work.tasks.builtin_names import VERDICT
+from coordq.work.tasks.builtin_names import PLAN, VERDICT
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
+    from coordq.work.tasks.model import Task
 
 FIRST_CHECK_S: Final = 1.5
 CHECK_MAX_S: Final = 15.0
-_AMOUNTS: Final = re.compile(r"(\d[\w.]*\s*)+")
 _DECIMAL: Final = re.compile(r"-?(0|[1-9][0-9]*)\.[0-9]+")
 
-Explain = Callable[["Client", str], str]
+
+class WaitNotice(NamedTuple):
+    """Why a task or a flow is not running."""
+
+    text: str
+    cause: object
+    """Stays equal while only the numbers in the text change, such as a position in a queue."""
+
+
+Explain = Callable[["Client", str], WaitNotice | None]
 
 
 @contextmanager
@@ -46,15 +55,14 @@ def explaining_wait(
 
     def watch() -> None:
         pause_s = FIRST_CHECK_S
-        last = ""
+        last_cause: object = None
         while not cli.json and not done.wait(pause_s):
             pause_s = min(pause_s * 1.5, CHECK_MAX_S)
             with suppress(CoordqError):  # the wait itself reports it
-                reason = explain(client, subject)
-                kind = _AMOUNTS.sub("", reason)  # a changed number is no new reason
-                if reason and kind != last and not done.is_set():
-                    last = kind
-                    print_text(f"coordq: waiting for {subject}: {reason}", err=True)
+                notice = explain(client, subject)
+                if notice and notice.cause != last_cause and not done.is_set():
+                    last_cause = notice.cause
+                    print_text(f"coordq: waiting for {subject}: {notice.text}", err=True)
 
     thread = BackgroundTasks.start_thread(watch)
     try:
@@ -64,24 +72,36 @@ def explaining_wait(
         thread.join(1.0)
 
 
-def why_task_waits(client: Client, task_id: str) -> str:
-    """Returns why a task is not running; "" if it runs or has ended."""
+def why_task_waits(client: Client, task_id: str) -> WaitNotice | None:
+    """Returns why a task is not running, or None if it runs or has ended."""
     task = client.tasks.get(task_id, load_blobs=False)
     runs = task.state == "running" and (task.lease_left_ms or 0) > 0
     waits_for_judges = task.name == VERDICT and task.progress
     if task.state.ended or (runs and not waits_for_judges):
-        return ""
-    return client.tasks.why(task_id)
+        return None
+    return _explain(client, task)
 
 
-def why_flow_waits(client: Client, flow_id: str) -> str:
-    """Returns why the node that has waited longest is not running; "" while any node runs."""
+def _explain(client: Client, task: Task) -> WaitNotice:
+    from coordq.work.explain._sync.api import find_obstacle  # a short wait never needs it
+
+    obstacle = find_obstacle(client.engine, task.id)
+    # A task may be suspended several times, each time for something else.
+    suspended_ms = task.since_ms if task.state == "suspended" else None
+    report = (task.progress or {}).get("message") if task.name in {PLAN, VERDICT} else None
+    cause = (task.name, task.state, task.held, obstacle, suspended_ms, report)
+    return WaitNotice(client.tasks.why(task.id), cause)
+
+
+def why_flow_waits(client: Client, flow_id: str) -> WaitNotice | None:
+    """Returns why the node that has waited longest is not running, or None if any node runs."""
     nodes = [node for node in client.flows.get(flow_id).nodes if not node.ended]
     nodes = [node for node in nodes if node.state != "waiting"]
     if not nodes or any(node.state == "running" for node in nodes):
-        return ""
+        return None
     oldest = min(nodes, key=lambda node: node.since_ms)
-    return f"node {oldest.key}: {client.tasks.why(oldest.id)}"
+    notice = _explain(client, client.tasks.get(oldest.id, load_blobs=False))
+    return notice._replace(text=f"node {oldest.key}: {notice.text}")
 
 
 def note_number_as_text(cli: GlobalOptions, text: str | None, key: str = "") -> None:

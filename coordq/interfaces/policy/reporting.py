@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from coordq import errors
 from coordq.base.content_hash import digest
 from coordq.interfaces.policy.tokens import Caller
-from coordq.work.tasks.argument_errors import VALIDATOR_CRASHED
+from coordq.work.tasks.argument_errors import ValidatorCrashed
 from coordq.work.tasks.model import Task, TaskState
 
 ERROR_ID_LENGTH: Final = 12
@@ -89,12 +89,14 @@ def public_task_error(task: Task) -> ErrorForCaller | None:
     reason = str(task.reason or "exception").partition(":")[0]
     message = str(task.error.get("message") or reason)
     kind = str(task.error.get("type"))
-    if reason == "rejected" or (reason == "invalid-arguments" and VALIDATOR_CRASHED not in message):
+    if reason == "rejected" or (
+        reason == "invalid-arguments" and kind != ValidatorCrashed.__name__
+    ):
         return ErrorForCaller(reason, message)
     if reason == "approval-rejected":  # who rejected it, and their note, are for the team
         return ErrorForCaller(reason, "The task needed an approval, which was rejected.")
-    if reason == "cancelled":  # a worker's name has that of its host
-        return ErrorForCaller("task-cancelled", message.partition(" while it ran on ")[0])
+    if reason == "cancelled":
+        return ErrorForCaller("task-cancelled", message)
     error_id = _log_task_error(task.id, task.attempt, kind, message)
     if task.state is TaskState.CANCELLED:
         return _hidden("task-cancelled", f"The task was cancelled ({reason}).", error_id)

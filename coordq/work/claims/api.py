@@ -334,7 +334,7 @@ class AsyncClaimedTask(AsyncAPIBase):
         if reason == "deadline":
             why = "its total timeout passed while it ran"
             return self._outcome("failed", error_body(TotalTimeoutExceeded(why), reason)), why
-        why = f"cancelled while it ran on {self.me}"
+        why = "cancelled while it ran"
         return self._outcome("cancelled", error_body(Cancelled(why), reason)), why
 
     async def _commit(self, outcome: TaskOutcome) -> bool:

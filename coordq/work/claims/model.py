@@ -71,9 +71,9 @@ def dump_result(claim: Claim, result: Any) -> bytes:
     except PayloadTooLarge as error:
         raise too_large(f"The result of task {claim.id}", error.facts["size"], VALUE_MAX) from error
     except InvalidArguments as error:
-        why = str(error).partition(": ")[2]
+        problem = error.facts["problem"]
         raise InvalidInput(
-            f"Task {claim.id} cannot have this result: {why}", code="invalid-value"
+            f"Task {claim.id} cannot have this result: {problem}.", code="invalid-value"
         ) from error
 
 

@@ -4,19 +4,20 @@
 
 from __future__ import annotations
 
-import re
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
 from coordq.base import clock
-from coordq.base.ids import shard_of
+from coordq.base.ids import is_id, shard_of
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import FlowNotFound, TaskNotFound, UnrecognizedData
+from coordq.work.claims.calls import Claimant
 from coordq.work.claims.claim_next import active_claimants, is_left_to_workers
 from coordq.work.explain.sentences import (
     SHOWN_MAX,
+    Obstacle,
     can_claim,
     explain_awaited_held_task,
     explain_expired,
@@ -28,6 +29,7 @@ from coordq.work.explain.sentences import (
     explain_unread_signals,
     explain_waiting,
     explain_waiting_steps,
+    obstacle_of,
 )
 from coordq.work.explain.sentences import explain_task as explain
 from coordq.work.explain.wait_graph import explain_deadlock, find_awaited_held_tasks
@@ -39,19 +41,18 @@ from coordq.work.limits.step_calls import get_waiting_steps
 from coordq.work.tasks.blobs.api import read_records
 from coordq.work.tasks.builtin_names import PLAN
 from coordq.work.tasks.calls import queries
-from coordq.work.tasks.calls.read_only import parse_read_only
+from coordq.work.tasks.calls.read_only import ReadOnlyMode, parse_read_only
 from coordq.work.tasks.calls.task_data import get_checkpoints
 from coordq.work.tasks.history.api import find_summary
 from coordq.work.tasks.journal.api import get_children, get_steps
 from coordq.work.tasks.listing.search import read_specs
 from coordq.work.tasks.model import Task, TaskState, format_failed_step, read_task
+from coordq.work.tasks.progress import read_progress
 from coordq.work.tasks.queues.stats import read_workers
 from coordq.work.tasks.rewind.api import read_advice
 
 CHILDREN_MAX: Final = 200
 """How many children of a task an explanation reads."""
-_NAMED_RUN: Final = re.compile(r"\(run ([0-9a-v]{22})\)")
-"""As `PlanOutlook.describe_wait` writes it."""
 
 
 async def explain_task(engine: AsyncEngine, task_id: str) -> str:
@@ -71,6 +72,34 @@ async def explain_task(engine: AsyncEngine, task_id: str) -> str:
     sentence += explain_unread_signals(details.task)
     sentence += await _explain_stalled_children(engine, details.task)
     return sentence + await _explain_awaited_held_tasks(engine, details.task)
+
+
+async def find_obstacle(engine: AsyncEngine, task_id: str) -> Obstacle | None:
+    """Returns why a ready task has not started, or None if the task is not ready.
+
+    Raises TaskNotFound, UnrecognizedData.
+    """
+    details = await engine.run(queries.get_task(task_id))
+    if details.task.state is not TaskState.READY:
+        return None
+    workers = await read_workers(engine)
+    claimants = await _read_claimants(engine, details)
+    read_only = await _read_read_only(engine, shard_of(task_id))
+    return obstacle_of(details, workers, claimants, read_only)
+
+
+async def _read_claimants(engine: AsyncEngine, details: queries.TaskDetails) -> list[Claimant]:
+    """Returns the agents outside workers that are at work and may take a ready task."""
+    if details.task.state is not TaskState.READY or details.is_begun:
+        return []
+    route = details.task.spec.route
+    active = await active_claimants(engine)
+    return [one for one in active if not await is_left_to_workers(engine, one, route)]
+
+
+async def _read_read_only(engine: AsyncEngine, shard: int) -> ReadOnlyMode | None:
+    key = keys.read_only(keys.root(engine.namespace, shard))
+    return parse_read_only(await engine.execute(shard, "GET", key))
 
 
 async def _explain_stalled_children(engine: AsyncEngine, task: Task) -> str:
@@ -95,8 +124,8 @@ async def _explain_stalled_children(engine: AsyncEngine, task: Task) -> str:
 async def _read_named_items(engine: AsyncEngine, driver_id: str) -> list[Task]:
     """Reads the few runs that the task of a plan names in its progress."""
     with suppress(TaskNotFound, UnrecognizedData):
-        progress = (await engine.run(queries.get_task(driver_id))).task.progress or {}
-        ids = _NAMED_RUN.findall(progress.get("message") or "")
+        progress = read_progress((await engine.run(queries.get_task(driver_id))).task.progress)
+        ids = list(filter(is_id, progress.awaited_tasks)) if progress else []
         return list((await read_specs(engine, ids)).values())
     return []
 
@@ -173,16 +202,9 @@ async def _explain_state(engine: AsyncEngine, details: queries.TaskDetails) -> s
         wait = await _among_all_shards(engine, shard_of(task_id), details.limit_wait)
         details = replace(details, limit_wait=wait)
     workers = await read_workers(engine)
-    shard = shard_of(task_id)
-    stopped: bytes | None = await engine.execute(
-        shard, "GET", keys.read_only(keys.root(engine.namespace, shard))
-    )
-    is_ready = details.task.state is TaskState.READY
-    active = await active_claimants(engine) if is_ready and not details.is_begun else set()
-    route = details.task.spec.route
-    claimants = [one for one in active if not await is_left_to_workers(engine, one, route)]
+    read_only = await _read_read_only(engine, shard_of(task_id))
+    claimants = await _read_claimants(engine, details)
     advice = await read_advice(engine, task_id) if details.task.state.ended else ""
-    read_only = parse_read_only(stopped)
     sentence = explain(details, workers, claimants=claimants, stopped=read_only, advice=advice)
     return sentence + waiting_steps + await _explain_step_retries(engine, details.task)
 

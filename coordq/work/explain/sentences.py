@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from enum import Enum, auto
 from typing import Any, Final
 
 from coordq.base.durations import format_duration
@@ -31,11 +32,65 @@ _ADVICE: Final = {
         " (a handler blocks the event loop: `coordq fleet workers dump-stacks NAME` logs where)"
     ),
 }
-WAITS_ITS_TURN: Final = "It waits its turn"
-"""How the sentence begins when only other tasks are before it."""
-
 SHOWN_MAX: Final = 5
 """How many tasks are named."""
+
+
+class Obstacle(Enum):
+    """Why a ready task has not started."""
+
+    ORDERED_KEY = auto()
+    HELD = auto()
+    READ_ONLY = auto()
+    PAUSED = auto()
+    PLAN_ITEM = auto()
+    UNSERVED = auto()
+    LIMIT = auto()
+    NOT_ACCEPTING = auto()
+    OTHER_TASKS = auto()
+    """Nothing is wrong: it only waits for its turn."""
+
+
+def obstacle_of(
+    details: TaskDetails,
+    workers: Sequence[WorkerView],
+    claimants: Iterable[Claimant],
+    stopped: ReadOnlyMode | None,
+) -> Obstacle:
+    """Returns the first obstacle of a ready task. The arguments are those of `explain_task`."""
+    if details.place is not None and details.place.before > 0:
+        return Obstacle.ORDERED_KEY
+    if details.task.held:
+        return Obstacle.HELD
+    if stopped is not None:
+        return Obstacle.READ_ONLY
+    return _obstacle_in_queue(details, workers, _claimant_names(details.task, claimants))
+
+
+def _obstacle_in_queue(
+    details: TaskDetails, workers: Sequence[WorkerView], claimant_names: list[str]
+) -> Obstacle:
+    task = details.task
+    if details.queue.paused:
+        return Obstacle.PAUSED
+    if task.queue == PLAN_ITEMS_QUEUE:
+        return Obstacle.PLAN_ITEM
+    if not claimant_names and explain_unserved(task.queue, task.spec.route, workers):
+        return Obstacle.UNSERVED
+    if details.limit_wait:
+        return Obstacle.LIMIT
+    if not claimant_names and not _accepting_workers(task, workers):
+        return Obstacle.NOT_ACCEPTING
+    return Obstacle.OTHER_TASKS
+
+
+def _claimant_names(task: Task, claimants: Iterable[Claimant]) -> list[str]:
+    return sorted({one.name for one in claimants if one.takes(task.queue, task.spec.route)})
+
+
+def _accepting_workers(task: Task, workers: Sequence[WorkerView]) -> list[WorkerView]:
+    able = (worker for worker in workers if can_claim(worker, task))
+    return [worker for worker in able if worker.info.get("state", "running") == "running"]
 
 
 def explain_task(
@@ -190,10 +245,7 @@ def _explain_state(
     if task.state is TaskState.READY and stopped is not None:
         return _explain_read_only(stopped)
     if task.state is TaskState.READY:
-        claimant_names = sorted(
-            {claimant.name for claimant in claimants if claimant.takes(task.queue, task.spec.route)}
-        )
-        return _explain_ready_task(task, details, workers, claimant_names)
+        return _explain_ready_task(task, details, workers, _claimant_names(task, claimants))
     sentence = _EXPLAIN[task.state](task)
     if task.state is TaskState.RUNNING:
         stalled = {worker.name for worker in workers if worker.info.get("state") == "stalled"}
@@ -237,7 +289,7 @@ def _explain_retention(task: Task, status: RetentionStatus) -> str:
 def _how_to_retry(task: Task) -> str:
     if (task.error or {}).get("reason") == "budget-exceeded":
         return ""  # its error names the command, and a plain retry would fail again
-    if task.reason == "task-failed" and f" {task.id}`" in _message(task):
+    if task.id in (task.error or {}).get("retry_order", ()):
         return ""  # so does the error of a plan, with the tasks that have to be retried first
     if task.args_deleted:
         return " Its arguments were deleted, so it cannot be retried."
@@ -351,19 +403,19 @@ def _explain_ready(
     task: Task, details: TaskDetails, workers: Sequence[WorkerView], claimant_names: list[str]
 ) -> str:
     """Names the first obstacle of a ready task: its queue, no worker, a limit or other tasks."""
-    queue = details.queue
-    if queue.paused:
+    obstacle = _obstacle_in_queue(details, workers, claimant_names)
+    if obstacle is Obstacle.PAUSED:
         return f"Queue {task.queue!r} is paused. Resume it with `coordq queue resume {task.queue}`."
-    if task.queue == PLAN_ITEMS_QUEUE:
+    if obstacle is Obstacle.PLAN_ITEM:
         return "It stands for an item of a plan, and waits for an agent to claim that item."
-    if not claimant_names:
+    if obstacle is Obstacle.UNSERVED:
         unserved = explain_unserved(task.queue, task.spec.route, workers)
-        if unserved:
-            return unserved + _explain_undeclared(task, workers)
-    if details.limit_wait:
+        return unserved + _explain_undeclared(task, workers)
+    if obstacle is Obstacle.LIMIT and details.limit_wait:
         return _explain_limit(details.limit_wait)
-    able = [worker for worker in workers if can_claim(worker, task)]
-    return _explain_position(task, details, able, claimant_names)
+    if obstacle is Obstacle.NOT_ACCEPTING:
+        return _explain_not_accepting([worker for worker in workers if can_claim(worker, task)])
+    return _explain_position(task, details, _accepting_workers(task, workers), claimant_names)
 
 
 def _explain_undeclared(task: Task, workers: Sequence[WorkerView]) -> str:
@@ -449,11 +501,8 @@ def _explain_not_accepting(able: Sequence[WorkerView]) -> str:
 
 
 def _explain_position(
-    task: Task, details: TaskDetails, able: Sequence[WorkerView], claimant_names: list[str]
+    task: Task, details: TaskDetails, accepting: Sequence[WorkerView], claimant_names: list[str]
 ) -> str:
-    accepting = [worker for worker in able if worker.info.get("state", "running") == "running"]
-    if not accepting and not claimant_names:
-        return _explain_not_accepting(able)
     slots = sum(int(worker.info.get("slots", 0)) for worker in accepting)
     busy = sum(int(worker.info.get("running", 0)) for worker in accepting)
     if task.position == 0:
@@ -472,7 +521,7 @@ def _explain_position(
         tenant_share = (
             " Tenants do not take turns in this queue: older tasks of all tenants start first."
         )
-    return f"{WAITS_ITS_TURN}: {position}, {ready}, and {load}.{tenant_share}"
+    return f"It waits its turn: {position}, {ready}, and {load}.{tenant_share}"
 
 
 def _explain_limit(wait: LimitWait) -> str:

@@ -429,9 +429,13 @@ class Context(Generic[ClientT]):
             InvalidInput: A number is not finite, or a text is not text.
         """
         secrets = current_secrets(self._claim)
-        report = self._progress = make_progress(
+        report = make_progress(
             done, total, message, unit=unit, blockers=blockers, remaining=remaining, secrets=secrets
         )
+        self._report_progress(report)
+
+    def _report_progress(self, report: Progress) -> None:
+        self._progress = report
         if self._reporter is not None and not self._over:
             self._reporter.progress(self._claim, report)
 

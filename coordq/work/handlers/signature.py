@@ -31,7 +31,7 @@ from coordq.work.handlers.injection import (
     resolve_hint,
 )
 from coordq.work.tasks.argument_errors import (
-    VALIDATOR_CRASHED,
+    ValidatorCrashed,
     explain_problems,
     invalid_argument,
     no_such_parameter,
@@ -607,7 +607,8 @@ class Signature:
     def _convert_error(self, error: Exception) -> InvalidArguments:
         get_details = getattr(error, "errors", None)
         if get_details is None:
-            return self._invalid("", f"{VALIDATOR_CRASHED}: {first_line(error)}")
+            invalid = self._invalid("", f"they cannot be checked: {first_line(error)}")
+            return ValidatorCrashed(invalid.message, code=invalid.code, **invalid.facts)
         problems: list[ErrorDetails] = get_details(include_url=False, include_context=False)
         return explain_problems(self.task, self.parameters, problems, self.secret_names)
 

@@ -37,7 +37,15 @@ class ScheduleRun(JSONFields):
 class ScheduleView(JSONFields):
     """A schedule and its history."""
 
-    JSON_HIDDEN: ClassVar = ("schedule", "version", "anchor_ms", "kept", "paused", "change")
+    JSON_HIDDEN: ClassVar = (
+        "schedule",
+        "version",
+        "anchor_ms",
+        "kept",
+        "paused",
+        "change",
+        "blocked_by",
+    )
     JSON_PROPERTIES: ClassVar = ("state",)
 
     schedule: Schedule
@@ -61,6 +69,8 @@ class ScheduleView(JSONFields):
     """The last occurrence that was enqueued."""
     note: str = ""
     """Which occurrence was skipped last, and why."""
+    blocked_by: str = ""
+    """The id of the unfinished run that caused that skip, or "" if it had another cause."""
     runs: tuple[ScheduleRun, ...] = ()
     """The last twenty, latest first."""
     problem: str = ""
@@ -324,6 +334,7 @@ def _read_view(
             missed_occurrences=count_or_zero(fields.get("missed")),
             last_ms=last or None,
             note=fields.get("note", b"").partition(b" ")[2].decode(),
+            blocked_by=fields.get("blocked_by", b"").decode(),
             runs=tuple(_read_runs(fields.get("runs", b"").decode(), states.decode())),
         )
     except (*READ_ERRORS, CoordqError) as error:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from coordq.base.masking import ALL_NAMES, find_secrets, is_secret_name, mask_texts, secret_texts
 from coordq.errors import InvalidArguments
@@ -12,8 +12,9 @@ from coordq.work.tasks.type_codec import short_repr
 if TYPE_CHECKING:
     from pydantic_core import ErrorDetails
 
-VALIDATOR_CRASHED: Final = "they cannot be checked"
-"""Precedes the text of an exception that a validator did not raise on purpose."""
+
+class ValidatorCrashed(InvalidArguments):
+    """A validator has raised an unexpected exception, whose text the servers hide from callers."""
 
 
 def explain_problems(

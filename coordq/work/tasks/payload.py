@@ -120,4 +120,5 @@ def why_not_json(path: str, value: Any, *, allow_models: bool = False) -> str:  
 
 
 def _refused(name: str, why: str) -> InvalidArguments:
-    return InvalidArguments(f"The arguments of task {name!r} cannot be sent: {why}.", task=name)
+    message = f"The arguments of task {name!r} cannot be sent: {why}."
+    return InvalidArguments(message, task=name, problem=why)

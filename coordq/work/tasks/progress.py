@@ -34,6 +34,8 @@ class Progress:
     """What it waits for, such as a person's decision."""
     remaining_s: float | None = None
     """The remaining time in seconds, as estimated by the handler."""
+    awaited_tasks: tuple[str, ...] = ()
+    """The ids of tasks that `coordq why` explains too. Only the task of a plan reports them."""
 
     @property
     def fraction(self) -> float | None:
@@ -48,7 +50,12 @@ class Progress:
             "message": self.message,
             "fraction": self.fraction,
         }
-        more = {"unit": self.unit, "blockers": list(self.blockers), "remaining_s": self.remaining_s}
+        more = {
+            "unit": self.unit,
+            "blockers": list(self.blockers),
+            "remaining_s": self.remaining_s,
+            "awaited_tasks": list(self.awaited_tasks),
+        }
         return facts | {name: value for name, value in more.items() if value not in ("", [], None)}
 
     def left_s(self, spent_s: float) -> float | None:
@@ -112,15 +119,19 @@ def read_progress(facts: Mapping[str, Any] | None) -> Progress | None:
         return None
     total = facts.get("total")
     remaining = facts.get("remaining_s")
-    blockers = facts.get("blockers")
     return Progress(
         facts["done"],
         total if _is_number(total) else None,
         str(facts.get("message") or ""),
         str(facts.get("unit") or ""),
-        tuple(map(str, blockers)) if isinstance(blockers, list) else (),
+        _read_strings(facts.get("blockers")),
         remaining if _is_number(remaining) else None,
+        _read_strings(facts.get("awaited_tasks")),
     )
+
+
+def _read_strings(value: object) -> tuple[str, ...]:
+    return tuple(map(str, value)) if isinstance(value, list) else ()
 
 
 def parse_progress(text: bytes | None) -> Progress | None:

@@ -14,14 +14,16 @@ _VALUES: Final = ((str, "hi"), (int, "1"), (float, "1"), (bool, "true"), (list, 
 _PLACEHOLDER: Final = "VALUE"
 
 
-def example_command(agents: Iterable[Agent], queues: Sequence[str]) -> str:
+def example_command(
+    agents: Iterable[Agent], queues: Sequence[str], *, program: str = "coordq"
+) -> str:
     """Returns a `coordq enqueue` for one task of prepared agents; "" if they have none.
 
     It prefers `echo`, which does no harm, and then tasks whose arguments are easy to make up.
     """
     handlers = [handler for agent in agents for handler in agent.handlers.values()]
     echoes = [handler for handler in handlers if handler.name == "echo"]
-    commands = [_command(handler, queues) for handler in echoes or handlers]
+    commands = [f"{program} {_command(handler, queues)}" for handler in echoes or handlers]
     return min(commands, key=lambda command: command.count(_PLACEHOLDER), default="")
 
 
@@ -34,7 +36,7 @@ def _example_value(hint: object) -> str:
 
 
 def _command(handler: Handler, queues: Sequence[str]) -> str:
-    words = ["coordq", "enqueue", handler.name]
+    words = ["enqueue", handler.name]
     for name, hint in handler.signature.parameters.items():
         if name in handler.signature.required:
             words.append(f"{name}={_example_value(hint)}")

@@ -113,10 +113,12 @@ class ScheduleRegistrar:
 
     Args:
         worker: Its name, or "" for a spawner, which stores only what no live worker declares.
+        program: How the commands that it suggests begin.
     """
 
-    def __init__(self, engine: AsyncEngine, *, worker: str) -> None:
+    def __init__(self, engine: AsyncEngine, *, worker: str, program: str = "coordq") -> None:
         self._engine = engine
+        self._program = program
         self._worker = worker
         self._code: LoadedCode | None = None
         self._shards: list[_ShardProgress] = []
@@ -221,10 +223,10 @@ class ScheduleRegistrar:
                 continue
             if not await self._has_code_of(schedule, code):
                 _log.warning(
-                    "agent %s has no task %s here; if it was removed, run: "
-                    "coordq schedule delete %s",
+                    "agent %s has no task %s here; if it was removed, run: %s schedule delete %s",
                     schedule.declared_by,
                     schedule.task,
+                    self._program,
                     name,
                 )
             elif await engine.run(calls.delete_undeclared(shard, view, revision=live.revision)):

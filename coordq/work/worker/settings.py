@@ -93,6 +93,8 @@ class WorkerSettings:
     """Whether to log each task that succeeds or is cancelled. Failures are always logged."""
     release: str = ""
     """The name of the application's release; empty for a hash of its code."""
+    program: str = "coordq"
+    """How the commands that it suggests begin, such as `manage.py coordq`."""
     spawner_fds: tuple[int, ...] = ()
     """File descriptors of the spawner that started it, if any; see `spawner_link.py`."""
     rq: RQSettings | None = None

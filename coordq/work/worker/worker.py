@@ -175,7 +175,9 @@ class Worker:
         self._registrar = AgentRegistrar(
             self._engine, worker=self._name, incarnation=lambda: self._heartbeat.incarnation
         )
-        self._schedules = ScheduleRegistrar(self._engine, worker=self._name)
+        self._schedules = ScheduleRegistrar(
+            self._engine, worker=self._name, program=self._settings.program
+        )
         self._totals = TotalsReporter(self._engine, lambda: self._child_pool.totals().by_agent)
         await self._heartbeat.join()  # as patient as connecting: a Redis that just started may load
         self._code_since_ms = clock.redis_now_ms()

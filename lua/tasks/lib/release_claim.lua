@@ -44,7 +44,7 @@ local function release_claim(task, what, crashed)
     get_limits().release(task, true)
   end
   task.fence = '0'
-  if end_if_cancelled(task, 'cancelled while it ran on ' .. worker) then return end
+  if end_if_cancelled(task, 'cancelled while it ran') then return end
   if task.crashes >= math.max(1, tonumber(option(task, OPTION.MAX_CRASHES) or CRASHES_MAX)) then
     end_task(
       task,

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from coordq import Agent, AsyncClient, connect, connect_async, errors, new_id
+from coordq.base.json_fields import read_json
 from coordq.interfaces.policy.api import CallerPolicy
 from coordq.interfaces.policy.flows import get_task_or_flow
 from coordq.interfaces.policy.memory import CallerMemory, hidden_tags
@@ -17,8 +18,9 @@ from coordq.interfaces.policy.reporting import log_call, public_error, public_ta
 from coordq.interfaces.policy.tokens import Caller
 from coordq.testing import run_burst
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
-from coordq.work.tasks.argument_errors import VALIDATOR_CRASHED
+from coordq.work.tasks.argument_errors import ValidatorCrashed
 from coordq.work.tasks.model import TaskState
+from coordq.work.tasks.stored_error import error_body
 
 ADMIN = Caller("admin", can_write=True)
 READER = Caller("reader", can_write=False)
@@ -268,7 +270,6 @@ async def test_a_caller_hears_only_the_errors_of_a_task_that_were_written_for_it
     cases = [
         ("rejected: secret", "secret", "failed", "rejected", True),
         ("invalid-arguments", "secret", "failed", "invalid-arguments", True),
-        ("invalid-arguments", f"{VALIDATOR_CRASHED} secret", "failed", "task-failed", False),
         ("approval-rejected", "secret", "failed", "approval-rejected", False),
         ("cancelled", "secret", "cancelled", "task-cancelled", True),
         ("dependency: secret", "secret", "cancelled", "task-cancelled", False),
@@ -284,6 +285,10 @@ async def test_a_caller_hears_only_the_errors_of_a_task_that_were_written_for_it
         assert error
         assert (error.code, "secret" in error.message) == (code, is_shown)
         assert ("(exception)" in error.message) == (reason is None)
+    crash = read_json(error_body(ValidatorCrashed("secret"), "invalid-arguments"))
+    hidden = public_task_error(replace(task, error=crash, state=TaskState.FAILED))
+    assert hidden
+    assert (hidden.code, "secret" in hidden.message) == ("task-failed", False)
 
 
 def test_the_log_names_the_caller_and_warns_of_refusals(caplog: pytest.LogCaptureFixture) -> None:

@@ -167,5 +167,6 @@ def parse_reply(address: str, text: bytes | str, status: int) -> EtcdJSON:
         reason = str(reply.get("message") or reply.get("error"))[:300]
     for sign, (error, advice) in _FINAL_ERRORS.items():
         if sign in reason:
-            raise error(f"etcd at {address} refuses: {reason}. {advice}", address=address)
+            message = f"etcd at {address} refuses: {reason}. {advice}"
+            raise error(message, address=address, etcd_error=reason)
     raise EtcdRequestFailed(reason)

@@ -128,7 +128,7 @@ class EtcdMembers:
             return replace(voter, problem=error.message)
         except (EtcdRequestFailed, TimeoutError) as failure:
             state = "wrong-identity" if str(failure) == OTHER_CLUSTER else voter.state
-            return replace(voter, state=state, problem=f"{address}: {str(failure) or NO_ANSWER}.")
+            return replace(voter, state=state, problem=f"{str(failure) or NO_ANSWER}.")
         return voter
 
     async def _own_status(self, address: str) -> tuple[bool, str]:

@@ -92,7 +92,7 @@ class EtcdStore:
         try:
             reply = await self._send("txn", transaction, address)
         except StoreAccessDenied as error:
-            if "permission denied" not in error.message:
+            if "permission denied" not in error.facts.get("etcd_error", ""):
                 raise
             raise StoreAccessDenied(
                 f"etcd {version} at {address} denies permission. The user needs readwrite on the "

@@ -7,8 +7,6 @@ import math
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Self, Unpack
 
-from coordq.coordination.plans.runs._sync.driver_handover import DriverHandover
-
 from coordq.base.durations import Duration
 from coordq.base.number_validation import whole
 from coordq.base.process_local import ProcessLocal
@@ -20,6 +18,7 @@ from coordq.coordination.plans.calls import PlanInfo, PlanOptions
 from coordq.coordination.plans.replication._sync import storage
 from coordq.coordination.plans.replication.open_plans import OpenPlans
 from coordq.coordination.plans.replication.stored_plan import first_cursor
+from coordq.coordination.plans.runs._sync.driver_handover import DriverHandover
 from coordq.coordination.plans.runs._sync.parent import ItemParent
 from coordq.engine import keys
 from coordq.engine._sync.api_base import APIBase

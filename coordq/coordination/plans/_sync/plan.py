@@ -54,7 +54,6 @@ from coordq.errors import (
     RedisFull,
     Refused,
     UnrecognizedData,
-    invalid_time,
     suppress_errors,
 )
 from coordq.fleet.agents._sync.selection import update_directory
@@ -508,10 +507,7 @@ class Plan(PlanView, APIBase):
             earlier = milestones.get(name)
             by_ms = earlier.get("by", 0) if isinstance(earlier, dict) else 0
         else:
-            try:
-                by_ms = 0 if by is None else to_unix_ms(by)
-            except InvalidOption as error:
-                raise invalid_time("by", error.message.replace("at=", "by=", 1)) from None
+            by_ms = 0 if by is None else to_unix_ms(by, "by")
         milestones[name] = {"needs": sorted(ids), "by": by_ms}
 
     def remove_milestone(self, name: str) -> None:

@@ -106,7 +106,7 @@ class _PlanDriver:
             outlook = await self._start_ready()
             if outlook is None or await self._repeat_unsuccessful(outlook):
                 continue
-            self._ctx.progress(len(outlook.done), len(outlook.statuses), outlook.describe_wait())
+            self._ctx._report_progress(outlook.progress())
             if outlook.can_go_on or self._without_room:
                 await self._wait_for_change(changes)
             elif await self._count_changes() == changes:
@@ -252,15 +252,17 @@ class _PlanDriver:
             for item in islice(outlook.waiting, NAMES_MAX)
         ]
         failed_runs = islice(outlook.failed.values(), NAMES_MAX)
-        to_retry = [*failed_runs, self._ctx.task_id, self._ctx._claim.spec.parent]
+        to_retry = list(
+            filter(None, [*failed_runs, self._ctx.task_id, self._ctx._claim.spec.parent])
+        )
         message = (
             f"Plan {self._plan.name!r} cannot go on: of its items, {len(outlook.done)} are done, "
             f"{len(outlook.failed)} have failed, and {len(outlook.waiting)} can never start. "
             f"{' '.join(problems)} Mend the causes, and then retry these tasks in this order: "
-            f"`coordq retry {' '.join(filter(None, to_retry))}`."
+            f"`coordq retry {' '.join(to_retry)}`."
         )
         # With this class, a higher budget retries it together with the items that it has stopped.
-        raise mark_final(TaskFailed(message, id=self._ctx.task_id))
+        raise mark_final(TaskFailed(message, id=self._ctx.task_id, retry_order=to_retry))
 
     async def _describe_failure(self, outlook: PlanOutlook, item: str) -> str:
         if item in self._refused:

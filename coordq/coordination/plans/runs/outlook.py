@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from typing import Final
 
 from coordq.base.wording import join_names
 from coordq.coordination.plans.plan_view import PlanView
+from coordq.work.tasks.progress import Progress, make_progress
+
+NAMED_MAX: Final = 5
+"""How many items of each kind the progress names."""
 
 
 @dataclass(slots=True)
@@ -32,7 +37,12 @@ class PlanOutlook:
         """False if no item will change unless somebody edits the plan or retries a task."""
         return bool(self.ready or self.active or self.left_to_agents)
 
-    def describe_wait(self) -> str:
+    def progress(self) -> Progress:
+        """Returns what the driver reports while it waits."""
+        report = make_progress(len(self.done), len(self.statuses), self._describe_wait())
+        return replace(report, awaited_tasks=tuple(self.active.values())[:NAMED_MAX])
+
+    def _describe_wait(self) -> str:
         """Returns sentences about the items that the plan is waiting for."""
         groups = {
             "Queued or under way": [f"{item} (run {run})" for item, run in self.active.items()],
@@ -40,7 +50,9 @@ class PlanOutlook:
             "Waiting for an agent to claim them or to change their status": self.left_to_agents,
             "Failed": list(self.failed),
         }
-        return " ".join(f"{what}: {join_names(ids, 5)}." for what, ids in groups.items() if ids)
+        return " ".join(
+            f"{what}: {join_names(ids, NAMED_MAX)}." for what, ids in groups.items() if ids
+        )
 
     def describe_obstacle(self, item: str) -> str:
         """Says why a waiting item can never start, once the plan cannot go on."""

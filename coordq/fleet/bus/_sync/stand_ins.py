@@ -103,7 +103,7 @@ class StandInTracker:
         if is_requeued or int(published_ms) < self._created_ms[own]:
             return ""  # the stand-in's own mailbox has not got it
         if is_addressed_to(message, own[1:]) and not self.return_reason(own, message):
-            return LEFT_TO_STAND_IN + own
+            return f"{LEFT_TO_STAND_IN}:{own}"
         return ""
 
     def return_reason(self, group: str, message: Message) -> str:

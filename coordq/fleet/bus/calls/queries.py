@@ -24,9 +24,9 @@ _COUNT_FIELDS = (
 FIGURES = ("taken", "again", "handled", "nacked", "dead", "dropped")
 NAMED_MAX: Final = 10
 """How many groups an error message lists at most."""
-SENT_BY_STAND_IN: Final = "the agent is away, and its stand-in has sent the broadcast"
-LEFT_TO_STAND_IN: Final = "the agent is away, and the broadcast also went to its stand-in "
-"""Reasons for dropping a broadcast. The stand-in's group follows the second."""
+SENT_BY_STAND_IN: Final = "sent-by-stand-in"
+LEFT_TO_STAND_IN: Final = "left-to-stand-in"
+"""Codes for dropping a broadcast. A colon and the stand-in's group follow the second."""
 ENTRIES_MAX: Final = 100_000_000
 BYTES_MAX: Final = 2**40
 
@@ -325,16 +325,20 @@ def get_open_deliveries(
 def credit_stand_in(delivery: GroupDelivery, states: Mapping[str, GroupDelivery]) -> GroupDelivery:
     """Gives an absent agent the state of the stand-in that handles a broadcast for both."""
     acting = delivery
+    reason = ""
     for _ in states:  # the stand-in may have been replaced too
-        if acting.state != "dropped":
+        code, _colon, stand_in = acting.reason.partition(":")
+        if acting.state != "dropped" or code not in {SENT_BY_STAND_IN, LEFT_TO_STAND_IN}:
             break
-        if acting.reason == SENT_BY_STAND_IN:
-            return replace(delivery, state="acknowledged")
-        stand_in = acting.reason.removeprefix(LEFT_TO_STAND_IN)
+        if code == SENT_BY_STAND_IN:
+            reason = reason or "the agent is away, and its stand-in has sent the broadcast"
+            return replace(delivery, state="acknowledged", reason=reason)
+        left = f"the agent is away, and the broadcast also went to its stand-in {stand_in}"
         if stand_in not in states:
-            break
+            return replace(acting, group=delivery.group, reason=left)
+        reason = reason or left
         acting = states[stand_in]
-    return replace(acting, group=delivery.group, reason=acting.reason or delivery.reason)
+    return replace(acting, group=delivery.group, reason=acting.reason or reason)
 
 
 def check_delivered(report: DeliveryReport) -> None:

@@ -17,7 +17,7 @@ from coordq.errors import NotFound, UnrecognizedData
 from coordq.fleet.supervisor.leader_service import LeadershipTerm, ShardService
 from coordq.fleet.supervisor.settings import SupervisorSettings
 from coordq.work.explain import api
-from coordq.work.explain.sentences import WAITS_ITS_TURN
+from coordq.work.explain.sentences import Obstacle
 from coordq.work.flows import lookup
 from coordq.work.flows.status import causes
 from coordq.work.flows.status.causes import Blocker
@@ -138,10 +138,10 @@ class StuckFlowDetector(ShardService):
             return None
         waiting = await self._suspended(term, view)
         for node in causes.oldest_nodes(view, TaskState.READY):
+            if await api.find_obstacle(term.engine, node.id) is Obstacle.OTHER_TASKS:
+                return None
             why = await api.explain_task(term.engine, node.id)
-            waiting.append(
-                (node, None if why.startswith(WAITS_ITS_TURN) else f"is ready, but: {why}")
-            )
+            waiting.append((node, f"is ready, but: {why}"))
         if any(reason is None for _, reason in waiting):
             return None
         return causes.find_blockers(

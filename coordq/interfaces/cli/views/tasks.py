@@ -55,9 +55,10 @@ def _task_note(task: Task) -> str:
 
     if task.held and task.error and "problem" in task.error:
         return one_line(str(task.error["problem"]))
-    text = note(task.error, None if task.state.ended else task.worker)
-    if task.error and task.error.get("type"):
-        text = text.removeprefix("exception: ")  # its type says as much
+    error = task.error
+    if error and error.get("type") and error.get("reason") == "exception":
+        error = {**error, "reason": ""}  # its type says as much
+    text = note(error, None if task.state.ended else task.worker)
     if task.due_in_ms is not None:
         due = _due(task.due_in_ms)
         text = f"{due}; {text}" if text else due

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
@@ -23,7 +22,6 @@ LATEST_FLOWS: Final = 5
 SEARCH_WAIT_S: Final = 0.25
 """When the checks that search take longer, the page shows what they found last time."""
 _WORST_FIRST: Final = ("bad", "warn", "info")
-_LAST_COMMAND: Final = re.compile(r": ((?:coordq|redis-cli) [\w -]+)$")
 
 
 def _overview(visit: Visit) -> Context:
@@ -57,9 +55,8 @@ def _by_title(findings: list[CheckFinding]) -> dict[str, list[CheckFinding]]:
     return groups
 
 
-def _sentence(message: str) -> str:
-    """Turns a line for the terminal into a sentence, with its command marked as code."""
-    text = _LAST_COMMAND.sub(r" `\1`", message)
+def _sentence(text: str) -> str:
+    """Turns a line for the terminal into a sentence."""
     return text[:1].upper() + text[1:] + ("" if text.endswith((".", "?")) else ".")
 
 

@@ -3,20 +3,21 @@
 
 from __future__ import annotations
 
-import re
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
 from coordq.base import clock
-from coordq.base.ids import shard_of
+from coordq.base.ids import is_id, shard_of
 from coordq.engine import keys
 from coordq.engine.sync_engine import Engine
 from coordq.errors import FlowNotFound, TaskNotFound, UnrecognizedData
 from coordq.work.claims._sync.claim_next import active_claimants, is_left_to_workers
+from coordq.work.claims.calls import Claimant
 from coordq.work.explain._sync.wait_graph import explain_deadlock, find_awaited_held_tasks
 from coordq.work.explain.sentences import (
     SHOWN_MAX,
+    Obstacle,
     can_claim,
     explain_awaited_held_task,
     explain_expired,
@@ -28,6 +29,7 @@ from coordq.work.explain.sentences import (
     explain_unread_signals,
     explain_waiting,
     explain_waiting_steps,
+    obstacle_of,
 )
 from coordq.work.explain.sentences import explain_task as explain
 from coordq.work.flows._sync.lookup import get_flow_view
@@ -38,19 +40,18 @@ from coordq.work.limits.step_calls import get_waiting_steps
 from coordq.work.tasks.blobs._sync.api import read_records
 from coordq.work.tasks.builtin_names import PLAN
 from coordq.work.tasks.calls import queries
-from coordq.work.tasks.calls.read_only import parse_read_only
+from coordq.work.tasks.calls.read_only import ReadOnlyMode, parse_read_only
 from coordq.work.tasks.calls.task_data import get_checkpoints
 from coordq.work.tasks.history._sync.api import find_summary
 from coordq.work.tasks.journal._sync.api import get_children, get_steps
 from coordq.work.tasks.listing._sync.search import read_specs
 from coordq.work.tasks.model import Task, TaskState, format_failed_step, read_task
+from coordq.work.tasks.progress import read_progress
 from coordq.work.tasks.queues._sync.stats import read_workers
 from coordq.work.tasks.rewind._sync.api import read_advice
 
 CHILDREN_MAX: Final = 200
 """How many children of a task an explanation reads."""
-_NAMED_RUN: Final = re.compile(r"\(run ([0-9a-v]{22})\)")
-"""As `PlanOutlook.describe_wait` writes it."""
 
 
 def explain_task(engine: Engine, task_id: str) -> str:
@@ -70,6 +71,34 @@ def explain_task(engine: Engine, task_id: str) -> str:
     sentence += explain_unread_signals(details.task)
     sentence += _explain_stalled_children(engine, details.task)
     return sentence + _explain_awaited_held_tasks(engine, details.task)
+
+
+def find_obstacle(engine: Engine, task_id: str) -> Obstacle | None:
+    """Returns why a ready task has not started, or None if the task is not ready.
+
+    Raises TaskNotFound, UnrecognizedData.
+    """
+    details = engine.run(queries.get_task(task_id))
+    if details.task.state is not TaskState.READY:
+        return None
+    workers = read_workers(engine)
+    claimants = _read_claimants(engine, details)
+    read_only = _read_read_only(engine, shard_of(task_id))
+    return obstacle_of(details, workers, claimants, read_only)
+
+
+def _read_claimants(engine: Engine, details: queries.TaskDetails) -> list[Claimant]:
+    """Returns the agents outside workers that are at work and may take a ready task."""
+    if details.task.state is not TaskState.READY or details.is_begun:
+        return []
+    route = details.task.spec.route
+    active = active_claimants(engine)
+    return [one for one in active if not is_left_to_workers(engine, one, route)]
+
+
+def _read_read_only(engine: Engine, shard: int) -> ReadOnlyMode | None:
+    key = keys.read_only(keys.root(engine.namespace, shard))
+    return parse_read_only(engine.execute(shard, "GET", key))
 
 
 def _explain_stalled_children(engine: Engine, task: Task) -> str:
@@ -94,8 +123,8 @@ def _explain_stalled_children(engine: Engine, task: Task) -> str:
 def _read_named_items(engine: Engine, driver_id: str) -> list[Task]:
     """Reads the few runs that the task of a plan names in its progress."""
     with suppress(TaskNotFound, UnrecognizedData):
-        progress = (engine.run(queries.get_task(driver_id))).task.progress or {}
-        ids = _NAMED_RUN.findall(progress.get("message") or "")
+        progress = read_progress((engine.run(queries.get_task(driver_id))).task.progress)
+        ids = list(filter(is_id, progress.awaited_tasks)) if progress else []
         return list((read_specs(engine, ids)).values())
     return []
 
@@ -172,16 +201,9 @@ def _explain_state(engine: Engine, details: queries.TaskDetails) -> str:
         wait = _among_all_shards(engine, shard_of(task_id), details.limit_wait)
         details = replace(details, limit_wait=wait)
     workers = read_workers(engine)
-    shard = shard_of(task_id)
-    stopped: bytes | None = engine.execute(
-        shard, "GET", keys.read_only(keys.root(engine.namespace, shard))
-    )
-    is_ready = details.task.state is TaskState.READY
-    active = active_claimants(engine) if is_ready and not details.is_begun else set()
-    route = details.task.spec.route
-    claimants = [one for one in active if not is_left_to_workers(engine, one, route)]
+    read_only = _read_read_only(engine, shard_of(task_id))
+    claimants = _read_claimants(engine, details)
     advice = read_advice(engine, task_id) if details.task.state.ended else ""
-    read_only = parse_read_only(stopped)
     sentence = explain(details, workers, claimants=claimants, stopped=read_only, advice=advice)
     return sentence + waiting_steps + _explain_step_retries(engine, details.task)
 

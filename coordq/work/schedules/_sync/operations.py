@@ -67,9 +67,10 @@ def _with_warning(view: ScheduleView, now_ms: int) -> ScheduleView:
 def _why_not_firing(view: ScheduleView, now_ms: int) -> str:
     """Returns what holds up an active schedule; "" if nothing does."""
     unfinished = [run for run in view.runs if run.state is None or not run.state.ended]
-    # The note of a schedule that skipped a run names the task that was in the way.
     blocking = [
-        run for run in unfinished if run.id in view.note and now_ms - run.enqueued_ms >= OVERDUE_MS
+        run
+        for run in unfinished
+        if run.id == view.blocked_by and now_ms - run.enqueued_ms >= OVERDUE_MS
     ]
     if blocking and view.schedule.overlap == "skip":
         return (
@@ -116,7 +117,7 @@ def list_schedules(engine: Engine) -> list[ScheduleView]:
         views += list_on_shard(engine, shard)
     for index, view in enumerate(views):
         # A list has the state in which each run has ended. It may have been requeued since.
-        if any(run.state is not None and run.id in view.note for run in view.runs):
+        if any(run.state is not None and run.id == view.blocked_by for run in view.runs):
             with suppress(NotFound, UnrecognizedData):
                 views[index] = get(engine, view.name)
     return sorted(views, key=lambda view: view.name)

@@ -411,6 +411,9 @@ class ChildMain:
         profiles = [agent.metadata.to_json() for agent in self._agents]
         queues = self._queue_names
         groups = self._messages.groups if self._messages else None
+        example = ""
+        if self._settings.reload:
+            example = example_command(self._agents, queues, program=self._settings.program)
         return {
             "event": "ready",
             "agents": describe_agents(self._agents),
@@ -424,7 +427,7 @@ class ChildMain:
             "modules": task_modules(self._agents),
             "groups": groups.versions if groups else [],
             "visibilities_s": [group.visibility_s for group in groups.settings] if groups else [],
-            "example": example_command(self._agents, queues) if self._settings.reload else "",
+            "example": example,
         }
 
     # -- messages from the parent --------------------------------------------------------------

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import logging
-import re
 import sys
 from typing import Any
 
@@ -36,22 +34,12 @@ class Command(BaseCommand):
             self.stderr.write(str(error), str)
             sys.exit(1)
         connections.close_all()  # a worker's parent would hold them for ever
-        logging.getLogger("coordq.worker").addFilter(_name_manage_py)
         sys.exit(_run(words))
 
     def handle(self, *args: str, **options: Any) -> None:
         """Runs the command for `call_command`. Raises CommandError with its exit code."""
         if code := _run(list(args)):
             raise CommandError(f"coordq ended with exit code {code}.", returncode=code)
-
-
-def _name_manage_py(record: logging.LogRecord) -> bool:
-    """Corrects the commands that the worker suggests: plain `coordq` would reach another Redis."""
-    text, count = re.subn("(`|Try: |run: )coordq ", r"\1manage.py coordq ", record.getMessage())
-    if count:
-        record.msg = text
-        record.args = ()
-    return True
 
 
 def _run(words: list[str]) -> int:
