@@ -133,7 +133,9 @@ def test_stand_in_reads_a_broadcast_once(
     wait_until(lambda: "bob tea" in read(tmp_path), what="bob for himself")
     wait_until(lambda: is_empty(client, "@ann", "@bob"), what="empty mailboxes")
     assert sorted(read(tmp_path)) == ["bob lunch", "bob mail", "bob tea"]
-    assert client.bus.delivery(tea.id).acknowledged == ("@ann", "@bob")
+    report = client.bus.delivery(tea.id)
+    assert report.acknowledged == ("@ann", "@bob")
+    assert report.groups[0].reason.endswith("also went to its stand-in @bob")
 
 
 def test_stand_in_reads_a_broadcast_that_only_the_other_agent_may_receive(
