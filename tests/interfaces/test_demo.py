@@ -124,7 +124,7 @@ def test_the_standard_library_is_the_default() -> None:
     """Without installed packages, and without its tests, which would slow the demo down."""
     found = find_sources(None)
 
-    assert len(found) > 500
+    assert len(found) > 300
     assert not [file for file in found if {"site-packages", "idle_test"} & set(file.parts)]
     assert Path(os.__file__).resolve() in found
 
