@@ -12,5 +12,10 @@ def state(client: Client, name: str) -> str:
 
 
 def wait_until_hosted(client: Client, *names: str) -> None:
-    """Wait until all these agents have a worker."""
-    wait_until(lambda: {state(client, name) for name in names} == {"hosted"}, what="the agents")
+    """Wait until all these agents have a worker, and are in the registry."""
+
+    def is_hosted(name: str) -> bool:
+        # A heartbeat may show the agent before its worker has registered it.
+        return state(client, name) == "hosted" and client.agents.directory.entry(name) is not None
+
+    wait_until(lambda: all(map(is_hosted, names)), what="the agents")
