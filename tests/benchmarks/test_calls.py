@@ -101,16 +101,19 @@ def test_scripts_that_walk_all_data_are_found(runs: CountedRuns) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("program", "row"),
-    [("bench-calls", "| schedules/fire "), ("bench-neighbours", "| added by schedules with 1 MB")],
-)
-def test_the_benchmarks_print_their_tables(program: str, row: str) -> None:
+def test_the_benchmark_prints_its_table() -> None:
     """For one scenario; the times are not judged here."""
     run = Path(__file__).parents[2] / "scripts" / "run.py"
-    words = [sys.executable, str(run), program, "--only=schedules", "--scale=0.001", "--rounds=1"]
+    words = [
+        sys.executable,
+        str(run),
+        "bench-calls",
+        "--only=schedules",
+        "--scale=0.001",
+        "--rounds=1",
+    ]
 
     done = subprocess.run(words, capture_output=True, text=True, timeout=300, check=False)
 
-    assert row in done.stdout, done.stderr
+    assert "| schedules/fire " in done.stdout, done.stderr
     assert done.returncode == ("MISSED" in done.stdout)

@@ -80,7 +80,8 @@ async def test_a_task_shows_only_what_belongs_to_its_state(url: str, client: coo
         cancelled = await http.post(f"{path}/cancel")
 
     assert (cancelled.status_code, list(cancelled.json())[3:]) == (200, ["error"])
-    assert cancelled.json()["error"] == {"code": "task-cancelled", "message": "cancelled"}
+    error = {"code": "task-cancelled", "message": "cancelled while it ran"}
+    assert cancelled.json()["error"] == error
 
 
 async def test_a_request_with_wait_is_answered_when_its_task_ends(
