@@ -44,6 +44,8 @@ _POOL_MODULES: Final = ("multiprocessing.", "concurrent.futures.", "joblib.", "l
 
 _ended: Final[WeakSet[object]] = WeakSet()
 """The processes that their owner has ended."""
+_being_fed: Final[WeakSet[object]] = WeakSet()
+"""The processes that were given to `communicate`, which closes stdin after the last input."""
 _pollers: Final[WeakValueDictionary[int, _ProcessPoller]] = WeakValueDictionary()
 """By session, while somebody waits."""
 _numbers: Final = itertools.count(1)
@@ -58,8 +60,10 @@ class _PopenHandle:
         self.marker = marker
 
     def is_helper(self) -> bool:
-        stdin = getattr(self._process(), "stdin", None)
-        return stdin is not None and not stdin.closed and not self.was_reaped()
+        process = self._process()
+        if process is None or process.stdin is None or process in _being_fed:
+            return False
+        return not process.stdin.closed and not self.was_reaped()
 
     def was_reaped(self) -> bool:
         process = self._process()
@@ -192,6 +196,11 @@ class SubprocessOwner:
         self._handles[pid] = handle
         if self.outer is not None:
             self.outer.add(pid, handle)
+
+    def marker_of(self, pid: int) -> str:
+        """Returns the value of `VARIABLE` for one of its running processes, or ""."""
+        handle = self._handles.get(pid)
+        return "" if handle is None or handle.was_reaped() else handle.marker
 
     async def end(self) -> None:
         """Ends its processes and all below them, except helpers. Returns when they have exited."""
@@ -339,7 +348,7 @@ def track() -> None:
     if getattr(subprocess.Popen, "__module__", "") == "subprocess":  # a test may have mocked it
         _wrap(subprocess.Popen, "__init__", _start_process)
         _wrap(subprocess.Popen, "wait", _wait_for_process)
-        _wrap(subprocess.Popen, "communicate", _wait_for_process)
+        _wrap(subprocess.Popen, "communicate", _communicate)
     when_imported("multiprocessing.process", _track_multiprocessing)
     _disown_forks()
     _wrap(threading.Thread, "start", _start_thread)
@@ -407,7 +416,10 @@ async def _start_transport(start: Callable[..., Any], /, *args: Any, **kwargs: A
         return await start(*args, **kwargs)
     kwargs["env"] = owner.before_start(kwargs.get("env"))
     transport, protocol = await start(*args, **kwargs)
-    owner.add(transport.get_pid(), _TransportHandle(transport, kwargs["env"][VARIABLE]))
+    pid = transport.get_pid()
+    # Unlike uvloop, asyncio starts the process with `Popen`, whose wrapper replaces the marker.
+    marker = owner.marker_of(pid) or kwargs["env"][VARIABLE]
+    owner.add(pid, _TransportHandle(transport, marker))
     return transport, protocol
 
 
@@ -418,6 +430,11 @@ def _wait_for_process(wait: Callable[..., Any], process: Any, /, *args: Any, **k
     if process in _ended and not had_ended and owner_of_caller() and sys.exception() is None:
         raise asyncio.CancelledError
     return result
+
+
+def _communicate(call: Callable[..., Any], process: Any, /, *args: Any, **kwargs: Any) -> Any:
+    _being_fed.add(process)
+    return _wait_for_process(call, process, *args, **kwargs)
 
 
 def _start_thread(start: Callable[..., None], thread: threading.Thread, /) -> None:

@@ -37,10 +37,10 @@ from coordq.work.tasks.model import TaskState
 from coordq.work.tasks.results.completion import CompletionKind
 from coordq.work.worker.child.claiming.late_options import LateOptions, declarations_of
 from coordq.work.worker.child.reporting.progress_reporter import ProgressReporter
+from coordq.work.worker.child.running.end_hooks import notice_agents
 from coordq.work.worker.child.running.executor import Executor
 from coordq.work.worker.child.running.input_loader import InputLoader, needs_inputs
 from coordq.work.worker.child.startup.builtin_tasks import builtin
-from coordq.work.worker.child.startup.end_hooks import notice_agents
 
 CLAIMANT: Final = "inline/0.0:a"
 LEASE_MS: Final = 3_600_000

@@ -45,8 +45,8 @@ if TYPE_CHECKING:
 SHELL: Final = "shell"
 """The role of every shell agent, and the default name of its task."""
 DEPENDENCIES_MAX: Final = 1000
-EXPANDED_VALUES_MAX: Final = 2 * VALUES_MAX
-"""In the arguments of all tasks of a request. Each task of a map has a copy of its `args`."""
+REQUEST_VALUES_MAX: Final = 2 * VALUES_MAX
+"""How many JSON values the arguments of all tasks of one request may have."""
 
 
 @dataclass(slots=True)
@@ -143,10 +143,10 @@ class CallerPolicy:
             InvalidInput: The arguments do not fit the task, or an option is not valid.
         """
         options = options or {}
-        definition = await self.check_task(name, options, **server_options)
+        definition = await self._check_task(name, options, **server_options)
         declared = definition.options if definition else {}
         check_nesting(args)
-        self.count_arguments(args)
+        self._count_arguments(args)
         await self.client.catalog.check_arguments(name, args)
         if "depends_on" in options:
             await self._check_dependencies(options["depends_on"])
@@ -157,16 +157,16 @@ class CallerPolicy:
         declared = fill_keys(name, args, declared)
         return for_enqueue(self.caller, merge_options(options, server_options), declared)
 
-    def count_arguments(self, args: Mapping[str, Any]) -> None:
+    def _count_arguments(self, args: Mapping[str, Any]) -> None:
         """Counts the values of a task that is about to be checked. Raises PayloadTooLarge."""
-        self._checked_values += count_values(args, EXPANDED_VALUES_MAX)
-        if self._checked_values > EXPANDED_VALUES_MAX:
+        self._checked_values += count_values(args, REQUEST_VALUES_MAX)
+        if self._checked_values > REQUEST_VALUES_MAX:
             raise PayloadTooLarge(
-                f"The tasks of a request may have {EXPANDED_VALUES_MAX:,} JSON values in their "
+                f"The tasks of a request may have {REQUEST_VALUES_MAX:,} JSON values in their "
                 "arguments. Pass a reference to large values, or send fewer tasks at once."
             )
 
-    async def check_task(
+    async def _check_task(
         self, name: str, options: Mapping[str, Any], /, **server_options: Any
     ) -> TaskDefinition | None:
         """Checks the name and options of a task. Returns None if it is for an outside agent."""

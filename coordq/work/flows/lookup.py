@@ -1,4 +1,4 @@
-"""Reads or deletes one flow, and reads its progress, for `client.flows`, plans and the leader."""
+"""Reads or deletes one flow, and reads its progress."""
 
 # This module has a sync twin: run scripts/generate_sync_client.py after a change.
 

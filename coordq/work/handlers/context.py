@@ -731,7 +731,7 @@ class Context(Generic[ClientT]):
                 to that of this task, and the `result_ttl` to a day.
 
         Returns:
-            By item, the id of its task or flow. Items that were done without one are left out.
+            By item, the id of its task. Items that were done without one are left out.
 
         Raises:
             TaskFailed: Items have failed or can never start, and the message names them. It is

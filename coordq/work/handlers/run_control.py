@@ -130,8 +130,8 @@ def stop_reason(ctx: Context) -> Suspended | None:
     return None if ctx._run is None else ctx._run.ended_by
 
 
-def has_given_up_wait(ctx: Context) -> bool:
-    """Returns whether a cached handler has cancelled a wait, or has ended before its waits."""
+def note_given_up_wait(ctx: Context) -> bool:
+    """Notes that a cached handler has ended. Returns whether it has given up a wait by itself."""
     return ctx._run is not None and ctx._run.waits.suspension.note_given_up()
 
 

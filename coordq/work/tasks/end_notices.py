@@ -2,7 +2,7 @@
 
 It asks with a header, which is among its declared options, so every way to enqueue adds it.
 lua/tasks/lib/end_notice.lua then creates a *notice*: a built-in task for that agent, whose handler
-is in `worker/child/startup/end_hooks.py`.
+is in `worker/child/running/end_hooks.py`.
 """
 
 from __future__ import annotations

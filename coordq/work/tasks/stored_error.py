@@ -92,7 +92,8 @@ def _retry_order(error: BaseException) -> dict[str, Any]:
     """
     if not isinstance(error, TaskFailed):
         return {}
-    facts = error.facts.get("error") or error.facts
+    stored = error.facts.get("error")
+    facts = stored if isinstance(stored, dict) else error.facts
     return {"retry_order": facts["retry_order"]} if "retry_order" in facts else {}
 
 

@@ -39,7 +39,7 @@ WORKER_OPTIONS_LEFT_OUT = {
     "Values short enough to matter would misfire on a busy machine.": (
         *("beat_s", "lease_s", "stall_after_s", "stall_policy"),
     ),
-    "Users cannot set them.": ("may_restart", "spawner_fds"),
+    "Users cannot set them.": ("may_restart", "program", "spawner_fds"),
     "It runs RQ's jobs instead of tasks.": ("rq",),
 }
 

@@ -212,6 +212,24 @@ async def next_user() -> list:
     programs["asyncio"].stdin.write(b"b")
     answers = programs["popen"].stdout.read(1) + await programs["asyncio"].stdout.read(1)
     return [answers.decode(), programs["closed"].poll() is not None]
+
+@agent.task(max_attempts=1)
+def first_sync_user() -> None:
+    # Playwright's sync API also runs a plain asyncio loop, where the worker has uvloop.
+    loop = programs["loop"] = asyncio.SelectorEventLoop()
+    start = asyncio.create_subprocess_exec("cat", stdin=PIPE, stdout=PIPE)
+    programs["sync"] = loop.run_until_complete(start)
+    subprocess.run(["sleep", "600"], timeout=0.01)
+
+@agent.task(max_attempts=1)
+def next_sync_user() -> str:
+    programs["sync"].stdin.write(b"c")
+    return programs["loop"].run_until_complete(programs["sync"].stdout.read(1)).decode()
+
+@agent.task(max_attempts=1)
+def feed(pid_file: str) -> None:
+    command = f"echo $$ > {pid_file}; exec sleep 600"
+    subprocess.run(command, shell=True, input=bytes(1_000_000))
 """
 
 
@@ -227,3 +245,24 @@ def test_a_program_with_an_open_stdin_outlives_its_attempt(
 
     assert client.tasks.run("next_user", wait_timeout=60) == ["ab", True]
     assert "outlive their interrupted attempt" in worker.log()
+
+    with pytest.raises(TaskFailed, match="TimeoutExpired"):
+        client.tasks.run("first_sync_user", wait_timeout=60)
+
+    assert client.tasks.run("next_sync_user", wait_timeout=60) == "c"
+
+
+def test_a_program_that_is_still_getting_its_input_is_no_helper(
+    new_worker: NewWorker, client: Client, tmp_path: Path
+) -> None:
+    """`subprocess.run` hides the process, so the handler could not end it by itself."""
+    (tmp_path / "shared.py").write_text(HELPER)
+    new_worker(targets=[str(tmp_path / "shared.py")])
+    pid_file = tmp_path / "pid"
+    handle = client.tasks.enqueue("feed", {"pid_file": str(pid_file)})
+    wait_until(lambda: alive(pid_file))
+
+    handle.cancel()
+
+    wait_until(lambda: handle.get().state == "cancelled")
+    assert not alive(pid_file)

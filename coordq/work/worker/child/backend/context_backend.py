@@ -421,7 +421,7 @@ class ContextBackend:
         from coordq.work.flows.declared_options import prepare_nodes
 
         prepared: Sequence[CompiledNode] = await prepare_nodes(self._engine, nodes)
-        if claim.spec.inherited_budgets or claim.spec.plan_runs:  # as in the flow of a plan's item
+        if claim.spec.inherited_budgets:
             prepared = [
                 replace(node, template=node.template.for_child_of(claim.id, claim.spec))
                 for node in prepared

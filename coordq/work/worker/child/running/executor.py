@@ -834,7 +834,7 @@ class Executor:
             return await self._report_failure(run, outcome, wait.error)
         # `Suspended` is no `Exception`. MiddlewareChain raises a caught one again, with a cause.
         was_caught = error is None or isinstance(error, Exception) or error.__cause__ is not None
-        if run.is_paused and run_control.has_given_up_wait(run.ctx):
+        if run.is_paused and run_control.note_given_up_wait(run.ctx):
             _log.warning("%s is replayed: it gave up a wait. Use the wait's timeout= instead", run)
         elif was_caught:
             _log.warning(

@@ -11,9 +11,9 @@ from coordq.work.worker.blocked_timeouts import retry_rules
 from coordq.work.worker.child.claiming.claim_filter import served_queues
 from coordq.work.worker.child.claiming.late_options import declarations_of
 from coordq.work.worker.child.claiming.rerouter import code_version
+from coordq.work.worker.child.running.end_hooks import notice_agents
 from coordq.work.worker.child.startup.agent_summary import task_queues
 from coordq.work.worker.child.startup.catalog_publisher import AgentVersion, agent_versions
-from coordq.work.worker.child.startup.end_hooks import notice_agents
 from coordq.work.worker.child.startup.name_conflicts import Manifest
 from coordq.work.worker.child.startup.release_hash import hash_of_code
 from coordq.work.worker.settings import WorkerSettings
