@@ -35,7 +35,7 @@ def printable(text: str, *, keep: str = "") -> str:
         character = match[0]
         if _is_safe(character, keep):
             return character
-        return character.encode("unicode_escape").decode()
+        return ascii(character)[1:-1]  # unlike a codec, this also works while Python exits
 
     return _NOT_PLAIN_ASCII.sub(escape, text)
 

@@ -699,8 +699,7 @@ def explain_suspended(task: Task, fields: Mapping[str, bytes], *, now_ms: int) -
     sentence = f"It is suspended and holds no slot; it has waited {duration} {cause}{timeout}."
     if work := wait.get("interrupted"):
         sentence += (
-            f" Its suspension has interrupted work outside steps ({one_line(str(work))}), which "
-            "cannot end the wait."
+            f" Its work outside steps ({one_line(str(work))}) continues for ten seconds at most."
         )
     return sentence
 

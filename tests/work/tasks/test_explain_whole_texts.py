@@ -237,8 +237,8 @@ def test_a_waiting_task_names_its_first_parents(known: int, left: int, text: str
             {"kind": "time", "interrupted": "poll"},
             b"0",
             (
-                "a time that has not come yet. Its suspension has interrupted work outside steps "
-                "(poll), which cannot end the wait"
+                "a time that has not come yet. Its work outside steps (poll) continues for ten "
+                "seconds at most"
             ),
         ),
         ({}, b"0", "something that this version does not know"),

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import io
+import threading
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
 from typing import Annotated, Any
 
 import pytest
@@ -151,6 +153,29 @@ def test_the_timers_and_readers_of_libraries_cause_no_replay(client: Client) -> 
         run_without_replay(client, [0, 2, 4])
 
 
+@pytest.mark.parametrize("new_worker", [caching_worker, InProcessWorker])
+def test_a_signal_is_not_lost_while_background_work_delays_its_wait(
+    client: Client, monkeypatch: pytest.MonkeyPatch, new_worker: Any
+) -> None:
+    """Without a `ttl`, a signal reaches only the waits that Redis knows of."""
+    monkeypatch.setattr(suspension, "BUSY_MAX_S", 3600)
+    is_sent = threading.Event()
+
+    async def work() -> None:
+        while not is_sent.is_set():  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+    async def body(ctx: Context) -> Any:
+        return (await asyncio.gather(waits_for_signal(ctx), work()))[0]
+
+    with new_worker(client, agent_with(body)):
+        handle = client.tasks.enqueue("job")
+        wait_until(lambda: client.tasks.signal(handle.id, "reply"))
+        is_sent.set()
+
+        assert handle.result(60) == "reply"
+
+
 def test_a_handler_without_a_context_parameter_is_cached(client: Client) -> None:
     """The adapters of agent frameworks find the context in the same way."""
     agent = Agent("cached")
@@ -182,18 +207,38 @@ async def cancel_second_wait(ctx: Context, deadline: Any) -> str:
         other.cancel()
 
 
-async def raise_beside_wait(ctx: Context, deadline: Any) -> str:
+async def cancel_and_step(ctx: Context, deadline: Any) -> str:
+    answer = asyncio.create_task(waits_for_signal(ctx))
+
+    async def watchdog() -> str:
+        await deadline
+        answer.cancel()
+        return await ctx.step("fallback", str, "gave up")
+
+    return str((await asyncio.gather(answer, watchdog(), return_exceptions=True))[1])
+
+
+async def raise_beside_wait(ctx: Context, deadline: Any, *, has_fallback: bool = False) -> str:
     async def watchdog() -> None:
         await deadline
         raise TimeoutError
 
     with suppress(TimeoutError):
         await asyncio.gather(waits_for_signal(ctx), watchdog())
-    return "gave up"
+    return await ctx.step("fallback", str, "gave up") if has_fallback else "gave up"
 
 
 @pytest.mark.usefixtures("kept_for_ever", "no_time_for_branches")
-@pytest.mark.parametrize("guarded_wait", [cancel_wait, cancel_second_wait, raise_beside_wait])
+@pytest.mark.parametrize(
+    "guarded_wait",
+    [
+        cancel_wait,
+        cancel_second_wait,
+        cancel_and_step,
+        raise_beside_wait,
+        partial(raise_beside_wait, has_fallback=True),
+    ],
+)
 def test_a_watchdog_ends_the_wait_of_a_cached_run(client: Client, guarded_wait: Any) -> None:
     """The task is suspended in Redis by then, and nothing else would resume it."""
     has_passed = asyncio.Event()

@@ -276,6 +276,7 @@ class DurableRun:
 
     def note_call_after_end(self) -> None:
         """Interrupts a handler that keeps catching the end of its run, as a retry loop may."""
+        self.waits.suspension.note_call_while_cached()
         self.in_memory.has_begun_to_unwind = True
         if sys.exception() is not None or self.ended_by is None:
             return  # it is on its way out

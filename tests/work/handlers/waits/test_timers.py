@@ -204,4 +204,4 @@ def test_other_timers_are_ignored(client: Client) -> None:
     task = run_once(client, handler)
 
     assert task.state == "suspended"
-    assert "interrupted" not in client.tasks.why(task.id)
+    assert "outside steps" not in client.tasks.why(task.id)

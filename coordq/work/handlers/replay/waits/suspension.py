@@ -14,6 +14,7 @@ from pydantic_core import to_json
 from coordq.base import clock
 from coordq.base.wording import join_names
 from coordq.errors import InvalidInput
+from coordq.work.handlers.replay.identity import running_task
 from coordq.work.handlers.replay.inspection import activity, threads
 from coordq.work.handlers.replay.inspection.activity import Activity, BackgroundWork
 from coordq.work.handlers.replay.order.handler_order import ANSWER_CHECK
@@ -84,6 +85,10 @@ class Suspension:
         self._interrupted = ""
         """The names of the functions outside steps that a suspension interrupts."""
         self._holds_resource = False
+        self._has_new_background_work = False
+        """Whether this run has found background work that earlier runs did not have."""
+        self._opened_signals: set[str] = set()
+        """The waits for signals that this run has opened early, by id."""
         self._answer_count = 0
         """How often the run has gone on after a wait in memory."""
 
@@ -134,11 +139,14 @@ class Suspension:
         # A proposal may differ in each run, so checking again could go on for ever.
         if not self._blocked or self._has_just_checked_answers():
             return None
-        saved = self._run.checkpoints.saved
-        known = {*saved.unanswered_waits, *saved.answered_waits}
         check = self._wait_that_ends_at_once()
         needs_answer = {wait.id for wait in check.open_waits if wait.kind not in {"time", "tasks"}}
-        return check if needs_answer - known else None
+        return check if needs_answer - self._waits_in_redis() else None
+
+    def _waits_in_redis(self) -> set[str]:
+        """Returns the ids of the waits that earlier runs have left open."""
+        saved = self._run.checkpoints.saved
+        return {*saved.unanswered_waits, *saved.answered_waits}
 
     def _has_just_checked_answers(self) -> bool:
         last = next(reversed(self._run.history.outcomes.values()), None)
@@ -190,10 +198,15 @@ class Suspension:
             problem = _AFTER_CONTINUE
         if problem:
             raise self._refuse(call, problem)
-        wait = self._wait_for_all()
-        wait.interrupted = self._interrupted
+        if problem is None:
+            wait = self._wait_that_ends_at_once()
+            wait.interrupted = ""
+            wait_s = 0.0
+        else:
+            wait = self._wait_for_all()
+            wait.interrupted = self._interrupted
+            wait_s = min(_least_duration_s(other.wait) for other in self._blocked)
         in_memory = self._run.in_memory
-        wait_s = min(_least_duration_s(other.wait) for other in self._blocked)
         stays = not self._holds_resource and in_memory.may_wait(wait_s)
         if not stays or not await in_memory.wait(wait, self._take_answer):
             self._warn_about_interruption(wait)
@@ -207,7 +220,7 @@ class Suspension:
         then gives the handler the same time to cancel the wait again.
 
         Args:
-            call: The cancelled wait. Without it, the handler has ended and left its waits behind.
+            call: The cancelled wait, or None if the handler has left all of its waits behind.
 
         Returns:
             False if coordq itself is ending the run.
@@ -220,10 +233,26 @@ class Suspension:
             wait.cancellation = call.cancellation_entry()
         return wait is not None and wait.cancellation is not None
 
+    def note_call_while_cached(self) -> None:
+        """Notes that the handler calls its context while the run may be in memory.
+
+        Code that follows a watchdog often does that before the cancellation has reached the wait.
+        """
+        caller = running_task()
+        if caller is None:  # a thread, whose run is never cached
+            return
+        cancelled = (call for call in self._blocked if _is_being_cancelled(call.task))
+        call = next(cancelled, None)
+        if call is not None or caller is self._run.watch.task:
+            self.note_given_up(call)
+
     def _take_answer(self, entry: Entry | None) -> bool:
         """Lets all waits of a cached run look again. Returns False if the entry is for none."""
         run = self._run
-        if entry is not None:
+        if entry is not None and entry.call.startswith(ANSWER_CHECK):
+            entry.number = run.writer.next_number()
+            run.history.add_answer(entry)
+        elif entry is not None:
             call = next((one for one in self._blocked if one.name == entry.call), None)
             if call is None:
                 return False
@@ -238,18 +267,19 @@ class Suspension:
         self._steps_since_check = 0
         return True
 
-    async def _until_idle(self, call: WaitCall) -> str:
-        """Returns "" as soon as the run may be suspended, or else why its waits are refused."""
+    async def _until_idle(self, call: WaitCall) -> str | None:  # noqa: C901 - one loop, with its exits
+        """Waits until the handler has nothing to do beside its waits.
+
+        Returns:
+            "" if the run may be suspended, or else why its waits are refused. None means that
+            background work needs more time, and that Redis has to hold signals meanwhile.
+        """
         scope = call.scope
         busy_since = clock.monotonic()
         last_received = scope.last_received
         while not scope.is_closed:
             if not self._are_all_blocked():
-                # Not later, since the step that a wait was meant to limit may never end.
-                await scope.order.settle()
-                limits = self._run.steps.limits
-                has_steps = scope.running or (limits is not None and limits.has_waiting)
-                if has_steps and (await self._activity(call)).races_work:
+                if await self._races_running_step(call):
                     return _RACE
                 await self._wait_for_steps()
                 busy_since = clock.monotonic()
@@ -261,16 +291,25 @@ class Suspension:
             if last_received != scope.last_received:
                 last_received = scope.last_received
                 busy_since = clock.monotonic()
-            is_overdue = clock.monotonic() - busy_since > BUSY_MAX_S
-            problem = self._find_problem(handler, is_overdue=is_overdue)
+            busy_s = clock.monotonic() - busy_since
+            problem = self._find_problem(handler, is_overdue=busy_s > BUSY_MAX_S)
+            self._holds_resource = handler.holds_resource
             if problem is None:
+                if busy_s > POLL_S and self._begins_to_open_signals(handler):
+                    return None
                 await asyncio.sleep(POLL_S)
             elif problem or not await self._store_background_work(handler):
                 names = sorted({work.function for work in handler.other_work})
                 self._interrupted = join_names(names, _NAMES_MAX)
-                self._holds_resource = handler.holds_resource
                 return problem
         return ""
+
+    async def _races_running_step(self, call: WaitCall) -> bool:
+        """Looks for a race while steps still run, since the step to be beaten may never end."""
+        await call.scope.order.settle()
+        limits = self._run.steps.limits
+        has_steps = call.scope.running or (limits is not None and limits.has_waiting)
+        return bool(has_steps) and (await self._activity(call)).races_work
 
     def _find_problem(self, handler: Activity, *, is_overdue: bool) -> str | None:
         """Returns why the waits are refused, "" if they may begin, or None if it is too early.
@@ -293,6 +332,19 @@ class Suspension:
             return None
         return _TIMER if handler.has_timeout else ""
 
+    def _begins_to_open_signals(self, handler: Activity) -> bool:
+        """Returns True once for signals whose waits only background work is holding up.
+
+        A signal without a `ttl` reaches only the waits that Redis knows of.
+        """
+        if handler.is_busy or handler.races_timer or handler.has_timeout:
+            return False
+        waits = [call.wait for call in self._blocked]
+        signals = {wait.id for wait in waits if _is_for_signal(wait)}
+        new = signals - self._opened_signals - self._waits_in_redis()
+        self._opened_signals |= new
+        return bool(new) and not self._has_just_checked_answers()
+
     def _has_had_time(self, work: BackgroundWork) -> bool:
         """Returns whether a branch has let an earlier wait pass without calling the context.
 
@@ -310,16 +362,18 @@ class Suspension:
         names = {work.function for work in handler.other_work} - run.history.background_work
         if not names:
             return False
+        self._has_new_background_work = True
         run.history.background_work |= names
         run.writer.add(Entry(BACKGROUND_WORK, body=to_json(sorted(names))))
         await run.writer.flush()
         return True
 
     def _warn_about_interruption(self, wait: Suspended) -> None:
-        if wait.interrupted:
+        if wait.interrupted and self._has_new_background_work:
             _log.warning(
-                "task %s is suspended, which interrupts work outside steps: %s. That work cannot "
-                "end the wait %r. Move it into a step, or give the wait a timeout",
+                "task %s is suspended, which interrupts work outside steps: %s. That is harmless "
+                "for a reader or a heartbeat. Move work that has to finish into a step, and "
+                "replace a watchdog with the timeout of the wait %r",
                 self._run.claim.id,
                 wait.interrupted,
                 wait.key,
@@ -393,6 +447,14 @@ class Suspension:
             for_others = _first_page([wait for wait in waits if wait.kind != "tasks"])
             first.open_waits = for_others + for_tasks
         return first
+
+
+def _is_being_cancelled(task: object) -> bool:
+    return isinstance(task, asyncio.Task) and task.cancelling() > 0
+
+
+def _is_for_signal(wait: Suspended) -> bool:
+    return any(condition.kind == "signal" for condition in wait.alternatives or [wait])
 
 
 def _least_duration_s(wait: Suspended) -> float:
