@@ -113,7 +113,9 @@ class Shop:
         """Removes what a test has left."""
         for event in self.held.values():
             event.set()
-        self.client.tasks.cancel_many(queue=QUEUE)
+        # Without force, a task with stored steps would stay ready until its clean-up has run.
+        self.client.tasks.cancel_many(queue=QUEUE, force=True)
+        assert not self.backlog()
         self.client.dead_letters.purge(everything=True, on_kept=lambda *_: None)
         self.client.queues.set(QUEUE, max_backlog=0)
         self.client.queues.resume(QUEUE)
