@@ -116,7 +116,12 @@ def lua_root() -> Traversable:
 
 
 def _read(name: str) -> str:
-    file = lua_root().joinpath(*f"{name}.lua".split("/"))
+    return _read_below(lua_root(), name)
+
+
+@cache  # many scripts include the same libraries
+def _read_below(root: Traversable, name: str) -> str:
+    file = root.joinpath(*f"{name}.lua".split("/"))
     if not file.is_file():
         raise CoordqError(
             f"lua/{name}.lua is missing: reinstall the coordq package.", code="script-missing"
@@ -185,9 +190,9 @@ def _assemble(name: str, text: str, arguments: list[str], visible: set[str]) -> 
         source = _assemble(library, _read(library), [], visible)
         if indent:
             # The files are formatted, so a block ends at the next line with less indentation.
-            outer_line = re.compile(rf"\n(?!{indent}) *\S|\Z").search(body, match.end())
-            assert outer_line is not None
-            blocks.append((outer_line.start(), visible - visible_before))
+            outer_line = re.compile(rf"\n(?!{indent}) *\S").search(body, match.end())
+            block_end = outer_line.start() if outer_line else len(body)
+            blocks.append((block_end, visible - visible_before))
         return source
 
     assembled = _INCLUDE.sub(include, body)
@@ -217,7 +222,9 @@ def load(name: str) -> Script:
     declared = _ARGUMENT_LINE.findall(header[1])
     included: set[str] = set()
     source = _assemble(name, text, [argument for _, argument in declared], included)
-    source = _EMBED.sub(_embed, source)
+    embedded = frozenset(_EMBED.findall(text))
+    if embedded:  # searching the assembled source takes long
+        source = _EMBED.sub(_embed, source)
     runs_once = _ONCE.search(text) is not None
     if runs_once:
         source = f"{library_source('lib/receipt')}return run_once(ARGV, function()\n{source}end)\n"
@@ -231,7 +238,7 @@ def load(name: str) -> Script:
         checks_layout="lib/layout" in included,
         may_use_reserve="lib/reserve" in included,
         runs_once=runs_once,
-        embedded=frozenset(_EMBED.findall(text)),
+        embedded=embedded,
     )
 
 

@@ -87,6 +87,7 @@ class InProcessWorker:
             stall_after_s=LEASE_S,
             may_restart=False,
             max_cached_runs=0,
+            release="test",  # a hash of the code would visit each module of the test suite
         )
         self._settings.check(needs_targets=False)
 

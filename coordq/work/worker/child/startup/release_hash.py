@@ -42,7 +42,6 @@ def _file_of(module: object) -> str:
     return path if isinstance(path, str) and path.endswith(".py") else ""
 
 
-@cache  # a test suite has thousands of modules, and may start a worker in each test
 def _module_digests(path: str, *, has_handlers: bool) -> tuple[str, ...]:
     if _is_library(path) and not has_handlers:
         return ()
