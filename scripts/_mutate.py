@@ -67,7 +67,7 @@ def list_mutants(path: Path) -> list[str]:
 def run_tests(checkout: Path, arguments: list[str], *, timeout_s: float | None = None) -> bool:
     """Returns whether the tests pass. A run that hangs counts as failed."""
     with subprocess.Popen(
-        [sys.executable, "-m", "pytest", "-x", "--level", "quick", *arguments],
+        [sys.executable, "-m", "pytest", "-x", "-m", "not long", *arguments],
         cwd=checkout,
         env=os.environ | {"PYTHONPATH": str(checkout)},  # for the workers that tests start
         stdout=subprocess.DEVNULL,
@@ -128,7 +128,7 @@ def main() -> int:
         shutil.copytree(ROOT, checkout, ignore=shutil.ignore_patterns(".*", "build"))
         began = time.monotonic()
         if not run_tests(checkout, options.tests):
-            command = shlex.join(["./scripts/test", "--level", "quick", *options.tests])
+            command = shlex.join(["./scripts/test", "-m", "not long", *options.tests])
             parser.error(f"the tests must pass without a mutant. Try: {command}")
         timeout_s = 3 * (time.monotonic() - began) + 5
         for mutant in sample:

@@ -51,6 +51,9 @@ settings.load_profile("ci" if os.environ.get("CI") else "any machine")
 # A background job of a shell ignores SIGINT, and the processes that tests start would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
+# Else each process that imports numpy starts a thread for each processor, which spins for a while.
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+
 PROCESSES_MAX = 8
 
 

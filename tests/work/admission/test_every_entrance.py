@@ -162,8 +162,6 @@ GUARANTEES: dict[str, tuple[str, Guarantee]] = {
     "parents": ("parents", starts_no_task_before_its_parents),
     "room": ("room", respects_the_bound_of_the_queue),
 }
-VARIANT_GUARANTEES = {"unique key", "cancel-oldest", "skip"}
-"""They ask nothing of an entrance beyond the two guarantees "of tenants"."""
 VARIANT_ENTRANCES = {
     "async enqueue",
     "empty depends_on",
@@ -177,12 +175,10 @@ VARIANT_ENTRANCES = {
 
 
 def is_quick(guarantee: str, entrance: str) -> bool:
-    """Variants are quick in a few pairs, and the others in all."""
-    if guarantee in VARIANT_GUARANTEES:
-        return entrance in {"enqueue", "large bulk", "flow"}
-    if entrance in VARIANT_ENTRANCES:
-        return guarantee in {"unique keys of tenants", "parents", "room"}
-    return True
+    """Each guarantee is quick at the main entrances, and two are quick at all but the variants."""
+    if entrance in {"enqueue", "large bulk", "flow"}:
+        return True
+    return entrance not in VARIANT_ENTRANCES and guarantee in {"unique keys of tenants", "room"}
 
 
 CASES = [
