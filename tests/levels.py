@@ -25,7 +25,7 @@ INTEGRATION_FIXTURES = frozenset(
         "sentinel_group",
     }
 )
-_LATER_MODULE = re.compile(r"^pytestmark = .*mark\.(integration|long)\b", re.MULTILINE)
+_LATER_MODULE = re.compile(r"^pytestmark = (\[\s+)?.*mark\.(integration|long)\b", re.MULTILINE)
 
 _running_level: str | None = None
 

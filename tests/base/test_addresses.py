@@ -7,6 +7,8 @@ import pytest
 from coordq.base.addresses import parse_bind, parse_seeds, resolve_seed
 from coordq.errors import InvalidOption
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize("text", ["", "host:port", "host"])
 def test_an_address_to_gossip_on_needs_a_host_and_a_port(text: str) -> None:

@@ -9,6 +9,7 @@ import pytest
 from coordq.base.background_tasks import BackgroundTasks
 
 
+@pytest.mark.integration
 def test_error_is_reported_and_the_others_go_on() -> None:
     """A loop that ends unnoticed would leave a process that does half of its work."""
 

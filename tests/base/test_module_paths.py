@@ -11,6 +11,8 @@ import pytest
 
 from coordq.base.module_paths import APP, import_root, module_path
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:

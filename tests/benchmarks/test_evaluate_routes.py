@@ -9,6 +9,8 @@ import pytest
 
 from benchmarks.routes.evaluate_routes import main
 
+pytestmark = pytest.mark.integration
+
 LABELLED = """
 routes:
   billing: [refund a wrong charge, invoices and payments]

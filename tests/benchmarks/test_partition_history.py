@@ -21,6 +21,8 @@ from chaos.drills.partition_history import (
 from chaos.drills.partition_tasks import PartitionTimes
 from coordq.work.tasks.events.model import Event
 
+pytestmark = pytest.mark.integration
+
 TIMES = PartitionTimes(split=10_000, cut=10_010, healed=20_000)
 LOG = ["a1", "b2", "b12", "a21", "b22"]
 MEMBERS = {"a": ["w-a"], "b": ["w-b"]}

@@ -21,6 +21,8 @@ from tests.chaos.history_builder import (
     broken_rules,
 )
 
+pytestmark = pytest.mark.integration
+
 # -- allowed ---------------------------------------------------------------------------------------
 
 

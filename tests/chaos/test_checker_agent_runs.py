@@ -15,6 +15,8 @@ from chaos.history.history import History
 from chaos.history.lost_writes import FailoverLosses, LostWrite
 from tests.chaos.history_builder import A, B, lost_write
 
+pytestmark = pytest.mark.integration
+
 Line = tuple[Any, ...]
 """A line of a journal, without its run and its moment."""
 

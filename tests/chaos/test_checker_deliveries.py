@@ -32,6 +32,8 @@ from tests.chaos.message_builder import (
     publish,
 )
 
+pytestmark = pytest.mark.integration
+
 BROADCAST_STREAM, BURST_STREAM = f"n{FANOUT_TOPIC}", f"n{BURST_TOPIC}"
 PRIORITIES = "cnews.north"
 MAILBOX = f"{PRODUCER_MAILBOX}0"

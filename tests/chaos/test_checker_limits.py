@@ -14,6 +14,8 @@ from chaos.workload.tasks import LIMITS
 from coordq import new_id
 from tests.chaos.history_builder import A, BuildHistory, HistoryBuilder, broken_rules, lost_write
 
+pytestmark = pytest.mark.integration
+
 SLOT_LIMIT, RATE_LIMIT = ("slots:1",), ("rate:1",)
 SLOTS: int = LIMITS["slots"]["concurrency"]
 STARTS: int = LIMITS["rate"]["rate"][0]

@@ -29,6 +29,8 @@ from tests.chaos.message_builder import (
     publish,
 )
 
+pytestmark = pytest.mark.integration
+
 SESSION = f"{A[:18]}talk"
 
 

@@ -23,6 +23,8 @@ from chaos.history.state_history import (
 from coordq.work.tasks.events.model import Event
 from tests.chaos.history_builder import lost_write
 
+pytestmark = pytest.mark.integration
+
 GOOD = FinalReplica("bob", 90, 91, "d", {"ada-1": 1, TOTAL: 1}, ["ada-1"], ["ada-1"], ["ada-1"])
 EMPTY = FinalReplica("bob", 90, 91, "e", {}, [], [], [])
 

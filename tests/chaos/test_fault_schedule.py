@@ -9,6 +9,8 @@ from chaos.settings import ChaosSettings
 from coordq.errors import InvalidOption
 from tests.pages import read_page
 
+pytestmark = pytest.mark.integration
+
 
 def test_the_same_seed_plans_the_same_faults() -> None:
     """A run that found something can be repeated, fault by fault."""

@@ -26,6 +26,8 @@ from coordq import Client
 from tests.waiting import wait_until
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 EVENT = ("event", "5-0", "ready", "1k7unajoj0064rnikppl00", 1, 0, "default", "quick", "")
 
 
@@ -224,7 +226,6 @@ def start_tailer(url: str, namespace: str, path: Path) -> subprocess.Popen[bytes
     return subprocess.Popen(command, env=process_tree.environment())
 
 
-@pytest.mark.integration
 def test_a_tailer_reads_to_the_end(redis_url: str, namespace: str, tmp_path: Path) -> None:
     """After SIGTERM it first reads what is left, so the last events are never missing."""
     path = tmp_path / "tail-0.journal"
@@ -248,7 +249,6 @@ def freeze(tailer: subprocess.Popen[bytes], client: Client) -> None:
         client.engine.execute(0, "PING")
 
 
-@pytest.mark.integration
 def test_a_tailer_records_a_gap(redis_url: str, namespace: str, tmp_path: Path) -> None:
     """The stream is trimmed: a late reader must not take the rest for the whole."""
     path = tmp_path / "tail-0.journal"
@@ -270,7 +270,6 @@ def test_a_tailer_records_a_gap(redis_url: str, namespace: str, tmp_path: Path) 
     assert records == ["one", "gap", "three"]
 
 
-@pytest.mark.integration
 def test_a_tailer_starts_again_after_a_rollback(
     redis_url: str, namespace: str, tmp_path: Path
 ) -> None:

@@ -13,6 +13,8 @@ from chaos.system.proxy_client import ProxyClient
 from tests.servers import Server
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def proxy(tmp_path: Path) -> Iterator[ProxyClient]:
@@ -69,7 +71,6 @@ def test_connections_that_are_reset_are_replaced(
         assert len(client.tasks.list()) == 2
 
 
-@pytest.mark.integration
 def test_replies_that_are_late_come_in_order(proxy: ProxyClient, url: str, namespace: str) -> None:
     """Replies that are on their way when the route is restored are not lost."""
     with coordq.connect(url, namespace=namespace) as client:

@@ -42,6 +42,8 @@ from coordq.fleet.bus.calls.consumer_group import ConsumerGroup
 from coordq.fleet.bus.calls.receive import ack_and_receive, settle_all
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 MAILBOX = f"{PRODUCER_MAILBOX}0"
 
 
@@ -76,7 +78,6 @@ def client(redis_url: str, namespace: str) -> Iterator[Client]:
         yield client
 
 
-@pytest.mark.integration
 def test_a_restarted_producer_continues(client: Client, tmp_path: Path) -> None:
     """It sends new messages, and opens a new session."""
     for life, done in ((0, 60), (1, 100)):

@@ -7,6 +7,8 @@ import pytest
 import coordq
 from coordq.errors import ClientClosed
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize("feature", ["consensus", "gossip", "plans"])
 async def test_a_feature_with_its_own_connections_is_refused(feature: str) -> None:

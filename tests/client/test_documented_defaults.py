@@ -15,6 +15,8 @@ from coordq import testing
 from coordq.base import features
 from coordq.work.tasks.option_table import TaskOptions
 
+pytestmark = pytest.mark.integration
+
 STATED = re.compile(r"Defaults to `?(-?\d[\d,_]*(?:\.\d+)?|True|False|None|\"[^\"]*\")")
 ARGUMENT = re.compile(r"^    (\w+): (.*(?:\n        .*)*)", re.MULTILINE)
 

@@ -20,6 +20,8 @@ from coordq.interfaces.policy.tokens import Caller
 from coordq.testing import InProcessWorker
 from coordq.work.tasks.option_table import DURATION_OPTIONS, TaskOptions
 
+pytestmark = pytest.mark.integration
+
 Definition = ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef
 
 OTHER_NUMBERS = {
@@ -93,7 +95,6 @@ def class_names(*hints: ast.expr | None) -> set[str]:
     return {name for hint in hints if hint for name in re.findall(r"\b[A-Z]\w+", ast.unparse(hint))}
 
 
-@pytest.mark.integration
 def test_no_public_parameter_takes_only_seconds() -> None:
     """Mypy then makes sure that a `Duration` is converted before it is used as a number."""
     parameters = set(public_parameters())

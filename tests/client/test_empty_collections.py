@@ -14,6 +14,8 @@ from coordq.testing import InProcessWorker, run_burst
 from tests.waiting import wait_until
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 REFUSED = "refused"
 
 

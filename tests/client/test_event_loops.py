@@ -13,6 +13,8 @@ from coordq.errors import RedisUnreachable, TaskCancelled, WaitTimeout
 from tests.servers import Server
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def own_server() -> Iterator[Server]:
@@ -42,7 +44,6 @@ async def use(client: AsyncClient) -> None:
         await waiting
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("threads", [1, 3])
 def test_loops_share_a_client(shared: AsyncClient, own_server: Server, threads: int) -> None:
     """Flask and Django run each async view on a new loop, which must leave no connection open."""

@@ -26,7 +26,10 @@ from coordq.base import clock, features, settings
 from coordq.coordination.memory.stores.sqlite_store import SQLiteStore
 from coordq.errors import CoordqError
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning"),
+]
 
 
 def find_hook_lists() -> list[list[object]]:
@@ -101,6 +104,7 @@ def held_by_a_thread(lock: AbstractContextManager[object]) -> Iterator[None]:
             may_release.set()
 
 
+@pytest.mark.quick
 def test_a_fork_in_c_has_its_own_connection_and_mailbox(client: Client) -> None:
     """Two processes on one socket read each other's replies. Closing leaves the parent alone."""
 
@@ -117,6 +121,7 @@ def test_a_fork_in_c_has_its_own_connection_and_mailbox(client: Client) -> None:
     assert identify() == ours
 
 
+@pytest.mark.quick
 def test_forks_in_c_make_different_ids() -> None:
     """Within one millisecond they would count on from their parent's id, and a task be lost."""
 
@@ -197,7 +202,6 @@ def application(environ, start_response):
 """
 
 
-@pytest.mark.integration
 def test_each_process_of_uwsgi_gets_the_task_that_it_asks_for(
     client: Client, url: str, tmp_path: Path
 ) -> None:

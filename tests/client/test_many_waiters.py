@@ -18,6 +18,8 @@ from tests.pages import read_example
 from tests.servers import Server
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 NO_POLLING = """
 from coordq.work.tasks.results import sync_completion_waiter
 sync_completion_waiter.BLOCK_S = 3600  # a result that only polling finds never comes
@@ -94,7 +96,6 @@ gevent.joinall([gevent.spawn(produce, number) for number in range(50)], raise_er
 """
 
 
-@pytest.mark.integration
 def test_busy_greenlets_take_turns_also_when_patched_late(
     new_server: Callable[..., Server],
 ) -> None:
@@ -105,7 +106,6 @@ def test_busy_greenlets_take_turns_also_when_patched_late(
     subprocess.run([sys.executable, "-c", BUSY_GREENLETS], env=settings, check=True, timeout=60)
 
 
-@pytest.mark.integration
 def test_a_call_does_not_wait_without_a_limit_for_its_turn(
     new_server: Callable[..., Server], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -142,7 +142,6 @@ with coordq.connect() as client, client.plans.open("release", me="ada") as plan:
 """
 
 
-@pytest.mark.integration
 def test_the_event_loops_of_a_client_stay_in_their_greenlets(
     new_server: Callable[..., Server],
 ) -> None:

@@ -17,6 +17,8 @@ from coordq.engine._sync.api_base import APIBase
 from coordq.work.handlers.task_function import AsyncTypedHandle, TypedHandle
 from generate_sync_client import read_sources, sync_modules
 
+pytestmark = pytest.mark.integration
+
 SYNC_MODULES = sync_modules(read_sources())
 
 
@@ -115,7 +117,6 @@ def test_an_unknown_name_is_an_attribute_error() -> None:
         _ = coordq.conect
 
 
-@pytest.mark.integration
 def test_the_sync_client_imports_no_async_module() -> None:
     """Their classes are not those of the sync client, and importing them delays every start."""
     program = (

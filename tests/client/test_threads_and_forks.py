@@ -18,13 +18,15 @@ from coordq.errors import InvalidOption, is_error
 from tests.servers import Server
 from tests.work.manual_worker import claim_task, succeed
 
-pytestmark = pytest.mark.filterwarnings(
-    # forking beside threads is what these tests are about
-    "ignore:This process .* is multi-threaded:DeprecationWarning"
-)
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.filterwarnings(
+        # forking beside threads is what these tests are about
+        "ignore:This process .* is multi-threaded:DeprecationWarning"
+    ),
+]
 
 
-@pytest.mark.integration
 def test_threads_share_a_client(client: Client) -> None:
     """Twenty threads at once: each call has a connection of its own while it lasts."""
     start = threading.Barrier(20)
@@ -64,7 +66,6 @@ def _forked(client: Client, amount: int) -> None:
         client.tasks.enqueue("job", {"pid": os.getpid(), "n": number})
 
 
-@pytest.mark.integration
 def test_a_client_works_on_both_sides_of_a_fork(client: Client) -> None:
     """Pre-forking servers connect first and fork later: replies must not get mixed up."""
     client.tasks.enqueue("job")
@@ -102,7 +103,6 @@ sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
 """
 
 
-@pytest.mark.integration
 def test_a_fork_during_the_first_use_of_a_feature_does_not_hang(url: str) -> None:
     """The child would wait for ever for an import that a thread of its parent had begun."""
     subprocess.run([sys.executable, "-c", FORK_DURING_FIRST_USE, url], timeout=120, check=True)
@@ -137,7 +137,6 @@ sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
 """
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     ("how", "module"),
     [("connect", "redis.asyncio"), ("connect", "stringprep"), ("ctx.client", "redis.asyncio")],
@@ -162,7 +161,6 @@ threading.Thread(target=work).start()
 """
 
 
-@pytest.mark.integration
 @pytest.mark.skipif(sys.version_info[:2] == (3, 12), reason="3.12 may start no threads by then")
 def test_a_thread_can_use_consensus_after_the_main_thread(
     new_server: Callable[..., Server],
@@ -194,7 +192,6 @@ thread.join()
 """
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("address", ["redis://a?db=1", "rediss://a", "redis+sentinel://a/main"])
 def test_a_url_is_read_while_another_thread_imports_redis(address: str) -> None:
     """One thread may call `connect` while another calls `connect_async`."""
@@ -222,7 +219,6 @@ def _wait_in_child(client: Client, task_id: str) -> None:
     os._exit(0 if client.tasks.result(task_id, timeout=60) == "child" else 1)
 
 
-@pytest.mark.integration
 def test_parent_and_child_wait_for_their_own_results(client: Client) -> None:
     """Each process has its own mailbox, despite the same client object and thread id."""
     ours, theirs = client.tasks.enqueue("job").id, client.tasks.enqueue("job").id

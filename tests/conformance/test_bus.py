@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import time
 
+import pytest
+
 from coordq import connect
 from coordq.fleet.bus.causal.clock import CausalContext
 from tests.waiting import wait_until
+
+pytestmark = pytest.mark.integration
 
 TOPICS = ("orders.created", "orders.paid", "orders.sent", "invoices.made")
 

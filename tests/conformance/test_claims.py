@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 import coordq
+
+pytestmark = pytest.mark.integration
 
 
 def test_an_agent_works_off_limited_tasks(engine_url: str, namespace: str) -> None:

@@ -1,6 +1,10 @@
 """The memory works on every engine."""
 
+import pytest
+
 import coordq
+
+pytestmark = pytest.mark.integration
 
 
 def test_an_entry_is_added_found_superseded_and_forgotten(engine_url: str, namespace: str) -> None:

@@ -13,6 +13,8 @@ from coordq.work.tasks.model import TaskState
 from coordq.work.tasks.shards.placement import shard_of_schedule
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def client(engine_url: str, namespace: str) -> Iterator[Client]:

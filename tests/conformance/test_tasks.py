@@ -32,6 +32,8 @@ from coordq.work.tasks.calls.heartbeat import HeartbeatRequest, brief_heartbeat,
 from coordq.work.tasks.model import TaskState
 from tests.work.shard_client import ERROR, ShardClient, claim_request, task_request
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def client(engine_url: str, namespace: str) -> Iterator[Client]:
@@ -172,6 +174,7 @@ def test_a_waiting_task_is_cancelled(client: Client, worker: SimulatedWorker) ->
     assert shard.finish_one(claim, "cancelled") == "ok"
 
 
+@pytest.mark.quick
 def test_a_unique_key_makes_one_task(client: Client, worker: SimulatedWorker) -> None:
     """The key is unique across shards."""
     first = client.tasks.enqueue("job", unique="u")
@@ -214,6 +217,7 @@ def test_a_blocked_producer_continues(client: Client, worker: SimulatedWorker) -
     worker.run()
 
 
+@pytest.mark.quick
 def test_a_late_outcome_is_refused(client: Client, worker: SimulatedWorker) -> None:
     """Only the current fence can finish a task."""
     client.tasks.enqueue("job")

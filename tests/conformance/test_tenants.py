@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 from coordq import connect
 from coordq.base.ids import new_id
 from coordq.work.tasks.calls.enqueue import enqueue_many
 from tests.work.shard_client import ShardClient, task_request, task_requests
+
+pytestmark = pytest.mark.integration
 
 WEIGHTS = {"a": 1.0, "b": 2.5, "c": 0.3}
 

@@ -24,6 +24,8 @@ from tests.redis_users import add_user, denials
 from tests.replicas import SentinelGroup
 from tests.servers import Server
 
+pytestmark = pytest.mark.integration
+
 Stored = Callable[[], dict[bytes, bytes]]
 IN_SCRIPTS = (*acl.script_commands(acl.READS), *acl.script_commands(acl.WRITES))
 
@@ -58,7 +60,6 @@ def test_a_writer_has_each_command_that_a_script_names(server: Server) -> None:
     assert pairs & known.keys() <= set(acl.commands("writer"))
 
 
-@pytest.mark.integration
 def test_an_admin_has_each_command_that_python_names(server: Server) -> None:
     """If this fails, add the command to _OTHERS in coordq/engine/acl.py."""
     named = {
@@ -285,7 +286,6 @@ def test_the_command_is_named_though_an_old_server_does_not(reply: str) -> None:
     assert re.search(r"lacks \+hsetnx .*`coordq acl writer --namespace shop`", str(error))
 
 
-@pytest.mark.integration
 def test_without_eval_an_admin_loads_the_scripts(
     new_server: Callable[..., Server], namespace: str
 ) -> None:

@@ -22,6 +22,8 @@ from tests.servers import Server
 from tests.waiting import wait_until_async
 from tests.work.shard_client import task_request, task_requests
 
+pytestmark = pytest.mark.integration
+
 Scenario = Callable[[AsyncEngine], Awaitable[None]]
 
 
@@ -220,7 +222,6 @@ def test_an_attempt_without_a_server_returns_none(
     run_scenario(scenario, server.url, namespace)
 
 
-@pytest.mark.integration
 def test_a_frozen_server_times_out(
     new_server: Callable[..., Server], namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -13,6 +13,8 @@ from coordq.engine.redis_url import server_options
 from coordq.errors import RedisAccessDenied
 from tests.servers import Server
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize(
     "url",

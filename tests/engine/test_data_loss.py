@@ -34,6 +34,8 @@ from tests.waiting import wait_until
 from tests.work.shard_client import ShardClient
 from tests.work.tasks.output_helpers import emit_call
 
+pytestmark = pytest.mark.integration
+
 ROOT = keys.root("main", 0)
 
 
@@ -65,6 +67,7 @@ def reported(client: Client) -> list[str]:
     return [event.kind for event in client.events(after="0") if "data-loss" in event.kind]
 
 
+@pytest.mark.quick
 def test_a_client_alone_notices_an_emptied_redis_on_each_shard(server: Server) -> None:
     """FLUSHALL breaks no connection."""
     with coordq.connect(f"{server.url}?shards=2") as client:
@@ -93,6 +96,7 @@ async def test_the_async_client_notices_a_loss_too(server: Server) -> None:
             await handle.get()
 
 
+@pytest.mark.quick
 def test_racing_processes_report_and_log_a_loss_once(
     server: Server, client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -115,6 +119,7 @@ def test_racing_processes_report_and_log_a_loss_once(
     assert caplog.text.count("Redis has lost writes") == 1
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("rights", ["+info", "-info"])
 def test_a_loss_after_the_last_mark_is_reported_as_possible(
     new_server: Callable[..., Server], rights: str
@@ -177,7 +182,6 @@ def test_a_mark_that_was_trimmed_is_no_loss(server: Server, client: Client) -> N
     assert client.fleet.data_losses() == []
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("durable", [False, True])
 def test_a_failover_that_loses_only_unconfirmed_marks(
     server_binary: Path, *, durable: bool
@@ -218,6 +222,7 @@ def test_a_process_alone_reports_a_rollback(
         assert scrape_fleet(client)("coordq_last_data_loss_timestamp_seconds", kind="certain") > 0
 
 
+@pytest.mark.quick
 def test_nobody_waits_for_a_flow_whose_start_was_lost(server: Server, client: Client) -> None:
     """It would stay `building` for an hour."""
     flow = coordq.Flow("f")
@@ -237,7 +242,6 @@ def test_nobody_waits_for_a_flow_whose_start_was_lost(server: Server, client: Cl
         client.tasks.result(compiled.nodes[0].id, timeout=30)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("second_run", [[7], [7, 2, 9]])
 def test_a_reader_drops_chunks_that_were_lost(
     server: Server, client: Client, second_run: list[int]
@@ -423,7 +427,6 @@ def watcher(client: Client) -> Callable[..., bool]:
     return check
 
 
-@pytest.mark.integration
 def test_eviction_is_reported_once_and_explains_older_tasks(server: Server, client: Client) -> None:
     """The policy alone is a possible loss, and a new process would refuse to connect."""
     old = client.tasks.enqueue("a")
@@ -442,7 +445,6 @@ def test_eviction_is_reported_once_and_explains_older_tasks(server: Server, clie
     assert reported(client) == ["possible-data-loss", "data-loss"]
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("persistence", [{"appendonly": "yes"}, {"save": "3600 1"}])
 def test_a_restart_after_the_fleet_has_stopped_is_not_reported(
     new_server: Callable[..., Server], persistence: dict[str, str]
@@ -461,7 +463,6 @@ def test_a_restart_after_the_fleet_has_stopped_is_not_reported(
         assert reported(client) == []
 
 
-@pytest.mark.integration
 def test_a_task_after_the_fleet_has_stopped_shows_that_more_may_have_come(
     server: Server, client: Client
 ) -> None:
@@ -474,7 +475,6 @@ def test_a_task_after_the_fleet_has_stopped_shows_that_more_may_have_come(
     assert [loss.certain for loss in client.fleet.data_losses()] == [False]
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(("name", "losses"), [("w", 0), ("gone", 1)])
 def test_only_the_process_that_added_the_last_mark_confirms_a_restart(
     server: Server, client: Client, name: str, losses: int

@@ -637,6 +637,7 @@ def test_an_error_of_the_script_ends_the_wait() -> None:
         new_confirmation().is_complete([redis.ResponseError("READONLY a replica now"), 0])
 
 
+@pytest.mark.integration
 def test_a_setting_that_all_shards_have_on_is_shown_as_on(url: str) -> None:
     """Looking at it does not wait for replicas."""
     with durability.skip_replica_wait(), connect(url) as client:

@@ -168,7 +168,6 @@ def test_a_client_may_attach_while_the_server_stops(data_dir: Path) -> None:
             assert handle.pid in processes_of(data_dir)
 
 
-@pytest.mark.quick
 def test_closing_twice_is_fine_and_a_closed_handle_starts_nothing(data_dir: Path) -> None:
     """Cleaning up in two places is common; a server that this started again would be a leak."""
     handle = attach(data_dir)

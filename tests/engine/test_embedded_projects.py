@@ -43,7 +43,6 @@ def url_in(folder: Path) -> str:
         return parse().url
 
 
-@pytest.mark.quick
 def test_projects_share_a_server_only_on_request(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -55,7 +54,6 @@ def test_projects_share_a_server_only_on_request(
     assert url_in(home / "two/shop") == one
 
 
-@pytest.mark.quick
 def test_the_worktrees_of_a_repository_share_a_server(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -85,7 +83,6 @@ def test_the_worktrees_of_a_repository_share_a_server(
     assert url_in(home / "ada") != shared
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("file", settings.PROJECT_FILES)
 def test_subfolders_belong_to_their_project(home: Path, file: str) -> None:
     """A `cd src` must not hide the tasks, and a `git init` must not lose them."""

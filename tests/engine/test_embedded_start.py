@@ -301,7 +301,6 @@ def test_data_of_the_bundled_server_survives_another_server_on_the_path(
 # ------------------------------------------------------------------ starts that fail
 
 
-@pytest.mark.quick
 def test_a_server_that_dies_at_once_is_quoted(
     data_dir: Path, fake_server: Callable[..., Path]
 ) -> None:

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from coordq.engine.async_engine import open_async_engine
+
+pytestmark = pytest.mark.integration
 
 
 def test_a_cancel_is_never_lost() -> None:

@@ -65,6 +65,7 @@ async def test_the_first_write_stores_the_number_again(server: Server) -> None:
         assert (later.engine.shards, len(later.tasks.list())) == (4, 1)
 
 
+@pytest.mark.integration
 async def test_a_client_that_was_refused_writes_to_no_shard(server: Server) -> None:
     """In a Cluster only the node of shard 0 may be emptied; the others still have the number."""
     async with connect_async(f"{server.url}?shards=4") as client:

@@ -146,6 +146,7 @@ def test_an_ssl_context_decides_whom_to_trust(tls_url: str, certificate: tuple[P
         asyncio.run(enqueue(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)))
 
 
+@pytest.mark.integration
 async def test_the_certificate_must_name_the_host(
     tls_url: str, certificate: tuple[Path, Path]
 ) -> None:

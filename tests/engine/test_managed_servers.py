@@ -42,6 +42,7 @@ async def test_each_kind_of_connection_works(restricted_url: str, query: str) ->
         assert (await async_client.tasks.get(task_id)).name == "mail"
 
 
+@pytest.mark.integration
 def test_doctor_says_what_it_could_not_check(restricted_url: str, namespace: str) -> None:
     """It neither fails nor claims that eviction is off."""
     result = Shell(restricted_url, namespace)("doctor", "--json")

@@ -272,6 +272,7 @@ def test_no_password_leads_to_another_server_or_is_shown(place: str, password: s
     assert SECRET not in shown
 
 
+@pytest.mark.integration
 @given(PASSWORDS)
 def test_an_encoded_password_arrives_as_it_is(password: str) -> None:
     """The advice of the error message works."""

@@ -29,6 +29,8 @@ from tests.engine.stub_server import StubServer, bulk
 from tests.servers import Server
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 
 def open_error(url: str, **options: Any) -> CoordqError:
     """The error from `open_engine`; checks that the async engine raises the same type."""
@@ -64,6 +66,7 @@ def test_a_server_that_is_new_enough_is_accepted(version: str) -> None:
         open_engine(server.url).close()
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("policy", ["allkeys-lru", "volatile-ttl", "allkeys-random"])
 def test_a_server_that_evicts_is_refused(
     new_server: Callable[..., Server], policy: str, namespace: str
@@ -103,7 +106,6 @@ def test_a_namespace_of_another_key_space_is_refused(
     assert "Choose another namespace" in str(error)
 
 
-@pytest.mark.integration
 def test_the_advice_for_an_old_embedded_server_works(tmp_path: Path) -> None:
     """Its user has never seen the folder, and no command of coordq can open the data."""
     folder = tmp_path / "my data"
@@ -193,7 +195,6 @@ def test_a_closed_port_is_unreachable() -> None:
     assert "redis://:***@127.0.0.1:1/0" in str(error)
 
 
-@pytest.mark.integration
 def test_another_kind_of_server_is_unreachable() -> None:
     """A web server, say: its answer is not misread, nor kept for the next call."""
     with StubServer(client=b"HTTP/1.1 400 Bad Request\r\n\r\n", info=b"HTTP/1.1 400\r\n") as server:

@@ -24,6 +24,8 @@ from tests.servers import Server
 from tests.waiting import wait_until
 from tests.work.shard_client import ShardClient, task_request, task_requests
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def engine(redis_url: str, namespace: str) -> Iterator[Engine]:
@@ -52,7 +54,6 @@ def test_the_shortest_blocking_call_times_out(engine: Engine, seconds: float) ->
     assert engine.execute(0, "BLPOP", "nothing", blocking(seconds)) is None
 
 
-@pytest.mark.integration
 def test_threads_share_an_engine(engine: Engine) -> None:
     """Each call has a connection of its own while it lasts; no reply goes to another."""
     barrier = threading.Barrier(8)
@@ -131,7 +132,6 @@ def test_a_forked_child_gets_connections_of_its_own(engine: Engine) -> None:
     assert engine.execute(0, "CLIENT", "ID") == mine
 
 
-@pytest.mark.integration
 def test_a_child_that_closes_the_engine_leaves_its_parent_alone(engine: Engine) -> None:
     """Both processes have the sockets that were open at the fork."""
     mine = engine.execute(0, "CLIENT", "ID")
@@ -205,7 +205,6 @@ def test_a_redis_that_comes_back_in_time_is_no_error(proxy: LossyProxy, namespac
         assert answer.result(60).created
 
 
-@pytest.mark.integration
 def test_work_survives_a_kill_of_the_server(
     new_server: Callable[..., Server], namespace: str
 ) -> None:
@@ -237,7 +236,6 @@ def test_a_replica_raises_read_only_after_the_timeout(
         assert engine.run(enqueue(task_request())).created
 
 
-@pytest.mark.integration
 def test_a_server_that_hangs_is_given_up(new_server: Callable[..., Server], namespace: str) -> None:
     """A frozen server keeps its sockets open: only the reply timeout tells."""
     server = new_server()

@@ -19,6 +19,8 @@ from tests.pages import DOCS
 from tests.replicas import Trio
 from tests.servers import Server
 
+pytestmark = pytest.mark.integration
+
 EXAMPLES = DOCS / "examples"
 
 

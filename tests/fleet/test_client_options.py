@@ -9,6 +9,8 @@ import pytest
 import coordq
 from coordq import Client
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def two_agents(client: Client) -> None:

@@ -16,6 +16,8 @@ from coordq.fleet.supervisor.membership.status import get_members
 from tests.fleet.page_costs import measure
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 WORKERS = [f"w{number}" for number in range(400)]
 
 

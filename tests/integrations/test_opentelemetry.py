@@ -30,6 +30,8 @@ from tests.raising import raises_code
 from tests.scraping import scrape
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 TRACE, SPAN = "0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331"
 HEADERS = {"traceparent": f"00-{TRACE}-{SPAN}-01", "tracestate": "vendor=1", "baggage": "user=ada"}
 SHOP = Path(__file__).parents[2] / "docs/examples/monitoring/shop.py"
@@ -173,7 +175,6 @@ def spans() -> Iterator[Any]:
     uninstrument()
 
 
-@pytest.mark.integration
 def test_each_attempt_is_a_span_under_the_producer(client: Client, spans: Any) -> None:
     """A failed one has the error, and a handler's log lines name its span."""
     agent, lines = Agent("billing"), list[dict[str, Any]]()
@@ -198,7 +199,6 @@ def test_each_attempt_is_a_span_under_the_producer(client: Client, spans: Any) -
     assert lines[1]["span_id"] == f"{succeeded.context.span_id:016x}"
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("name", ["awaiting", "blocking"])
 def test_each_attempt_of_a_step_has_a_span_and_a_replay_has_none(
     client: Client, spans: Any, name: str
@@ -241,7 +241,6 @@ def test_each_attempt_of_a_step_has_a_span_and_a_replay_has_none(
     ]
 
 
-@pytest.mark.integration
 def test_the_span_of_a_retried_step_names_it(client: Client, spans: Any) -> None:
     """The task's own attempt stays 1, so it would not explain the second span."""
     agent = Agent("a")
@@ -258,7 +257,6 @@ def test_the_span_of_a_retried_step_names_it(client: Client, spans: Any) -> None
     assert (failed["error.type"], succeeded["coordq.attempt"]) == ("ZeroDivisionError", 1)
 
 
-@pytest.mark.integration
 def test_concurrent_callers_keep_their_own_traces(url: str, spans: Any) -> None:
     """The async client sends their tasks in one call."""
 
@@ -274,7 +272,6 @@ def test_concurrent_callers_keep_their_own_traces(url: str, spans: Any) -> None:
         assert f"{span.context.span_id:016x}" in stored[span.attributes["messaging.message.id"]]
 
 
-@pytest.mark.integration
 def test_a_refused_task_marks_its_span(client: Client, spans: Any) -> None:
     """The error has coordq's code. A context that the caller gives is not replaced."""
     client.queues.set("default", max_backlog=1)
@@ -306,7 +303,6 @@ def current_baggage() -> dict[str, object]:
     return dict(baggage.get_all())
 
 
-@pytest.mark.integration
 def test_baggage_reaches_tasks_flows_and_listeners(client: Client, spans: Any) -> None:
     """It is larger than the headers that a caller may give, and grows on the way."""
     agent, seen = Agent("a"), list[dict[str, object]]()
@@ -340,7 +336,6 @@ def test_baggage_reaches_tasks_flows_and_listeners(client: Client, spans: Any) -
     assert [span.name for span in spans()].count("send child") == 2
 
 
-@pytest.mark.integration
 @pytest.mark.usefixtures("spans")
 def test_the_tasks_of_a_batch_keep_their_own_baggage(client: Client) -> None:
     """The batch runs in the span of one of them, whose user must not be given to the others."""
@@ -364,7 +359,6 @@ def test_the_tasks_of_a_batch_keep_their_own_baggage(client: Client) -> None:
             assert delivery.message.trace_headers == f"baggage=user={delivery.message.body}"
 
 
-@pytest.mark.integration
 @pytest.mark.usefixtures("spans")
 def test_the_configured_propagator_decides(
     client: Client, caplog: pytest.LogCaptureFixture
@@ -395,7 +389,6 @@ def test_the_configured_propagator_decides(
     assert caplog.text.count("the baggage is not passed on") == 1
 
 
-@pytest.mark.integration
 def test_the_fleet_check_makes_no_spans(shell: Shell, spans: Any) -> None:
     """It may run every minute, and each of its messages would be a trace."""
     shell("fleet", "check")
@@ -577,7 +570,6 @@ def test_a_collector_that_hangs_holds_up_no_task_and_no_worker(
     assert worker.stop() == 0
 
 
-@pytest.mark.integration
 def test_variables_that_the_sdk_refuses_stop_nothing(
     url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

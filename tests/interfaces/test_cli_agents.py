@@ -127,6 +127,7 @@ def test_overrides_are_reset(shell: Shell, client: Client) -> None:
     assert client.agents.get("ada").weight == 1
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("words", "code"),
     [

@@ -9,6 +9,8 @@ import pytest
 from coordq import Client
 from tests.fixtures.commands import Shell
 
+pytestmark = pytest.mark.integration
+
 WRONG = "it was ready, but in no ready list"
 
 

@@ -179,6 +179,7 @@ BAD: dict[str, tuple[list[str], int, str, str]] = {
 }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", [name for name in BAD if not name.startswith("a worker on")])
 def test_bad_input_is_refused_and_changes_nothing(shell: Shell, stored: Stored, name: str) -> None:
     """With --json, errors are JSON with the same code and exit code."""

@@ -122,6 +122,7 @@ def test_purge_a_queue(shell: Shell, client: Client) -> None:
     assert client.queues.get("mail").ready == 0
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "words",
     [
@@ -244,6 +245,7 @@ def test_a_list_says_how_to_get_its_next_page(shell: Shell, client: Client) -> N
     assert second.stderr == ""
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("command", ["cancel --tenant", "dead-letter purge --group"])
 def test_an_empty_filter_is_refused(
     shell: Shell, client: Client, dead_letter: DeadLetter, stored: Stored, command: str

@@ -54,6 +54,7 @@ def test_wrong_arguments_store_nothing(shell: Shell, client: Client, tmp_path: P
     assert (list(client.tasks.list()), client.schedules.list(), client.flows.list()) == ([], [], [])
 
 
+@pytest.mark.integration
 def test_a_number_may_still_be_meant_as_text(shell: Shell, client: Client) -> None:
     """The header that says so does not replace the declared ones."""
     task_id = shell.json("enqueue", "ship", "zip_code=10115")["id"]

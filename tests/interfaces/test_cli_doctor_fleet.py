@@ -99,6 +99,7 @@ def test_a_read_only_fleet_is_a_problem(shell: Shell) -> None:
     assert "coordq fleet read-only off" in found["message"]
 
 
+@pytest.mark.integration
 def test_a_run_that_blocks_its_schedule_is_a_warning(shell: Shell, client: Client) -> None:
     """A short overlap is normal, and so is a long run that makes none be skipped."""
     schedules = ScheduleClient(shard := ShardClient(client.engine))

@@ -191,6 +191,7 @@ def lines(amount: int) -> str:
     return "".join(json.dumps({"text": f"n{at}"}) + "\n" for at in range(amount))
 
 
+@pytest.mark.integration
 def test_enqueue_a_file(shell: Shell, client: Client, tmp_path: Path) -> None:
     """1,234 lines are two full batches and a rest."""
     (tmp_path / "f.jsonl").write_text(lines(1234))
@@ -272,6 +273,7 @@ def test_invalid_lines_are_skipped(shell: Shell, client: Client) -> None:
     assert client.queues.get("default").ready == 2
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "line",
     [

@@ -127,6 +127,7 @@ def test_stalled_workers_are_not_called_draining(shell: Shell, client: Client) -
     assert "stalled: one" in shell("doctor").stdout
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("others", [0, 1])
 @pytest.mark.parametrize(
     "command",
@@ -171,6 +172,7 @@ def test_why_and_retry_take_the_id_of_a_flow(shell: Shell, client: Client) -> No
     assert "running" in shell("retry", handle.id).stdout
 
 
+@pytest.mark.integration
 def test_show_and_retry_a_task_that_its_budget_has_stopped(shell: Shell, client: Client) -> None:
     """The error names the command that lets the task go on."""
     agent = Agent("spender")

@@ -56,6 +56,7 @@ def test_a_working_fleet_passes(fleet: Client, shell: Shell) -> None:
     assert [one.name for one in fleet.bus.groups()] == [one.name for one in groups]
 
 
+@pytest.mark.integration
 def test_each_check_fails_alone(fleet: Client, shell: Shell) -> None:
     """The message says what is wrong."""
     assert failures(shell, "--agents", "3") == {"size": "2 agents online, 3 expected"}

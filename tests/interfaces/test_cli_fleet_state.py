@@ -16,6 +16,8 @@ from coordq.work.tasks.calls.heartbeat import HeartbeatRequest, heartbeat
 from tests.coordination.consensus.fleet.binding import URL, confirmation, expire_leader
 from tests.fixtures.commands import Shell
 
+pytestmark = pytest.mark.integration
+
 INFO = {"zone": "rack-1", "beat_ms": 2000, "lease_ms": 10_000, "incarnation": 3}
 
 

@@ -80,6 +80,7 @@ def flags(command: click.Command) -> set[str]:
     return {flag for one in options for flag in one.opts + one.secondary_opts if flag[:2] == "--"}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", COMMAND_FLAGS)
 def test_every_documented_command_has_its_flags(shell: Shell, name: str) -> None:
     """Scripts depend on these names, so none may be removed or misspelt."""

@@ -34,6 +34,8 @@ from tests.fixtures.commands import Shell, end
 from tests.waiting import wait_until
 from tests.work.manual_worker import claim_task, report_output, succeed
 
+pytestmark = pytest.mark.integration
+
 
 def test_list_is_separated_by_tabs_in_a_pipe(shell: Shell, client: Client) -> None:
     """So `coordq list | cut -f1` prints ids."""
@@ -113,7 +115,6 @@ def test_logs(shell: Shell, client: Client) -> None:
     }
 
 
-@pytest.mark.integration
 def test_logs_follow_until_the_end(shell: Shell, client: Client) -> None:
     """--follow ends with the task, so scripts can use it."""
     handle = client.tasks.enqueue("echo", {})
@@ -183,7 +184,6 @@ def test_events_are_filtered(shell: Shell, client: Client, dead_letter: Callable
     assert found("-n", "0") == []
 
 
-@pytest.mark.integration
 def test_events_follow(shell: Shell, client: Client) -> None:
     """No event is lost or printed twice."""
     first = client.tasks.enqueue("echo", {}).id
@@ -250,7 +250,6 @@ def test_worker_info_of_other_versions() -> None:
         )
 
 
-@pytest.mark.integration
 def test_a_broken_pipe_is_quiet(shell: Shell, client: Client) -> None:
     """`coordq list | head -1` prints no error."""
     client.tasks.enqueue_many([("echo", {"n": at}) for at in range(3000)])
@@ -387,6 +386,7 @@ def test_an_approval_without_a_proposal_shows_none(shell: Shell, client: Client)
     assert "1 suspended, 0 dead letters" in shell("top").stdout
 
 
+@pytest.mark.quick
 def test_following_a_log_ends_with_its_task(shell: Shell, client: Client) -> None:
     """Otherwise a script that follows a log would hang."""
     client.tasks.enqueue("job")

@@ -72,6 +72,7 @@ def test_a_known_text_prints_the_same_id(shell: Shell) -> None:
     assert "known already" in again.stderr
 
 
+@pytest.mark.integration
 def test_search_applies_every_filter(shell: Shell, client: Client) -> None:
     """An option that is ignored would show entries that were not asked for."""
     failed = client.memory.add("The deploy failed", importance=0.9, tags=["ops"]).id

@@ -130,6 +130,7 @@ def test_a_requeue_of_all_dead_letters_asks_first(
     assert (shown.exit_code, client.tasks.get(task_id).state) == (exit_code, state)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("options", "typed", "state"),
     [("--json", "n", "failed"), ("--yes", "", "ready"), ("--dry-run --json", "", "failed")],

@@ -12,6 +12,8 @@ from coordq.coordination.verdicts.judges.files import write_judge_list
 from tests.coordination.verdicts.simulator import list_of
 from tests.fixtures.commands import Shell
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize(("option", "listed"), [("--since", True), ("--until", False)])
 def test_a_list_is_bounded_in_time(

@@ -132,6 +132,7 @@ def test_unknown_schedule(shell: Shell, client: Client, verb: str) -> None:
     assert "There is no schedule 'swep'; there are: sweep." in result.stderr
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("words", "code", "said"),
     [

@@ -16,6 +16,8 @@ from coordq.fleet.supervisor.calls import LeadershipStatus, get_leader
 from tests.fixtures.commands import Shell
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 Stored = Callable[[], dict[bytes, bytes]]
 
 
@@ -51,7 +53,6 @@ def test_bad_options_are_refused(
     assert stored() == before
 
 
-@pytest.mark.integration
 def test_a_hidden_option_is_not_suggested(shell: Shell) -> None:
     """It is for the spawner, and the help does not explain it."""
     assert "--spawner-fds" not in shell("supervisor", "--spawner").stderr
@@ -70,7 +71,6 @@ def test_used_port_is_refused(shell: Shell, stored: Stored) -> None:
     assert stored() == before
 
 
-@pytest.mark.integration
 def test_options_and_variables_reach_the_supervisor(shell: Shell, client: Client) -> None:
     """SIGTERM ends it and removes it from the list."""
     process = subprocess.Popen(

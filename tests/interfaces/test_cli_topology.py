@@ -102,6 +102,7 @@ def test_set_from_a_file(shell: Shell, tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("words", "code", "says"),
     [

@@ -28,6 +28,8 @@ from tests.interfaces.view_helpers import (
     with_groups,
 )
 
+pytestmark = pytest.mark.integration
+
 SESSION = [
     ("fleet read-only on", "the fleet is read-only"),
     ("fleet read-only on", "the fleet is read-only, as before"),

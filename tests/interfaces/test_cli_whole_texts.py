@@ -30,6 +30,8 @@ from coordq.work.tasks.resume.model import ResumePreview
 from tests.interfaces.view_helpers import changed, row
 from tests.work.tasks.plain_records import QUEUE, SUMMARY, TASK, task_with
 
+pytestmark = pytest.mark.integration
+
 Facts = dict[str, Any]
 
 LATER_MS = 10**13

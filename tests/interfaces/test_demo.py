@@ -119,7 +119,6 @@ def test_lines_are_counted_as_python_does(tmp_path: Path) -> None:
 # The tree
 
 
-@pytest.mark.quick
 def test_the_standard_library_is_the_default() -> None:
     """Without installed packages, and without its tests, which would slow the demo down."""
     found = find_sources(None)

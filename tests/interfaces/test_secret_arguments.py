@@ -27,6 +27,8 @@ from coordq.work.tasks.secret_arguments import (
 from tests.claims import end_of, error_of
 from tests.fixtures.commands import Shell
 
+pytestmark = pytest.mark.integration
+
 agent = Agent("bank")
 received: list[list[str]] = []
 ARGS: dict[str, Any] = {
@@ -112,7 +114,6 @@ def test_a_secret_arrives_and_is_found_at_any_depth(hint: Any, value: Any, names
     assert signature.secret_names == names
 
 
-@pytest.mark.integration
 def test_secrets_reach_the_handler_and_no_output(
     client: Client, shell: Shell, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -288,7 +289,6 @@ def test_errors_about_arguments_quote_no_secret(client: Client) -> None:
     assert_masked(str([*messages, validated.value.message]))
 
 
-@pytest.mark.integration
 async def test_the_dashboard_and_a2a_show_no_secret(client: Client) -> None:
     """A list shows the arguments of a waiting task, and the error of a failed one."""
     from coordq.interfaces.a2a.model import to_a2a
@@ -314,7 +314,6 @@ async def test_the_dashboard_and_a2a_show_no_secret(client: Client) -> None:
     assert "coordq-secrets" not in catalog
 
 
-@pytest.mark.integration
 async def test_an_mcp_agent_cannot_write_the_masks_back(url: str, client: Client) -> None:
     """A model edits an item by sending what it was shown, with one field changed."""
     import mcp

@@ -20,6 +20,8 @@ from coordq.interfaces.cli.views.tasks import TASK_COLUMNS
 from coordq.interfaces.text_format import json_text
 from tests.fixtures.commands import Shell, end
 
+pytestmark = pytest.mark.integration
+
 Capture = pytest.CaptureFixture[str]
 HOSTILE = "x\x1b]0;title\x07\x9b2J\u202e\r\nFORGED\t[/bold]"
 ROW = ("0" * 22, "failed", "charge_cards", "default", "normal", "1/1", "2s", "no")
@@ -27,6 +29,7 @@ _COLUMNS: Columns[Any] = TASK_COLUMNS
 ROW_COLUMNS = [replace(one, value=itemgetter(at)) for at, one in enumerate(_COLUMNS)]
 
 
+@pytest.mark.quick
 @settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(st.text())
 def test_any_text_is_one_line_one_cell_and_valid_json(text: str) -> None:

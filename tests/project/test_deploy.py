@@ -19,6 +19,8 @@ from coordq.base.durations import parse_duration
 from coordq.interfaces.cli.root import cli
 from coordq.work.process.shutdown import STOP_S
 
+pytestmark = pytest.mark.integration
+
 DEPLOY = Path(__file__).resolve().parents[2] / "scripts" / "deploy"
 UNITS = sorted(DEPLOY.glob("*.service"))
 MANIFEST = (DEPLOY / "kubernetes.yaml").read_text()
@@ -84,7 +86,6 @@ def test_the_comments_of_a_unit_create_what_it_needs(unit: Path) -> None:
         assert re.search(rf"install .* {service[key]}\s", commands), key
 
 
-@pytest.mark.integration
 @every_unit
 def test_systemd_accepts_a_unit(unit: Path, tmp_path: Path) -> None:
     """Every key is one that it knows."""

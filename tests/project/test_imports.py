@@ -12,6 +12,8 @@ import pytest
 import coordq
 from coordq.base import features
 
+pytestmark = pytest.mark.integration
+
 MODULES_MAX: Final = 100
 """Modules and packages of coordq for `connect()` and one enqueue."""
 UNUSED_BY_WORKERS: Final = (
@@ -69,7 +71,6 @@ def within(modules: list[str], packages: tuple[str, ...]) -> list[str]:
     return [name for name in modules if f"{name}.".startswith(prefixes)]
 
 
-@pytest.mark.integration
 def test_one_enqueue_imports_few_modules(url: str, tmp_path: Path) -> None:
     """Every web process and script that only enqueues pays for each of them at its start."""
     modules = python(tmp_path, "-c", ENQUEUE, url).split()
@@ -78,7 +79,6 @@ def test_one_enqueue_imports_few_modules(url: str, tmp_path: Path) -> None:
     assert not within(modules, ("coordq.fleet", "coordq.coordination", "coordq.integrations"))
 
 
-@pytest.mark.integration
 def test_a_plain_worker_imports_no_unused_feature(
     client: coordq.Client, url: str, tmp_path: Path
 ) -> None:

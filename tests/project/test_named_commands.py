@@ -13,6 +13,8 @@ import pytest
 from coordq.interfaces.cli.click_base import all_commands
 from coordq.interfaces.cli.root import cli
 
+pytestmark = pytest.mark.integration
+
 ROOT = Path(__file__).parents[2]
 FILES = (
     "*.md",
@@ -64,7 +66,6 @@ def exists(words: str) -> bool:
     return known.issuperset(re.findall(r"(?<!\S)--[a-z][a-z-]*", words))
 
 
-@pytest.mark.integration
 def test_every_named_command_exists() -> None:
     """Advice that ends in "There is no command" is worse than none."""
     named = {

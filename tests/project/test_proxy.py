@@ -15,6 +15,8 @@ from tests.proxy import LossyProxy, frame_end
 from tests.servers import Server
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def client(proxy: LossyProxy) -> Iterator[redis.Redis]:

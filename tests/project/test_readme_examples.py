@@ -15,6 +15,8 @@ import coordq
 from coordq.testing import InProcessWorker
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 README = (Path(__file__).parents[2] / "README.md").read_text()
 
 
@@ -38,7 +40,6 @@ def project(tmp_path: Path) -> tuple[Path, dict[str, str]]:
     return tmp_path, environment
 
 
-@pytest.mark.integration
 def test_the_first_example_runs_as_pasted(project: tuple[Path, dict[str, str]]) -> None:
     """Nothing but the package: no server, no setting. Only the install line is left out."""
     folder, environment = project
@@ -59,7 +60,6 @@ def test_the_first_example_runs_as_pasted(project: tuple[Path, dict[str, str]]) 
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.integration
 def test_the_three_uses_run_as_pasted(project: tuple[Path, dict[str, str]]) -> None:
     """The fleet also runs the tasks that the command and the service have enqueued before it."""
     folder, environment = project

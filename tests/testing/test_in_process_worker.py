@@ -21,6 +21,8 @@ from coordq.testing import InlineRunner, InProcessWorker, run_burst
 from tests.raising import raises_code
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 agent = Agent("shop")
 
 
@@ -67,7 +69,6 @@ def any_client(request: Any, redis_url: str, namespace: str, tmp_path: Any) -> I
         yield client
 
 
-@pytest.mark.integration
 def test_a_burst_runs_what_is_ready_and_what_follows(any_client: Client) -> None:
     """When it returns, a test can assert without waiting."""
     summed, failed = total.enqueue(any_client), divide.enqueue(any_client, 0)
@@ -88,7 +89,6 @@ def test_exit_in_an_asyncio_task_fails_its_task_only(client: Client) -> None:
         handle.result(0)
 
 
-@pytest.mark.integration
 def test_it_is_a_whole_worker(any_client: Client) -> None:
     """It answers messages and obeys a cancel, so a test sees what production does."""
     with InProcessWorker(any_client, agent):
@@ -117,7 +117,6 @@ def test_it_leaves_the_process_as_it_was(client: Client) -> None:
     wait_until(lambda: set(threading.enumerate()) <= threads, what="the end of its threads")
 
 
-@pytest.mark.integration
 def test_it_works_in_an_async_test(redis_url: str, namespace: str) -> None:
     """An isolated task still gets its own process, although no target was loaded."""
 
@@ -131,7 +130,6 @@ def test_it_works_in_an_async_test(redis_url: str, namespace: str) -> None:
     assert asyncio.run(run()) != os.getpid()
 
 
-@pytest.mark.integration  # waits for eight seconds
 def test_a_handler_that_does_not_stop_is_left_behind(client: Client) -> None:
     """A child process would exit here; the task is given back instead."""
     local, started, release = Agent("local"), threading.Event(), threading.Event()
@@ -197,7 +195,6 @@ def test_nothing_waits_for_the_worker_of_an_earlier_test(client: Client) -> None
         wait_until(client.bus.dead_letters.list, what="the dead letter of the message")
 
 
-@pytest.mark.integration
 def test_a_burst_goes_on_until_a_failure_has_reached_all_nodes(client: Client) -> None:
     """Meanwhile no task is ready."""
     flow = coordq.Flow("long")
@@ -231,7 +228,6 @@ def test_a_single_queue_may_be_given_as_text(client: Client) -> None:
     assert handle.get().state == "succeeded"
 
 
-@pytest.mark.integration
 def test_its_agents_can_be_found_as_soon_as_the_block_begins(
     redis_url: str, namespace: str
 ) -> None:

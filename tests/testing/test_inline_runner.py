@@ -332,6 +332,7 @@ def test_tasks_follow_a_frozen_clock(runner: InlineRunner) -> None:
     assert events == ["2020-01-01T01:00:00+00:00", "2020-01-02T00:00:00+00:00"]
 
 
+@pytest.mark.integration
 def test_the_window_of_a_unique_key_follows_a_frozen_clock(runner: InlineRunner) -> None:
     """The key is free again when the test has moved the clock past `unique_for`."""
 
@@ -401,6 +402,7 @@ def test_an_interrupt_is_neither_retried_nor_hidden(
     assert note.delay(1).result() == 1
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("is_eager", [True, False])
 def test_concurrent_waits_run_each_others_tasks(runner: InlineRunner, *, is_eager: bool) -> None:
     """None of them gives up, or lets a wait time out, while another one runs its task."""

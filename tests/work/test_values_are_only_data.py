@@ -22,6 +22,8 @@ from tests.fixtures.commands import Shell
 from tests.forms import by_form
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 Value = dict[str, Any]
 VICTIM = "1" * 9 + "00" + "v" * 11
 """The id of a task of another tenant, which has a result."""

@@ -14,6 +14,8 @@ from coordq import Context, Reject
 from tests.waiting import wait_until
 from tests.workers.conftest import LogRecorder, worker_module
 
+pytestmark = pytest.mark.integration
+
 shell = worker_module("shell")
 
 
@@ -183,7 +185,6 @@ time.sleep(600)
 """
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("what", ["signal.SIG_DFL", "signal.SIG_IGN"])
 def test_cancelling_ends_the_whole_process_group(
     ctx: Context, log: LogRecorder, monkeypatch: pytest.MonkeyPatch, what: str
@@ -198,7 +199,6 @@ def test_cancelling_ends_the_whole_process_group(
     wait_until(lambda: not any(alive(pid) for pid in pids), what="the group to be gone")
 
 
-@pytest.mark.integration
 def test_remaining_child_processes_are_ended(ctx: Context, log: LogRecorder) -> None:
     """They do not delay the end of the task."""
     code = """

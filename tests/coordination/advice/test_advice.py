@@ -13,6 +13,8 @@ from coordq.coordination.advice.requirements import CONSISTENCIES, FAULTS, ON_PA
 from coordq.errors import InvalidInput, InvalidOption, is_error
 from tests.raising import raises_code
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize(
     ("needs", "strategy", "rule", "sizes"),
@@ -69,6 +71,7 @@ def test_the_table_decides(
     assert (advice.voters, advice.quorum, advice.tolerates) == sizes
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("needs", "says", "possible"),
     [

@@ -216,6 +216,7 @@ def test_handlers_get_the_store_of_their_worker(
         assert [entry.key for entry in client.consensus.list()] == names
 
 
+@pytest.mark.integration
 def test_a_worker_in_a_test_gets_the_store_of_its_client(
     persistent_url: str, store_url: str | None, namespace: str
 ) -> None:

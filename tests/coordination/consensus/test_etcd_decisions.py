@@ -433,6 +433,7 @@ async def start_learner(etcd: StandInEtcd, caplog: pytest.LogCaptureFixture) -> 
     etcd.members[-1].update(name="new", clientURLs=["http://new:2379"])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("new", "peer_url"), [("new", "http://new:2380"), ("new=http://peer:9", "http://peer:9")]
 )

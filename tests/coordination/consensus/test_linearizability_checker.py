@@ -15,6 +15,8 @@ from chaos.checks.linearizability import TimedCall, find_violation
 from chaos.history.register_history import NEW_REGISTER, RegisterCall, register_step
 from tests.forms import FULL
 
+pytestmark = pytest.mark.integration
+
 # A call is: kind, version, value, beginning, end. "inf" is an unknown outcome.
 GOOD = {
     "nothing": "",
@@ -88,7 +90,6 @@ def by_definition(history: list[TimedCall[Any]]) -> bool:
     )
 
 
-@pytest.mark.integration
 @pytest.mark.has_long_form
 def test_the_search_agrees_with_trying_every_order() -> None:
     """Its shortcuts change no verdict, on random histories of which many are good and many bad."""
@@ -109,7 +110,6 @@ def test_the_search_agrees_with_trying_every_order() -> None:
     assert min(verdicts[True], verdicts[False]) > 200
 
 
-@pytest.mark.integration
 def test_one_stale_read_is_found_in_a_long_history() -> None:
     """Neither length nor a hundred unknown outcomes make the search explode."""
     writes = [f"write {n} a{n} {n} {n + 3}" for n in range(2000)]

@@ -134,6 +134,7 @@ async def test_an_unknown_outcome_names_its_only_place(
         assert await log.append(b"[4]", 1) == 4
 
 
+@pytest.mark.integration
 @one_store
 async def test_the_cost_does_not_grow_with_the_log(store_url: str | None, namespace: str) -> None:
     """A new client needs the same requests to read the last entries and to append."""
@@ -331,6 +332,7 @@ async def test_a_trim_drops_keys_of_etcd_and_nobody_fills_them_again(stand_in: S
         assert (await log.read_bounds()).freed_slots == 3
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("appended_since", "evidence"), [(0, "has become shorter"), (2, "has other entries")]
 )

@@ -27,6 +27,8 @@ from tests.raising import raises_code
 from tests.servers import Server
 from tests.waiting import wait_until, wait_until_async
 
+pytestmark = pytest.mark.integration
+
 NewServer = Callable[..., Server]
 
 
@@ -49,6 +51,7 @@ def test_a_fake_server_is_a_store_for_unit_tests(namespace: str) -> None:
         assert client.consensus.status().kind == "redis"
 
 
+@pytest.mark.quick
 def test_a_server_that_gains_a_replica_is_refused_from_then_on(new_server: NewServer) -> None:
     """A failover could undo what is decided now. The leader ends, and old values can be read."""
     server = new_server(appendonly="yes")
@@ -75,6 +78,7 @@ async def test_a_replica_is_refused_at_once(new_server: NewServer) -> None:
             await store.read("k", timeout_s=LONG_S)
 
 
+@pytest.mark.quick
 def test_a_server_that_restarts_without_its_file_is_refused(new_server: NewServer) -> None:
     """A client that is connected already must not take its keys for missing."""
     server = new_server(appendonly="yes")
@@ -124,7 +128,6 @@ async def test_a_server_that_a_sentinel_monitors_is_refused(new_server: NewServe
                 await put(store, "k", b"a")
 
 
-@pytest.mark.integration
 async def test_a_node_of_a_cluster_is_refused(new_server: NewServer) -> None:
     """Even one that has all slots, and is reached by a plain URL."""
     server = new_server(appendonly="yes", cluster_enabled="yes")
@@ -146,6 +149,7 @@ def test_a_fleet_that_uses_etcd_refuses_it(persistent_url: str, namespace: str) 
             pass
 
 
+@pytest.mark.quick
 def test_it_serves_applications_only(
     persistent_url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -161,7 +165,6 @@ def test_it_serves_applications_only(
         assert not client.engine.execute(0, "EXISTS", keys.registers(keys.root(namespace, 0)))
 
 
-@pytest.mark.integration
 async def test_keys_are_listed_in_pages(persistent_url: str, namespace: str) -> None:
     """None is lost or repeated where a page ends."""
     names = [f"{namespace}/{number:04}" for number in range(PAGE_KEYS + 1)]
@@ -203,7 +206,6 @@ async def test_a_write_without_a_server_had_no_effect(new_server: NewServer) -> 
         assert not (await store.status(timeout_s=SHORT_S)).has_majority
 
 
-@pytest.mark.integration
 async def test_racing_clients_are_linearizable_through_kills(new_server: NewServer) -> None:
     """Four clients race for one register, while replies are lost and the server is killed."""
     server, history = new_server(appendonly="yes", appendfsync="always"), RegisterHistory()

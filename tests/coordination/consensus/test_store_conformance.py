@@ -83,7 +83,6 @@ async def state(store: ConsensusStoreProtocol, key: str, *, stale: bool = False)
 # -- a healthy store -------------------------------------------------------------------------------
 
 
-@pytest.mark.quick
 async def test_what_is_written_is_read_back(store_url: str | None, namespace: str) -> None:
     """Also no bytes, all bytes and the largest value. A deletion counts as a version."""
     key = f"{namespace}/ü {{a}}*"
@@ -97,7 +96,6 @@ async def test_what_is_written_is_read_back(store_url: str | None, namespace: st
             await put(writer, key, bytes(VALUE_BYTES_MAX + 1), len(values))
 
 
-@pytest.mark.quick
 async def test_a_write_for_another_version_has_no_effect(
     store_url: str | None, namespace: str
 ) -> None:
@@ -111,7 +109,6 @@ async def test_a_write_for_another_version_has_no_effect(
             assert (written, register.version, register.value) == (False, 2, b"b")
 
 
-@pytest.mark.quick
 async def test_one_of_many_concurrent_writes_wins(store_url: str | None, namespace: str) -> None:
     """Calls overlap within a client and between clients, and equal values confuse nobody."""
     async with opened(store_url) as first, opened(store_url) as second:
@@ -121,7 +118,6 @@ async def test_one_of_many_concurrent_writes_wins(store_url: str | None, namespa
             assert sum(result.written for result in await asyncio.gather(*writes)) == 1
 
 
-@pytest.mark.quick
 async def test_a_repeated_write_is_recognized(store_url: str | None, namespace: str) -> None:
     """Also by another client, and after a later write."""
     write = new_write(b"a")
@@ -133,7 +129,6 @@ async def test_a_repeated_write_is_recognized(store_url: str | None, namespace: 
         assert (written, register.version, register.value) == (True, 2, b"b")
 
 
-@pytest.mark.quick
 async def test_keys_are_listed_by_a_literal_prefix(store_url: str | None, namespace: str) -> None:
     """They come sorted, and no character of the prefix is a pattern."""
     async with opened(store_url) as store:
@@ -145,7 +140,6 @@ async def test_keys_are_listed_by_a_literal_prefix(store_url: str | None, namesp
         assert await store.list_keys(f"{namespace}z", timeout_s=LONG_S) == []
 
 
-@pytest.mark.quick
 async def test_a_wait_ends_with_a_newer_version(store_url: str | None, namespace: str) -> None:
     """It does not matter whether that comes before or during the wait."""
     async with opened(store_url) as writer, opened(store_url) as watcher:
@@ -158,7 +152,6 @@ async def test_a_wait_ends_with_a_newer_version(store_url: str | None, namespace
         assert await watcher.wait_for_change(namespace, 1, timeout_s=LONG_S) == deleted
 
 
-@pytest.mark.quick
 async def test_cancelled_calls_do_not_harm_later_ones(
     store_url: str | None, namespace: str
 ) -> None:

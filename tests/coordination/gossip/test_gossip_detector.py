@@ -11,6 +11,8 @@ from coordq.fleet.supervisor.membership import gossip_view
 from coordq.fleet.supervisor.membership.failure_detector import FailureDetector
 from tests.fleet.supervisor.membership.simulated_fleet import SimulatedFleet, SimulatedWorker
 
+pytestmark = pytest.mark.integration
+
 
 def hear(
     fleet: SimulatedFleet, state: MemberState, *workers: SimulatedWorker, **metadata: str
@@ -127,6 +129,7 @@ def test_a_zone_that_is_silent_in_both_is_partitioned() -> None:
     assert fleet.detail("partition-detected").endswith("; silent in gossip too")
 
 
+@pytest.mark.quick
 def test_a_crash_is_seen_within_a_zone_without_redis() -> None:
     """One that is silent while its zone answers has crashed; the rest together is a partition."""
     fleet, zone = start()
@@ -144,7 +147,6 @@ def test_a_crash_is_seen_within_a_zone_without_redis() -> None:
     assert "unlike 2 workers of zone b" in fleet.detail("worker-dead")
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(10))
 def test_gossip_never_changes_who_is_reachable(seed: int) -> None:
     """Two equal fleets with the same faults; the leader of one hears random lies."""

@@ -83,6 +83,7 @@ def test_each_way_into_the_memory_has_the_tenant_of_the_task(client: Client) -> 
     assert scopes_by_content(client) == dict.fromkeys(ways, "tenant:acme")
 
 
+@pytest.mark.integration
 @each_store
 def test_teams_and_agents_are_inside_their_tenant(tiers: Tiers) -> None:
     """In each tier, for searches, lists, exports and erasure. One name begins with the other."""

@@ -22,6 +22,8 @@ from tests.models import encoder
 from tests.raising import raises_code
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def client(redis_url: str, namespace: str) -> Iterator[Client]:
@@ -79,7 +81,6 @@ def test_filters_apply_before_the_limit(memory: MemoryAPI) -> None:
     assert memory.search("deploy", tiers="warm") == []
 
 
-@pytest.mark.integration
 def test_the_audit_accepts_the_keys_of_the_memory(client: Client, redis_url: str) -> None:
     """They are not taken for damage."""
     client.memory.forget(client.memory.add("gone").id)
@@ -168,7 +169,6 @@ def test_any_text_is_kept_and_found(memory: MemoryAPI, content: str, question: s
     assert texts(memory.search(question)) == [content]
 
 
-@pytest.mark.integration
 def test_entries_of_a_megabyte_are_found_by_their_last_word(memory: MemoryAPI) -> None:
     """They are read one in a call."""
     large = [("haystacks " * 110_000 + end)[-ENTRY_BYTES_MAX:] for end in ("needle", "thread")]
@@ -200,7 +200,6 @@ def test_vectors_are_made_by_searches_shared_and_named(client: Client, redis_url
     assert (memory.embed(), memory.using(embedder="lexical").embed()) == (0, 4)
 
 
-@pytest.mark.integration
 def test_the_model_finds_an_entry_that_shares_no_word(memory: MemoryAPI) -> None:
     """They are less similar than routing demands. An entry on another subject is left out."""
     memory = memory.using(embedder=encoder())
@@ -219,7 +218,6 @@ def test_a_vector_does_not_make_an_entry_newer(memory: MemoryAPI) -> None:
     assert [one.id for one in memory.search()] == added[::-1]
 
 
-@pytest.mark.integration
 def test_without_its_model_a_search_goes_by_words_and_says_so(
     memory: MemoryAPI, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

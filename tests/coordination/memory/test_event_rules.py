@@ -33,6 +33,8 @@ from tests.proxy import LossyProxy
 from tests.raising import raises_code
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 
 def kept(client: Client) -> list[str]:
     """The task of each entry, as often as the entry was added."""
@@ -64,7 +66,6 @@ def test_a_rule_keeps_matching_events(redis_url: str, namespace: str, url: str) 
         assert "hunter2" not in json.dumps(entry.to_json())
 
 
-@pytest.mark.integration
 def test_no_event_is_lost_or_doubled_when_the_leader_is_killed(
     client: Client, redis_url: str, tmp_path: Path
 ) -> None:
@@ -227,7 +228,6 @@ def test_a_damaged_record_harms_only_itself(client: Client, junk: bytes) -> None
     assert len(client.memory.past_work("deploy")) == 2
 
 
-@pytest.mark.integration
 def test_rules_and_track_records_are_bounded(client: Client) -> None:
     """The oldest track records and summaries go; a rule too many is refused."""
     for number in range(100):
@@ -305,6 +305,7 @@ def test_an_event_is_not_given_the_error_of_another_run(client: Client) -> None:
     assert entries[-1].content.endswith("last")
 
 
+@pytest.mark.quick
 def test_a_trace_lists_the_latest_attempts_also_when_the_record_is_gone(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -40,6 +40,7 @@ def test_each_entry_is_on_one_page(tiers: Tiers) -> None:
     assert (seen, cursor) == ([(one, 0) for one in sorted(ids)], None)
 
 
+@pytest.mark.integration
 def test_filters_apply_before_the_size_of_a_page(tiers: Tiers) -> None:
     """More rows than one read takes do not pass."""
     memory = tiers.memory
@@ -54,6 +55,7 @@ def test_filters_apply_before_the_size_of_a_page(tiers: Tiers) -> None:
     assert len(memory.list(type="semantic", superseded=True).entries) == 2
 
 
+@pytest.mark.integration
 def test_an_entry_that_moves_during_a_page_is_listed(tiers: Tiers) -> None:
     """It becomes cold before each of the steps in turn."""
 
@@ -71,6 +73,7 @@ def test_an_entry_that_moves_during_a_page_is_listed(tiers: Tiers) -> None:
     assert at > 3
 
 
+@pytest.mark.integration
 @each_store
 def test_a_round_trip_keeps_everything(tiers: Tiers, redis_url: str) -> None:
     """Into another fleet, and into the same one after its entries were forgotten."""
@@ -166,6 +169,7 @@ def test_a_bad_line_stops_the_whole_import(tiers: Tiers, line: Any, text: str) -
     assert (raised.value.code, tiers.memory.namespaces()) == ("invalid-memory-entry", {})
 
 
+@pytest.mark.integration
 @each_store
 def test_a_later_export_brings_its_corrections(tiers: Tiers) -> None:
     """Else the old and the new version would both be current."""

@@ -13,6 +13,8 @@ from coordq.coordination.memory.model import new_entry
 from coordq.coordination.memory.tiers.retention import surplus
 from coordq.coordination.memory.work_history.model import rule_matches
 
+pytestmark = pytest.mark.integration
+
 
 def test_traces_decisions_and_solutions_keep_their_options(client: Client) -> None:
     """An entry that loses its scope is shown to everybody."""

@@ -41,6 +41,7 @@ def animals(given: Sequence[str]) -> list[list[bool]]:
     return [[one, not one] for one in found]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("filler", [FILLER, FILLER * 20, "長" * 999], ids=range(3))
 def test_the_end_of_a_long_text_is_found_by_meaning(memory: MemoryAPI, filler: str) -> None:
     """In a question and in an entry, also with more passages than are embedded."""

@@ -30,6 +30,8 @@ from coordq.errors import ColdStoreUnreachable
 if TYPE_CHECKING:
     from coordq.coordination.memory.stores.postgres_store import PostgresStore
 
+pytestmark = pytest.mark.integration
+
 
 ALL = RowFilter()
 EAST, NORTH = pack_vector([1, 0]), pack_vector([0, 1])

@@ -15,6 +15,8 @@ from tests.coordination.memory.work_history_support import claim, record_all, ro
 from tests.coordination.memory.work_history_support import client_fixture as client_fixture  # noqa: PLC0414 - a fixture
 from tests.raising import raises_code
 
+pytestmark = pytest.mark.integration
+
 TENANTS = ("acme", "globex", None)
 
 
@@ -27,6 +29,7 @@ def fail_for_each_tenant(client: Client) -> list[str]:
     return ids
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("source", ["record", "summary", "rule"])
 def test_past_work_is_that_of_one_tenant(client: Client, source: str) -> None:
     """One tenant's summary does not replace another's, and searches respect tenants too."""
@@ -86,7 +89,6 @@ def test_a_tenant_exports_its_own_entries(client: Client) -> None:
     assert len(list(client.memory.export())) == 2
 
 
-@pytest.mark.integration
 def test_past_work_is_found_behind_the_tasks_of_others(client: Client) -> None:
     """No leader has summarized it, and more than a page of tasks has failed since."""
     ids = fail_for_each_tenant(client)

@@ -130,6 +130,7 @@ def tiers(store: str, redis_url: str, namespace: str) -> Iterator[Tiers]:
         yield tiers
 
 
+@pytest.mark.integration
 @each_store
 def test_importance_and_use_decide_the_tier(tiers: Tiers) -> None:
     """Of three equally old entries only the plain one gets cold; a use brings it back."""
@@ -376,6 +377,7 @@ def test_doctor_finds_sqlite_without_full_text(
         tiers.found()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("url", ["embedded://{}", "fake://{}"])
 def test_clients_make_room_without_a_supervisor(url: str, tmp_path: Path) -> None:
     """With the embedded server the cold tier is a private SQLite file, without any setting."""
@@ -491,6 +493,7 @@ def test_the_benchmark_of_postgres_runs(redis_url: str, store: str) -> None:
     assert len(benchmark.searches(redis_url, hot=0, warm=0, cold=9, count=2, postgres=store)) == 3
 
 
+@pytest.mark.integration
 def test_rows_that_are_out_of_date_do_not_shorten_a_search(tiers: Tiers) -> None:
     """The best rows belong to entries that are warm again. Those count no use either."""
     memory, texts = tiers.memory, [f"port {n}" for n in range(40)]

@@ -33,6 +33,8 @@ from tests.coordination.memory.work_history_support import (
 from tests.coordination.memory.work_history_support import client_fixture as client_fixture  # noqa: PLC0414 - a fixture
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 
 def build_records(client: Client) -> None:
     """Ada and Bob are equally good in all, but at different tasks."""
@@ -79,6 +81,7 @@ def test_the_better_agent_gets_the_task(client: Client, options: dict[str, Any])
     assert claim(client, "ada").name == claim(client, "bob").name == "deploy_api"
 
 
+@pytest.mark.quick
 def test_no_task_and_no_newcomer_starves(client: Client) -> None:
     """The better agent seems idle, but never claims again."""
     build_records(client)

@@ -20,6 +20,8 @@ from tests.coordination.memory.test_tiers import tiers as tiers  # noqa: PLC0414
 from tests.proxy import LossyProxy
 from tests.raising import raises_code
 
+pytestmark = pytest.mark.integration
+
 
 def versions(tiers: Tiers, amount: int, scope: str = "global") -> list[str]:
     """Adds a chain of versions; returns their ids, oldest first."""
@@ -115,6 +117,7 @@ def test_forgetting_and_superseding_at_once_hide_nothing(tiers: Tiers) -> None:
     assert [(one.content, one.superseded_by) for one in left] in ([], [("late", None)])
 
 
+@pytest.mark.quick
 @each_store
 @pytest.mark.parametrize("cold_before", [True, False])
 def test_a_fact_returns_when_its_successor_expires(tiers: Tiers, *, cold_before: bool) -> None:
@@ -165,6 +168,7 @@ def test_a_fact_can_be_superseded_again_after_its_successor_expired(tiers: Tiers
     assert tiers.found() == {"new": "warm"}
 
 
+@pytest.mark.quick
 @each_store
 def test_a_scope_is_forgotten_in_every_tier(tiers: Tiers) -> None:
     """Other scopes, also with a longer name, and other namespaces keep their entries."""

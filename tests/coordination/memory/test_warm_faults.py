@@ -243,6 +243,7 @@ def test_a_full_tier_refuses_only_new_entries(client: Client, ttl: int | None, l
     assert texts(client.memory.search()) == ["two"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "junk",
     [b"", b"\xff", b"[]", b"9" * 400, b'{"content":"\\ud800","data":{},"author":null}'],

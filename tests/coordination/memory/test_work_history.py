@@ -111,6 +111,7 @@ def test_forget_tells_the_id_of_an_entry_from_the_uuid_of_a_task(client: Client)
     assert client.memory.forget(coordq.id_to_uuid(task_id))
 
 
+@pytest.mark.integration
 def test_a_full_redis_forgets_past_work(new_server: Callable[..., Server]) -> None:
     """The tombstone is a write that Redis would refuse if it came first."""
     server = new_server()
@@ -147,6 +148,7 @@ def test_snapshots_outlive_their_plan(client: Client) -> None:
     assert client.memory.search("release") == []
 
 
+@pytest.mark.integration
 def test_only_the_latest_snapshots_of_a_plan_are_kept(client: Client) -> None:
     """The leader's snapshots count too, and a busy plan does not displace a quiet one."""
     client.plans.open("quiet", me="ada").close()

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from coordq.coordination.plans.crdt.replica import TITLES_PAGE
 from coordq.coordination.plans.replication.stored_plan import new_replica
+
+pytestmark = pytest.mark.integration
 
 
 def test_titles_are_compared_in_pages() -> None:

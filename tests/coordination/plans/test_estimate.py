@@ -16,6 +16,8 @@ from coordq.work.flows.file.parser import parse_file
 from tests.fixtures.commands import Shell, end
 from tests.raising import raises_code
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def client(redis_url: str, namespace: str) -> Iterator[Client]:

@@ -20,6 +20,8 @@ from tests.fixtures.commands import Shell
 from tests.raising import raises_code
 from tests.servers import Server
 
+pytestmark = pytest.mark.integration
+
 
 def finish_next(fleet: PlanFleet) -> None:
     """Claims the next task, and finishes it."""
@@ -183,6 +185,7 @@ def test_a_start_names_the_cycle_that_prevents_it(fleet: PlanFleet) -> None:
     assert [one.kind for one in fleet.open("bob").conflicts()] == ["dependency-cycle"]
 
 
+@pytest.mark.quick
 def test_exactly_one_agent_claims_an_item(fleet: PlanFleet) -> None:
     """They race for a new item, and again after it was released."""
     team = [fleet.open(f"agent-{number}") for number in range(4)]
@@ -270,7 +273,6 @@ def test_a_released_item_can_be_ended_by_hand(fleet: PlanFleet, status: str) -> 
     assert bob["a"].status == "running"
 
 
-@pytest.mark.integration
 def test_nobody_is_told_to_start_a_worker_for_a_released_item(
     client: coordq.Client, shell: Shell
 ) -> None:
@@ -370,6 +372,7 @@ def test_the_token_of_another_agent_is_refused_and_renews_nothing(fleet: PlanFle
         tasks.claimed(claim.token, me="ada").release()
 
 
+@pytest.mark.quick
 def test_an_item_with_an_assignee_is_left_to_that_agent_who_takes_it_first(
     fleet: PlanFleet,
 ) -> None:

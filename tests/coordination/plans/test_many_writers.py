@@ -9,6 +9,8 @@ import pytest
 from coordq.coordination.plans.crdt import edit_order, generation
 from tests.coordination.plans.replicas import exchange, new_replica, pair, send, trim
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize("text", ["Write 😀 the guide", "aaa", "x"])
 def test_agents_that_seed_the_same_item_get_its_description_once(text: str) -> None:

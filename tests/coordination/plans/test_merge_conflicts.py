@@ -11,6 +11,8 @@ from coordq.coordination.plans.crdt.loro_document import first_text_peer
 from coordq.coordination.plans.crdt.replica import Replica
 from tests.coordination.plans.replicas import exchange, new_replica, pair, send, trim
 
+pytestmark = pytest.mark.integration
+
 either_last = pytest.mark.parametrize("last", [0, 1])
 with_trim = pytest.mark.parametrize("trimmed", [False, True])
 

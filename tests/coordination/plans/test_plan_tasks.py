@@ -105,6 +105,7 @@ def test_the_outcome_outlives_replicas_and_records(
     assert (later.start("a").id, later.start("a").created) == (run, False)
 
 
+@pytest.mark.integration
 def test_replicas_that_start_at_once_make_one_run(client: Client, plan: Plan) -> None:
     """Also when they start it again; the losers leave nothing behind, and there is no conflict."""
     plan.add("a", task="build")
@@ -126,6 +127,7 @@ def test_replicas_that_start_at_once_make_one_run(client: Client, plan: Plan) ->
     assert not plan.conflicts()
 
 
+@pytest.mark.integration
 def test_a_starter_that_is_killed_midway_leaves_one_run(
     client: Client, plan: Plan, redis_url: str
 ) -> None:
@@ -252,6 +254,7 @@ def test_a_refused_start_changes_nothing(client: Client, plan: Plan) -> None:
     assert plan.start("c").created
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("damage", [b"", b"\xff" * 30, b"v" * 22 + b" build 0"], ids=str)
 def test_a_damaged_run_harms_only_its_item(
     client: Client, plan: Plan, redis_server: Server, damage: bytes
@@ -379,6 +382,7 @@ BAD_INPUTS: list[tuple[str, str, Callable[[Any], object]]] = [
 ]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("code", "text", "call"), BAD_INPUTS)
 def test_bad_input_is_refused(
     client: Client, plan: Plan, code: str, text: str, call: Callable[[Plan], object]

@@ -283,6 +283,7 @@ def test_one_field_travels_in_200_bytes() -> None:
     assert len(send(bob)[0]) <= min(200, len(ada.snapshot()) / 10)
 
 
+@pytest.mark.integration
 def test_trims_keep_memory_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """Removed items, labels and keys leave nothing behind, even if nobody takes the changes."""
     monkeypatch.setattr(replica, "RECENT_MAX", 20)

@@ -105,6 +105,7 @@ def test_steady_writers_cannot_starve_a_trim(fleet: PlanFleet) -> None:
     wait_until(lambda: len(fleet.keys("plan-snapshot:*")) == 1)
 
 
+@pytest.mark.integration
 def test_a_large_snapshot_travels_in_chunks(fleet: PlanFleet) -> None:
     """No call holds Redis for a time that grows with the plan."""
     ada = fleet.open("ada")
@@ -188,6 +189,7 @@ def test_closing_the_client_sends_the_last_edits(fleet: PlanFleet) -> None:
     assert "tests" not in ada
 
 
+@pytest.mark.integration
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_a_forked_process_opens_its_own_replica(fleet: PlanFleet) -> None:
     """Two processes that write under one identity would damage the plan."""
@@ -208,6 +210,7 @@ def test_a_forked_process_opens_its_own_replica(fleet: PlanFleet) -> None:
     assert list(ada.ids()) == ["own"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("call", "code", "message"),
     [

@@ -149,6 +149,7 @@ def test_a_writer_is_killed_between_edit_and_send(fleet: PlanFleet) -> None:
     assert [(one.id, one.status) for one in ada] in ([], [("racing", "done")])
 
 
+@pytest.mark.integration
 def test_another_writer_finishes_the_trim_of_a_stopped_one(fleet: PlanFleet) -> None:
     """When that one goes on, its snapshot is refused and deleted."""
     ada, at = fleet.open("ada"), fleet.cursor()
@@ -246,6 +247,7 @@ def test_differing_digests_after_quiet_are_an_event(fleet: PlanFleet) -> None:
     assert len(settle(ada, bob)) == 2
 
 
+@pytest.mark.integration
 def test_damaged_records_harm_only_themselves(fleet: PlanFleet) -> None:
     """Deltas, conflicts and the numbers of the plan's record."""
     ada = fleet.open("ada")
@@ -262,6 +264,7 @@ def test_damaged_records_harm_only_themselves(fleet: PlanFleet) -> None:
     assert settle(ada, fleet.open("bob")).counter("n").value == len(VALUES)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("keeps_size", [True, False])
 def test_an_open_replica_replaces_a_damaged_snapshot(fleet: PlanFleet, *, keeps_size: bool) -> None:
     """Until then the plan does not open, rather than open empty."""
@@ -278,6 +281,7 @@ def test_an_open_replica_replaces_a_damaged_snapshot(fleet: PlanFleet, *, keeps_
     assert "docs" in fleet.open("bob")
 
 
+@pytest.mark.integration
 def test_a_conflict_is_stored_once_though_a_failover_lost_its_id(fleet: PlanFleet) -> None:
     """The replica that trims believes that it has renewed the id, which the trim would forget."""
     ada, bob = fleet.open("ada"), fleet.open("bob")

@@ -15,6 +15,8 @@ from tests.coordination.plans.replicas import new_replica, send
 from tests.lost_reply import drop_next_reply, run_sync
 from tests.proxy import LossyProxy
 
+pytestmark = pytest.mark.integration
+
 NEW = calls.PlanCursor("p", 0, "id")
 CREATE = calls.create(NEW, "id", calls.PlanOptions())
 

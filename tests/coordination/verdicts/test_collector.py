@@ -22,6 +22,8 @@ from coordq.testing import InProcessWorker
 from tests.coordination.verdicts.simulator import KEYS, OPERATOR, decision_of, judge_info, list_of
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(autouse=True)
 def list_file(tmp_path: Path, namespace: str, monkeypatch: pytest.MonkeyPatch) -> Path:
@@ -118,7 +120,6 @@ def test_a_task_without_a_verdict_yet_says_where_to_look(client: Client) -> None
         client.verdicts.get(client.verdicts.enqueue(review).id)
 
 
-@pytest.mark.integration
 def test_a_verdict_does_not_ask_for_the_end_hook_of_the_judges_agent(client: Client) -> None:
     """No worker might ever make that call, and the task would be kept for it."""
 

@@ -216,6 +216,7 @@ def test_changes_are_committed_by_the_store(
     assert "Version 7 of the group default: 4 admitted" in shown
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("words", "code", "message"),
     [

@@ -126,6 +126,7 @@ BAD_PROFILES: list[tuple[str, dict[str, Any], str]] = [
 ]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("name", "given", "code"), BAD_PROFILES)
 def test_an_invalid_profile_is_refused(
     client: Client, name: str, given: dict[str, Any], code: str

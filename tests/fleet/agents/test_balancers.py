@@ -174,6 +174,7 @@ def test_slow_agents_get_fewer_calls(kind: str) -> None:
     assert seen["slow"] < 0.4 * min(seen[name] for name in "abc")
 
 
+@pytest.mark.integration
 @every_kind
 def test_failing_fast_is_not_being_fast(kind: str) -> None:
     """An agent that fails at once would attract all calls."""
@@ -215,6 +216,7 @@ def test_new_agents_warm_up(kind: str) -> None:
     assert warm["new"] >= 60
 
 
+@pytest.mark.integration
 @every_kind
 def test_agents_that_are_gone_are_forgotten(kind: str) -> None:
     """A balancer may live for months."""

@@ -20,6 +20,8 @@ from coordq.fleet.agents.model import make_profile, read_profile
 from coordq.fleet.agents.ping import PingRound
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 ANN = make_profile("ann", role="reader", capabilities={"http"}, ttl=60)
 
 

@@ -27,6 +27,8 @@ from tests.raising import raises_code
 from tests.servers import Server
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 
 def events(shard: ShardClient) -> list[tuple[str, str, str]]:
     """The events: kind, subject, detail."""

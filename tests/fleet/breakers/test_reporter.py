@@ -109,6 +109,7 @@ def test_breaker_opens_after_failures_and_closes_after_successes(
     wait_until(has_closed, what="a closed breaker")
 
 
+@pytest.mark.integration
 def test_timeouts_and_dead_messages_count_as_failures(client: Client, shard: ShardClient) -> None:
     """Callers of the agent see both as failures."""
     for number in range(3):
@@ -128,6 +129,7 @@ def test_every_delivery_of_a_message_counts(client: Client) -> None:
     wait_until(lambda: changes(client) == ["breaker-opened"], what="an open breaker")
 
 
+@pytest.mark.integration
 def test_rejected_and_invalid_tasks_do_not_count(client: Client, shard: ShardClient) -> None:
     """Neither do cancelled tasks, nor those of agents without a breaker."""
     for _ in range(6):

@@ -24,6 +24,8 @@ from tests.lost_reply import ENGINES, drop_next_reply
 from tests.lua_keys import lua_key
 from tests.proxy import LossyProxy
 
+pytestmark = pytest.mark.integration
+
 COMMANDS_MAX = 900
 LARGE = "x" * 300_000
 
@@ -96,6 +98,7 @@ def test_groups_of_a_build_without_the_index_get_messages(
     assert bus.receive_bodies("old") == list(range(7))
 
 
+@pytest.mark.quick
 def test_many_topics_are_published_read_and_settled_in_pages(bus: BusShard) -> None:
     """Each message arrives once."""
     bus.new_group("g", "t.*")
@@ -169,7 +172,6 @@ def test_large_messages_are_read_one_at_a_time(bus: BusShard) -> None:
     assert len(receive_all(bus, "g")) == 5
 
 
-@pytest.mark.integration
 def test_cleanup_continues_within_the_groups_of_a_channel(bus: BusShard) -> None:
     """It reaches the end, and reports each removed group once. It marks them with few commands."""
     for number in range(600):
@@ -200,7 +202,6 @@ def told(bus: BusShard) -> int:
     return len(set(bus.keys_of_shard("bus:unread-index:*")))
 
 
-@pytest.mark.integration
 def test_many_groups_learn_of_a_message_in_pages(bus: BusShard) -> None:
     """Also those that join a channel that has a stream already; later batches follow."""
     bus.new_group("first", "t", "other")
@@ -216,7 +217,6 @@ def test_many_groups_learn_of_a_message_in_pages(bus: BusShard) -> None:
     assert not list(bus.keys_of_shard("bus:announcements"))
 
 
-@pytest.mark.integration
 def test_consumers_go_on_where_a_publisher_has_died(bus: BusShard) -> None:
     """Until then, a consumer in causal order is told that the channel may have more."""
     many_groups(bus, 300)
@@ -231,7 +231,6 @@ def test_consumers_go_on_where_a_publisher_has_died(bus: BusShard) -> None:
     assert not list(bus.keys_of_shard("bus:announcements"))
 
 
-@pytest.mark.integration
 def test_a_full_channel_with_many_groups_takes_few_commands(bus: BusShard) -> None:
     """To refuse a message, to shed one past those that are held, and to requeue that."""
     many_groups(bus, 600)
@@ -250,7 +249,6 @@ def test_a_full_channel_with_many_groups_takes_few_commands(bus: BusShard) -> No
     assert max(refused.commands, shed.commands, requeued.commands) < 400
 
 
-@pytest.mark.integration
 def test_a_consumer_of_many_groups_receives_in_pages(bus: BusShard) -> None:
     """The most urgent message comes first, and a missing group is still reported."""
     names = [*many_groups(bus, 200), "missing"]

@@ -193,6 +193,7 @@ def test_waiting_publishers_are_notified(bus: BusShard, priority: str) -> None:
     assert bus.execute("LLEN", space) > 0
 
 
+@pytest.mark.integration
 def test_memory_stays_within_the_capacity(bus: BusShard) -> None:
     """Whatever is published."""
     bus.set_capacity("t.*", 100_000, max_bytes=200_000)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from coordq import Client
 from coordq.engine.sync_engine import Engine
 from coordq.fleet.bus import keys
@@ -10,6 +12,8 @@ from coordq.fleet.bus.calls.listener_registry import register_subscription
 from coordq.work.tasks.events.model import read_entry
 from tests.fleet.bus.bus_shard import BusShard
 from tests.lua_keys import lua_key
+
+pytestmark = pytest.mark.integration
 
 MINUTE_MS = 60_000
 DAY_MS = 86_400_000

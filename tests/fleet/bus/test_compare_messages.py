@@ -39,6 +39,7 @@ def answers(history: list[Step]) -> Counter[str]:
     return found
 
 
+@pytest.mark.integration
 @given(steps, st.lists(st.integers(0, 50), min_size=1))
 def test_no_answer_is_wrong(history: list[Step], wall_times: list[int]) -> None:
     """However wall clocks jump. Only dropped entries make an answer unknown."""

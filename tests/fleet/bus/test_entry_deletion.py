@@ -7,6 +7,8 @@ import pytest
 from coordq.fleet.bus.calls.receive import ack_and_receive
 from tests.fleet.bus.bus_shard import BusShard, nonce
 
+pytestmark = pytest.mark.integration
+
 TOPIC = "orders.created"
 MANY = 60
 """Several nodes of a stream, and enough for them to be cut off as wholes."""

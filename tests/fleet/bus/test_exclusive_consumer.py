@@ -15,6 +15,8 @@ from coordq.fleet.bus.calls.consumer_group import (
 from tests.fleet.bus.bus_shard import BusShard
 from tests.lua_keys import lua_key
 
+pytestmark = pytest.mark.integration
+
 
 def remaining(bus: BusShard, channel: str = "t.x", consumer: str = "r1") -> int:
     """What a channel still has for a consumer."""

@@ -15,6 +15,8 @@ from coordq.fleet.bus.dead_letters.calls import purge_dead_letters
 from tests.fleet.bus.bus_shard import BusShard
 from tests.servers import Server
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(scope="module")
 def server(each_binary: Path) -> Iterator[Server]:

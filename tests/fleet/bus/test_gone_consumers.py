@@ -32,6 +32,7 @@ def test_no_dead_letter_is_unread(bus: BusShard, seed: int) -> None:
     assert set(handled.values()) <= {most - 1, most}
 
 
+@pytest.mark.integration
 def test_one_of_two_consumers_starts_a_delivery(bus: BusShard) -> None:
     """The first was frozen with the message in its buffer."""
     bus.new_group("g", "t.*", max_deliveries=1)
@@ -82,6 +83,7 @@ def test_silent_groups_are_checked_a_page_at_a_time(bus: BusShard) -> None:
     assert left[-1] == 0
 
 
+@pytest.mark.integration
 def test_many_silent_groups_are_removed_too(bus: BusShard) -> None:
     """So many are not checked for each refused message, and must not stay for that."""
     bus.set_capacity("t.x", 1)

@@ -103,6 +103,7 @@ REFUSED: list[tuple[str, Wrong]] = [
 ]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("code", "wrong"), REFUSED, ids=[f"{n}-{code}" for n, (code, _) in enumerate(REFUSED)]
 )
@@ -154,6 +155,7 @@ def test_compressed_bodies_are_decoded() -> None:
     assert bodies.dump("short", compress=True) == b'"short"'
 
 
+@pytest.mark.integration
 def test_a_decompression_bomb_is_refused() -> None:
     """A decompressed body is limited in size, too."""
     import zlib

@@ -23,6 +23,8 @@ from tests.lua_keys import lua_key
 from tests.raising import raises_code
 from tests.script_log import flush_script_log
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def bus(client: Client) -> BusShard:
@@ -133,7 +135,6 @@ def reject_one(client: Client, group: str) -> None:
         next(iter(messages)).reject("a bug")
 
 
-@pytest.mark.integration
 def test_the_group_with_the_most_dead_letters_loses_its_oldest(
     bus: BusShard, client: Client, redis_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -16,6 +16,8 @@ from tests.fixtures.commands import Shell
 from tests.fleet.bus.bus_shard import BusShard
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 
 def lags(client: Client) -> dict[str, int]:
     return {group.name: group.lag for group in client.bus.groups()}
@@ -179,7 +181,6 @@ def test_a_channel_is_full_until_a_fifth_is_gone(
     assert list(bus.keys_of_shard("bus:full-channels")) == []
 
 
-@pytest.mark.integration
 def test_a_larger_capacity_ends_the_warning(client: Client, bus: BusShard, shell: Shell) -> None:
     """No publisher has to be refused first, and none has to come afterwards."""
     bus.new_group("billing", "orders.*")

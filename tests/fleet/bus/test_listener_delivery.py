@@ -31,6 +31,8 @@ from tests.fleet.bus.bus_shard import BusShard
 from tests.lua_keys import lua_key
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 
 def register(bus: BusShard, worker: str, action: Any, *patterns: str) -> None:
     version = group_version(ConsumerGroup("g", patterns), [])
@@ -54,7 +56,6 @@ def take(bus: BusShard, *, restarted: bool = False, **room: int) -> tuple[Receiv
     return bus.receive("g", listener_limits={"g": room}, is_first_call=restarted).entries
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(5))
 def test_a_group_has_the_topics_of_its_live_members(bus: BusShard, seed: int) -> None:
     """Workers join, leave and die in any order: none loses a topic, and none leaves one behind."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 import tests.fleet.bus.lost_reply_deliveries
 import tests.fleet.bus.lost_reply_exclusive
 import tests.fleet.bus.lost_reply_listeners
@@ -25,6 +27,7 @@ def test_a_lost_reply_has_one_effect(
     assert_one_effect(CASES, name, bus, proxy, kind)
 
 
+@pytest.mark.integration
 def test_every_script_of_the_bus_has_a_case(bus: BusShard) -> None:
     """So that new scripts are tested as well."""
     assert uncovered_scripts(CASES, bus, "bus", "sessions") == set()

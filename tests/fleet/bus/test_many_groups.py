@@ -11,6 +11,8 @@ from coordq.fleet.bus.calls.receive import ack_and_receive, settle_all
 from coordq.fleet.bus.model import encode_message
 from tests.fleet.bus.bus_shard import BusShard
 
+pytestmark = pytest.mark.integration
+
 IDLE = [f"idle{number}" for number in range(41)]
 
 

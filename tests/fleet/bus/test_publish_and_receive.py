@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import pytest
+
 from coordq.fleet.bus import keys
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup, subscribe
 from coordq.fleet.bus.calls.publish import PublishReply
 from coordq.fleet.bus.calls.receive import settle_all
 from coordq.fleet.bus.dead_letters.calls import requeue_dead_letters
 from tests.fleet.bus.bus_shard import BusShard
+
+pytestmark = pytest.mark.integration
 
 # -- who hears what ----------------------------------------------------------------------------
 

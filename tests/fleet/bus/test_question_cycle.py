@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from itertools import pairwise
 
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from coordq.engine.keys import question_waits
 from coordq.work.tasks.calls.question_cycle import HeldResource, QuestionWait, find_question_cycle
 from tests.fleet.bus.bus_shard import BusShard, nonce
+
+pytestmark = pytest.mark.integration
 
 AGENT = st.sampled_from("abcd")
 

@@ -13,6 +13,8 @@ from coordq.fleet.bus.dead_letters.calls import requeue_dead_letters
 from tests.fleet.bus.bus_shard import BusShard
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 # -- giving back -------------------------------------------------------------------------------
 
 
@@ -185,7 +187,6 @@ def test_an_expired_message_is_not_delivered(bus: BusShard) -> None:
     assert [dead_message.reason for dead_message in bus.dead_letters()] == ["expired"]
 
 
-@pytest.mark.integration
 def test_a_message_that_expires_is_not_redelivered(bus: BusShard) -> None:
     """The consumer that holds it may finish."""
     bus.new_group("g", "t.*")

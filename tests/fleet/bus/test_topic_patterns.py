@@ -11,6 +11,8 @@ from coordq.engine.sync_engine import Engine
 from coordq.work.handlers.topics import matches
 from tests.fleet.bus.bus_shard import BusShard
 
+pytestmark = pytest.mark.integration
+
 word = st.sampled_from(("a", "b", "ab", "a-b", "A_1"))
 topic = st.lists(word, min_size=1, max_size=5).map(".".join)
 pattern = st.builds(

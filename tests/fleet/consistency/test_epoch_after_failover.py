@@ -16,6 +16,8 @@ from tests.replicas import Pair, cut
 from tests.servers import HOST, Server
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 EPOCH_KEY = lua_key(keys.root("epochs", 0), "epoch")
 
 
@@ -46,6 +48,7 @@ def may_write(server: Server, epoch: int) -> bool:
         return True
 
 
+@pytest.mark.quick
 def test_a_promoted_replica_refuses_leaders_that_it_never_heard_of(pair: Pair) -> None:
     """It missed two elections, so even an epoch above the one it knows is an old one."""
     first = elect(pair.master)

@@ -39,6 +39,8 @@ from coordq.work.worker.remote_commands import reply_inbox_name, reply_to_comman
 from tests.servers import Server
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def full(each_binary: Path, namespace: str) -> Iterator[ShardClient]:

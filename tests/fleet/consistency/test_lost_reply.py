@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 import tests.fleet.consistency.lost_reply_agents
 import tests.fleet.consistency.lost_reply_binding
 import tests.fleet.consistency.lost_reply_members  # noqa: F401 - registers cases
@@ -24,6 +26,7 @@ def test_a_lost_reply_has_one_effect(
     assert_one_effect(CASES, name, shard, proxy, kind)
 
 
+@pytest.mark.integration
 def test_every_script_has_a_case(shard: ShardClient) -> None:
     """New scripts have to pass the same test."""
     assert uncovered_scripts(CASES, shard, "supervisor", "agents", "spawner", "consensus") == set()

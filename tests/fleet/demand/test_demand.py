@@ -25,6 +25,8 @@ from tests.waiting import wait_until
 from tests.work.manual_worker import claim_task, finish_task
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 OURS = ServedAgent("ours", "writer", frozenset({"gpu"}), frozenset({"job"}))
 
 
@@ -86,7 +88,6 @@ def test_as_many_tasks_count_as_a_claim_gets(
     assert (after.waiting, after.load) == (0, startable)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("cost", [0, 2, 20])
 @pytest.mark.parametrize("earlier_run", ["goes on", "crashed", "was released"])
 def test_the_count_follows_claims_after_an_earlier_run(
@@ -366,7 +367,6 @@ def test_a_worker_that_is_still_loading_does_not_rule_out_unknown_tasks(client: 
 # -- calls of on_end ---------------------------------------------------------------------------
 
 
-@pytest.mark.integration
 def test_calls_of_on_end_count_unless_the_workers_of_other_queues_make_them(client: Client) -> None:
     """Without any worker, an autoscaler that does not know the agents starts one."""
     may_end = Event()

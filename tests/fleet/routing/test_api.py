@@ -19,6 +19,8 @@ from coordq.fleet.routing.cache import RouteCacheOptions
 from coordq.fleet.routing.similarity.lexical import LexicalEmbedder
 from tests.raising import raises_code
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def fleet(client: Client, monkeypatch: pytest.MonkeyPatch) -> Client:

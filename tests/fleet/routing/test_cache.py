@@ -25,6 +25,7 @@ WORDS = ["refund", "charge", "invoice", "parcel", "not", "17", "71", "enable", "
 requests = st.lists(st.sampled_from(WORDS), min_size=1, max_size=4).map(" ".join)
 
 
+@pytest.mark.integration
 @settings(max_examples=60)
 @given(st.lists(requests, min_size=1, max_size=30), st.integers(0, 5))
 def test_hits_for_the_same_text_change_no_result(texts: list[str], size: int) -> None:

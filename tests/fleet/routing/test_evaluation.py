@@ -34,6 +34,8 @@ from coordq.fleet.routing.cache import RouteCacheOptions
 from coordq.fleet.routing.router import SemanticRouter
 from tests.models import encoder
 
+pytestmark = pytest.mark.integration
+
 
 def test_the_tuning_set_has_375_texts() -> None:
     """None occurs twice, and none is a phrase of a route."""
@@ -182,7 +184,6 @@ def test_a_calibrated_threshold_keeps_its_error_rate(false_rate: float) -> None:
     assert found.false_rate_at_most > found.false_rate
 
 
-@pytest.mark.integration
 def test_a_higher_error_rate_lowers_the_threshold() -> None:
     """And accepts more texts."""
     labelled = tuning_set()

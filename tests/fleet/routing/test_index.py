@@ -38,6 +38,7 @@ def index_of(held: dict[str, list[str]], order: Any = sorted) -> Index:
     return index
 
 
+@pytest.mark.integration
 @settings(max_examples=60)
 @given(changes, texts, st.integers(1, 9))
 def test_results_do_not_depend_on_the_history(

@@ -78,6 +78,7 @@ def test_the_cache_does_not_undo_a_negation(texts: list[str]) -> None:
         assert router.route(text).route == (None if text.startswith("do not") else "refunds")
 
 
+@pytest.mark.integration
 @given(st.text(max_size=200))
 def test_nothing_that_follows_hides_a_negation(more: str) -> None:
     """Whatever the next sentence is."""

@@ -222,6 +222,7 @@ def test_a_failed_change_changes_nothing() -> None:
     assert router.route("refund a charge please").route == "billing"
 
 
+@pytest.mark.integration
 def test_threads_share_a_router() -> None:
     """Each decision is that of one version of the routes."""
     router = SemanticRouter(ROUTES, caching=RouteCacheOptions(size=8))

@@ -11,6 +11,8 @@ from hypothesis import strategies as st
 from coordq.fleet.spawner.autoscaler import Autoscaler, ScalingInput, ScalingRule
 from coordq.fleet.spawner.fleet_file import AutoscaleConfig
 
+pytestmark = pytest.mark.integration
+
 RULE = ScalingRule(1, 8, scale_up_age_s=5, utilisation=0.7, cooldown_s=30, slots=10)
 
 

@@ -80,6 +80,7 @@ def test_all_lines_are_json_with_the_json_format(capfd: Capture) -> None:
     ]
 
 
+@pytest.mark.integration
 def test_closed_terminal_does_not_stop_the_relay(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise workers would block when they print."""
     reading, writing = os.pipe()

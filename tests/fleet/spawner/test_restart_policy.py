@@ -8,6 +8,8 @@ from hypothesis import strategies as st
 
 from coordq.fleet.spawner.fleet_file import JITTER, RestartConfig
 
+pytestmark = pytest.mark.integration
+
 POLICY = RestartConfig(max_restarts=4, window=60, initial_delay=0.5, max_delay=3)
 
 

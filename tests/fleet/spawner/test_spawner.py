@@ -21,6 +21,8 @@ from tests.waiting import wait_until
 from tests.work.shard_client import ShardClient
 from tests.work.worker.worker_process import started
 
+pytestmark = pytest.mark.integration
+
 IDLE = '[groups.web]\ntargets = "./tester.py"\nworkers = 0\n'
 """A fleet without workers, for tests of the spawner alone."""
 
@@ -256,7 +258,6 @@ def test_spawner_survives_an_outage_of_redis(
     assert spawner.stop() == 0
 
 
-@pytest.mark.integration
 def test_invalid_fleet_file_starts_nothing(tmp_path: Path, namespace: str) -> None:
     """Half a fleet is worse than none."""
     spawner = SpawnerProcess(tmp_path, "redis://127.0.0.1:1", namespace, IDLE + "concurency = 3")
@@ -302,7 +303,6 @@ def test_a_task_by_name_wakes_a_group_that_has_never_run(
     assert handle.result(timeout=60) == "done"
 
 
-@pytest.mark.quick
 def test_whatever_comes_due_counts_as_backlog(new_spawner: NewSpawner, client: Client) -> None:
     """Groups grow for ready tasks, and without workers only the spawner makes them ready."""
     agent, shard = Agent("later"), ShardClient(client.engine)

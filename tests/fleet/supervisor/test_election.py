@@ -20,6 +20,8 @@ from coordq.fleet.supervisor.calls import (
 )
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 LEASE_MS = 60_000
 """No lease ends during a test: see `expire_lease`."""
 
@@ -220,7 +222,6 @@ THREADS = 12
 ROUNDS = 25
 
 
-@pytest.mark.integration
 def test_one_of_many_candidates_wins_each_epoch(
     redis_url: str, namespace: str, shard: ShardClient
 ) -> None:

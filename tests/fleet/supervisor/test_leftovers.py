@@ -132,6 +132,7 @@ def test_nothing_is_left_of_names_that_were_used_once(client: Client) -> None:
     assert mentions(client, "once-") == []
 
 
+@pytest.mark.integration
 def test_names_that_are_in_use_or_were_set_up_stay(client: Client) -> None:
     """An agent's mailbox must take messages however long the agent is away."""
     client.tenants.set_weight("weighted", 1)
@@ -168,6 +169,7 @@ def test_a_tenant_that_is_used_just_before_its_removal_stays(client: Client) -> 
     assert shard.run(remove_unused_tenants(0, "remove", names, epoch=1)) == {"idle"}
 
 
+@pytest.mark.integration
 def test_blobs_are_kept_for_backups_unless_a_user_deletes_their_task(
     client: Client, shell: Shell, tmp_path: Path
 ) -> None:
@@ -191,6 +193,7 @@ def test_blobs_are_kept_for_backups_unless_a_user_deletes_their_task(
     assert mentions(client, "blob") == []
 
 
+@pytest.mark.integration
 def test_a_purge_does_not_apply_to_a_later_task_with_the_same_id(
     client: Client, tmp_path: Path
 ) -> None:

@@ -10,6 +10,8 @@ from hypothesis import strategies as st
 
 from coordq.fleet.supervisor.metrics import COUNTERS, RateMeter, percentile_ms
 
+pytestmark = pytest.mark.integration
+
 
 def counters(**amounts: int) -> dict[str, int]:
     """The counters of a queue."""

@@ -9,6 +9,8 @@ from coordq.fleet.supervisor.calls import publish_epoch
 from coordq.work.tasks.calls.read_only import TTL_MS, end_read_only, parse_read_only, set_read_only
 from tests.work.shard_client import ShardClient, claim_request, task_request, task_requests
 
+pytestmark = pytest.mark.integration
+
 
 def make_read_only(
     shard: ShardClient, *, epoch: int | None = None, reason: str = "rack 3 is moved"

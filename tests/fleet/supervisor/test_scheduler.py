@@ -25,6 +25,8 @@ from tests.waiting import wait_until
 from tests.work.schedules.schedule_client import HOUR_MS, ScheduleClient
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 EPOCH = 5
 Lead = Callable[..., Any]
 
@@ -146,6 +148,7 @@ def test_many_missed_times_fire_in_slices(schedule_client: ScheduleClient, lead:
     assert schedule_client.view().fired == schedule_client.shard.queue().enqueued == amount
 
 
+@pytest.mark.quick
 def test_unreadable_schedule_is_reported_once(schedule_client: ScheduleClient, lead: Lead) -> None:
     """The others still fire."""
     for name in ("a", "b", "c"):

@@ -78,6 +78,7 @@ def test_the_reclaimer_wakes_for_the_next_lease(redis_url: str, client: Client) 
     assert run_round(redis_url, client, reclaimer) < IDLE_S or reclaimer.counts["recovered"]
 
 
+@pytest.mark.integration
 def test_the_janitor_reads_its_retention_as_seconds(redis_url: str, client: Client) -> None:
     """A dead letter of an hour ago outlives a retention of two hours, but not half an hour."""
     shard = ShardClient(client.engine)

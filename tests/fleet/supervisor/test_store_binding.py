@@ -20,6 +20,8 @@ from coordq.fleet.topology.model import encode_topology
 from tests.raising import raises_code
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 HEAVY = '{"weight":2}'
 
 

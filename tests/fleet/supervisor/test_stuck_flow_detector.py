@@ -195,6 +195,7 @@ def test_lost_dependency(
     assert only(shard, made) == "nothing releases last: run `coordq queue audit --repair`"
 
 
+@pytest.mark.integration
 def test_task_that_starts_again_and_again(
     shard: ShardClient, flows: FlowClient, redis_url: str, detector: StuckFlowDetector
 ) -> None:
@@ -212,6 +213,7 @@ def test_task_that_starts_again_and_again(
     assert only(shard, made).startswith("polls restarted 5 times since")
 
 
+@pytest.mark.integration
 def test_new_reason_is_reported_again(
     shard: ShardClient, flows: FlowClient, redis_url: str, detector: StuckFlowDetector
 ) -> None:

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 import coordq
 from coordq import Client
 from coordq.fleet.supervisor.leader_service import LeadershipTerm
 from coordq.fleet.supervisor.services.janitor import Janitor
 from coordq.fleet.supervisor.settings import SupervisorSettings
 from tests.work.shard_client import ShardClient
+
+pytestmark = pytest.mark.integration
 
 
 def clean_up(url: str, client: Client, *, unused_ms: int = 0) -> list[str]:

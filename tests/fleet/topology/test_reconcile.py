@@ -73,6 +73,7 @@ LOADS = st.floats(0, 1)
 LOOKS = st.lists(st.tuples(SECONDS, st.integers(1, 200), LOADS), min_size=1, max_size=60)
 
 
+@pytest.mark.integration
 @given(LOOKS, st.sampled_from(STAGES))
 def test_changes_have_a_minimum_distance(looks: list[tuple[float, int, float]], kind: str) -> None:
     """A change waits until the fleet has settled."""
@@ -88,6 +89,7 @@ def test_changes_have_a_minimum_distance(looks: list[tuple[float, int, float]], 
     assert all(each >= RULES.settle_s for each in apart)
 
 
+@pytest.mark.integration
 @given(st.integers(0, 1), st.lists(st.tuples(SECONDS, st.floats(0, 1)), max_size=60))
 def test_a_fleet_around_a_limit_changes_at_most_once(
     bound: int, looks: list[tuple[float, float]]

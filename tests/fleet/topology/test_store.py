@@ -19,6 +19,8 @@ from tests.proxy import LossyProxy
 from tests.servers import Server
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 HISTORY_MAX = 32
 """As in lua/topology/lib/topology.lua."""
 

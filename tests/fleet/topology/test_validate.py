@@ -189,6 +189,7 @@ def test_valid_trees_are_arborescences(reports: dict[str, str]) -> None:
     ) == nx.is_arborescence(drawn)
 
 
+@pytest.mark.integration
 @given(links=st.lists(PAIRS, max_size=12), one_way=st.booleans())
 def test_a_reported_cycle_follows_the_links(*, links: list[Pair], one_way: bool) -> None:
     """Users remove one of its links, so each of them must exist."""
@@ -220,6 +221,7 @@ def has_cycle(links: list[Pair], parts: set[frozenset[str]], *, one_way: bool) -
 # -- arrangement -----------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 @given(st.integers(1, 60), st.integers(1, 9), st.sampled_from(["mesh", "star", "tree", "groups"]))
 def test_arranged_topologies_are_valid(size: int, width: int, kind: str) -> None:
     """For any number of agents."""

@@ -21,6 +21,8 @@ from tests.integrations.rq.support import (
 from tests.servers import Server
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def shell(rq_server: Server, client: coordq.Client) -> Shell:

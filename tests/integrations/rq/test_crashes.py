@@ -206,7 +206,7 @@ def test_a_worker_that_lost_its_lease_commits_nothing(new_worker: NewWorker, que
     assert queue.connection.lrange("notes", 0, -1) == [b"once"]
 
 
-@pytest.mark.quick
+@pytest.mark.integration
 def test_a_horse_without_its_lease_schedules_no_retry(new_worker: NewWorker, queue: Queue) -> None:
     """RQ writes the status of a retry outside of the transaction that has the fence."""
     frozen = new_worker(*FAST_LEASE)

@@ -10,6 +10,8 @@ from rq import Queue
 
 from tests.integrations.rq.support import NewWorker
 
+pytestmark = pytest.mark.integration
+
 CONFIGURATION = """
 import logging.config
 logging.config.dictConfig({
@@ -36,7 +38,6 @@ def test_a_failed_job_is_logged_once_by_the_handler_of_the_application(
     assert line.startswith("own rq.worker ")
 
 
-@pytest.mark.quick
 def test_a_job_that_succeeds_is_logged_once(new_worker: NewWorker, queue: Queue) -> None:
     """RQ gives its logger a level when it is imported, which is no choice of the application."""
     job = queue.enqueue("math.sqrt", 4)

@@ -14,6 +14,8 @@ from coordq.interfaces.cli.rq.worker import rq_worker
 from tests.integrations.rq.support import in_application
 from tests.servers import Server
 
+pytestmark = pytest.mark.integration
+
 RQ_OPTIONS = {
     name: one
     for one in (*worker_pool.params, *worker.params)
@@ -38,7 +40,6 @@ def test_no_option_of_rq_is_unknown() -> None:
         assert not error or error.startswith(f"{name} is not supported: ")
 
 
-@pytest.mark.integration
 def test_a_pasted_command_runs_jobs(queue: Queue, rq_server: Server) -> None:
     """Only the word coordq has to be put in front."""
     as_json = Queue(connection=queue.connection, serializer="json")

@@ -65,6 +65,7 @@ def commit(worker: SteppedWorker, outcome: bytes) -> None:
         transaction.execute()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("call", "retry", "tasks"),
     [
@@ -198,6 +199,7 @@ def test_a_worker_whose_record_has_expired_registers_again(stepped: Stepped, que
     assert [one.name for one in rq.Worker.all(queue=queue)] == [worker.name]
 
 
+@pytest.mark.integration
 def test_a_job_without_a_claim_runs_as_in_rq(
     stepped: Stepped, queue: Queue, client: coordq.Client
 ) -> None:
@@ -261,6 +263,7 @@ def test_a_job_whose_outcome_was_committed_before_a_crash_does_not_run_again(
 # -- a horse that dies -------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("deaths", "status"), [(1, "finished"), (2, "failed")])
 def test_a_job_whose_horse_dies_runs_again_while_it_has_attempts(
     stepped: Stepped, queue: Queue, deaths: int, status: str
@@ -274,6 +277,7 @@ def test_a_job_whose_horse_dies_runs_again_while_it_has_attempts(
     assert status == "finished" or "terminated unexpectedly" in failure_of(job)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("reason", "status", "task", "called"),
     [
@@ -309,6 +313,7 @@ def test_why_a_horse_was_killed_decides_what_becomes_of_its_job(
     assert queue.job_ids == [job.id] * (status == "queued")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("attempts", "status", "task"),
     [
@@ -391,6 +396,7 @@ def test_a_failure_that_the_worker_class_does_not_record_is_no_crash(
     assert (len(runs(job)), ends(client)) == (1, ["failed rq-failed"])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("base", [rq.Worker, rq.SimpleWorker])
 def test_a_fork_that_leaves_its_job_ends_there(stepped: Stepped, queue: Queue, base: type) -> None:
     """A fork that returned into the worker's code would record a second result."""
@@ -432,6 +438,7 @@ def test_only_a_run_that_may_have_begun_is_noted_as_interrupted(
     assert ("runs again" in caplog.text) == ("RETRIED" in recorded)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("attempts", "saved", "is_abandoned", "recorded", "task"),
     [
@@ -644,6 +651,7 @@ def test_a_worker_counts_its_jobs_for_its_heartbeats(stepped: Stepped, queue: Qu
     assert (table.get(CounterField.SUCCEEDED), table.get(CounterField.FAILED)) == (1, 2)
 
 
+@pytest.mark.integration
 def test_a_worker_knows_that_a_job_runs_in_its_own_process(stepped: Stepped, queue: Queue) -> None:
     """It can stop such a job only by ending."""
     queue.enqueue("jobs.pid")

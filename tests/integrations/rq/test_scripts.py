@@ -21,6 +21,8 @@ from coordq.work.tasks.calls.claim import Claim
 from coordq.work.tasks.calls.heartbeat import release
 from tests.servers import Server
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def engine(rq_server: Server, queue: Queue) -> Iterator[Engine]:  # noqa: ARG001 - emptied first
@@ -46,7 +48,6 @@ def claim(engine: Engine, queue: Queue) -> Claim:
     return found
 
 
-@pytest.mark.integration
 def test_each_job_goes_to_one_of_many(engine: Engine, queue: Queue) -> None:
     """Six claimants race two that pop the list as RQ does; the counters are right afterwards."""
     jobs = queue.enqueue_many([queue.prepare_data("jobs.pid")] * 300)

@@ -125,6 +125,7 @@ async def summaries(events: AsyncIterator[A2AObject]) -> list[Any]:
     return [summary(event) async for event in events]
 
 
+@pytest.mark.integration
 async def test_a_caller_sees_only_the_served_agents_whose_tasks_it_may_use(fleet: str) -> None:
     """An operator can keep an agent, and its name, from callers."""
     narrow = Caller("ada", can_write=False, tasks=["add", "coder"])
@@ -388,6 +389,7 @@ async def test_a_task_asks_its_caller_and_continues_on_another_server(url: str, 
         assert {task.spec.assignee for task in await client.tasks.list()} == {"office"}
 
 
+@pytest.mark.integration
 async def test_skills_that_need_a_certain_shard_are_refused_on_several(
     fleet: str, sharded_url: str, me: Caller
 ) -> None:

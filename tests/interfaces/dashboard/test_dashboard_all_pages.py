@@ -131,7 +131,6 @@ def named_commands() -> list[str]:
     return sorted({quoted or marked for _, quoted, marked in re.findall(pattern, text)})
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("line", named_commands())
 def test_the_commands_in_templates_exist(line: str) -> None:
     """Each has the options that the page names."""

@@ -17,6 +17,8 @@ from tests.interfaces.dashboard.conftest import NewDashboard
 from tests.servers import Server
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 HOUR_S = 3600
 UPDATE_S = 2
 """A tab asks again so long after its last answer."""

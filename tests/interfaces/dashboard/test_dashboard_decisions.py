@@ -59,6 +59,7 @@ def site(client: Client) -> Site:
     return Site(client)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("user", "read_only", "statuses"),
     [
@@ -175,6 +176,7 @@ def test_a_task_and_its_absence_are_also_sent_as_json(client: Client, site: Site
     assert missing.json()["error"].startswith("There is no task")
 
 
+@pytest.mark.integration
 def test_each_page_can_be_shown(client: Client, site: Site) -> None:
     """A template fails if it uses a variable that its page does not pass."""
     task_id = client.tasks.enqueue("job").id

@@ -26,6 +26,8 @@ from tests.interfaces.http.api_setup import (
 )
 from tests.pages import DOCS
 
+pytestmark = pytest.mark.integration
+
 ONE = {"args": {"a": 1}}
 
 
@@ -45,7 +47,6 @@ async def test_a_task_is_enqueued_as_declared_and_its_result_is_awaited(url: str
     assert (spec.queue, spec.budget, spec.tenant) == ("sums", 5, "acme")
 
 
-@pytest.mark.integration
 async def test_a_task_is_found_by_its_uuid_only_by_who_may_see_it(url: str) -> None:
     """The policy checks the task itself, whichever form its id has."""
     async with served(url) as (http, client):
@@ -105,7 +106,6 @@ async def test_every_refusal_is_a_problem_and_stores_nothing(url: str) -> None:
         assert await client.tasks.list() == []
 
 
-@pytest.mark.integration
 async def test_a_full_queue_says_when_to_try_again(sharded_url: str) -> None:
     """The same Idempotency-Key then works, and the repeat of an accepted request always does."""
     async with served(sharded_url) as (http, client):
@@ -121,6 +121,7 @@ async def test_a_full_queue_says_when_to_try_again(sharded_url: str) -> None:
     assert (cancelled.json()["state"], later.status_code) == ("cancelled", 202)
 
 
+@pytest.mark.quick
 async def test_a_task_is_signalled_approved_and_streamed(url: str) -> None:
     """A tenant's signal reaches only its own task, and approving needs the scope."""
     async with served(url) as (http, client):
@@ -178,7 +179,6 @@ async def test_the_document_has_only_what_the_token_may_use(url: str) -> None:
         assert word not in json.dumps(documents["acme"])
 
 
-@pytest.mark.integration
 async def test_the_router_finds_the_endpoints_of_a_mounted_application(url: str) -> None:
     """Links include the path of the mount, and what has no route is a problem too."""
     async with mounted(url) as (http, client):
@@ -193,7 +193,6 @@ async def test_the_router_finds_the_endpoints_of_a_mounted_application(url: str)
         assert problem(await http.post("/openapi.json")) == (405, "not-found")
 
 
-@pytest.mark.integration
 async def test_large_results_arrive_whole(
     url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -211,7 +210,6 @@ async def test_large_results_arrive_whole(
             assert len(answer.json()["result"]) == times
 
 
-@pytest.mark.integration
 async def test_no_value_of_an_option_is_a_server_error(url: str) -> None:
     """The client expects Python's types, but a caller can send any JSON."""
     from coordq.work.tasks.option_table import NAMES
@@ -229,7 +227,6 @@ async def test_no_value_of_an_option_is_a_server_error(url: str) -> None:
     assert failures == []
 
 
-@pytest.mark.integration
 async def test_a_mounted_application_is_closed_unless_it_knows_the_caller(url: str) -> None:
     """Forgetting the tokens or the middleware must not open it, nor may a form use a cookie."""
     from coordq.interfaces.http import AccessRules, create_app
@@ -250,7 +247,6 @@ async def test_a_mounted_application_is_closed_unless_it_knows_the_caller(url: s
             assert problem(await known.post("/tasks/refresh", content=b" " * 3_000_000))[0] == 413
 
 
-@pytest.mark.integration
 async def test_the_guide_mounts_the_api(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The program runs as it is written."""
     monkeypatch.setenv("COORDQ_URL", url)
@@ -261,7 +257,6 @@ async def test_the_guide_mounts_the_api(url: str, monkeypatch: pytest.MonkeyPatc
         assert (await http.get("https://example.com/queue/openapi.json")).is_success
 
 
-@pytest.mark.integration
 def test_a_server_without_tokens_refuses_what_a_proxy_forwards(url: str) -> None:
     """By default nginx sends the server's own address as Host, so that check would pass."""
     with serving(url, "api") as address, httpx.Client(base_url=address, trust_env=False) as http:

@@ -62,6 +62,7 @@ async def test_a_key_holds_after_the_task_has_ended_and_expired(url: str) -> Non
     assert expired.json() == {"id": task_id, "name": "add", "state": "expired"}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("caller", ["ada", pytest.param("acme", marks=pytest.mark.integration)])
 async def test_a_request_that_met_a_unique_key_keeps_its_answer(
     sharded_url: str, caller: str
@@ -129,6 +130,7 @@ async def test_a_writer_may_serve_and_an_outage_is_503(new_server: Callable[...,
     assert server.address not in answer.text
 
 
+@pytest.mark.integration
 async def test_a_repeat_gets_its_task_although_a_new_request_is_refused(url: str) -> None:
     """First the queue is full. Then the task expires, and a deploy removes its name."""
     key = bearer("ada", "1")
@@ -158,6 +160,7 @@ async def test_a_repeat_gets_its_task_although_a_new_request_is_refused(url: str
     assert problem(never_stored) == problem(other_body) == (404, "unknown-task")
 
 
+@pytest.mark.integration
 async def test_a_repeated_signal_does_not_reach_later_waits(url: str) -> None:
     """The same key of another caller is another signal."""
     woken = []
@@ -196,6 +199,7 @@ async def test_a_refused_request_gets_no_task_that_it_may_not_see_or_that_was_ne
             await enqueue_once(policy, "fail", EnqueueBody(), "second")
 
 
+@pytest.mark.integration
 async def test_a_signal_for_one_task_is_repeated_only_with_its_key(url: str) -> None:
     """Without a key, the second request is another signal, for which the task does not wait."""
     async with served(url) as (http, client):

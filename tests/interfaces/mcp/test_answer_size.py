@@ -9,6 +9,8 @@ import pytest
 
 from coordq.interfaces.mcp.answer_size import ANSWER_MAX, encode, fit, part_of
 
+pytestmark = pytest.mark.integration
+
 LARGE = {
     "escapes": '"\\\n\0' * 20_000,
     "wide characters": "a語🙂" * 20_000,

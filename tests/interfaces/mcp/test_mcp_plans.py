@@ -10,6 +10,8 @@ from coordq import Agent, Client
 from coordq.testing import run_burst
 from tests.interfaces.mcp.in_process import tools
 
+pytestmark = pytest.mark.integration
+
 
 async def test_an_item_that_has_ended_is_repeated_by_setting_it_to_todo(
     url: str,
@@ -157,6 +159,7 @@ async def test_no_tool_enqueues_a_task_of_coordq_itself(url: str) -> None:
         assert "coordq's own" in await call.error("plan_edit", plan="own", items=items)
 
 
+@pytest.mark.quick
 async def test_a_plan_is_shown_by_status_and_keeps_who_has_done_an_item(url: str) -> None:
     """Only an item that is to be done again is taken from its agent."""
     async with tools(url, "ada") as ada:

@@ -18,6 +18,8 @@ from coordq.interfaces.mcp.answer_size import ANSWER_MAX, encode
 from tests.interfaces.mcp.in_process import tools
 from tests.work.claims.test_claimed_tasks import root
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(scope="module")
 def team_url(redis_url: str) -> str:
@@ -142,7 +144,6 @@ async def test_large_arguments_and_results_come_in_parts(team_url: str, fleet: C
     assert json.loads("".join(part["text"] for part in result))["result"] == value
 
 
-@pytest.mark.integration
 async def test_a_client_gets_the_mail_of_whom_it_replaces_but_not_its_own_broadcast(
     url: str, client: Client
 ) -> None:
@@ -160,7 +161,6 @@ async def test_a_client_gets_the_mail_of_whom_it_replaces_but_not_its_own_broadc
     assert "unread_messages" not in answer
 
 
-@pytest.mark.integration
 async def test_only_its_assignee_can_claim_a_task(url: str, client: Client) -> None:
     """The other agent fits as well, and asks first."""
     async with tools(url, "ada") as ada, tools(url, "bob") as bob:

@@ -95,6 +95,7 @@ async def test_a_restricted_token_hears_neither_exceptions_nor_explanations(
         assert "error id" in await narrow.error("task_list")
 
 
+@pytest.mark.integration
 async def test_a_token_finds_and_claims_only_its_tasks(url: str, client: Client) -> None:
     """An agent chooses its own profile, so only the operator opens the tasks of workers."""
     agent = coordq.Agent("clerk")

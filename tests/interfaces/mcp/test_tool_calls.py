@@ -172,6 +172,7 @@ async def test_a_cancelled_task_stops_its_agent(url: str) -> None:
         assert (await call("task_result", id=task))["state"] == "cancelled"
 
 
+@pytest.mark.integration
 async def test_a_flow_passes_results_on_and_waits_for_a_person(url: str) -> None:
     """An approval node must not be something that an agent can claim and finish."""
     audit, release = coordq.Flow("audit", queue="q4"), coordq.Flow("release", queue="q4")

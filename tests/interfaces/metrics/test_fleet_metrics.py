@@ -65,6 +65,7 @@ def test_shards_are_added_up(sharded_url: str) -> None:
     assert (found("coordq_tasks", state="ready"), found("coordq_sessions")) == (40, 8)
 
 
+@pytest.mark.integration
 def test_sessions_and_participants_go_up_and_down(client: Client) -> None:
     """They are counted when they change, so every way to leave has to count."""
 
@@ -110,6 +111,7 @@ def test_a_full_channel_shows_blocked_publishers(client: Client) -> None:
     assert found("coordq_publish_blocked_seconds_total") > before
 
 
+@pytest.mark.integration
 def test_the_slow_group_and_its_topic_keep_their_names(client: Client) -> None:
     """There are more groups and busier topics than a label may have values."""
     names = [f"a{number}" for number in range(LABEL_VALUES_MAX + 5)]
@@ -154,6 +156,7 @@ def test_the_collector_has_routing_plans_and_memory(client: Client) -> None:
     assert after("coordq_memory_entries", tier="warm") == 1
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ['a"b', "a\\b", "a\nb} 1\nforged 1", "{}", "\udc80", "\x1b[31m"])
 def test_hostile_names_break_no_label(client: Client, shell: Shell, name: str) -> None:
     """Clients refuse such names, but anybody who can write to Redis can store them."""
@@ -184,6 +187,7 @@ def test_damaged_data_loses_only_its_own_metrics(client: Client) -> None:
     assert (found("coordq_redis_up"), found("coordq_tasks")) == (1, 1)
 
 
+@pytest.mark.integration
 def test_the_busiest_queues_have_their_own_series(client: Client) -> None:
     """A queue for each customer must not flood Prometheus, and the sums stay right."""
     client.tasks.enqueue_many([("job", {}, {"queue": f"a{n}"}) for n in range(300)])
@@ -272,6 +276,7 @@ def test_a_slow_reading_keeps_what_it_has_read(
     assert found("coordq_collector_success", collector="queues") == 0
 
 
+@pytest.mark.integration
 async def test_scrapes_at_the_same_time_share_one_reading(new_server: Any) -> None:
     """One after the other, the last would run out of time."""
     async with await open_async_engine(new_server().url) as engine:

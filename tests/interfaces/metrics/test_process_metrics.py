@@ -26,6 +26,8 @@ from tests.proxy import LossyProxy
 from tests.scraping import Scrape, address_of, scrape, scrape_fleet
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 AGENT = """
 import os, signal
 from coordq import Agent, Context
@@ -159,7 +161,6 @@ def test_a_scrape_answers_while_redis_is_away(
     wait_until(lambda: reported() == [1, 1])
 
 
-@pytest.mark.integration
 def test_a_scrape_without_redis_needs_no_thread(new_server: Any) -> None:
     """Searches for a server that hangs take all threads of the loop, one with each attempt."""
     server, release = new_server(), threading.Event()
@@ -246,7 +247,6 @@ async def test_a_server_with_many_shards_is_pinged_once(new_server: Any) -> None
         assert b"cmdstat_ping:calls=1," in await engine.execute(0, "INFO", "commandstats")
 
 
-@pytest.mark.integration
 async def test_scrapes_share_a_ping_that_hangs(namespace: str, proxy: LossyProxy) -> None:
     """Behind a frozen sentinel each would block one of the few threads that the process has."""
     async with await open_async_engine(proxy.url, namespace=namespace) as engine:

@@ -12,6 +12,8 @@ from coordq.interfaces.policy.tokens import Caller
 from tests.work.shard_client import ShardClient
 from tests.work.tasks.history.test_history import end, expire
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize(
     ("caller", "told"),

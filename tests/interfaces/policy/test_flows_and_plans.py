@@ -23,6 +23,8 @@ from coordq.work.flows.status.view import GONE, FlowView
 from coordq.work.tasks.builtin_names import DJANGO_TASK
 from coordq.work.tasks.catalog.declared_options import Declaration
 
+pytestmark = pytest.mark.integration
+
 ADMIN = Caller("admin", can_write=True)
 ACME = Caller("acme", can_write=True, tenant="acme")
 NARROW = Caller("narrow", can_write=True, tasks=["scan", "ask*"])
@@ -126,6 +128,7 @@ async def test_a_suggestion_names_only_tasks_that_the_caller_may_use(url: str) -
             await CallerPolicy(client, ADMIN, serves_outside_agents=True).prepare("payy", {})
 
 
+@pytest.mark.quick
 def test_a_call_cannot_pick_the_options_of_one_agent_and_run_on_a_stricter_one() -> None:
     """It would spend more than that agent's task declares."""
 
@@ -188,6 +191,7 @@ async def test_a_flow_stays_visible_to_its_tenant_when_a_node_is_gone(url: str) 
     assert flow.nodes[0].state == GONE
 
 
+@pytest.mark.quick
 async def test_an_edit_is_checked_as_its_item_would_be_afterwards(url: str) -> None:
     """A program with access to Redis may start the item later, without the policy."""
     plan = plan_with(

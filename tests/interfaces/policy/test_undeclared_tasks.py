@@ -11,6 +11,8 @@ from coordq.interfaces.policy.api import CallerPolicy
 from coordq.interfaces.policy.tokens import Caller
 from coordq.testing import run_burst
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize(
     ("declared", "given", "expected"),

@@ -19,7 +19,7 @@ from tests.work.shard_client import ShardClient, task_request
 HOUR_MS = 3_600_000
 MODES = ["replace", "debounce", "keep-last"]
 # A replaced task moves between lists, timers and counters, and this fixture audits them all.
-pytestmark = pytest.mark.usefixtures("shard")
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("shard")]
 
 
 def call(client: Client, price: object, mode: str = "keep-last", **options: Any) -> str:
@@ -38,6 +38,7 @@ def due_in_hours(client: Client, task_id: str) -> int:
 # -- options -------------------------------------------------------------------------------------
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("mode", MODES)
 def test_the_task_gets_all_options_of_the_last_call(client: Client, mode: str) -> None:
     """Also those that the last call leaves out go back to their defaults."""
@@ -285,6 +286,7 @@ def test_a_repeated_replacement_has_one_effect(shard: ShardClient, mode: str) ->
 # -- keep-last -----------------------------------------------------------------------------------
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("pause", ["retry", "snooze", "release", "suspend"])
 def test_a_later_call_waits_until_the_earlier_task_has_ended(
     client: Client, shard: ShardClient, pause: str
@@ -320,6 +322,7 @@ def test_a_later_call_starts_when_the_earlier_task_is_cancelled(client: Client) 
     assert claim_task(client).id == last
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("fails_first", [False, True])
 def test_an_operator_cannot_run_an_earlier_call_last(client: Client, *, fails_first: bool) -> None:
     """The later call comes while the earlier one runs, or when that is a dead letter already."""
@@ -398,7 +401,6 @@ def test_a_task_that_waits_for_a_later_call_of_its_key_is_a_deadlock(client: Cli
     assert "has the same unique key as" in client.tasks.why(handle.id)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("has_later_call", [False, True])
 def test_a_task_that_outlives_its_period_is_superseded_too(
     client: Client, shard: ShardClient, *, has_later_call: bool

@@ -84,6 +84,7 @@ def test_a_requeue_keeps_the_order_in_which_tasks_were_enqueued(client: Client) 
     assert [claim.id for claim in claim_tasks(client, want=2)] == [first]
 
 
+@pytest.mark.integration
 def test_a_task_with_very_many_parents_is_retried_if_they_had_let_it_go(client: Client) -> None:
     """Its record lists only the first hundred, so the others cannot be checked."""
     parents = client.tasks.enqueue_many([("parent", {})] * 101)

@@ -26,6 +26,8 @@ from tests.raising import raises_code
 from tests.work.manual_worker import claim_task, fail
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 agent = Agent("assistant")
 
 
@@ -137,7 +139,6 @@ async def wait_for_flow(client: AsyncClient, tenant: str | None) -> None:
     await (await client.flows.run(flow)).result()
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     ("wait", "concurrency", "awaited_tenant", "is_refused"),
     [
@@ -187,7 +188,6 @@ def test_a_call_that_expects_its_limit_to_be_filled_gets_a_warning(
     assert "all tenants share the key" in caplog.text
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("way", ["function", "name"])
 def test_a_node_of_a_flow_gets_the_warnings_about_its_limits(
     client: Client, caplog: pytest.LogCaptureFixture, way: str
@@ -253,6 +253,7 @@ def test_a_parameter_called_tenant_fills_the_key(client: Client) -> None:
     assert all(by_operations.enqueue(client, name).created for name in ("acme", "globex"))
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     "other",
     [

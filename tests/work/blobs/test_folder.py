@@ -192,6 +192,7 @@ def test_a_claim_outside_workers_gets_and_returns_large_values(client: Client) -
     assert handle.result(60) == LARGE
 
 
+@pytest.mark.integration
 def test_a_large_step_outlasts_an_outage_and_is_replayed(
     client: Client, folder: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -210,6 +211,7 @@ def test_a_large_step_outlasts_an_outage_and_is_replayed(
     assert [file.stem for file in folder.iterdir()] == [handle.id]
 
 
+@pytest.mark.integration
 def test_a_large_result_can_be_validated(client: Client) -> None:
     """The result waits in a checkpoint, which has no room for it."""
     handle = client.tasks.enqueue("reviewed", max_attempts=1)
@@ -270,6 +272,7 @@ def test_a_worker_refuses_a_wrong_setting(
         run_burst(client, agent)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("fault", ["missing", "damaged"])
 def test_a_lost_value_ends_its_task_at_once_and_can_be_restored(
     client: Client, folder: Path, shell: Shell, fault: str
@@ -362,6 +365,7 @@ def test_a_full_store_refuses_a_task_and_keeps_no_part(url: str, folder: Path) -
         assert (client.tasks.list(), list(folder.iterdir())) == ([], [])
 
 
+@pytest.mark.integration
 def test_values_are_deleted_after_their_task_and_not_before(client: Client, folder: Path) -> None:
     """Records expire without notice, and no supervisor runs here."""
     kept, gone = (client.tasks.enqueue("echo", {"value": LARGE}) for _ in range(2))

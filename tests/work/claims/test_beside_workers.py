@@ -18,6 +18,8 @@ from tests.lua_keys import lua_key
 from tests.servers import Server
 from tests.work.claims.test_claimed_tasks import expire, root, take
 
+pytestmark = pytest.mark.integration
+
 
 def claim_as_worker(client: Client) -> Claim:
     """Enqueues a task, and claims it as the child of a worker does."""
@@ -120,7 +122,6 @@ def test_the_registry_reads_only_its_own_totals(client: Client) -> None:
     assert client.engine.run(get_agents(live=True)).totals == {"ada": (1, 2, 3)}
 
 
-@pytest.mark.integration
 def test_a_map_waits_while_redis_is_full(new_server: Callable[..., Server]) -> None:
     """Its node must not stay claimed: three expired leases would fail the flow as poison."""
     server = new_server()

@@ -238,6 +238,7 @@ def test_a_map_over_no_list_fails_its_flow_only(client: Client) -> None:
     assert (client.tasks.claim(me="ada"), handle.get().state) == (None, "failed")
 
 
+@pytest.mark.integration
 def test_dependencies_cross_shards(fleet: Client) -> None:
     """Nobody else passes on the outboxes."""
     parents = [fleet.tasks.enqueue("parent") for _ in range(8)]
@@ -287,6 +288,7 @@ def test_a_read_only_fleet_only_lets_tasks_end(client: Client) -> None:
     assert (client.tasks.claim(me="ada"), first.result()) == (None, 1)
 
 
+@pytest.mark.integration
 def test_a_full_redis_is_worked_off(new_server: Callable[..., Server]) -> None:
     """Accepted work goes on, and is counted."""
     server = new_server()

@@ -69,6 +69,7 @@ def test_finish_also_releases_and_fails(client: Client, shell: Shell) -> None:
     assert shell.json("agent", "stats")[0]["failed"] == 2
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("first", "repeat", "other"),
     [

@@ -44,6 +44,7 @@ def test_a_declared_task_is_claimed_only_on_request(client: Client) -> None:
     assert take(client, allow_declared=["sign*"], **named).id == second
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("fixture", "options"),
     [("url", {}), pytest.param("sharded_url", {"tenant": "shop"}, marks=pytest.mark.integration)],
@@ -90,6 +91,7 @@ def test_a_begun_task_stays_with_workers_however_its_run_ended(client: Client, e
         client.tasks.claim(held.id, me="ada")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["ada", "a" * 100])
 def test_an_addressed_task_goes_only_to_its_agent(client: Client, name: str) -> None:
     """Agents choose their own capabilities, so an address must not be one that they can choose."""
@@ -99,6 +101,7 @@ def test_an_addressed_task_goes_only_to_its_agent(client: Client, name: str) -> 
     assert take(client, name).id == task.id
 
 
+@pytest.mark.integration
 def test_a_successor_learns_what_its_predecessor_left(client: Client) -> None:
     """Without the note, it would begin again on a new branch."""
     client.tasks.enqueue("a")

@@ -20,6 +20,8 @@ from coordq.work.tasks.task_builder import split_into_batches
 from tests.work.flows.flow_client import FlowClient, after, node
 from tests.work.shard_client import ShardClient, claim_request, task_request, task_requests
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def flows(shard: ShardClient) -> FlowClient:
@@ -37,7 +39,6 @@ def purge_pages(shard: ShardClient) -> list[int]:
     return [cancelled for _, (cancelled,) in shard.pages(purge_queue(0, "default"))]
 
 
-@pytest.mark.integration
 def test_a_purge_without_scheduled_tasks_does_not_scan_those_of_others(shard: ShardClient) -> None:
     """The counters of the queue say that there is nothing to find."""
     fill(shard, 500, queue="other", delay=60)
@@ -46,6 +47,7 @@ def test_a_purge_without_scheduled_tasks_does_not_scan_those_of_others(shard: Sh
     assert purge_pages(shard) == [1]
 
 
+@pytest.mark.quick
 def test_a_purge_finds_its_tasks_among_others_in_pages(shard: ShardClient) -> None:
     """They are scheduled, or wait for limits that another queue also waits for."""
     shard.run(limit_calls.pause_limit(0, "key", None))

@@ -24,6 +24,8 @@ from tests.proxy import LossyProxy
 from tests.servers import Server
 from tests.work.shard_client import ShardClient, task_request
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def caller(proxy: LossyProxy, namespace: str) -> Iterator[Client]:
@@ -38,6 +40,7 @@ def run_all(shard: ShardClient, outcome: str = "succeeded") -> None:
         assert shard.finish_one(held, outcome) == "ok"
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("amount", [1, 3])
 @pytest.mark.parametrize(
     ("script", "options"),
@@ -275,6 +278,7 @@ def run_without_timeout(kind: str, url: str, namespace: str, call: Call[Any]) ->
         return client.engine.run(call) if kind == "sync" else client.engine.run_many([call])[0]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("kind", ["sync", "pipelined", "async"])
 def test_a_write_is_not_repeated_after_redis_may_have_forgotten_it(
     shard: ShardClient, proxy: LossyProxy, namespace: str, kind: str
@@ -296,7 +300,6 @@ def test_a_write_is_not_repeated_after_redis_may_have_forgotten_it(
     assert run_with_long_outage(heartbeat.unregister_worker(0, "w1")) is False
 
 
-@pytest.mark.integration
 def test_a_swallowed_reply_does_not_run_a_task_twice(
     shard: ShardClient, proxy: LossyProxy, client: Client, namespace: str
 ) -> None:

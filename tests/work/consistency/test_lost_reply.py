@@ -47,6 +47,7 @@ def test_a_lost_reply_has_one_effect(
     assert_one_effect(CASES, name, shard, proxy, kind)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["enqueue", "claim_two", "finish_and_claim"])
 def test_a_lost_request_is_sent_again(
     shard: ShardClient, proxy: LossyProxy, proxied: Engine, name: str
@@ -78,6 +79,7 @@ def test_every_script_of_the_package_has_a_case(shard: ShardClient) -> None:
     }
 
 
+@pytest.mark.integration
 def test_several_calls_survive_a_lost_reply(
     shard: ShardClient, proxy: LossyProxy, proxied: Engine
 ) -> None:

@@ -15,6 +15,8 @@ from tests.raising import raises_code
 from tests.work.flows.flow_client import FlowClient, after, node, plan
 from tests.work.shard_client import ShardClient, task_request
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def flows(shard: ShardClient) -> FlowClient:
@@ -128,6 +130,7 @@ def test_a_cycle_through_new_tasks_is_refused(flows: FlowClient) -> None:
     assert flows.shard.dump() == before
 
 
+@pytest.mark.quick
 def test_invalid_additions_are_refused(flows: FlowClient) -> None:
     """They change nothing."""
     root = node("root")

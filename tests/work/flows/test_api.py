@@ -26,6 +26,8 @@ from tests.raising import raises_code
 from tests.waiting import wait_until
 from tests.work.manual_worker import claim_task, claim_tasks, fail, finish_task, succeed
 
+pytestmark = pytest.mark.integration
+
 
 def chain(*names: str) -> Flow:
     """Returns a flow of sequential nodes with these keys."""

@@ -15,6 +15,8 @@ from coordq.testing import InProcessWorker, run_burst
 from coordq.work.tasks.blobs.model import INLINE_MAX
 from tests.work.manual_worker import claim_task, succeed
 
+pytestmark = pytest.mark.integration
+
 Submit = Callable[..., Any]
 
 

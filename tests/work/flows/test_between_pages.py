@@ -15,6 +15,8 @@ from tests.work.flows.test_staging import add_calls, run_all, run_ready
 from tests.work.handlers.waits.wait_helpers import suspend, suspended_task, wait
 from tests.work.shard_client import ShardClient, task_request
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def flows(shard: ShardClient) -> FlowClient:

@@ -9,6 +9,8 @@ from tests.work.flows.flow_client import FlowClient, after, node
 from tests.work.flows.test_concurrency import end_and_claim, run_together
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def flows(shard: ShardClient) -> FlowClient:

@@ -18,6 +18,8 @@ from tests.work.flows.flow_client import FlowClient, node, plan
 from tests.work.shard_client import ShardClient
 from tests.work.tasks.audit.planted_errors import run_audit
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def flows(shard: ShardClient) -> FlowClient:

@@ -212,6 +212,7 @@ CHANGED_LETTERS = st.sampled_from("\u00b5\u03bc\u2126\ufb01\u00aa\uff41\u0301\u0
 """Python's parser replaces most of them in names."""
 
 
+@pytest.mark.integration
 @given(
     letters=st.text(CHANGED_LETTERS | st.characters(categories=["L"]), max_size=4),
     text=st.text(st.sampled_from("\u2028\x85") | st.characters(codec="utf-8"), max_size=4),

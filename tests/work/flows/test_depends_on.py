@@ -10,6 +10,8 @@ from coordq.engine import keys
 from coordq.errors import InvalidOption, TaskCancelled, TaskNotFound
 from tests.work.manual_worker import claim_task, claim_tasks, fail, succeed
 
+pytestmark = pytest.mark.integration
+
 
 def test_a_task_waits_for_others(client: Client) -> None:
     """`depends_on` takes handles and ids."""

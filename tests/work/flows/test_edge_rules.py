@@ -8,6 +8,8 @@ from coordq.work.flows.model import CompiledNode
 from tests.work.flows.flow_client import FlowClient, after, node
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def flows(shard: ShardClient) -> FlowClient:

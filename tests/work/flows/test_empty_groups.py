@@ -14,6 +14,8 @@ from coordq.errors import InvalidFlow
 from coordq.testing import InlineRunner, run_burst
 from coordq.work.flows.file.parser import parse_file
 
+pytestmark = pytest.mark.integration
+
 agent = Agent("shop", task_defaults={"max_attempts": 1})
 
 

@@ -10,6 +10,8 @@ from coordq.work.flows import calls
 from tests.work.flows.flow_client import FlowClient, after, node, plan
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def flows(shard: ShardClient) -> FlowClient:
@@ -177,7 +179,6 @@ def test_a_timer_ends_by_itself(flows: FlowClient) -> None:
     assert flows.outcome(submitted) == "succeeded"
 
 
-@pytest.mark.integration
 def test_a_failure_ends_a_long_chain(flows: FlowClient) -> None:
     """Without recursion, for a thousand tasks."""
     chain = [node("n0")]

@@ -20,6 +20,8 @@ from tests.work.handlers.waits.wait_helpers import suspend, wait
 from tests.work.shard_client import ShardClient
 from tests.work.tasks.audit.planted_errors import run_audit
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def flows(shard: ShardClient) -> FlowClient:
@@ -88,7 +90,6 @@ def test_each_end_of_a_random_flow_runs_its_callback_once(flows: FlowClient, see
             flows.shard.requeue(rng.choice(dead))
 
 
-@pytest.mark.integration
 def test_a_requeue_runs_only_its_node_and_those_after_it(flows: FlowClient) -> None:
     """The flow is larger than one call may look at; a repeated requeue changes nothing."""
     chosen, other = node("chosen"), node("other")
@@ -313,7 +314,6 @@ async def delegate(ctx: Context, depth: int) -> None:
         await ctx.wait_signal("go")
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("then", ["", "requeue", "retry"])
 def test_what_handlers_cope_with_does_not_fail_a_flow(
     redis_url: str, namespace: str, then: str

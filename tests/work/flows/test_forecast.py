@@ -151,6 +151,7 @@ WEIGHED = st.lists(st.integers(0, 100), min_size=1, max_size=10).flatmap(
 )
 
 
+@pytest.mark.integration
 @given(WEIGHED)
 def test_the_critical_path_adds_up_to_the_duration(
     case: tuple[list[int], list[tuple[int, int]]],

@@ -277,6 +277,7 @@ def _with_callback() -> Flow:
     return flow
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("build", "code", "words"), BAD_FLOWS, ids=[bad[2] for bad in BAD_FLOWS])
 def test_invalid_flows_are_refused(build: Callable[[Flow], Any], code: str, words: str) -> None:
     """When they are built, or at the latest when they are planned."""

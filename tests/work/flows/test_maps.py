@@ -139,6 +139,7 @@ def test_a_branch_runs_one_case() -> None:
     assert inputs(plan, "publish") == {"audit": "fast?|medium?|deep?/report"}
 
 
+@pytest.mark.integration
 @given(st.floats(0, 1), st.booleans())
 def test_exactly_one_condition_of_a_branch_holds(score: float, flagged: bool) -> None:  # noqa: FBT001 - drawn
     """For any result."""

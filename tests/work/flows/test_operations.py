@@ -15,6 +15,8 @@ from tests.raising import raises_code
 from tests.work.flows.flow_client import FlowClient, after, node, plan
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def flows(shard: ShardClient) -> FlowClient:

@@ -263,6 +263,7 @@ GRAPHS = st.integers(1, 15).flatmap(
 )
 
 
+@pytest.mark.integration
 @given(GRAPHS)
 def test_nodes_do_not_overlap_and_edges_go_down(graph: Graph) -> None:
     """In any graph, and inside the picture."""
@@ -284,6 +285,7 @@ def test_nodes_do_not_overlap_and_edges_go_down(graph: Graph) -> None:
         assert positions[line.parent].y < positions[line.child].y
 
 
+@pytest.mark.integration
 @given(GRAPHS)
 def test_every_task_has_one_row(graph: Graph) -> None:
     """No task is missing or repeated."""

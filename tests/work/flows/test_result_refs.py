@@ -21,6 +21,8 @@ from coordq.work.tasks.result_refs import (
     split_inputs,
 )
 
+pytestmark = pytest.mark.integration
+
 A, B, C, D, NOBODY = (letter * 22 for letter in "abcde")
 DONE = {
     A: ParentOutcome("succeeded", {"files": ["x", {"a/b|c~d": 1}]}),

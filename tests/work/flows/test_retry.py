@@ -17,6 +17,8 @@ from tests.work.flows.flow_client import FlowClient, after, node
 from tests.work.shard_client import ShardClient, task_request
 from tests.work.tasks.retention.spawn_helpers import run_due
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def flows(shard: ShardClient) -> FlowClient:

@@ -18,6 +18,8 @@ from tests.work.flows.test_staging import add_calls, run_all, run_ready
 from tests.work.handlers.waits.wait_helpers import suspend, wait
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def flows(shard: ShardClient) -> FlowClient:
@@ -84,7 +86,6 @@ def test_a_result_is_not_read_again_for_an_equal_condition(flows: FlowClient) ->
     assert flows.states(*children) == ["skipped", "ready"] * 60
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("way", ["worker", "claim", "fallback"])
 def test_a_large_result_is_not_decoded_by_redis(client: coordq.Client, way: str) -> None:
     """Redis gives up after 100,000 values, so only the worker can find the last one."""
@@ -115,7 +116,6 @@ def test_a_large_result_is_not_decoded_by_redis(client: coordq.Client, way: str)
     assert states == ["ready", "skipped"] * 60
 
 
-@pytest.mark.integration
 def test_a_retry_keeps_the_condition_values_of_a_large_result(client: coordq.Client) -> None:
     """Redis cannot find the last value, and would skip the node that has failed before."""
     agent, flow = coordq.Agent("rows"), coordq.Flow("large")
@@ -149,7 +149,6 @@ def test_a_page_of_a_deletion_ends_after_a_megabyte(flows: FlowClient) -> None:
     assert not [key for key in flows.shard.keys_of_shard() if ":p:" in key]
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("is_cycle", [True, False])
 @pytest.mark.parametrize("shape", ["wide", "deep"])
 def test_a_long_search_for_a_cycle_continues_in_later_calls(

@@ -23,6 +23,8 @@ from tests.work.flows.test_cancel_losers import early_task
 from tests.work.flows.test_concurrency import end_and_claim, run, run_together
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 MANY = 2 * PAGE_NODES_MAX + 1
 Link = tuple[CompiledNode, Edge]
 

@@ -328,6 +328,7 @@ ENDED = st.one_of(
 )
 
 
+@pytest.mark.integration
 @given(st.lists(ENDED, max_size=8), st.sampled_from(["json", "casefold"]))
 def test_every_agent_is_counted_once(ended: list[dict[str, Any]], same: str) -> None:
     """A majority has more than half of all agents that were asked."""

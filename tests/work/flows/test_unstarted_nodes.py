@@ -13,6 +13,8 @@ from tests.fixtures.commands import Shell
 from tests.work.shard_client import ShardClient
 from tests.work.tasks.audit.planted_errors import run_audit
 
+pytestmark = pytest.mark.integration
+
 agent = Agent("payments")
 
 

@@ -12,6 +12,8 @@ from tests.work.flows.flow_client import FlowClient, after, node
 from tests.work.handlers.waits.wait_helpers import resolve, send_signal_page
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def flows(shard: ShardClient) -> FlowClient:

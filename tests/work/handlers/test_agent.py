@@ -20,6 +20,8 @@ from coordq.work.handlers.context import Context
 from coordq.work.tasks.backoff import Backoff
 from tests.raising import raises_code
 
+pytestmark = pytest.mark.integration
+
 
 @dataclass
 class Page:

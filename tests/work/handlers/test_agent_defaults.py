@@ -12,6 +12,8 @@ from coordq import Agent, Client, Flow, connect
 from coordq.testing import InProcessWorker
 from tests.raising import raises_code
 
+pytestmark = pytest.mark.integration
+
 
 def plain() -> int:
     return 1
@@ -90,7 +92,6 @@ print(start.name)
 LOAD = "import sys; from coordq.work.worker.child.startup.loader import load; load(sys.argv[1:])"
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("is_package", [True, False])
 def test_a_file_has_one_path_however_it_is_loaded(tmp_path: Path, *, is_package: bool) -> None:
     """Otherwise no worker would run the tasks that a script enqueues."""
@@ -109,7 +110,6 @@ def test_a_file_has_one_path_however_it_is_loaded(tmp_path: Path, *, is_package:
     assert {run_python(tmp_path, *way) for way in ways} == {"shop.jobs.start"}
 
 
-@pytest.mark.integration
 def test_the_private_package_of_a_worker_is_not_part_of_the_path(tmp_path: Path) -> None:
     """A file gets one if a library has its name. Its digest differs between machines."""
     (tmp_path / "mailbox.py").write_text(JOBS)

@@ -28,6 +28,8 @@ from coordq.work.tasks.ambiguous_values import (
 from tests.fixtures.commands import Shell
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 agent = coordq.Agent("typed")
 
 
@@ -80,6 +82,7 @@ def test_a_number_parameter_gets_the_number(number: float, form: str) -> None:
     assert as_value(parse(word, ".yaml")) == float(word)
 
 
+@pytest.mark.quick
 @given(st.lists(WORDS, min_size=1, max_size=4))
 def test_texts_in_yaml_stay_as_they_were_written(words: list[str]) -> None:
     """At any depth, and as keys."""
@@ -97,6 +100,7 @@ def test_yaml_has_no_octal_and_no_base_60() -> None:
     assert found == ["0644", "1:30", "1:30.5", "1_000", "0b1", 0.001, 16, 8]
 
 
+@pytest.mark.quick
 def test_commands_leave_types_to_the_handler(client: coordq.Client, redis_url: str) -> None:
     """No worker runs while they are typed. `:=` says the type, and is not overruled."""
     shell = Shell(redis_url, client.namespace)

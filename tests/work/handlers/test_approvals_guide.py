@@ -15,6 +15,8 @@ from tests.fixtures.commands import Shell
 from tests.pages import DOCS
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(autouse=True)
 def _refunds(client: Client) -> Iterator[None]:

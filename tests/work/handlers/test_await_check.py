@@ -15,7 +15,10 @@ from coordq.errors import AskFailed, InvalidInput, TaskFailed
 from coordq.testing import FakeContext, InProcessWorker
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.filterwarnings("ignore:coroutine .* was never awaited"),
+]
 
 CALLS: dict[str, Callable[[Context], Any]] = {
     "ask": lambda ctx: ctx.ask("shop", {}),
@@ -82,7 +85,6 @@ async def awaits_in_every_way(ctx: Context) -> list[str]:
     return [await call for call in later] + results + [in_group.result()]
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("task", [before_a_step, as_last_statement, as_result], ids=repr)
 def test_a_call_without_await_fails_the_task(client: Client, task: Any) -> None:
     """No later step runs, and the task is not retried."""
@@ -95,7 +97,6 @@ def test_a_call_without_await_fails_the_task(client: Client, task: Any) -> None:
     assert shipped == []
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("task", [before_a_step, as_last_statement, as_result], ids=repr)
 async def test_a_fake_context_finds_the_mistake_too(task: Any) -> None:
     """A unit test must not pass where a worker fails."""
@@ -112,7 +113,6 @@ def test_a_reply_without_await_fails_the_question(client: Client) -> None:
             client.bus.ask("shop", {}, timeout=60)
 
 
-@pytest.mark.integration
 def test_an_isolated_task_is_checked(client: Client) -> None:
     """Its context lives in another process."""
     with InProcessWorker(client, agent), pytest.raises(TaskFailed, match="not-awaited"):
@@ -139,7 +139,6 @@ async def uses_the_answer(ctx: Context, method: str, use: str) -> None:
         await ctx.step("ship", shipped.append, method)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("use", USES)
 def test_a_call_cannot_stand_in_for_its_result(client: Client, use: str) -> None:
     """A plain coroutine is true, so `if paid:` would ship an order that nobody has paid."""

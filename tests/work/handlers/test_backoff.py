@@ -21,6 +21,8 @@ from coordq.work.tasks.backoff import (
 from coordq.work.tasks.control_exceptions import Reject, Retry, Snooze
 from tests.raising import raises_code
 
+pytestmark = pytest.mark.integration
+
 delays = st.floats(0, DELAY_MAX_S)
 jitters = st.sampled_from(["full", "equal", "none"])
 policies = st.one_of(

@@ -15,6 +15,8 @@ from coordq import Agent, Backoff, Client, Context, current_context
 from coordq.errors import PayloadTooLarge, Refused, TaskFailed
 from coordq.testing import FakeContext, InProcessWorker
 
+pytestmark = pytest.mark.integration
+
 agent = Agent("frameworks")
 attempts: list[int] = []
 AT_ONCE = Backoff(0.001)

@@ -95,6 +95,7 @@ def _send_from_fork() -> None:
     asyncio.run(send_mail.delay_async(20))
 
 
+@pytest.mark.integration
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_forks_may_use_the_default_client(client: Client) -> None:
     """Gunicorn's `--preload` forks after the application may have enqueued."""

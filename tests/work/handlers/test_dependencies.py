@@ -92,6 +92,7 @@ async def async_managed() -> AsyncIterator[str]:
     yield "async managed"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("provider", "value"),
     [

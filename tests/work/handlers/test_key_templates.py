@@ -231,6 +231,7 @@ def test_a_batch_has_a_key_for_each_entry() -> None:
     assert limits_of(notify, 7) == ("user:7",)
 
 
+@pytest.mark.integration
 def test_a_task_that_came_before_its_declaration_waits_for_its_key(paused: coordq.Client) -> None:
     """The scripts cannot fill it, so the worker does, without running the task."""
     early = paused.tasks.enqueue("sync", {"account": "closed"})
@@ -245,6 +246,7 @@ def test_a_task_that_came_before_its_declaration_waits_for_its_key(paused: coord
             wrong.result(60)
 
 
+@pytest.mark.integration
 def test_a_flow_fills_keys_from_the_results_of_other_tasks(paused: coordq.Client) -> None:
     """The same text in a node's own options stays as it is."""
     flow = Flow("f", limits=["overruled"])

@@ -31,6 +31,8 @@ from tests.servers import Server
 from tests.waiting import wait_until
 from tests.work.tasks.output_helpers import emit_call
 
+pytestmark = pytest.mark.integration
+
 agent = Agent("speaker")
 deployed: list[Callable[[Any], Any]] = []
 
@@ -110,7 +112,6 @@ def read(handle: coordq.TaskHandle[Any]) -> list[OutputItem]:
     return items
 
 
-@pytest.mark.integration
 def test_steps_that_emit_do_not_count_as_waits(client: Client) -> None:
     """A task may have more steps than waits."""
 
@@ -127,6 +128,7 @@ def test_steps_that_emit_do_not_count_as_waits(client: Client) -> None:
     assert text(handle.stream(timeout=30)) == "a" * 1010
 
 
+@pytest.mark.quick
 def test_a_step_that_runs_again_replaces_its_chunks_and_a_replay_repeats_none(
     client: Client,
 ) -> None:
@@ -179,7 +181,6 @@ def test_a_step_that_fails_or_is_cancelled_loses_its_chunks(client: Client) -> N
     assert kinds == ["chunk", "drop", "chunk", "drop", "end"]
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     ("second", "items"), [("abc", 3), ("abcd", 4), ("axc", 6), ("a", 4), ("", 4)]
 )
@@ -211,7 +212,6 @@ def test_a_handler_that_continues_from_a_checkpoint_keeps_its_earlier_chunks(
     assert [one.chunk for one in read(start(client, handler))[:-1]] == list("#0123")
 
 
-@pytest.mark.integration
 def test_the_chunks_of_a_crashed_process_are_dropped(client: Client, tmp_path: Path) -> None:
     """The next process learns from Redis which steps have emitted."""
     items = read(client.tasks.enqueue("crash_once", {"marker": str(tmp_path / "crashed")}))
@@ -219,6 +219,7 @@ def test_the_chunks_of_a_crashed_process_are_dropped(client: Client, tmp_path: P
     assert (text(items), items[1].chunk) == ("ab", "lost")
 
 
+@pytest.mark.quick
 def test_one_cursor_covers_descendants_on_all_shards(client: Client) -> None:
     """They are spawned while the reader waits; another reader reconnects after each item."""
     handle = client.tasks.enqueue("branch", {"path": ""})
@@ -310,6 +311,7 @@ def test_the_handle_of_a_task_function_streams(client: Client, namespace: str) -
     assert asyncio.run(read_async()) == "<yz>"
 
 
+@pytest.mark.quick
 def test_a_reader_behind_the_bound_gets_an_error(client: Client) -> None:
     """One that is within it reads on, page after page."""
 
@@ -325,6 +327,7 @@ def test_a_reader_behind_the_bound_gets_an_error(client: Client) -> None:
     assert len(text(handle.stream(after=f"{handle.id[-8:]}20"))) == 130 * 60_000
 
 
+@pytest.mark.quick
 def test_a_write_counts_once_and_only_under_its_claim(client: Client) -> None:
     """A repeated or delayed call must not drop the chunks that came after it."""
     handle = client.tasks.enqueue("manual", queue="nobody")
@@ -377,7 +380,6 @@ def test_closing_the_client_ends_its_readers(redis_url: str, namespace: str) -> 
     assert isinstance(items.exception(), ClientClosed)
 
 
-@pytest.mark.integration
 def test_hundreds_of_readers_share_connections_and_survive_a_restart(
     new_server: Callable[..., Server],
 ) -> None:
@@ -403,7 +405,6 @@ def test_hundreds_of_readers_share_connections_and_survive_a_restart(
     asyncio.run(main())
 
 
-@pytest.mark.integration
 async def test_the_endpoint_of_the_guide(
     url: str, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

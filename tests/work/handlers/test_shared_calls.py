@@ -25,6 +25,8 @@ from tests.work.handlers.test_steps import agent, failure, start
 from tests.work.shard_client import ShardClient
 from tests.work.tasks.retention.spawn_helpers import spawn_many_call
 
+pytestmark = pytest.mark.integration
+
 STORED = b"*1\r\n:1\r\n"
 """The reply of tasks/emit to one write."""
 
@@ -135,6 +137,7 @@ def test_an_interrupted_write_repeats_no_chunk(client: Client, proxy: LossyProxy
     assert chunks_of(handle) == list(range(BUFFER_CHUNKS))
 
 
+@pytest.mark.quick
 def test_damaged_output_fails_only_its_own_task(client: Client) -> None:
     """The chunks of the other tasks are in the same call."""
     together = asyncio.Barrier(4)
@@ -154,7 +157,6 @@ def test_damaged_output_fails_only_its_own_task(client: Client) -> None:
     assert "UnrecognizedData" in failure(damaged)[2]
 
 
-@pytest.mark.integration
 def test_a_full_redis_stores_accepted_chunks_and_holds_back_further_ones(
     caplog: pytest.LogCaptureFixture,
     new_server: Callable[..., Server],
@@ -202,6 +204,7 @@ def test_gathered_spawns_keep_their_order_and_their_own_errors(
     assert [one.decode() for one in client.engine.execute(0, "LRANGE", ready_list, 0, -1)] == first
 
 
+@pytest.mark.quick
 def test_a_cancelled_spawn_does_not_disturb_those_in_its_call(
     client: Client, proxy: LossyProxy
 ) -> None:
@@ -221,6 +224,7 @@ def test_a_cancelled_spawn_does_not_disturb_those_in_its_call(
     assert client.queues.get("nobody").ready == 5
 
 
+@pytest.mark.quick
 def test_racing_copies_of_a_call_spawn_each_child_once(redis_url: str, namespace: str) -> None:
     """A repeat may meet its first copy."""
     with coordq.connect(redis_url, namespace=namespace) as client, ThreadPoolExecutor() as pool:

@@ -23,6 +23,8 @@ from coordq.errors import InvalidArguments
 from coordq.work.handlers.signature import Signature
 from tests.work.handlers.invalid_values import cyclic, deep
 
+pytestmark = pytest.mark.integration
+
 
 class Color(Enum):
     """A text enum."""
@@ -154,7 +156,6 @@ plain_values = st.recursive(
 )  # fmt: skip
 
 
-@pytest.mark.integration
 @given(plain_values)
 def test_untyped_parameters_keep_all_of_json(value: Any) -> None:
     """Without hints nothing is lost or converted."""
@@ -164,7 +165,6 @@ def test_untyped_parameters_keep_all_of_json(value: Any) -> None:
     assert json.loads(signature.dump_result(value)) == value
 
 
-@pytest.mark.integration
 @given(
     st.builds(
         Point,

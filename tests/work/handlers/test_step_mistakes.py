@@ -13,6 +13,8 @@ from coordq.errors import TaskFailed
 from coordq.testing import InProcessWorker
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 
 class Message(BaseModel):
     """What the method of an SDK says that it returns."""

@@ -21,6 +21,8 @@ from coordq.errors import Conflict, TaskFailed, TaskNotFound
 from coordq.testing import InProcessWorker
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 agent = Agent("writer")
 calls: list[Any] = []
 """What the steps have paid for."""
@@ -94,6 +96,7 @@ def failure(handle: coordq.TaskHandle[Any]) -> tuple[str | None, int, str]:
     return task.reason, task.attempt, str(raised.value)
 
 
+@pytest.mark.quick
 def test_a_step_runs_once_and_has_the_same_typed_result_in_each_run(client: Client) -> None:
     """Across a retry and a wait; its record says how long it took, when, and at what cost."""
     seen = []
@@ -185,6 +188,7 @@ async def with_tasks(*branches: Any) -> None:
     await asyncio.wait(tasks)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("parallel", [with_gather, with_group, with_tasks])
 def test_a_wait_stores_running_steps_and_stops_other_work(client: Client, parallel: Any) -> None:
     """Nothing that runs beside a wait is paid twice."""
@@ -431,6 +435,7 @@ def test_a_requeued_dead_letter_continues_after_its_last_step(client: Client) ->
     assert handle.result(30) == ["a 1", "ann", "EU only", 3]
 
 
+@pytest.mark.quick
 def test_another_proposal_is_another_request(
     client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -501,7 +506,6 @@ def test_steps_live_as_long_as_their_task(client: Client) -> None:
         client.tasks.steps(coordq.new_id())
 
 
-@pytest.mark.integration
 def test_a_paid_response_is_kept_although_its_sdk_would_not_validate_it(client: Client) -> None:
     """Providers add values before their SDKs know them."""
     completion = pytest.importorskip("openai.types.chat").ChatCompletion
@@ -524,7 +528,6 @@ def test_a_paid_response_is_kept_although_its_sdk_would_not_validate_it(client: 
     assert calls == ["ask", response, response]
 
 
-@pytest.mark.integration
 def test_an_invalid_model_that_would_change_is_still_refused(client: Client) -> None:
     """Its date would come back as text."""
 

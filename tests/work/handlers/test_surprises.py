@@ -15,8 +15,9 @@ from coordq.errors import InvalidInput, TaskFailed, WaitTimeout
 from coordq.testing import InProcessWorker, run_burst
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
 
-@pytest.mark.integration
+
 @pytest.mark.parametrize("how", ["attached", "detached", "after", "in a flow"])
 def test_a_task_that_spawns_itself_gets_each_kept_signal_once(client: Client, how: str) -> None:
     """A chat would answer its old messages again. Another child does get the first one."""
@@ -187,7 +188,6 @@ def small(text: list[str]) -> None: ...
 """
 
 
-@pytest.mark.integration
 def test_a_worker_warns_of_declarations_without_effect(url: str, tmp_path: Path) -> None:
     """A task would run without its transaction, and batches would be smaller than declared."""
     (tmp_path / "app.py").write_text(DECLARATIONS)

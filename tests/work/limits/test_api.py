@@ -149,6 +149,7 @@ def test_why_names_the_limit_that_a_task_waits_for(client: Client) -> None:
     assert waiting.get().state == "ready"
 
 
+@pytest.mark.integration
 def test_a_rate_limited_handler_holds_back_other_tasks(client: Client) -> None:
     """It spends no attempt, and the limit need not exist."""
     agent = coordq.Agent("caller")

@@ -108,6 +108,7 @@ def reason(handle: coordq.TaskHandle[Any]) -> tuple[str | None, int]:
     return handle.get().reason, handle.get().attempt
 
 
+@pytest.mark.integration
 def test_the_declared_cost_is_replaced_once_across_waits_and_retries(client: Client) -> None:
     """The other task's spending would hide neither a second refund nor a second charge."""
     client.tasks.run("work", tenant="acme", wait_timeout=30)
@@ -119,6 +120,7 @@ def test_the_declared_cost_is_replaced_once_across_waits_and_retries(client: Cli
     assert spent(client, handle.id) == [(30, 1000)]
 
 
+@pytest.mark.integration
 def test_spending_is_booked_while_the_task_runs(client: Client) -> None:
     """So a crash does not lose it."""
     handle = client.tasks.enqueue("slow", tenant="acme", cost=2, budget=100)
@@ -144,6 +146,7 @@ def test_totals_count_once_even_if_they_are_repeated_late_or_of_a_lost_claim(
     assert spent(client, handle.id) == [(125, 500)]
 
 
+@pytest.mark.integration
 def test_children_inherit_the_tenant_unless_they_name_one(client: Client) -> None:
     """Also as nodes of a flow; the parent, which reports nothing, counts with its cost."""
     args = {"children": [{}, {"tenant": "other"}]}
@@ -218,6 +221,7 @@ def test_a_budget_lives_until_its_last_descendant_has_ended(client: Client) -> N
     wait_until(lambda: min(ttls()) > 0, what="the expiry of the budget")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("booked_against", ["budget", "limits"])
 def test_an_ended_task_still_expires_after_late_spending(
     client: Client, booked_against: str

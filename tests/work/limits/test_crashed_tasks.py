@@ -11,6 +11,8 @@ from tests.work.consistency.test_races import Report, at_once
 from tests.work.limits.limit_helpers import enqueue_limited, get_limit, ids_of, set_limit
 from tests.work.shard_client import ShardClient, claim_request, task_requests
 
+pytestmark = pytest.mark.integration
+
 
 def crash(shard: ShardClient) -> str:
     """Let a task that no worker knows hold the only slot. Returns its id."""

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import pytest
+
 from coordq.work.limits import calls
 from coordq.work.tasks.calls.finish import TaskOutcome
 from tests.servers import Server
 from tests.work.limits.limit_helpers import enqueue_limited, get_limit, set_limit
 from tests.work.shard_client import ShardClient, claim_request
 from tests.work.tasks.test_full_redis import fill, server, shard, shared  # noqa: F401 - fixtures
+
+pytestmark = pytest.mark.integration
 
 
 def test_a_slot_goes_to_the_next_task(server: Server, shard: ShardClient) -> None:  # noqa: F811 - a fixture

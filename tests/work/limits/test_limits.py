@@ -11,6 +11,8 @@ from coordq.work.tasks.calls.finish import TaskOutcome
 from tests.work.limits.limit_helpers import enqueue_limited, get_limit, ids_of, pass_time, set_limit
 from tests.work.shard_client import ShardClient, claim_request
 
+pytestmark = pytest.mark.integration
+
 LONG, LONG_MS = "52weeks", 52 * 7 * 86_400_000
 """A period of a quota that hardly ever ends in the middle of a test, as a day does at midnight."""
 
@@ -195,7 +197,6 @@ def test_tasks_without_a_worker_do_not_block_others(shard: ShardClient) -> None:
 # -- rates -------------------------------------------------------------------------------------
 
 
-@pytest.mark.integration
 def test_a_bucket_keeps_its_rate_with_eight_claimers(shard: ShardClient) -> None:
     """Within two per cent over a minute, however the claims are spread."""
     set_limit(shard, "openai", rate="100/min")

@@ -12,6 +12,8 @@ from tests.work.limits.limit_helpers import get_limit, ids_of, set_limit
 from tests.work.shard_client import ShardClient, task_request
 from tests.work.tasks.listed import listed
 
+pytestmark = pytest.mark.integration
+
 # -- conflicts ---------------------------------------------------------------------------------
 
 

@@ -25,6 +25,8 @@ from tests.work.limits.test_ordered_keys import claimed, run_all
 from tests.work.shard_client import ShardClient
 from tests.work.tasks.audit.planted_errors import edit_record
 
+pytestmark = pytest.mark.integration
+
 KEY = ("chat:7",)
 
 
@@ -82,6 +84,7 @@ def test_settings_that_contradict_an_order_are_refused(name: str, settings: Any)
         make_limit(name, **settings)
 
 
+@pytest.mark.quick
 def test_tasks_that_are_older_than_the_limit_are_ordered(
     client: Client, shard: ShardClient
 ) -> None:
@@ -175,7 +178,6 @@ def test_a_key_is_ordered_again_when_its_own_limit_is_deleted(
     assert claimed(shard) == []
 
 
-@pytest.mark.integration
 def test_an_interrupted_delete_can_be_repeated(client: Client, shard: ShardClient) -> None:
     """The first call has only removed the definition."""
     client.limits.set("chat", ordered=True)
@@ -392,6 +394,7 @@ def test_a_task_that_gets_its_key_too_late_is_a_dead_letter(sharded: Client) -> 
 # -- handlers ----------------------------------------------------------------------------------
 
 
+@pytest.mark.quick
 def test_a_message_does_not_overtake_a_retry_or_a_wait(sharded: Client) -> None:
     """The children of a task on another shard are ordered too."""
     agent = Agent("a")
@@ -468,6 +471,7 @@ def test_a_rewound_task_goes_behind_the_others(client: Client) -> None:
     assert steps == ["first", "second", "first"]
 
 
+@pytest.mark.quick
 def test_why_names_the_task_in_front(client: Client, shard: ShardClient) -> None:
     """It also says what that one waits for."""
     client.limits.set("chat", ordered=True)

@@ -19,6 +19,8 @@ from tests.work.limits.limit_helpers import enqueue_limited, get_limit, ids_of, 
 from tests.work.shard_client import ShardClient, claim_request, task_requests
 from tests.work.tasks.audit.planted_errors import run_audit
 
+pytestmark = pytest.mark.integration
+
 KEY = ("chat:7",)
 SLEEP = b'{"kind":"time","key":"nap"}'
 
@@ -56,6 +58,7 @@ def test_each_key_runs_one_task_at_a_time(shard: ShardClient) -> None:
     assert ids_of(shard.finish(outcome, then=claim_request(50)).claimed.claims) == [second]
 
 
+@pytest.mark.quick
 def test_the_order_is_that_of_redis_and_not_of_the_ids(shard: ShardClient) -> None:
     """Producers make ids before they send them, and their clocks differ."""
     requests = task_requests(5, limits=KEY)[::-1]
@@ -98,6 +101,7 @@ INTERRUPTIONS: dict[str, Callable[[ShardClient, Claim], object]] = {
 }
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("interruption", INTERRUPTIONS)
 def test_a_task_keeps_its_place_until_it_has_ended(shard: ShardClient, interruption: str) -> None:
     """A limit of one slot would let the second task start in between."""

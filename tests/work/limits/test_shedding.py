@@ -10,6 +10,8 @@ from coordq.work.tasks.calls.enqueue import EnqueueResult
 from tests.work.limits.limit_helpers import enqueue_limited, get_limit, set_limit
 from tests.work.shard_client import ShardClient, task_request
 
+pytestmark = pytest.mark.integration
+
 
 def tasks_behind_another(shard: ShardClient, amount: int, **options: Any) -> list[str]:
     """Enqueue one task that runs under a limit, and `amount` that wait.

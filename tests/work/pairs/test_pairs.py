@@ -44,6 +44,8 @@ from tests.work.pairs.factors import (
 )
 from tests.work.pairs.runner import Runner
 
+pytestmark = pytest.mark.integration
+
 SEED = int(os.environ.get("PAIRS_SEED", "1"))
 WORKER_ROWS = cover(WORKERS, seed=SEED)
 USUAL = {factor: values[0] for factor, values in FACTORS.items()}
@@ -119,7 +121,6 @@ def test_the_rows_contain_every_allowed_pair() -> None:
     assert all(worker_of(case) in WORKER_ROWS for case in all_cases())
 
 
-@pytest.mark.integration
 def test_some_pairs_work_together(run_cases: RunCases) -> None:
     """The short form has the rows of one recycling worker, without those that take seconds."""
     worker = next(row for row in WORKER_ROWS if row["max_tasks"] and not row["burst"])

@@ -17,6 +17,8 @@ from coordq.work.tasks.model import TaskState
 from tests.work.schedules.schedule_client import ScheduleClient
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def engines(redis_url: str, namespace: str) -> Iterator[list[Engine]]:
@@ -49,6 +51,7 @@ def test_an_occurrence_becomes_a_task(schedule_client: ScheduleClient, shard: Sh
     ]
 
 
+@pytest.mark.quick
 def test_an_occurrence_is_enqueued_once(
     schedule_client: ScheduleClient, shard: ShardClient, engines: list[Engine]
 ) -> None:

@@ -268,6 +268,7 @@ def test_all_runs_each_missed_occurrence() -> None:
     assert due("all", late_s=185) == MissedOccurrences((0, 60_000, 120_000, 180_000), 0, 240_000)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("missed", "fired"), [("all", MISSED_MAX), ("one", 1), ("skip", 1)])
 def test_a_long_outage_is_limited(missed: str, fired: int) -> None:
     """For a schedule of every minute and half a year, the latest thousand are considered."""

@@ -14,6 +14,8 @@ from tests.raising import raises_code
 from tests.work.schedules.schedule_client import HOUR_MS, ScheduleClient
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 # -- adding schedules ------------------------------------------------------------------------------
 
 

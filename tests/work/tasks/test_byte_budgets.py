@@ -20,6 +20,8 @@ from coordq.work.tasks.tenants.calls import set_tenant_weight
 from tests.work.handlers.waits.wait_helpers import send_signal_page, suspended_task, wait
 from tests.work.shard_client import ShardClient, claim_request, error_body, task_request
 
+pytestmark = pytest.mark.integration
+
 LARGE = {"text": "x" * 100_000}
 
 
@@ -36,6 +38,7 @@ def claimed_pages(shard: ShardClient) -> list[list[claim.Claim]]:
             return found
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("tenant", [{}, {"tenant": "acme"}], ids=["plain", "tenant"])
 def test_a_claim_ends_at_its_budget_and_keeps_the_order(
     shard: ShardClient, tenant: dict[str, Any]
@@ -121,6 +124,7 @@ def test_checkpoints_that_do_not_fit_still_say_what_they_wait_for(shard: ShardCl
     assert all({"wait", "cursor"} <= one.keys() for one in found)
 
 
+@pytest.mark.quick
 def test_a_worker_moves_large_values_a_few_at_a_time(client: Client) -> None:
     """It has all checkpoints, and no call stores more than three results."""
     shard, agent = ShardClient(client.engine), coordq.Agent("reader")

@@ -11,6 +11,8 @@ from coordq.work.tasks.journal.model import WriteLabel
 from tests.work.handlers.waits.wait_helpers import suspended_task, wait
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 STATE = b'{"page":3}'
 
 

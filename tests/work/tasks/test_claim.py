@@ -14,6 +14,8 @@ from coordq.work.tasks.payload import dump_args
 from tests.raising import raises_code
 from tests.work.shard_client import CLAIMANT, ShardClient, claim_request, task_request
 
+pytestmark = pytest.mark.integration
+
 
 def test_a_claim_starts_the_first_attempt(shard: ShardClient) -> None:
     """The worker gets all that it needs to run the task."""
@@ -70,6 +72,7 @@ def test_fences_increase_with_every_claim(shard: ShardClient) -> None:
     assert fences == sorted(set(fences))
 
 
+@pytest.mark.quick
 def test_fences_increase_after_the_counter_was_lost(shard: ShardClient) -> None:
     """A failover may lose the last seconds; then the clock gives the next value."""
     shard.enqueue()
@@ -201,7 +204,6 @@ def test_a_task_with_three_entries_is_claimed_once(shard: ShardClient) -> None:
         shard.release(shard.claim_by_id(task_id))
 
 
-@pytest.mark.integration
 def test_a_thousand_outdated_entries_do_not_block_a_claim(shard: ShardClient) -> None:
     """A call examines a limited number of entries, and says that there may be more."""
     orders = [task_request() for _ in range(500)] + [task_request() for _ in range(500)]

@@ -12,6 +12,8 @@ from tests.work.flows.flow_client import FlowClient
 from tests.work.handlers.waits.wait_helpers import send_signal_page, suspended_task, wait
 from tests.work.shard_client import CLAIMANT, ShardClient
 
+pytestmark = pytest.mark.integration
+
 
 def test_a_delayed_task_becomes_ready_when_it_is_due(shard: ShardClient) -> None:
     """Any claim promotes it, and may claim it."""

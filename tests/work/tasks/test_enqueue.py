@@ -15,6 +15,8 @@ from coordq.work.tasks.payload import dump_args
 from tests.work.limits.limit_helpers import set_limit
 from tests.work.shard_client import ShardClient, task_request
 
+pytestmark = pytest.mark.integration
+
 
 def test_a_task_is_ready_as_soon_as_it_is_enqueued(shard: ShardClient) -> None:
     """The reply comes when a worker could claim it."""
@@ -70,7 +72,6 @@ def test_a_repeated_batch_adds_only_missing_tasks(shard: ShardClient) -> None:
     assert shard.queue().enqueued == 2
 
 
-@pytest.mark.integration
 def test_a_batch_of_500_is_one_call_and_keeps_its_order(shard: ShardClient) -> None:
     """Tasks start in the order in which they were enqueued."""
     orders = [task_request("job", {"n": n}) for n in range(500)]
@@ -180,7 +181,6 @@ def test_ids_from_other_clocks_are_accepted(shard: ShardClient) -> None:
     assert shard.claim_only().id == early
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("options", [{}, {"delay": 60}, {"role": "reader"}, {"unique": "u"}])
 @pytest.mark.parametrize("mode", ["wait", "reject", "shed", "force"])
 @pytest.mark.parametrize(

@@ -7,6 +7,8 @@ import pytest
 from coordq.work.tasks.events.model import EVENTS, add_event, read_entry
 from tests.work.shard_client import ShardClient, task_request, task_requests
 
+pytestmark = pytest.mark.integration
+
 
 def test_all_transitions_of_a_task_are_events(shard: ShardClient) -> None:
     """Each has version, fence and detail."""
@@ -91,7 +93,6 @@ def test_events_can_be_added(shard: ShardClient) -> None:
     assert event.detail == "silent for 5 s"
 
 
-@pytest.mark.integration
 def test_every_kind_that_scripts_write_is_listed() -> None:
     """Programs may distinguish all kinds."""
     import re

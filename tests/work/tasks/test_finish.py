@@ -7,6 +7,8 @@ import pytest
 from coordq.work.tasks.calls.finish import LETTERS, TaskOutcome
 from tests.work.shard_client import ERROR, ShardClient, claim_request, error_body
 
+pytestmark = pytest.mark.integration
+
 
 def test_success_stores_the_result(shard: ShardClient) -> None:
     """For the time that the task asked for."""
@@ -232,7 +234,6 @@ def test_an_outcome_of_a_requeued_task_is_stale(shard: ShardClient) -> None:
     assert shard.finish_one(claim) == "stale"
 
 
-@pytest.mark.integration
 def test_two_hundred_outcomes_and_claims_are_one_call(shard: ShardClient) -> None:
     """Workers collect them under load."""
     for _ in range(300):

@@ -65,6 +65,7 @@ def drain(server: Server) -> None:
     server.config(maxmemory="0")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("mode", ["wait", "reject", "force", "shed"])
 @pytest.mark.parametrize(
     "options", [{}, {"delay": 60}, {"unique": "u"}, {"unique": "u", "unique_for": 60}]
@@ -321,6 +322,7 @@ def test_a_namespace_can_be_opened_again(
         assert ShardClient(engine).claim_only().attempt == 1
 
 
+@pytest.mark.integration
 def test_a_new_namespace_is_refused_with_a_message(
     server: Server, shard: ShardClient, namespace: str
 ) -> None:

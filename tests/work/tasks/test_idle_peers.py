@@ -13,6 +13,8 @@ from coordq.work.tasks.calls.claim import ClaimRequest, ClaimResult, claim, shar
 from tests.lua_keys import lua_key
 from tests.work.shard_client import ShardClient, claim_request
 
+pytestmark = pytest.mark.integration
+
 PEERS = "abc"
 
 

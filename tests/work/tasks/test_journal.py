@@ -13,6 +13,8 @@ from coordq.work.tasks.journal.model import Entry, WriteLabel, WritesLost
 from tests.work.handlers.waits.wait_helpers import suspended_task, wait
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 
 def step(key: str, body: bytes = b"1") -> list[Entry]:
     """The entry of a step with a result."""
@@ -37,6 +39,7 @@ def test_racing_and_late_copies_of_a_write_store_nothing(shard: ShardClient) -> 
     assert stored_ids(shard, held.id) == ["a", "c"]
 
 
+@pytest.mark.quick
 def test_a_lost_claim_stores_nothing(shard: ShardClient) -> None:
     """And its writes do not count for the next claim."""
     first = shard.claim_by_id(shard.enqueue())
@@ -80,7 +83,6 @@ def test_a_missing_entry_is_an_error_and_an_unknown_field_is_not(shard: ShardCli
         stored_ids(shard, held.id)
 
 
-@pytest.mark.integration
 def test_pending_approvals_come_in_pages(shard: ShardClient) -> None:
     """A task that no longer waits is not among them."""
     ids = [suspended_task(shard, wait("approval")).id for _ in range(102)]

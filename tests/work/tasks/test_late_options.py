@@ -21,6 +21,8 @@ from tests.waiting import wait_until
 from tests.work.limits.limit_helpers import set_limit
 from tests.work.shard_client import ShardClient, task_request
 
+pytestmark = pytest.mark.integration
+
 EVERY_OPTION: dict[str, Any] = {
     "queue": "mail",
     "priority": "high",
@@ -213,7 +215,6 @@ def test_a_damaged_declaration_is_ignored(client: Client, shard: ShardClient, te
     assert shard.task(client.tasks.enqueue("job").id).was_undeclared
 
 
-@pytest.mark.integration
 def test_a_burst_worker_of_the_declared_queue_runs_all_tasks(sharded_url: str) -> None:
     """It does not serve `default`, and the limit counts on every shard."""
     with coordq.connect(sharded_url) as client:
@@ -280,7 +281,6 @@ def test_a_map_over_a_result_follows_its_task(
     assert (claim.spec.priority, claim.spec.tenant, claim.spec.limits) == ("high", "acme", ())
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("declared_first", [False, True])
 @pytest.mark.parametrize("limits", [(), ("smtp",)])
 def test_declared_options_override_the_defaults_of_a_flow(

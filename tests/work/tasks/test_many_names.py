@@ -15,6 +15,8 @@ from coordq.work.tasks.queues.calls import set_queue_options
 from coordq.work.tasks.tenants.calls import list_tenants, set_tenant_weight
 from tests.work.shard_client import ShardClient, task_request, task_requests
 
+pytestmark = pytest.mark.integration
+
 
 @contextmanager
 def sheds_at_most(shard: ShardClient, amount: int) -> Iterator[None]:
@@ -45,7 +47,6 @@ def test_a_queue_above_its_bound_sheds_one_task_for_one(shard: ShardClient) -> N
     assert shard.queue().ready == 100
 
 
-@pytest.mark.integration
 def test_shedding_goes_on_in_further_calls(shard: ShardClient, client: Client) -> None:
     """The least urgent tasks go first, also among more names than one call looks at."""
     fill_names(shard, 250)
@@ -110,6 +111,7 @@ def test_resuming_many_names_wakes_workers_by_queue(shard: ShardClient) -> None:
     assert shard.count_markers("*") > 0
 
 
+@pytest.mark.quick
 def test_walks_over_all_queues_take_pages(shard: ShardClient) -> None:
     """None of them misses a queue."""
     shard.run(set_tenant_weight(0, "b", 0.01))

@@ -12,6 +12,8 @@ import pytest
 from coordq import Agent, Client, Flow
 from tests.fixtures.commands import Shell
 
+pytestmark = pytest.mark.integration
+
 Options = dict[str, Any]
 agent = Agent("merging")
 

@@ -11,6 +11,8 @@ from coordq.work.tasks.model import Task
 from tests.work.flows.flow_client import FlowClient, node
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 
 def watch_tasks(shard: ShardClient, *ids: str, mailbox: str = "me") -> list[Task | None]:
     """Watch tasks."""

@@ -15,6 +15,8 @@ from coordq.work.tasks.typed_options import OnDuplicate
 from tests.work.limits.limit_helpers import get_limit, set_limit
 from tests.work.shard_client import ShardClient, task_request
 
+pytestmark = pytest.mark.integration
+
 LARGE = {"text": "x" * 5_000}
 
 
@@ -217,7 +219,6 @@ def test_explain_names_the_run_with_the_same_key(shard: ShardClient) -> None:
     assert "No worker" in explain_task(shard.details(second.id), [])
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("mode", ["replace", "debounce", "keep-last"])
 @pytest.mark.parametrize("progress", ["step", "checkpoint"])
 def test_a_task_with_stored_progress_keeps_its_arguments(

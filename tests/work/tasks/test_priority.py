@@ -10,6 +10,8 @@ from coordq.base.ids import new_id
 from coordq.work.tasks.option_table import PRIORITIES
 from tests.work.shard_client import ShardClient, task_request
 
+pytestmark = pytest.mark.integration
+
 HOUR_MS = 3_600_000
 MINUTE_MS = 60_000
 

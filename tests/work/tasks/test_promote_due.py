@@ -9,6 +9,8 @@ from coordq.fleet.supervisor.calls import publish_epoch
 from coordq.work.tasks.calls.maintenance import PromoteResult, promote_due
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 
 def test_a_due_task_becomes_ready_without_a_claim(shard: ShardClient) -> None:
     """All workers may be busy or gone; a sleeping one is woken."""

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from coordq.work.tasks.journal.calls import append
 from coordq.work.tasks.journal.model import Entry, WriteLabel
 from tests.work.shard_client import ShardClient
+
+pytestmark = pytest.mark.integration
 
 
 def test_waiting_tasks_are_cancelled_and_running_ones_continue(shard: ShardClient) -> None:

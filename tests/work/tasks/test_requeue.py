@@ -14,6 +14,8 @@ from tests.work.flows.flow_client import FlowClient, node
 from tests.work.handlers.waits.wait_helpers import resolve
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize("kind", ["failed", "cancelled"])
 def test_an_ended_task_starts_again(shard: ShardClient, kind: str) -> None:
@@ -115,7 +117,6 @@ def test_a_repeated_requeue_does_nothing(shard: ShardClient) -> None:
     assert shard.requeue(task_id) == ["running"]
 
 
-@pytest.mark.integration
 def test_five_hundred_tasks_are_one_call(shard: ShardClient) -> None:
     """Dead letters are retried in batches."""
     ids = [shard.enqueue() for _ in range(500)]

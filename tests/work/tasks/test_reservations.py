@@ -14,6 +14,8 @@ from coordq.work.tasks.journal.model import CANCELLED, SUCCEEDED, WAIT, Entry
 from tests.work.handlers.waits.wait_helpers import cached_run, resolve
 from tests.work.shard_client import CLAIMANT, ShardClient
 
+pytestmark = pytest.mark.integration
+
 OTHER = "other/0.0:a"
 PROCESS = CLAIMANT.partition(":")[0]
 

@@ -22,6 +22,8 @@ from coordq.work.tasks.shards._sync.api import flush_outboxes
 from tests.fixtures.commands import Shell
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 Body = Callable[[Context], Awaitable[Any]]
 
 
@@ -88,6 +90,7 @@ def app(url: str, request: pytest.FixtureRequest) -> Iterator[App]:
             yield app
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("continues", [False, True])
 def test_dropped_steps_get_new_keys_and_lose_their_output(app: App, *, continues: bool) -> None:
     """The second run takes another way, so nothing replaces the chunk of `old`."""
@@ -114,6 +117,7 @@ def test_dropped_steps_get_new_keys_and_lose_their_output(app: App, *, continues
     assert [chunk for chunk in last_chunks.values() if chunk] == ["kept 1", "choose 3"]
 
 
+@pytest.mark.quick
 def test_a_compensated_saga_needs_a_rewind(app: App, shell: Shell) -> None:
     """A plain retry keeps the handled failure, and says what to do instead."""
 
@@ -287,6 +291,7 @@ def test_a_name_must_mean_one_step(app: App) -> None:
     assert app.rewind(task_id, "outer") == [2, 3]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("app", [4], indirect=True)
 def test_dropped_children_are_cancelled_and_replaced(app: App) -> None:
     """Their unique keys put them on other shards, and must be free for the new ones."""
@@ -311,6 +316,7 @@ def test_dropped_children_are_cancelled_and_replaced(app: App) -> None:
     assert [app.tasks.get(child).args for child in new.values()] == [{"plan": 2}] * 6
 
 
+@pytest.mark.quick
 def test_a_child_is_rewound_until_its_parent_has_gone_on(app: App) -> None:
     """A parent that only failed with it asks for its outcome again."""
 
@@ -346,6 +352,7 @@ def test_a_task_whose_dependent_has_run_is_refused(app: App) -> None:
         app.rewind(task_id, "first")
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("app", [pytest.param(1, marks=pytest.mark.integration), 4], indirect=True)
 @pytest.mark.parametrize("user", ["late dependent", "continued parent", "plan"])
 def test_a_use_that_leaves_no_link_is_noticed(app: App, user: str) -> None:
@@ -374,6 +381,7 @@ def test_a_use_that_leaves_no_link_is_noticed(app: App, user: str) -> None:
         app.rewind(ids[0], "first")
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("app", [4], indirect=True)
 def test_a_success_is_rewound_without_repeating_messages(app: App) -> None:
     """The shards of the topics remember them until the task is deleted."""
@@ -453,7 +461,6 @@ def test_a_failed_flow_goes_on_without_the_dropped_child(app: App) -> None:
         app.rewind(task_id, "plan")
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("has_fallback", [False, True])
 @pytest.mark.parametrize(
     "edges",
@@ -504,7 +511,6 @@ def test_why_and_show_name_the_step_that_is_retrying(app: App, shell: Shell) -> 
     assert "0 of 5" not in shown
 
 
-@pytest.mark.integration
 def test_a_cancel_after_a_rewind_reaches_the_child_of_a_kept_step(app: App) -> None:
     """No replay comes to its spawn."""
     children: list[str] = []

@@ -21,6 +21,8 @@ from tests.work.shard_client import ShardClient
 from tests.work.tasks.audit.planted_errors import UNKNOWN_ID, edit_record
 from tests.work.tasks.retention.spawn_helpers import running_child, spawn
 
+pytestmark = pytest.mark.integration
+
 STEP = Entry("step", "first#1", "succeeded", attempt=1, number=1)
 
 

@@ -15,6 +15,8 @@ from coordq.work.tasks.calls.claim import Claim, can_serve
 from tests.waiting import wait_until
 from tests.work.shard_client import ShardClient, task_request, task_requests
 
+pytestmark = pytest.mark.integration
+
 # -- requirements ------------------------------------------------------------------------------
 
 

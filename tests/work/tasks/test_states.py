@@ -16,6 +16,8 @@ from tests.work.flows.flow_client import FlowClient, after, node
 from tests.work.shard_client import ShardClient, task_request
 from tests.work.tasks.transitions import NEXT
 
+pytestmark = pytest.mark.integration
+
 TRANSITIONS = [
     (state, event, after) for state, events in NEXT.items() for event, after in events.items()
 ]

@@ -17,6 +17,8 @@ from tests.raising import raises_code
 from tests.servers import Server
 from tests.work.manual_worker import HOUR_MS, claim_task, finish_task, id_from_an_hour_ago
 
+pytestmark = pytest.mark.integration
+
 
 def commands_during(server: Server, action: Callable[[], object]) -> int:
     def count() -> int:
@@ -46,7 +48,6 @@ def test_one_queue_or_task_costs_the_same_beside_many_queues(new_server: Any) ->
         assert commands_during(server, ask) == alone
 
 
-@pytest.mark.integration
 def test_a_call_reads_only_a_part_of_many_queues_and_names(client: Client) -> None:
     """Its budget counts the task names too, and the pages together have everything."""
     client.tasks.enqueue_many(

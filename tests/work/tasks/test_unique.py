@@ -9,6 +9,8 @@ from coordq.work.tasks.calls.enqueue import EnqueueResult, check_duplicate
 from coordq.work.tasks.options import unique_digest
 from tests.work.shard_client import ShardClient, task_request
 
+pytestmark = pytest.mark.integration
+
 
 def key(shard: ShardClient, unique: str, name: str = "job") -> str:
     """The Redis key of a unique key."""

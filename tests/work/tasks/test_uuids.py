@@ -19,6 +19,8 @@ from coordq.testing import InProcessWorker, run_burst
 from tests.fixtures.commands import Shell
 from tests.interfaces.dashboard.dashboard_process import DashboardProcess
 
+pytestmark = pytest.mark.integration
+
 IDS = st.text("0123456789abcdefghijklmnopqrstuv", min_size=22, max_size=22)
 FORMS: dict[str, Callable[[UUID], Any]] = {
     "object": lambda uuid: uuid,
@@ -107,7 +109,6 @@ def test_a_chosen_uuid_is_that_of_the_task(client: Client) -> None:
         client.tasks.enqueue("own_uuid", depends_on=uuid4())
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("form", FORMS.values(), ids=list(FORMS))
 def test_the_client_takes_the_uuid_for_the_id(client: Client, form: Callable[[UUID], Any]) -> None:
     """It goes into the names of keys, so a method that forgot to convert it would find nothing."""
@@ -173,7 +174,6 @@ def test_commands_take_uuids(client: Client, redis_url: str) -> None:
     assert task_id in shell.line("cancel", chosen)
 
 
-@pytest.mark.integration
 def test_the_dashboard_finds_a_task_by_its_uuid(client: Client, redis_url: str) -> None:
     """People paste it into the search box."""
     pytest.importorskip("uvicorn")

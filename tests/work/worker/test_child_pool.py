@@ -24,8 +24,9 @@ from tests.work.manual_worker import claim_task
 from tests.work.worker.child_pools import SilentChild, child_pool_of, settings_of
 from tests.work.worker.worker_process import AGENT
 
+pytestmark = pytest.mark.integration
 
-@pytest.mark.integration
+
 @pytest.mark.parametrize("command", ["drain", "stop", "kill"])
 def test_command_reaches_child_that_is_being_started(
     redis_url: str, namespace: str, tmp_path: Path, command: str

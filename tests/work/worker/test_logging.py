@@ -190,6 +190,7 @@ def test_each_error_is_written_once_whatever_the_application_configures(
     assert re.fullmatch(f"({line}\n){{3}}", done.stderr)
 
 
+@pytest.mark.integration
 def test_a_filter_that_drops_repeats_sees_each_error_as_new() -> None:
     """The worker must not show it the record before the application's handler does."""
     configuration = (

@@ -19,6 +19,8 @@ from coordq.work.worker.child.startup.name_conflicts import Manifest, register_n
 from tests.fixtures.processes import NewWorker
 from tests.work.worker.worker_process import WorkerProcess
 
+pytestmark = pytest.mark.integration
+
 Start = Callable[..., InProcessWorker]
 
 SOURCE = """
@@ -51,6 +53,7 @@ def start(client: Client) -> Iterator[Start]:
         yield lambda *agents: stack.enter_context(InProcessWorker(client, *agents))
 
 
+@pytest.mark.quick
 def test_a_second_agent_with_the_same_task_name_does_not_start(
     client: Client, start: Start
 ) -> None:
@@ -84,6 +87,7 @@ def test_a_name_is_free_once_its_workers_have_stopped(client: Client, start: Sta
         start(agent_with("shop"))
 
 
+@pytest.mark.quick
 async def test_exactly_one_of_two_conflicting_workers_starts(url: str) -> None:
     """Twenty register at the same moment, two for each name. No pair may both run or give up."""
     async with connect_async(url) as client:

@@ -11,6 +11,8 @@ from coordq.testing import InProcessWorker, run_burst
 from tests.fixtures.processes import NewWorker
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 
 def test_why_counts_the_snoozes_of_a_task(client: Client) -> None:
     """Its attempt stays at 0, so it would look like a task that has never started."""
@@ -48,7 +50,6 @@ def test_why_counts_the_restarts_of_a_task_that_outlasts_its_workers(client: Cli
     assert "its worker process was shutting down" in client.tasks.why(handle.id)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("end", ["succeeded", "scheduled", "suspended", "cancelled"])
 def test_the_count_is_deleted_when_the_task_gets_further(client: Client, end: str) -> None:
     """Nothing may stay in Redis, and `why` must not speak of a loop that is over."""

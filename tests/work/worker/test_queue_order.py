@@ -9,6 +9,8 @@ from coordq.interfaces.cli.param_types import QUEUES
 from coordq.testing import run_burst
 from coordq.work.worker.settings import format_queues
 
+pytestmark = pytest.mark.integration
+
 
 def order_of_starts(client: Client, *, queues: tuple[str, ...] | None = None) -> str:
     """Runs four tasks in each of the queues a, b and c, and returns the queue of each start."""

@@ -138,7 +138,6 @@ def test_a_task_waits_for_a_version_that_restarts(
             client.tasks.enqueue("ship", NEW_CALL).result(timeout=60)
 
 
-@pytest.mark.quick
 def test_another_order_in_a_tuple_is_another_version() -> None:
     """Workers that count as one version never pass a task to each other."""
     old, new = Agent("shop"), Agent("shop")

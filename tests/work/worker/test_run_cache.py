@@ -275,6 +275,7 @@ async def upload(ctx: Context, stream: io.StringIO) -> str:
     return await unreliable(ctx, stream.read())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("is_enclosed", [False, True])
 def test_a_retry_never_gets_a_used_stream(client: Client, *, is_enclosed: bool) -> None:
     """It would upload an empty file."""
@@ -289,6 +290,7 @@ def test_a_retry_never_gets_a_used_stream(client: Client, *, is_enclosed: bool) 
         assert client.tasks.run("job") == "content 3"
 
 
+@pytest.mark.integration
 def test_a_task_returns_to_the_worker_that_has_its_run(client: Client) -> None:
     """The worker that ends a child is the first to come to its parent."""
 
@@ -360,6 +362,7 @@ def test_a_resumed_run_can_time_out_and_be_cancelled(client: Client) -> None:
             handle.result(60)
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("kept_for_ever")
 @pytest.mark.parametrize("is_evicted", [False, True])
 def test_a_cancel_runs_the_first_step_of_a_task_if_it_cleans_up(

@@ -22,6 +22,8 @@ from coordq.work.worker.schedule_registrar import LoadedCode, ScheduleRegistrar,
 from tests.work.schedules.schedule_client import ScheduleClient
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 DAILY = "0 3 * * *"
 WEEKLY = "0 3 * * 1"
 
@@ -87,6 +89,7 @@ def fleet(request: pytest.FixtureRequest) -> Iterator[Fleet]:
         runner.run(engine.close())
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("fleet", ["url", "sharded_url"], indirect=True)
 def test_an_old_worker_that_restarts_does_not_undo_a_deploy(fleet: Fleet) -> None:
     """While it runs, its version of a schedule counts, since this may be a rollback."""
@@ -105,6 +108,7 @@ def test_an_old_worker_that_restarts_does_not_undo_a_deploy(fleet: Fleet) -> Non
     assert fleet.crons() == {"added": DAILY, "changed": WEEKLY}
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("build_other", "stays"),
     [
@@ -161,6 +165,7 @@ def test_a_due_run_outlasts_a_change_of_the_winner(fleet: Fleet, client: Client)
     assert (view.fired, due_occurrences_ms(view, schedules.shard.now_ms())) == (1, [])
 
 
+@pytest.mark.quick
 def test_an_outage_of_redis_deletes_nothing(fleet: Fleet, client: Client) -> None:
     """All registrations have expired, and the worker without the schedule is the first back."""
     shard = ShardClient(client.engine)

@@ -22,6 +22,8 @@ from coordq.work.worker.shared_claim_table import (
 )
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 FENCES = st.integers(min_value=0, max_value=2**53)
 MEMBERS = st.builds(lambda fence: f"{new_id()}|{fence}", FENCES)
 
@@ -113,7 +115,6 @@ while True:
     table.close()
 
 
-@pytest.mark.integration
 def test_table_outlives_its_writer() -> None:
     """The parent releases what a killed child held."""
     table = SharedClaimTable.create(slots=1, shards=1)

@@ -122,6 +122,7 @@ def test_a_cancelled_task_keeps_its_slot_until_its_thread_returns(
     assert blocker.dependency_is_closed
 
 
+@pytest.mark.integration
 def test_a_handler_may_give_up_a_thread_of_its_own(client: Client) -> None:
     """A fallback after `asyncio.wait_for(asyncio.to_thread(...))` must not wait for the thread."""
     agent = Agent("impatient")
@@ -143,7 +144,7 @@ def test_a_handler_may_give_up_a_thread_of_its_own(client: Client) -> None:
 # -- in a child process --------------------------------------------------------------------------
 
 
-@pytest.mark.quick
+@pytest.mark.integration
 def test_a_limit_is_held_until_the_process_of_a_hung_thread_has_ended(
     new_worker: NewWorker, client: Client, path: Path
 ) -> None:

@@ -364,7 +364,6 @@ def test_children_that_crash_before_they_serve_end_the_worker(
     assert "no child became ready" in worker.log()
 
 
-@pytest.mark.quick
 def test_invalid_settings_are_refused_before_the_start() -> None:
     """No process is started for a mistake."""
     for wrong in (
@@ -380,7 +379,6 @@ def test_invalid_settings_are_refused_before_the_start() -> None:
         run_until_stopped(WorkerSettings(targets=("x.py",), queues=(("no spaces", 1),)))
 
 
-@pytest.mark.quick
 def test_settings_are_passed_to_a_child_unchanged() -> None:
     """They cross a process boundary as text."""
     settings = WorkerSettings(targets=("a", "b"), queues=(("q", 2),), labels={"k": "v"})

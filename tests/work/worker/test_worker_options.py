@@ -38,6 +38,7 @@ async def result_of(handle: Any) -> Any:
     return await asyncio.to_thread(handle.result, 60)
 
 
+@pytest.mark.integration
 async def test_a_child_is_replaced_after_its_last_task(
     client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -112,6 +113,7 @@ async def test_a_worker_with_many_queues_finds_old_and_new_tasks(client: Client)
         assert await result_of(echo.options(queue="q7").enqueue(client, "new")) == "new"
 
 
+@pytest.mark.integration
 async def test_a_burst_runs_the_limited_tasks_of_every_shard(sharded_url: str) -> None:
     """Those outside shard 0 need a permit first, and look like no work until they have it."""
     with connect(sharded_url) as client:

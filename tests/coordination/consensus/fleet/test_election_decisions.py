@@ -71,6 +71,7 @@ async def guarded(url: str, store_url: str) -> AsyncIterator[None]:
             await cancel_and_wait(running)
 
 
+@pytest.mark.integration
 async def test_a_stand_by_knows_the_leader_and_follows_it_with_a_higher_epoch(
     url: str, stand_in: StandInEtcd
 ) -> None:
@@ -222,6 +223,7 @@ async def test_a_worker_asks_the_voters_when_the_leader_names_others(
         await wait_until_async(lambda: f"the consensus store is at {stand_in.url}" in caplog.text)
 
 
+@pytest.mark.integration
 async def test_each_new_problem_with_the_store_is_logged(
     client: Client,
     url: str,

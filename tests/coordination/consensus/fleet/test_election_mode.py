@@ -31,6 +31,8 @@ from tests.coordination.consensus.fleet.binding import URL, confirmation, expire
 from tests.lua_keys import lua_key
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 AHEAD = 3 * 10**15
 """An epoch far ahead of the clock, so that no test passes thanks to the clock."""
 BY_LEASE = acquire_leadership(LeaderCandidate("b", 60_000))
@@ -56,6 +58,7 @@ def client(redis_url: str, namespace: str) -> Iterator[Client]:
         yield client
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("shard", [0, 1])
 def test_no_other_leader_is_accepted(client: Client, shard: int) -> None:
     """Not with a higher epoch, not from another store, and not when the leader is gone."""
@@ -82,6 +85,7 @@ def test_of_racing_leaders_the_latest_remains(client: Client) -> None:
     assert client.fleet.status().to_json()["leader"]["epoch"] == AHEAD + 8
 
 
+@pytest.mark.quick
 def test_a_promoted_replica_refuses_leaders_that_it_has_missed(server_binary: Path) -> None:
     """Their delayed calls have higher epochs than any that it knows, and than its clock."""
     with replicas.Pair(server_binary) as pair, connect(pair.master.url) as old:

@@ -64,6 +64,7 @@ def client(redis_url: str, namespace: str, consensus_url: str) -> Iterator[Clien
         yield client
 
 
+@pytest.mark.integration
 def test_the_settings_of_lease_mode_are_adopted(client: Client) -> None:
     """They outlive Redis; an override waits until its agent registers again."""
     empty_redis(client)
@@ -151,6 +152,7 @@ def test_the_store_wins_over_an_emptied_redis(client: Client, redis_url: str) ->
     assert settings(client) == ("ring", 2, 5, 2)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("field", "error", "message"),
     [("id", WrongConsensusStore, "none or another"), ("copying", Refused, "from a backup")],
@@ -201,6 +203,7 @@ def test_a_committed_change_is_not_reported_as_refused(client: Client) -> None:
     assert settings(client) == ("ring", 1, 7, 2)
 
 
+@pytest.mark.integration
 def test_a_damaged_number_of_the_binding_blocks_no_change(client: Client) -> None:
     """Lua compared what it could not return, so each copy was refused."""
     binding = lua_key(keys.root(client.namespace, 0), "store-binding")

@@ -117,6 +117,7 @@ def test_a_second_run_finds_its_own_decision(client: Client) -> None:
     assert [new_run(client, session, "ada").accept(offer).turn for _ in range(2)] == [2, 2]
 
 
+@pytest.mark.integration
 def test_sessions_that_are_over_need_no_supervisor(client: Client) -> None:
     """They free their places, take no turns, and are reported as closed."""
     sessions = [client.sessions.open(agent="ada") for _ in range(1000)]

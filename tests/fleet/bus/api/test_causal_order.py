@@ -336,6 +336,7 @@ def test_a_message_that_was_not_stored_is_not_waited_for(client: Client, how: st
         assert receive_next(messages).body == 1
 
 
+@pytest.mark.integration
 def test_a_publish_with_an_unknown_outcome_counts_as_a_predecessor(
     namespace: str, new_server: Callable[..., Server]
 ) -> None:

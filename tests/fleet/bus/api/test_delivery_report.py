@@ -62,6 +62,7 @@ def test_a_shed_message_is_dead_for_those_who_had_not_read_it(client: Client) ->
     assert states(client, sent) == {"fast": "acknowledged", "slow": "dead shed"}
 
 
+@pytest.mark.integration
 def test_a_message_that_is_being_rejected_never_looks_acknowledged(client: Client) -> None:
     """The report takes several calls, and the rejection may come between them."""
     with ThreadPoolExecutor() as pool, client.bus.subscribe("t.*") as messages:

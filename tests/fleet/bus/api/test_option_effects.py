@@ -11,6 +11,8 @@ from coordq import Client
 from coordq.engine import keys
 from coordq.errors import Conflict
 
+pytestmark = pytest.mark.integration
+
 
 def test_a_subscription_stores_its_settings(client: Client) -> None:
     """All consumers of the group work by them."""

@@ -8,6 +8,8 @@ from coordq import Agent, Client, Context
 from coordq.testing import InProcessWorker
 from tests.work.manual_worker import claim_task, report_output
 
+pytestmark = pytest.mark.integration
+
 
 def progress_events(client: Client) -> int:
     return sum(event.kind == "progress" for event in client.events())

@@ -19,6 +19,8 @@ from coordq.testing import run_burst
 from tests.fleet.bus.api.mailbox_helpers import receive_bodies
 from tests.lua_keys import lua_key
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def messages(client: Client) -> Iterator[Subscription]:
@@ -119,7 +121,6 @@ def test_an_id_is_remembered_for_five_minutes(client: Client, messages: Subscrip
     assert receive_bodies(messages) == [1, 1]
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     ("options", "code"),
     [

@@ -218,6 +218,7 @@ async def opened(url: str, namespace: str) -> AsyncIterator[AsyncClient]:
         yield client
 
 
+@pytest.mark.integration
 def test_concurrent_publishes_and_acks_are_batched(redis_url: str, namespace: str) -> None:
     """Five hundred publishes and five hundred acks need far fewer calls."""
 

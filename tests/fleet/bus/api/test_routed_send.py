@@ -97,6 +97,7 @@ def test_top_sends_to_several_agents(fleet: Client) -> None:
     ) == (["look"], ["look"], [])
 
 
+@pytest.mark.integration
 def test_skipped_candidates_are_replaced_without_duplicates(fleet: Client) -> None:
     """A decision has sixteen candidates; if they are skipped, the next ones are considered."""
     for number in range(40):
@@ -304,6 +305,7 @@ CASES: list[tuple[str, str, tuple[Any, ...], dict[str, Any]]] = [
 ]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("code", "words", "args", "options"), CASES, ids=[str(n) for n in range(len(CASES))]
 )

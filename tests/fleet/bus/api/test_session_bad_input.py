@@ -14,6 +14,8 @@ from coordq.fleet.bus.sessions._sync.api import Session
 from tests.fleet.bus.api.mailbox_helpers import NAMES, open_session, three_mailboxes
 from tests.raising import raises_code
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def client(redis_url: str, namespace: str) -> Iterator[Client]:

@@ -12,6 +12,8 @@ from coordq.engine.codes import SETTLEMENT
 from coordq.fleet.bus.calls.receive import ReceivedEntry, Settlement, ack_and_receive, settle_all
 from tests.fleet.bus.api.mailbox_helpers import open_session, three_mailboxes
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize("action", [SETTLEMENT.ACK, SETTLEMENT.NACK, SETTLEMENT.DEAD_LETTER])
 def test_settling_a_lost_turn_leaves_its_successor_alone(

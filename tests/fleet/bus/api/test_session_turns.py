@@ -33,6 +33,8 @@ from tests.raising import raises_code
 from tests.stepping import observed
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def client(redis_url: str, namespace: str) -> Iterator[Client]:
@@ -48,7 +50,6 @@ def mailboxes(client: Client) -> Iterator[dict[str, Subscription]]:
         yield mailboxes
 
 
-@pytest.mark.integration
 def test_all_other_participants_receive_turns_in_one_order(
     client: Client, mailboxes: dict[str, Subscription]
 ) -> None:
@@ -328,6 +329,7 @@ def test_a_stale_expected_turn_is_refused(client: Client) -> None:
     assert sessions["bob"].say("after one", expected_turn=1).turn == 2
 
 
+@pytest.mark.quick
 def test_turns_of_many_speakers_are_numbered_without_a_gap(client: Client) -> None:
     """Three threads add ten turns each, and each thread's order is kept."""
     sessions = open_session(client)
@@ -348,7 +350,6 @@ def test_turns_of_many_speakers_are_numbered_without_a_gap(client: Client) -> No
         assert [turn.body for turn in turns if turn.speaker == name] == list(range(10))
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("speakers", [(), ("bob",), ("eve",), ("bob", "bob", "eve")])
 def test_an_acknowledged_turn_wakes_a_consumer_only_for_another(
     client: Client, mailboxes: dict[str, Subscription], speakers: tuple[str, ...]

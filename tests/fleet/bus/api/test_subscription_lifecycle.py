@@ -14,6 +14,8 @@ from coordq.fleet.bus.model import encode_message
 from tests.fleet.bus.bus_shard import BusShard
 from tests.waiting import wait_until, wait_until_async
 
+pytestmark = pytest.mark.integration
+
 
 def test_a_consumer_changes_only_the_settings_that_it_names(client: Client) -> None:
     """Defaults are for new groups."""
@@ -37,7 +39,6 @@ def test_a_group_has_the_patterns_of_all_its_live_consumers(sharded_url: str) ->
         assert client.bus.subscribe("c", group="g").group.patterns == ("c",)
 
 
-@pytest.mark.integration
 def test_a_busy_consumer_stays_alive(client: Client) -> None:
     """Without heartbeats a long handler would lose its message, and a nameless group."""
     with client.bus.subscribe("t.*", group="g", consumer="me") as messages:

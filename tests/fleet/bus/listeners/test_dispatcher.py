@@ -90,6 +90,7 @@ def test_quick_handlers_share_an_asyncio_task() -> None:
     assert len(tasks) < 50
 
 
+@pytest.mark.integration
 def test_a_worker_leaves_the_asyncio_task_fit_for_the_next_message(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

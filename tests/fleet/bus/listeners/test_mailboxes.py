@@ -27,6 +27,8 @@ from tests.fleet.bus.listeners.message_agents import (
 from tests.servers import Server
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 
 def test_result_of_a_mailbox_handler_is_the_reply(
     new_listening_thread: NewListeningWorker, client: Client, notes: ReadNotes
@@ -140,7 +142,6 @@ def test_worker_starts_while_redis_is_out_of_memory(
     assert wait_until(lambda: notes("reads"), what="the message") == [["hello", "bob"]]
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("worker_stops", [False, True])
 def test_an_answer_in_a_session_waits_for_room(
     new_server: Callable[..., Server], *, worker_stops: bool

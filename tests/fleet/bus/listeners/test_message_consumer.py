@@ -28,6 +28,8 @@ from tests.fleet.bus.listeners.message_agents import (
 )
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 
 def test_each_agent_handles_a_message_once(
     new_listening_worker: NewListeningWorker, client: Client, notes: ReadNotes
@@ -55,6 +57,7 @@ def test_message_handlers_support_middleware_dependencies_and_threads(
     assert notes("before") == [["@ada.threaded", "threads.one"]]
 
 
+@pytest.mark.quick
 def test_failed_message_is_retried_and_becomes_a_dead_letter(
     new_listening_thread: NewListeningWorker,
     client: Client,
@@ -92,7 +95,6 @@ def test_rejected_message_becomes_a_dead_letter_at_once(
     assert dead_messages(client)[0].deliveries == 1
 
 
-@pytest.mark.integration
 def test_message_of_a_killed_process_is_delivered_to_another(
     new_listening_worker: NewListeningWorker, client: Client, notes: ReadNotes, tmp_path: Path
 ) -> None:
@@ -289,6 +291,7 @@ def test_a_dead_letter_says_whether_a_listener_has_tried_to_read_it(client: Clie
     }
 
 
+@pytest.mark.quick
 def test_a_message_that_has_crashed_workers_runs_alone_and_is_acknowledged(client: Client) -> None:
     """It was innocent."""
     agent = Agent("ada")

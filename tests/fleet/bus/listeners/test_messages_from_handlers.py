@@ -21,6 +21,8 @@ from tests.fixtures.processes import NewThreadWorker, NewWorker
 from tests.waiting import wait_until
 from tests.work.worker.worker_process import WorkerProcess
 
+pytestmark = pytest.mark.integration
+
 TRACE = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 AGENTS = """
     import asyncio
@@ -314,7 +316,6 @@ def test_invalid_messages_raise_errors_with_codes(client: Client, tmp_path: Path
     assert [codes[str(at)] for at in range(len(REFUSED))] == [code for _, code in REFUSED]
 
 
-@pytest.mark.integration
 @pytest.mark.usefixtures("thread_worker")
 def test_a_listener_has_the_tenant_of_the_sender(
     client: Client, receive: Receive, redis_url: str, namespace: str
@@ -331,7 +332,6 @@ def test_a_listener_has_the_tenant_of_the_sender(
     assert shell.json(*search, "globex") == []
 
 
-@pytest.mark.integration
 def test_each_message_of_a_batch_has_its_tenant_and_the_time_of_publishing(
     client: Client, receive: Receive, new_thread_worker: NewThreadWorker, targets: tuple[str]
 ) -> None:

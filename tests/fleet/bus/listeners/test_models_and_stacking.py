@@ -15,6 +15,8 @@ from coordq.testing import FakeContext, InProcessWorker
 from tests.raising import raises_code
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 
 class Order(BaseModel):
     """Has a field that JSON lacks, and one with the name of a listener's parameter."""
@@ -111,6 +113,7 @@ def test_a_fake_context_records_each_model() -> None:
     assert [body for _, body in ctx.published] == [Order(number=1), Order(number=2)]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("body", "reason"),
     [

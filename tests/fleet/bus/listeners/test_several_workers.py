@@ -62,7 +62,7 @@ def start(new_worker: NewWorker, tmp_path: Path) -> Start:
     return start
 
 
-@pytest.mark.quick
+@pytest.mark.integration
 def test_blocked_listener_keeps_its_message(
     start: Start, client: Client, notes: ReadNotes, tmp_path: Path
 ) -> None:
@@ -169,7 +169,7 @@ def test_messages_taken_ahead_go_to_an_idle_worker(
     assert sorted(int(body) for body, _ in notes("began")) == [0, 1, 2, 3]
 
 
-@pytest.mark.quick
+@pytest.mark.integration
 def test_each_message_reaches_a_version_that_knows_it(
     start: Start, redis_url: str, namespace: str
 ) -> None:

@@ -10,6 +10,8 @@ from coordq.fleet.routing.model import TEXT_MAX
 from coordq.fleet.routing.similarity import key_terms as similarity_guards
 from coordq.fleet.routing.similarity.key_terms import ALL, GUARDS, differs, signature
 
+pytestmark = pytest.mark.integration
+
 DIFFERENT = [
     ("numbers", "refund order 17", "refund order 71"),
     ("numbers", "move 3 boxes to rack 7", "move 7 boxes to rack 3"),
@@ -102,7 +104,6 @@ pieces = st.sampled_from(
 )
 
 
-@pytest.mark.integration
 @given(st.lists(pieces, max_size=12).map("".join))
 def test_the_quick_check_for_code_misses_nothing(text: str) -> None:
     """It saves most of the time of the guards."""
@@ -111,7 +112,6 @@ def test_the_quick_check_for_code_misses_nothing(text: str) -> None:
     )
 
 
-@pytest.mark.integration
 @given(st.text(max_size=80), st.text(max_size=80))
 def test_the_order_of_texts_does_not_matter(one: str, other: str) -> None:
     """Otherwise hits would depend on the order of a stream."""

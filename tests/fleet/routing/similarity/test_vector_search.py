@@ -10,6 +10,8 @@ from hypothesis import strategies as st
 from coordq.fleet.routing.similarity.lexical import LexicalEmbedder
 from coordq.fleet.routing.similarity.vector_search import VectorMatrix, VectorSearch
 
+pytestmark = pytest.mark.integration
+
 WORDS = ["refund", "refunds", "charge", "invoice", "parcel", "delivery", "late", "card", "order"]
 texts = st.lists(st.sampled_from(WORDS), min_size=1, max_size=5).map(" ".join)
 steps = st.lists(st.tuples(texts, st.booleans()), min_size=1, max_size=40)
@@ -31,7 +33,6 @@ def expected(rows: VectorMatrix, vector: np.ndarray, least: float) -> list[tuple
     return sorted((one for one in scores if one[1] >= least), key=lambda one: (-one[1], one[0]))
 
 
-@pytest.mark.integration
 @settings(max_examples=60)
 @given(steps, texts, st.sampled_from([0.2, 0.5, 0.85, 1.0]))
 def test_a_search_finds_what_all_scores_show(

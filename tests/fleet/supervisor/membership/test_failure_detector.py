@@ -10,6 +10,7 @@ from coordq.fleet.supervisor.membership.member_list import FleetSnapshot, Worker
 from tests.fleet.supervisor.membership.simulated_fleet import BEAT_MS, SimulatedFleet
 
 
+@pytest.mark.integration
 def test_a_stable_fleet_reports_only_joins() -> None:
     """Ten minutes of ten workers without an incident."""
     fleet = SimulatedFleet()
@@ -79,6 +80,7 @@ def test_a_thousand_workers_cause_no_false_suspicion() -> None:
     assert {subject for _, subject, _ in fleet.events} == {"fleet"}, "reported together"
 
 
+@pytest.mark.integration
 def test_a_slow_clock_is_learnt() -> None:
     """A worker whose seconds are half as long again is late by its own promise, not dead."""
     fleet = SimulatedFleet()
@@ -278,6 +280,7 @@ def test_a_worker_that_an_operator_forgets_is_removed() -> None:
     assert fleet.found.complete
 
 
+@pytest.mark.integration
 def test_mass_restarts_are_summarized() -> None:
     """200 workers that leave and 200 that join cause a handful of events."""
     fleet = SimulatedFleet()

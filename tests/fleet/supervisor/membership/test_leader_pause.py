@@ -117,6 +117,7 @@ def test_a_short_pause_is_not_reported(gap_ms: int) -> None:
     assert (gap.kind, gap.resets_silence) == ("pause", True)
 
 
+@pytest.mark.integration
 @given(
     st.integers(0, 60_000),
     st.lists(st.integers(0, 120_000), max_size=20),

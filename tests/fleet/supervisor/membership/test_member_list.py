@@ -26,6 +26,8 @@ from coordq.fleet.supervisor.membership.member_list import (
 from coordq.work.tasks.calls.heartbeat import HeartbeatRequest, heartbeat
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 INFO = {"zone": "rack-1", "beat_ms": 500, "lease_ms": 2500, "incarnation": 2, "lost": 3}
 
 

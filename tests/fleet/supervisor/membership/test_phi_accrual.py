@@ -18,6 +18,8 @@ from coordq.fleet.supervisor.membership.phi_accrual import (
     HeartbeatHistory,
 )
 
+pytestmark = pytest.mark.integration
+
 intervals = st.lists(st.floats(1, 100_000), max_size=200)
 beats = st.floats(50, 60_000)
 

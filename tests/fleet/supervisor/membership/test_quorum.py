@@ -10,6 +10,8 @@ from hypothesis import strategies as st
 
 from coordq.fleet.supervisor.membership.quorum import OnMinority, QuorumStatus, must_stop
 
+pytestmark = pytest.mark.integration
+
 sizes = st.integers(0, 2000)
 
 

@@ -89,7 +89,6 @@ def test_a_minority_is_read_only_just_while_a_replica_is_missing(
         wait_until(lambda: client.fleet.status().read_only, what="the mode on the new primary")
 
 
-@pytest.mark.quick
 async def test_a_replica_that_follows_is_counted_without_a_write(server_binary: Path) -> None:
     """Only a server that denies INFO is asked how many acknowledge one."""
     with Pair(server_binary) as pair:

@@ -12,6 +12,8 @@ from coordq.errors import ApprovalRejected, Conflict, WaitExpired
 from coordq.testing import InProcessWorker
 from tests.work.handlers.deploys.releases import begin, problem_of, release, run
 
+pytestmark = pytest.mark.integration
+
 
 def proposing(cents: int, timeout: float | None = None) -> Callable[..., Any]:
     """Returns a handler that pays unless somebody says no."""
@@ -38,7 +40,6 @@ def test_a_changed_proposal_is_asked_for_again(client: Client) -> None:
     assert run(client, handle, proposing(50)).result == "50"
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     "answers", ["approve approve reject", "approve reject approve", "reject reject approve"]
 )
@@ -61,7 +62,6 @@ def test_a_rollback_asks_again_too(client: Client, answers: str) -> None:
     assert run(client, handle, proposing(45)).result == expected
 
 
-@pytest.mark.integration
 def test_a_rejection_stands_if_nobody_answers_after_the_rollback(client: Client) -> None:
     """Silence does not overrule a person."""
     handle = begin(client, proposing(45))
@@ -73,7 +73,6 @@ def test_a_rejection_stands_if_nobody_answers_after_the_rollback(client: Client)
         assert handle.result(60) == "rejected"
 
 
-@pytest.mark.integration
 def test_a_task_that_has_acted_on_the_answer_says_why_it_is_held(client: Client) -> None:
     """The keys are the same as before, so they alone would not show what has changed."""
 

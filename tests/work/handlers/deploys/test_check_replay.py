@@ -59,6 +59,7 @@ def refusal(journal: SavedJournal, handler: Callable[..., Any], **options: Any) 
     return f"{caught.value.code}: {caught.value.message}"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("is_sync", [False, True])
 def test_changes_before_an_open_wait_are_found_and_those_after_it_are_free(
     client: Client, *, is_sync: bool
@@ -83,6 +84,7 @@ def test_changes_before_an_open_wait_are_found_and_those_after_it_are_free(
     assert done == []
 
 
+@pytest.mark.integration
 def test_the_problem_is_that_of_the_held_task(client: Client) -> None:
     """A held task can be checked too, to learn whether a fix will let it go on."""
     old = following("step:a approval:ok", [])
@@ -294,6 +296,7 @@ def test_only_the_hooks_around_the_handler_are_called(client: Client) -> None:
     assert called == []
 
 
+@pytest.mark.integration
 def test_a_validation_is_no_part_of_the_handler(client: Client) -> None:
     """Its spawn and its wait are in the journal, both while it waits and afterwards."""
     agent = release(following("step:a", []), validate_by="reviewer")

@@ -187,6 +187,7 @@ def test_the_ids_of_tool_calls_do_not_split_a_problem(
     assert "refund (2 tasks): The task waits at the approval 'clerk/1/pay[...]'" in result.stdout
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("role", ["admin", pytest.param("reader", marks=pytest.mark.integration)])
 def test_nothing_is_written_by_any_way(
     client: Client, redis_server: Server, tmp_path: Path, role: str
@@ -233,6 +234,7 @@ def test_an_unused_namespace_does_not_pass(
     assert dump(redis_server, namespace) == {}
 
 
+@pytest.mark.integration
 def test_the_command_prints_the_journal_that_python_saves(
     client: Client, redis_url: str, tmp_path: Path
 ) -> None:

@@ -28,6 +28,8 @@ from tests.work.handlers.deploys.edited_handlers import (
 )
 from tests.work.worker.caching_worker import caching_worker, evict_at_random
 
+pytestmark = pytest.mark.integration
+
 BATCH = 100
 """So many programs run at once, since a replay waits for seconds before it misses a branch."""
 
@@ -225,7 +227,6 @@ PLANTED_BUGS = {
 }
 
 
-@pytest.mark.integration
 @pytest.mark.usefixtures("impatient")
 @pytest.mark.parametrize("name", PLANTED_BUGS)
 def test_a_planted_bug_is_caught(

@@ -19,6 +19,8 @@ from coordq.work.handlers.replay.waits import suspension
 from tests.waiting import wait_until
 from tests.work.handlers.deploys.releases import begin, problem_of, release, run
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize("has_step", [False, True])
 def test_patched_is_true_at_a_new_place_beside_a_slow_branch(
@@ -200,7 +202,6 @@ def test_no_thread_starts_a_step_while_a_result_may_not_fit(client: Client) -> N
     assert done == []
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("hangs", [False, True])
 def test_the_wait_for_a_removed_branch_outlasts_the_timeout(
     client: Client, monkeypatch: pytest.MonkeyPatch, *, hangs: bool

@@ -20,6 +20,8 @@ from tests.work.handlers.deploys.releases import begin, problem_of, release, run
 from tests.work.handlers.replay.generated_handlers import run_to_end
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 
 def following(calls: str, done: list[str], *, is_sync: bool = False) -> Callable[..., Any]:
     """Returns a handler that makes calls such as "step:draft approval:send sleep"."""
@@ -54,6 +56,7 @@ def until_approval(client: Client, handler: Callable[..., Any]) -> Any:
     return handle
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("old", "new", "problem"),
     [
@@ -88,7 +91,6 @@ def test_a_changed_path_is_held_until_its_code_is_back(
     assert done == [call.removeprefix("step:") for call in old.split() if call.startswith("step")]
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     ("old", "new", "expected"),
     [
@@ -108,6 +110,7 @@ def test_what_the_run_has_not_reached_may_change(
     assert done == expected
 
 
+@pytest.mark.quick
 def test_no_clean_up_runs_and_the_stop_cannot_be_caught(client: Client) -> None:
     """The task has not failed, so its sandbox has to stay."""
     done: list[str] = []
@@ -317,6 +320,7 @@ def asking_in_parallel(keys: str, done: list[str], *, is_sync: bool) -> Callable
     return sync_handler if is_sync else async_handler
 
 
+@pytest.mark.quick
 @pytest.mark.usefixtures("impatient")
 @pytest.mark.parametrize("is_sync", [False, True])
 def test_parallel_approvals_keep_their_answers(client: Client, *, is_sync: bool) -> None:
@@ -432,7 +436,6 @@ def test_calls_that_answer_an_outside_error_are_optional(client: Client) -> None
     assert handles[0].get().state == "succeeded"
 
 
-@pytest.mark.integration
 def test_an_outside_error_during_a_replay_holds_the_task_only_for_a_while(client: Client) -> None:
     """Its `finally` step must not run, and the same worker may succeed a second later."""
     outages: list[Exception] = []
@@ -525,7 +528,6 @@ def test_patched_keeps_the_old_path_for_tasks_that_have_passed_it(
     assert run(client, last, without_patch).state == "succeeded"
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("is_rolled_back", [False, True])
 def test_patched_follows_the_code_that_has_gone_on_from_it(
     client: Client, *, is_rolled_back: bool
@@ -619,7 +621,6 @@ def test_a_cancelled_task_does_not_succeed_because_its_wait_was_removed(client: 
     assert run(client, handle, following("step:draft approval:a", [])).state == "cancelled"
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("ending", ["cancels", "leaves", "returns", "is approved"])
 def test_a_rejection_that_is_asked_again_loses_no_race(client: Client, ending: str) -> None:
     """Only a person can overrule it."""
@@ -650,7 +651,6 @@ def test_a_rejection_that_is_asked_again_loses_no_race(client: Client, ending: s
     assert "paid" not in str(client.tasks.steps(handle.id))
 
 
-@pytest.mark.integration
 def test_a_branch_goes_on_beside_a_rejection_that_is_asked_again(client: Client) -> None:
     """A gather is no race."""
 

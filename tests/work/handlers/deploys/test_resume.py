@@ -29,9 +29,12 @@ from tests.work.handlers.deploys.releases import begin, release, run
 from tests.work.manual_worker import claim_task, finish_task
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 REJECTION = "the approval 'refund' (rejected by ann)"
 
 
+@pytest.mark.quick
 def test_a_resume_shows_what_it_passes_over_and_is_recorded(client: Client, shell: Shell) -> None:
     """Without a terminal it needs --yes, since it can pay a refund that was rejected."""
     handle = held_refund(client)
@@ -53,6 +56,7 @@ def test_a_resume_shows_what_it_passes_over_and_is_recorded(client: Client, shel
     assert shell("resume", handle.id, "--yes").exit_code == 5
 
 
+@pytest.mark.quick
 def test_show_lists_the_answers_among_all_kinds_of_waits(client: Client, shell: Shell) -> None:
     """An operator can see who has agreed, also after the task has ended."""
 
@@ -88,6 +92,7 @@ def test_code_that_asks_still_gets_the_rejection(client: Client) -> None:
     assert run(client, handle, asking).reason == "approval-rejected"
 
 
+@pytest.mark.quick
 def test_all_held_tasks_of_a_name_are_counted_and_resumed(client: Client, shell: Shell) -> None:
     """The one rejection among them stands out, with its id."""
     ids = sorted(client.tasks.enqueue("job").id for _ in range(5))

@@ -22,6 +22,8 @@ from tests.work.handlers.deploys.releases import release, run
 from tests.work.manual_worker import claim_task, finish_task
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 
 async def delegating(ctx: Context) -> None:
     """An old release with a child that no worker knows."""

@@ -18,6 +18,8 @@ from tests.work.handlers.deploys.refunds import PROBLEM, held_refund, hold_all
 from tests.work.handlers.deploys.releases import problem_of, run
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 
 def test_each_view_says_what_did_not_fit(client: Client, shell: Shell) -> None:
     """None of them shows an ordinary task that is due in a year."""

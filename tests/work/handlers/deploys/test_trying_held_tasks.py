@@ -20,6 +20,8 @@ from tests.work.handlers.deploys.refunds import asking, held_refund
 from tests.work.handlers.deploys.releases import begin, problem_of, release, run
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 
 async def old(ctx: Context) -> str:
     """Asks before it pays."""
@@ -45,6 +47,7 @@ def hold_one(client: Client) -> Any:
     return handle
 
 
+@pytest.mark.quick
 def test_each_new_worker_tries_a_held_task_once(
     client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -82,7 +85,6 @@ def test_a_burst_tries_all_pages_of_held_tasks(
         assert [handle.get().result for handle in handles] == ["paid"] * 7
 
 
-@pytest.mark.integration
 def test_a_worker_tries_again_if_redis_has_lost_its_try(new_server: Callable[..., Server]) -> None:
     """After a failover, a task once stayed held beside a worker whose code fitted."""
     server = new_server()
@@ -142,7 +144,6 @@ def test_code_that_does_not_fit_leaves_the_retry_to_a_worker_that_had_an_error(
     assert task.due_in_ms is not None or task.state == "ready"
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("error", [KeyError("amount"), coordq.Reject("no such order")])
 def test_a_worker_whose_replay_fails_makes_no_dead_letter(client: Client, error: Exception) -> None:
     """An error after the replay is the task's own, and counts as usual."""
@@ -265,7 +266,6 @@ def test_a_test_with_an_inline_runner_gets_the_error() -> None:
         runner.client.tasks.enqueue("job").result()
 
 
-@pytest.mark.integration
 def test_a_live_worker_finishes_what_another_has_held(client: Client) -> None:
     """Both have the same release, as after the change of a setting. Neither tries twice."""
     starts: list[str] = []

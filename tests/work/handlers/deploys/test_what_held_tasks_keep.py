@@ -23,6 +23,8 @@ from tests.work.manual_worker import claim_task, finish_task
 from tests.work.shard_client import ShardClient
 from tests.work.tasks.shards.sharded_namespace import ShardedNamespace
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(params=[1, pytest.param(3, marks=pytest.mark.integration)])
 def client(request: pytest.FixtureRequest, redis_url: str, namespace: str) -> Iterator[Client]:
@@ -122,7 +124,6 @@ def test_it_keeps_its_attempts_and_timers_through_a_retry_and_a_resume(client: C
     assert_audit_finds_nothing(client)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(("on_conflict", "is_held"), [("skip", False), ("cancel-oldest", True)])
 def test_a_try_and_a_clean_up_wait_for_a_slot(
     client: Client, on_conflict: Any, *, is_held: bool
@@ -151,7 +152,6 @@ def test_a_try_and_a_clean_up_wait_for_a_slot(
     assert "not cleaned up" not in str(handle.get().error)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("on_conflict", ["skip", "cancel-oldest", "cancel-newest"])
 def test_a_task_that_wakes_waits_for_a_slot(client: Client, on_conflict: Any) -> None:
     """It would otherwise be dropped half done, or cancel the other task."""
@@ -218,7 +218,6 @@ def test_the_timeout_of_an_isolated_try_counts_only_after_the_replay(
     assert format_state(handle.get()) == state
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("client", [3], indirect=True)
 def test_a_task_of_another_shard_that_gives_way_cleans_up(client: Client) -> None:
     """It is ready after a crash, and still has its slot when a newer task comes."""
@@ -255,7 +254,6 @@ def test_a_task_of_another_shard_that_gives_way_cleans_up(client: Client) -> Non
     assert deleted == ["sandbox"]
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("client", [1], indirect=True)
 def test_a_patch_that_came_too_late_is_named(client: Client) -> None:
     """The usual advice is to add one."""

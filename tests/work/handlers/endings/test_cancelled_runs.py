@@ -25,6 +25,8 @@ from tests.work.handlers.endings.test_clean_up_steps import CLEANED, reach, star
 from tests.work.handlers.waits.test_parallel_waits import behind_event, in_group, in_order
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 log = test_clean_up_steps.log
 STOPS = (Exception, asyncio.CancelledError)
 
@@ -78,6 +80,7 @@ class WithExit:
             await release(self.ctx)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("saga", [with_generator, WithExit])
 def test_a_waiting_saga_is_compensated(client: Client, saga: Any) -> None:
     """Nothing that its suspension passes through shows that it has a compensation."""
@@ -300,7 +303,6 @@ def test_a_compensation_that_a_cancel_interrupts_runs_again(client: Client) -> N
     assert (keys_of_steps(client, handle.id), counter.cancels) == (["release"], 1)
 
 
-@pytest.mark.integration
 def test_a_task_cleans_up_after_its_process_was_killed(
     client: Client, log: str, new_worker: Any
 ) -> None:
@@ -315,6 +317,7 @@ def test_a_task_cleans_up_after_its_process_was_killed(
     assert notes(log) == CLEANED
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("how", ["step", "wait", "retry"])
 def test_a_forced_cancel_ends_a_task_at_once(client: Client, log: str, how: str) -> None:
     """Its error tells that the sandbox is left."""

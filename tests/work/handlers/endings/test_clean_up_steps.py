@@ -27,6 +27,8 @@ from tests.waiting import wait_until
 from tests.work.handlers.endings import sandboxes
 from tests.work.handlers.endings.sandboxes import agent, note, notes
 
+pytestmark = pytest.mark.integration
+
 STATES = {"step": "running", "blocked": "running", "wait": "suspended", "retry": "scheduled"}
 CLEANED = ["create", "work", "delete"]
 slow = pytest.mark.integration
@@ -56,7 +58,6 @@ def pass_time_limit(client: Client, task_id: str) -> None:
     client.engine.run(promote_due(0))
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     ("name", "how"),
     [
@@ -169,6 +170,7 @@ def test_a_rewind_creates_the_sandbox_again(client: Client, log: str) -> None:
     assert notes(log) == [*CLEANED, "create", "work"]
 
 
+@pytest.mark.quick
 def test_the_task_ends_if_no_worker_comes(client: Client, log: str) -> None:
     """Whoever waits for a cancelled task must not wait for ever."""
     with InProcessWorker(client, agent):
@@ -370,6 +372,7 @@ def test_an_incomplete_clean_up_is_reported(
     assert "ctx.sleep has interrupted its clean-up" in caplog.text
 
 
+@pytest.mark.quick
 def test_a_purged_task_says_that_it_has_not_cleaned_up(client: Client, log: str) -> None:
     """Whoever purges a queue wants nothing to run, but has to learn of the sandbox that is left."""
     with InProcessWorker(client, agent):

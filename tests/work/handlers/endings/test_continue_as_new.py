@@ -22,6 +22,8 @@ from tests.waiting import wait_until
 from tests.work.shard_client import ShardClient
 from tests.work.tasks.retention.spawn_helpers import run_due, spawn
 
+pytestmark = pytest.mark.integration
+
 agent = coordq.Agent("endless")
 
 

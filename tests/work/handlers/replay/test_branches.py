@@ -18,6 +18,8 @@ from tests.work.handlers.replay.test_failed_steps import flaky
 from tests.work.handlers.test_steps import calls, failure, next_request, start
 from tests.work.handlers.waits.test_parallel_waits import behind_event, first_of, in_group, within
 
+pytestmark = pytest.mark.integration
+
 client = test_steps.client
 
 
@@ -26,7 +28,6 @@ async def helper(ctx: Context, what: str, failures: int = 0) -> None:
     await ctx.step(what, flaky, what, failures)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("failures", [0, 1])
 @pytest.mark.parametrize(
     "branch",
@@ -121,6 +122,7 @@ def test_continue_as_new_is_not_lost_in_a_branch(client: Client, *, waits: bool)
         assert handle.result(30) == 2
 
 
+@pytest.mark.quick
 def test_a_wait_ends_beside_a_loop_of_steps(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -142,7 +144,6 @@ def test_a_wait_ends_beside_a_loop_of_steps(
     assert handle.result(30) == len(calls)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("later_order", ["cba", "acb"])
 @pytest.mark.parametrize("outlasts_branches", [False, True])
 def test_a_loop_does_not_get_swapped_steps(
@@ -194,7 +195,6 @@ async def gathered(call: Any) -> None:
     await asyncio.gather(call)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("place", ["handler", "branch", "step"])
 async def test_a_run_cannot_succeed_by_missing_the_error_that_was_cleaned_up(place: str) -> None:
     """The second run makes no further call, but what it reports as done has been deleted."""
@@ -218,6 +218,7 @@ async def test_a_run_cannot_succeed_by_missing_the_error_that_was_cleaned_up(pla
         await handler(FakeContext())
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("way", "may_start"),
     [
@@ -280,7 +281,6 @@ async def beside_a_step(ctx: Context, call: Any) -> None:
     await slow
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     ("way", "late_s", "is_interrupted"),
     [
@@ -316,7 +316,6 @@ def test_steps_are_interrupted_to_look_for_answers_only_where_that_is_harmless(
     assert (calls.count("run") > 1) is is_interrupted
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("key", ["work", "work {}"])
 def test_a_loop_under_a_timeout_does_not_poll_a_wait_for_ever(
     client: Client, monkeypatch: pytest.MonkeyPatch, key: str
@@ -336,7 +335,6 @@ def test_a_loop_under_a_timeout_does_not_poll_a_wait_for_ever(
     assert failure(start(client, handler))[:2] == ("unsupported-wait", 1)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("place", ["handler", "step"])
 def test_a_branch_does_not_go_on_after_an_interrupted_clean_up(client: Client, place: str) -> None:
     """Its error does not come again. It finishes the clean-up, and the other branch its work."""

@@ -36,6 +36,8 @@ from tests.waiting import wait_until
 from tests.work.handlers import test_steps
 from tests.work.handlers.test_steps import calls, child, failure, next_request, pay, start
 
+pytestmark = pytest.mark.integration
+
 client = test_steps.client
 
 
@@ -68,6 +70,7 @@ def test_each_step_has_its_own_attempts(client: Client, caplog: pytest.LogCaptur
     assert caplog.text.count("max_attempts=1") == 3
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("options", "attempts"),
     [
@@ -168,6 +171,7 @@ async def run_in(place: str, ctx: Context, work: Callable[[Context], Any]) -> No
         await work(ctx)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("place", ["handler", "step", "branch"])
 def test_a_clean_up_makes_an_error_outside_steps_final(client: Client, place: str) -> None:
     """Even though the retry of the clean-up makes a run in which that error does not occur."""
@@ -268,6 +272,7 @@ def test_only_the_same_call_keeps_the_idempotency_key_of_a_failed_one(client: Cl
     assert first == repeated != other
 
 
+@pytest.mark.quick
 def test_a_refused_spawn_and_a_failed_child_stay_so(client: Client) -> None:
     """During the wait the queue gets room, and the child is requeued."""
     client.queues.set("full", max_backlog=1)
@@ -477,6 +482,7 @@ async def test_a_replay_notices_that_a_child_would_get_other_arguments() -> None
         await handler(FakeContext())
 
 
+@pytest.mark.quick
 async def test_parallel_calls_without_a_key_are_told_so() -> None:
     """The message has no key to name."""
     ctx = FakeContext()

@@ -23,6 +23,8 @@ from tests.waiting import wait_until
 from tests.work.handlers.replay.generated_handlers import World, agent, worlds
 from tests.work.worker.caching_worker import caching_worker, evict_at_random
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def client(redis_url: str, namespace: str) -> Iterator[Client]:
@@ -93,7 +95,6 @@ def test_generated_handlers_replay_exactly(
     assert "the replay goes on without" not in caplog.text
 
 
-@pytest.mark.integration
 @pytest.mark.has_long_form
 @pytest.mark.parametrize("mode", ["on", "evicting"])
 def test_cached_runs_see_what_their_replays_see(
@@ -140,7 +141,6 @@ PLANTED_BUGS = {
 }
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("bug", PLANTED_BUGS)
 def test_a_planted_bug_is_caught(client: Client, bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the test above would prove nothing."""

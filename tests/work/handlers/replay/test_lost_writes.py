@@ -137,6 +137,7 @@ def test_a_success_with_children_on_other_shards_leaves_no_key(
         wait_until(lambda: not keys_left(), what="the deletion of all keys")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("then", ["returns", "raises", "goes on"])
 def test_a_buffered_chunk_notices_a_lost_write(client: Client, then: str) -> None:
     """The handler does not wait for that chunk, and still its run does not count."""

@@ -19,6 +19,8 @@ from tests.work.handlers.waits.wait_helpers import (
 )
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 
 def waiting_node(shard: ShardClient, waits: str = "a", **options: Any) -> str:
     """A flow node without a handler, as a flow makes it."""

@@ -19,6 +19,8 @@ from tests.work.handlers.waits.wait_helpers import (
 )
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 
 def test_of_signals_at_the_same_moment_one_wins(shard: ShardClient) -> None:
     """The journal has one entry."""

@@ -20,6 +20,8 @@ from tests.work.handlers.waits.wait_helpers import (
 from tests.work.limits.limit_helpers import set_limit
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 # -- cycles ------------------------------------------------------------------------------------
 
 

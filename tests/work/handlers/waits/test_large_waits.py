@@ -87,6 +87,7 @@ def test_a_later_page_finds_a_cycle(shard: ShardClient, ids: tuple[str, ...]) ->
     assert count_edges(shard, ids, held.id) == 0
 
 
+@pytest.mark.integration
 def test_a_timeout_resumes_it_after_its_edges_are_gone(
     shard: ShardClient, ids: tuple[str, ...]
 ) -> None:
@@ -125,6 +126,7 @@ def test_a_cancel_ends_it_at_once(
     assert count_edges(shard, ids, waiter) == (2 if is_requeued else 0)
 
 
+@pytest.mark.integration
 def test_an_audit_resumes_a_wait_whose_pages_have_stopped(
     shard: ShardClient, ids: tuple[str, ...]
 ) -> None:

@@ -22,6 +22,8 @@ from tests.work.handlers.waits.wait_helpers import (
 )
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 GO = condition("signal", "go")
 
 

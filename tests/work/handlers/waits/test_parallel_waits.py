@@ -18,6 +18,8 @@ from coordq.work.handlers.replay.waits import suspension
 from coordq.work.tasks.stored_waits import CONDITIONS_MAX, PROPOSAL_MAX
 from tests.work.handlers.waits.wait_helpers import reach
 
+pytestmark = pytest.mark.integration
+
 agent = Agent("parallel")
 HOUR = 3600
 
@@ -213,7 +215,6 @@ def client(idle: Client) -> Iterator[Client]:
         yield idle
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("how", ["gather", "group", "order"])
 def test_answers_may_come_before_the_task_has_run_again(idle: Client, how: str) -> None:
     """After the first answer the task is not suspended, but still hears the others."""
@@ -297,6 +298,7 @@ async def beside_endless_work(ctx: Context) -> None:
     await asyncio.gather(ctx.wait_signal("never"), asyncio.sleep(HOUR))
 
 
+@pytest.mark.quick
 def test_work_outside_steps_holds_up_a_wait_only_for_a_while(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -330,7 +332,6 @@ def test_too_many_waits_for_one_call_begin_later(
     assert len(client.tasks.approvals(task_id)) == asked
 
 
-@pytest.mark.integration
 def test_a_late_click_does_not_answer_the_question_of_a_retry(client: Client) -> None:
     """Somebody else has rejected the request that it was meant for."""
     handle = ask_many.enqueue(client, 1, 1)

@@ -25,6 +25,8 @@ from tests.work.handlers.waits.wait_helpers import (
 from tests.work.handlers.waits.wait_helpers import suspended_task as waiter
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 
 def suspended_task(shard: ShardClient, name: str = "go") -> Claim:
     """A task that waits for a signal."""
@@ -155,7 +157,6 @@ def test_a_kept_signal_does_not_overtake_an_older_one(shard: ShardClient) -> Non
     assert (wait_result(shard, last), receive(shard, last, "x")) == ({"value": 1}, 2)
 
 
-@pytest.mark.integration
 def test_too_many_kept_signals_are_refused_until_one_expires(shard: ShardClient) -> None:
     """None is dropped silently, and expired ones are passed over."""
     for value in range(1000):

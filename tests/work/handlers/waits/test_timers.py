@@ -15,6 +15,8 @@ from coordq.testing import InProcessWorker, run_burst
 from coordq.work.handlers.replay.waits import suspension
 from tests.work.handlers.waits.test_parallel_waits import HOUR, first_of, in_group, in_order
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(autouse=True)
 def _no_time_for_other_work(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -61,7 +63,6 @@ RACES: dict[str, Any] = {
 }
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("race", RACES)
 def test_a_race_against_a_timer_is_refused(client: Client, race: str) -> None:
     """The task would wait for ever."""

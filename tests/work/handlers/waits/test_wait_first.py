@@ -145,6 +145,7 @@ def test_a_task_that_ends_first_without_success_is_raised(client: Client) -> Non
     assert [racer.result(timeout=60) for racer in racers] == ["TaskCancelled", "TaskFailed"]
 
 
+@pytest.mark.integration
 def test_a_rejection_is_raised_and_must_name_its_approval(client: Client) -> None:
     """A handler that only looks at the kind would otherwise ship. A retry asks again."""
     task_id = start(client, "race", things={"approvals": ["ship", "refund"]})
@@ -158,6 +159,7 @@ def test_a_rejection_is_raised_and_must_name_its_approval(client: Client) -> Non
     assert len(client.tasks.approvals(reach(client, task_id))) == 2
 
 
+@pytest.mark.integration
 def test_the_fallback_of_a_task_wins_in_its_place(client: Client) -> None:
     """The failure of the task itself does not end the wait."""
     flow = Flow("f")
@@ -171,6 +173,7 @@ def test_the_fallback_of_a_task_wins_in_its_place(client: Client) -> None:
     assert finish(client, task_id) == [["task", main, 7]]
 
 
+@pytest.mark.integration
 def test_a_cycle_fails_and_withdraws_the_rest(client: Client) -> None:
     """As for `wait_for` with a timeout, it does not count that something else could end it."""
     task_id = new_id(0)
@@ -180,6 +183,7 @@ def test_a_cycle_fails_and_withdraws_the_rest(client: Client) -> None:
     assert client.tasks.approvals() == []
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "things",
     [
@@ -197,6 +201,7 @@ def test_invalid_arguments_are_refused(things: dict[str, Any]) -> None:
         race_sync(FakeContext(), things)
 
 
+@pytest.mark.integration
 def test_a_fake_context_prefers_given_answers_to_the_timeout() -> None:
     """So a unit test can take each branch."""
     other = new_id(0)

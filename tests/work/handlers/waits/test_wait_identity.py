@@ -17,6 +17,8 @@ from coordq.testing import InProcessWorker
 from tests.forms import by_form
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 agent = Agent("asker")
 deployed: list[tuple[str, str]] = []
 """The waits of `ask`, as signal and key; without a signal it is an approval."""
@@ -83,6 +85,7 @@ def answer(client: Client, task_id: str, value: Any, signal: str = "", key: str 
         client.tasks.approve(task_id, value=value, key=key)
 
 
+@pytest.mark.quick
 @pytest.mark.has_long_form
 def test_each_of_random_waits_gets_its_own_answer(client: Client) -> None:
     """Names and keys repeat across kinds."""

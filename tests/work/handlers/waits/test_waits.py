@@ -21,6 +21,8 @@ from tests.work.handlers.waits.wait_helpers import (
 )
 from tests.work.shard_client import ShardClient, claim_request
 
+pytestmark = pytest.mark.integration
+
 NOTHING = {"value": None}
 
 

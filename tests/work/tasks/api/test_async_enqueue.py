@@ -13,6 +13,8 @@ from coordq.errors import DuplicateTask, InvalidArguments, QueueFull
 from tests.servers import Server
 from tests.work.manual_worker import claim_task
 
+pytestmark = pytest.mark.integration
+
 
 def scripts_run(server: Server) -> int:
     """How many scripts a server has run so far."""
@@ -164,7 +166,6 @@ async def test_closing_sends_pending_enqueues(client: Client, url: str) -> None:
     assert client.tasks.get(handle.id).state == "ready"
 
 
-@pytest.mark.integration
 async def test_a_large_enqueue_many_takes_few_connections(own_server: Server) -> None:
     """20,000 tasks are 40 calls, and a handful of connections."""
     async with coordq.connect_async(own_server.url) as aclient:

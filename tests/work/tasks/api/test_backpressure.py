@@ -15,6 +15,8 @@ from tests.servers import Server
 from tests.waiting import wait_until, wait_until_async
 from tests.work.manual_worker import claim_task, succeed
 
+pytestmark = pytest.mark.integration
+
 
 def is_blocked(server: Server, amount: int = 1) -> bool:
     """Returns whether at least `amount` connections are blocked in BLPOP."""

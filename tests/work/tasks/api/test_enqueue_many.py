@@ -133,6 +133,7 @@ def test_force_ignores_max_backlog(client: Client) -> None:
     assert client.queues.get("small").ready == 5
 
 
+@pytest.mark.integration
 def test_tasks_are_spread_evenly_over_shards(sharded: Client) -> None:
     """The handles still come back in order."""
     handles = sharded.tasks.enqueue_many([("job", {"n": n}) for n in range(2_500)])

@@ -23,6 +23,8 @@ from coordq.errors import (
 from coordq.testing import InProcessWorker, run_burst
 from tests.servers import Server
 
+pytestmark = pytest.mark.integration
+
 agent = Agent("counter")
 numbers: queue.Queue[int] = queue.Queue()
 
@@ -52,7 +54,6 @@ def sharded(redis_url: str, namespace: str) -> Iterator[Client]:
         yield client
 
 
-@pytest.mark.integration
 def test_a_task_is_followed_to_its_end(sharded: Client) -> None:
     """Each change comes once, and a follower that comes late still gets the result."""
     handle = count.enqueue(sharded)
@@ -95,7 +96,6 @@ def test_a_flow_shows_progress_inside_a_node(sharded: Client) -> None:
         assert list(stream)[-1].flow.state == "succeeded"
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("kind", ["tasks", "flows"])
 def test_hundreds_of_followers_need_one_connection(
     new_server: Callable[..., Server], kind: str

@@ -13,9 +13,12 @@ from coordq.errors import InvalidInput, TaskNotFound
 from tests.raising import raises_code
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 DAY_MS = 86_400_000
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("after", [False, True], ids=["plain", "depends_on"])
 @pytest.mark.parametrize("end", ["expired", "deleted"])
 def test_an_id_stays_known_for_a_day_after_its_record(

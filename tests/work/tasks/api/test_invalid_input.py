@@ -19,6 +19,8 @@ import coordq
 from coordq import CoordqError
 from tests.fixtures.clients import SeededNamespace
 
+pytestmark = pytest.mark.integration
+
 ID = "0123456789abcdefghijkl"  # looks like a task of shard 363, which nobody made
 SURROGATE = "\ud800"  # half a surrogate pair: text in Python, not in Unicode
 NAIVE = datetime(2030, 1, 1)  # noqa: DTZ001 - the naive datetime under test
@@ -479,7 +481,6 @@ async def call_async(
         await answer
 
 
-@pytest.mark.integration  # the sync client is generated from this one
 @every_row
 async def test_async(seeded: SeededNamespace, redis_url: str, row: Case) -> None:
     """The async client refuses it with the same code and message."""

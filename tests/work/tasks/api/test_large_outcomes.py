@@ -19,6 +19,8 @@ from tests.waiting import wait_until
 from tests.work.manual_worker import claim_task, claim_tasks, fail, is_awaited, succeed
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 LARGE = {"text": "x" * 100_000, "score": 7}
 ERROR = json.loads(error_body(ValueError('a "needle'), "exception")) | {
     "traceback": '","reason":"\\' * 600

@@ -21,6 +21,8 @@ from tests.raising import raises_code
 from tests.work.manual_worker import claim_task, claim_tasks, fail, succeed
 from tests.work.shard_client import ShardClient, error_body
 
+pytestmark = pytest.mark.integration
+
 
 def pages(read: Callable[..., TaskPage], **options: Any) -> Iterator[TaskPage]:
     """Follows the cursors to the end."""
@@ -57,7 +59,6 @@ def any_client(request: pytest.FixtureRequest, url: str) -> Iterator[Client]:
         yield client
 
 
-@pytest.mark.integration
 def test_pages_of_dead_letters_are_stable_while_others_come_and_go(any_client: Client) -> None:
     """Also when many failed in one millisecond, and the last one of a page is deleted."""
     for _ in range(6):
@@ -73,7 +74,6 @@ def test_pages_of_dead_letters_are_stable_while_others_come_and_go(any_client: C
     assert [task.since_ms for task in seen] == sorted((one.since_ms for one in seen), reverse=True)
 
 
-@pytest.mark.integration
 def test_a_rare_error_is_found_in_order_on_all_shards(any_client: Client) -> None:
     """Calls that find nothing on one shard must not let older tasks of another overtake."""
     for _ in range(4):
@@ -105,7 +105,6 @@ def test_new_tasks_do_not_move_the_next_page(client: Client, state: str) -> None
     assert seen == before
 
 
-@pytest.mark.integration
 def test_every_task_is_on_exactly_one_page(any_client: Client) -> None:
     """With more queues, tenants and running tasks than one call looks at."""
     items: list[Any] = [("job", {}, {"queue": f"q{at}"}) for at in range(300)]
@@ -304,7 +303,6 @@ def test_ids_and_filters_are_not_combined(client: Client) -> None:
     assert client.dead_letters.count() == 1
 
 
-@pytest.mark.integration
 def test_cancelling_ready_tasks_interrupts_none_that_has_started(client: Client) -> None:
     """A worker claims the oldest ones after they were found, while the newest are cancelled."""
     ids = enqueue(client, 400)

@@ -37,6 +37,7 @@ def id_by_state(client: Client) -> dict[str, str]:
     return ids
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("state", [state.value for state in TaskState])
 def test_tasks_are_listed_by_state(client: Client, id_by_state: dict[str, str], state: str) -> None:
     """`list(state=...)` takes a TaskState or its name."""
@@ -79,6 +80,7 @@ def test_a_task_that_starts_and_ends_meanwhile_is_listed_once(client: Client) ->
             working.result()
 
 
+@pytest.mark.integration
 def test_a_list_is_limited(client: Client) -> None:
     """`limit` bounds the answer, also over more than one page."""
     client.tasks.enqueue_many([("job", {"n": n}) for n in range(700)])

@@ -18,6 +18,8 @@ from tests.raising import raises_code
 from tests.servers import HOST, Server, free_port
 from tests.work.manual_worker import claim_task, claim_tasks, succeed
 
+pytestmark = pytest.mark.integration
+
 INVALID_URLS = {
     "no scheme": ("localhost:6379", "invalid-url", "start it with one of"),
     "another protocol": ("http://localhost", "invalid-url", "start it with one of"),
@@ -119,6 +121,7 @@ def test_a_wrong_password_is_access_denied(new_server: Callable[..., Server]) ->
         coordq.connect(f"redis://:wrong@{HOST}:{server.port}", redis_timeout=5)
 
 
+@pytest.mark.quick
 def test_a_server_that_evicts_is_refused(new_server: Callable[..., Server]) -> None:
     """A Redis that deletes keys when full would lose tasks in silence."""
     server = new_server(maxmemory="50mb", maxmemory_policy="allkeys-lru")

@@ -26,6 +26,8 @@ from tests.work.shard_client import ShardClient, task_request
 from tests.work.tasks.audit.planted_errors import UNKNOWN_ID, fill_shard, run_audit
 from tests.work.tasks.audit.planted_limit_errors import held_up
 
+pytestmark = pytest.mark.integration
+
 KINDS_OF_IDS = (
     *("task", "standing", "due", "dead", "cancel", "payload", "saved", "budget", "journal"),
     *("output", "need", "children", "spawned", "needs", "flow", "ripple", "waiting"),
@@ -129,7 +131,6 @@ def a_flow_that_is_being_cancelled(shard: ShardClient) -> list[Suspect]:
     return []
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     "fill",
     [

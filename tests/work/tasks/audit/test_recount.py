@@ -128,6 +128,7 @@ ONE_CALL = 300
 """How many entries one call counts."""
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("options", [{}, {"tenant": "acme"}, {"delay": 600}], ids=str)
 def test_a_queue_just_too_large_for_one_call_is_counted_exactly(
     shard: ShardClient, options: dict[str, Any]

@@ -8,6 +8,8 @@ import pytest
 
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize(
     "tampering",

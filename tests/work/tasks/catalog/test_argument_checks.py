@@ -21,6 +21,8 @@ from coordq.work.handlers.catalog_entry import describe_handler
 from coordq.work.tasks.ambiguous_values import HEADER
 from coordq.work.tasks.catalog.validation import ArgumentValidator
 
+pytestmark = pytest.mark.integration
+
 
 class _Tree(BaseModel):
     x: int = Field(alias="X", gt=0)

@@ -22,6 +22,8 @@ from coordq.work.tasks.catalog.model import options_to_show, read_schemas, unkno
 from tests.servers import Server
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 
 def mailer(name: str = "mailer", role: str | None = None, **options: Any) -> Agent:
     """An agent whose task `send` declares these options."""
@@ -41,6 +43,7 @@ def queue_of(url: str, **options: Any) -> str:
         return client.tasks.enqueue("send", delay=600, **options).get().queue
 
 
+@pytest.mark.quick
 def test_a_definition_outlives_its_worker(client: Client) -> None:
     """A group that has scaled to zero still gets its tasks."""
     run_burst(client, mailer(queue="mail", budget=5))
@@ -98,7 +101,6 @@ def test_a_function_keeps_its_own_options(client: Client) -> None:
     assert [handle.get().queue for handle in handles] == ["mail", "default", "mail"]
 
 
-@pytest.mark.integration
 def test_the_newest_running_version_counts(client: Client, url: str) -> None:
     """Another old worker does not undo a deploy, but stopping the new ones does."""
     with InProcessWorker(client, mailer(queue="old")):
@@ -180,6 +182,7 @@ def test_a_task_that_has_moved_to_another_module_leaves_the_catalog(client: Clie
     assert client.catalog.names() == ["send"]
 
 
+@pytest.mark.quick
 def test_a_map_over_a_result_runs_in_the_declared_queue(client: Client) -> None:
     """No worker serves the default queue, not even for the node that creates the tasks."""
     agent = mailer(queue="mail")
@@ -223,7 +226,6 @@ def test_racing_publishers_lose_no_version(client: Client) -> None:
     assert versions == [f"{number:04x}" for number in range(0, 20, 2)]
 
 
-@pytest.mark.integration
 async def test_concurrent_enqueues_share_one_lookup(new_server: Any) -> None:
     """The others go on if the one that asks is cancelled, and keep their order."""
     server: Server = new_server()
@@ -256,7 +258,6 @@ print(AgentVersion(agent).digest)
 """
 
 
-@pytest.mark.integration
 def test_processes_with_the_same_code_have_one_version() -> None:
     """Neither addresses nor the order of sets are part of it."""
     digests = {subprocess.check_output([sys.executable, "-c", PRINT_VERSION]) for _ in range(2)}

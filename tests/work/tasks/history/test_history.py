@@ -18,6 +18,8 @@ from tests.servers import Server
 from tests.waiting import wait_until
 from tests.work.shard_client import ShardClient, error_body, task_requests
 
+pytestmark = pytest.mark.integration
+
 TASKS_PER_PAGE = LENGTH.HISTORY_PAGE // (LENGTH.ID + 1)
 
 
@@ -82,6 +84,7 @@ def test_a_task_is_known_after_its_result_has_expired(shard: ShardClient, client
         client.tasks.result(task_id)
 
 
+@pytest.mark.quick
 def test_tasks_that_no_worker_ends_are_known_too(shard: ShardClient, client: Client) -> None:
     """One that is cancelled while it waits, and a dead letter that is purged."""
     purged = shard.enqueue()
@@ -185,7 +188,6 @@ def test_filters_find_a_task_far_back(shard: ShardClient, client: Client) -> Non
     assert all_listed(client, state="succeeded", name="rar") == []
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     "bound", [{"max_tasks": TASKS_PER_PAGE}, {"max_bytes": 2 * LENGTH.HISTORY_PAGE}], ids=str
 )
@@ -238,7 +240,6 @@ def test_a_page_that_has_expired_no_longer_counts(shard: ShardClient, client: Cl
     assert info.since_ms == client.history.get(listed[-1]).ended_ms
 
 
-@pytest.mark.integration
 def test_the_tasks_of_all_shards_are_listed_once(url: str) -> None:
     """They end at the same time, and a list merges them by time."""
 
@@ -255,7 +256,6 @@ def test_the_tasks_of_all_shards_are_listed_once(url: str) -> None:
         assert sharded.history.stats()[0].total.runs == sharded.history.info().tasks == len(ids)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("how", ["one", "many", "async"])
 async def test_the_history_gives_way_to_new_tasks(
     new_server: Callable[..., Server], how: str

@@ -129,6 +129,7 @@ def test_only_a_clear_change_is_a_regression(
     assert TaskNameStats("job", AttemptStats(), {}, releases).regression == finding
 
 
+@pytest.mark.integration
 def test_names_without_room_are_counted_together(shard: ShardClient, client: Client) -> None:
     """An application that makes up a name for each task must not fill Redis."""
     hour = shard.now_ms() // 3_600_000

@@ -11,6 +11,8 @@ from coordq.work.tasks.calls.heartbeat import reclaim_expired, release, release_
 from coordq.work.tasks.calls.task_data import checkpoint, start_suspect
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 Use = Callable[[ShardClient, str], object]
 USES: dict[str, Use] = {
     "checkpoint": lambda shard, key: shard.run(checkpoint(key, b"1")),

@@ -11,6 +11,8 @@ from coordq.work.tasks.calls.heartbeat import reclaim_expired
 from coordq.work.tasks.calls.task_data import start_suspect
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 
 def crash_with(shard: ShardClient, task_id: str) -> Claim:
     """Claim a task, and let the worker fall silent."""
@@ -65,6 +67,7 @@ def test_a_task_is_poisoned_by_its_third_crash(shard: ShardClient) -> None:
     assert shard.queue().failed == 1
 
 
+@pytest.mark.quick
 def test_only_the_suspect_that_had_started_is_blamed_for_a_dead_worker(shard: ShardClient) -> None:
     """Nobody is left to say which task ran. Those that waited may be in any number of crashes."""
     ids = [shard.enqueue() for _ in range(3)]

@@ -7,6 +7,8 @@ import pytest
 from coordq.work.tasks.calls.heartbeat import release_worker_claims
 from tests.work.shard_client import ShardClient, task_requests
 
+pytestmark = pytest.mark.integration
+
 
 def release_all(shard: ShardClient, worker: str, *, reason: str = "crash") -> int:
     """Release all claims of a worker. Returns how many."""

@@ -21,6 +21,8 @@ from tests.work.shard_client import ShardClient, task_request
 from tests.work.tasks.audit.planted_errors import run_audit
 from tests.work.tasks.retention.spawn_helpers import let_results_expire, spawn, task_keys
 
+pytestmark = pytest.mark.integration
+
 
 def purge(shard: ShardClient, task_id: str) -> None:
     """Purge a dead letter."""
@@ -104,7 +106,6 @@ def test_a_node_outlives_its_flow_for_a_task_that_waited_for_it(shard: ShardClie
     assert task_keys(shard) == [shard.key(f"t:{waiter.id}")]
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("end", ["succeeded", "failed"])
 def test_a_record_stays_until_all_dependents_know_its_end(shard: ShardClient, end: str) -> None:
     """They are told in pages, and the record may expire or be purged between two of them."""
@@ -200,7 +201,6 @@ class RandomTasks:
         self.shard.finish_one(claim, self.chance.choice(["succeeded", "failed", "release"]))
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(12))
 def test_any_history_keeps_what_is_needed_and_leaves_nothing(shard: ShardClient, seed: int) -> None:
     """No child succeeds twice, and tasks that waited for each other go in the end too."""

@@ -34,6 +34,8 @@ from tests.work.tasks.retention.spawn_helpers import (
     task_keys,
 )
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def parent(shard: ShardClient) -> Claim:
@@ -41,6 +43,7 @@ def parent(shard: ShardClient) -> Claim:
     return shard.claim_by_id(shard.enqueue())
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("detached", [False, True])
 @pytest.mark.parametrize("end", ["succeeded", "failed"])
 def test_a_requeued_parent_makes_no_second_child(
@@ -109,7 +112,6 @@ def test_a_lost_claim_spawns_nothing(shard: ShardClient, parent: Claim) -> None:
         spawn(shard, parent)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("caller_dies", [False, True])
 def test_a_cancel_reaches_any_depth_and_number(
     shard: ShardClient, parent: Claim, *, caller_dies: bool
@@ -195,6 +197,7 @@ def test_a_retried_parent_starts_its_cancelled_children_again(
     assert shard.state(second) == "ready"
 
 
+@pytest.mark.quick
 def test_the_cancel_of_a_flow_goes_on_without_its_caller(shard: ShardClient) -> None:
     """The caller dies after the first page."""
     flows = FlowClient(shard)

@@ -9,6 +9,8 @@ from coordq.work.tasks.shards.calls import apply_outbox
 from tests.work.tasks.shards.sharded_namespace import ShardedNamespace
 from tests.work.tasks.shards.test_remote_tasks import start, wait
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize(
     ("shard", "command"),

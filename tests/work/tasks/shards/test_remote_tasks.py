@@ -22,6 +22,8 @@ from tests.work.shard_client import task_request
 from tests.work.tasks.retention.spawn_helpers import run_due
 from tests.work.tasks.shards.sharded_namespace import ShardedNamespace
 
+pytestmark = pytest.mark.integration
+
 CHILD = SpawnRequest("job", {}, "child", has_key=True, after=(), options={})
 
 

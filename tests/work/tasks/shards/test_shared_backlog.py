@@ -26,6 +26,8 @@ from tests.waiting import wait_until
 from tests.work.shard_client import task_request
 from tests.work.tasks.shards.sharded_namespace import SHARDS, ShardedNamespace
 
+pytestmark = pytest.mark.integration
+
 
 def offer(client: Client, shard: int, text: str = "") -> bool:
     with suppress(QueueFull):
@@ -122,7 +124,6 @@ def test_a_repeated_call_sheds_once(shards: ShardedNamespace, proxy: LossyProxy)
     assert [shards.state(one) for one in ids] == ["ready", "failed"]
 
 
-@pytest.mark.integration
 def test_a_schedule_has_all_the_room(
     shards: ShardedNamespace, redis_url: str, namespace: str
 ) -> None:
@@ -201,6 +202,7 @@ def test_a_task_larger_than_its_queue_sheds_no_other(shards: ShardedNamespace) -
     assert (low.get().state, large.get().reason) == ("ready", "shed")
 
 
+@pytest.mark.quick
 def test_a_queue_above_its_bound_sheds_one_task_of_any_shard(shards: ShardedNamespace) -> None:
     """It only has to stay as large as it is."""
     client = shards.client

@@ -24,6 +24,8 @@ from tests.waiting import wait_until
 from tests.work.shard_client import claim_request
 from tests.work.tasks.shards.sharded_namespace import ShardedNamespace
 
+pytestmark = pytest.mark.integration
+
 
 def enqueue_in_order(shards: ShardedNamespace, *where: int) -> list[str]:
     """Each task has a millisecond of its own."""
@@ -39,6 +41,7 @@ def enqueue_in_order(shards: ShardedNamespace, *where: int) -> list[str]:
     return ids
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("where", [(0, 1, 2, 3), (2, 2, 2, 2)], ids=["spread", "on-one"])
 @pytest.mark.parametrize(
     ("name", "settings"),
@@ -74,7 +77,6 @@ def test_the_oldest_task_of_any_shard_is_next(shards: ShardedNamespace) -> None:
     assert started == ids
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("where", [(1, 2), (0, 1), (1, 0)], ids=str)
 @pytest.mark.parametrize("policy", ["skip", "cancel-newest", "cancel-oldest"])
 def test_a_policy_sees_all_shards(
@@ -90,7 +92,6 @@ def test_a_policy_sees_all_shards(
     assert ("cancelling" in shards[old].event_kinds(old)) == (policy == "cancel-oldest")
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("policy", ["skip", "cancel-newest"])
 @pytest.mark.parametrize("shard", [0, 1, 2])
 def test_a_task_that_has_ended_pushes_nobody_out(
@@ -123,6 +124,7 @@ def test_a_late_repeat_leaves_the_permit_to_a_restart(shards: ShardedNamespace) 
     assert shards.claim_all() == []
 
 
+@pytest.mark.quick
 def test_why_counts_the_tasks_before_it_on_all_shards(shards: ShardedNamespace) -> None:
     """Each is the first of its own shard."""
     shards.client.limits.set("task:job", concurrency=1)
@@ -204,7 +206,6 @@ def run_at_random(shards: ShardedNamespace, rng: random.Random) -> list[Claim]: 
     return running
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(8))
 def test_limits_hold_whichever_call_is_late_or_lost(shards: ShardedNamespace, seed: int) -> None:
     """Workers stall or die between any two calls. Never too many run, and in the end all have."""

@@ -16,6 +16,8 @@ from tests.work.tasks.tenants.test_turns import claimed_tenants, enqueue_for, se
 from tests.work.tasks.test_priority import MINUTE_MS
 from tests.work.tasks.test_priority import enqueue_aged as enqueue_with_priority
 
+pytestmark = pytest.mark.integration
+
 
 def enqueue_aged(
     shard: ShardClient, minutes: int, *, priority: str = "normal", **options: Any

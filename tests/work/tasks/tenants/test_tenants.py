@@ -17,6 +17,8 @@ from tests.work.tasks.listed import listed
 from tests.work.tasks.tenants.found import find_tenant
 from tests.work.tasks.tenants.test_turns import claimed_tenants, enqueue_for, set_weights
 
+pytestmark = pytest.mark.integration
+
 BAD_WEIGHTS = [0, -1, 0.0009, 1001, float("nan"), float("inf"), True, "3"]
 BAD_NAMES = ["", " ", "a b", "a~b", "~", "ü", "-a", "a\nb", "x" * 101, 7]
 

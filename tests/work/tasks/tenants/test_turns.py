@@ -12,6 +12,8 @@ from tests.work.limits.limit_helpers import set_limit
 from tests.work.shard_client import ShardClient, error_body, task_requests
 from tests.work.tasks.test_priority import enqueue_aged
 
+pytestmark = pytest.mark.integration
+
 
 def enqueue_for(shard: ShardClient, tenant: str, amount: int = 1, **options: Any) -> list[str]:
     """Enqueue tasks of one tenant."""
@@ -38,7 +40,6 @@ def set_weights(shard: ShardClient, **weights: float) -> None:
 # -- turns -------------------------------------------------------------------------------------
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("at_once", [1, 7, 100])
 def test_small_tenants_run_beside_a_large_one(shard: ShardClient, at_once: int) -> None:
     """One has a thousand tasks; after a hundred turns, nine others have had their ten each."""
@@ -51,7 +52,6 @@ def test_small_tenants_run_beside_a_large_one(shard: ShardClient, at_once: int) 
     assert all(9 <= counts[f"small-{number}"] <= 10 for number in range(9))
 
 
-@pytest.mark.integration
 def test_a_large_claim_is_as_fair_as_single_ones(shard: ShardClient) -> None:
     """A worker with a hundred slots serves tenants like a hundred workers with one."""
     weights = {"a": 1, "b": 2.5, "c": 0.3, "d": 7}
@@ -90,7 +90,6 @@ def test_a_new_weight_takes_effect_at_once(shard: ShardClient) -> None:
     assert Counter(claimed_tenants(shard, 10))["slow"] >= 4
 
 
-@pytest.mark.integration
 def test_a_late_tenant_does_not_catch_up(shard: ShardClient) -> None:
     """It gets no thousand turns because another one had them before."""
     enqueue_for(shard, "there", 1100)
@@ -102,7 +101,6 @@ def test_a_late_tenant_does_not_catch_up(shard: ShardClient) -> None:
     assert Counter(claimed_tenants(shard, 20))["comes"] == 10
 
 
-@pytest.mark.integration
 def test_an_early_tenant_does_not_pay_for_the_past(shard: ShardClient) -> None:
     """It had all turns while it was alone, and shares like the others from then on."""
     enqueue_for(shard, "first", 1000)
@@ -238,7 +236,6 @@ def test_cancelled_tasks_take_no_turn(shard: ShardClient, at_once: int) -> None:
     assert 23 <= Counter(got)["fickle"] <= 27
 
 
-@pytest.mark.integration
 def test_cancelled_tasks_do_not_delay_other_tenants(shard: ShardClient) -> None:
     """However many one tenant has, each claim finds tasks of the others."""
     for task_id in enqueue_for(shard, "fickle", 300):

@@ -18,6 +18,8 @@ from tests.waiting import wait_until
 from tests.work.worker.child.suspending_tasks import kinds, lasting
 from tests.work.worker.worker_process import started
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize("task", ["steps", "sync_steps"])
 def test_killed_run_continues_after_its_last_checkpoint(

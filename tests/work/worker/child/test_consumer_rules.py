@@ -14,6 +14,8 @@ from coordq.work.worker.child.claiming.consumer_rules import EndedRun
 from coordq.work.worker.child.claiming.slots import ActiveClaim
 from tests.work.worker.child.test_slots import a_claim
 
+pytestmark = pytest.mark.integration
+
 
 def ended(
     kind: Any = "succeeded",

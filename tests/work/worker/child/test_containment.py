@@ -136,7 +136,6 @@ def run(client: Client, place: str, code: str) -> Any:
     return client.tasks.enqueue(place, {"code": code}, max_attempts=1).result(timeout=90)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("place", [*quick_in("thread"), "loop", "process"])
 def test_fork_can_be_terminated_at_once(shared: Client, place: str) -> None:
     """Pools end that way; the signal must neither be lost nor reach the worker."""
@@ -149,7 +148,6 @@ def test_pools_find_the_functions_of_the_tasks_file(shared: Client, place: str) 
     assert run(shared, place, "[*map(pool, ['fork', 'spawn', 'forkserver'])]") == [4, 4, 4]
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("place", [*quick_in("loop", "thread"), "process"])
 @pytest.mark.parametrize(
     ("end", "code"),
@@ -175,7 +173,6 @@ def test_fork_that_waits_runs_no_other_task(
     assert forking.result(timeout=90) == 0
 
 
-@pytest.mark.quick
 def test_fork_does_not_hide_the_crash_of_an_isolated_task(shared: Client) -> None:
     """It would keep the socket open whose end tells the worker."""
     with pytest.raises(TaskFailed, match="exited with code 3"):
@@ -233,7 +230,6 @@ def test_working_directory_is_restored(shared: Client, place: str) -> None:
     assert run(shared, "thread", "os.getcwd()") == str(Path.cwd())
 
 
-@pytest.mark.quick
 def test_working_directory_lasts_as_long_as_its_handler(shared: Client, tmp_path: Path) -> None:
     """The end of another task does not undo it, and an isolated task does not inherit it."""
     staying = shared.tasks.enqueue("thread", {"code": f"stay_in({str(tmp_path)!r})"})

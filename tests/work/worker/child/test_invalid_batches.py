@@ -18,6 +18,8 @@ from coordq.work.worker.child.running.executor import Executor
 from tests.claims import claim_of, error_of, executed
 from tests.raising import raises_code
 
+pytestmark = pytest.mark.integration
+
 
 def refuse_default(text: list[str] = []) -> None:  # noqa: B006 - refused for that
     """Has a default."""

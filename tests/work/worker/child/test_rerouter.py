@@ -16,6 +16,8 @@ from coordq.work.tasks.calls.heartbeat import HeartbeatRequest, heartbeat
 from coordq.work.worker.child.claiming.rerouter import DELAYS_S, Rerouter
 from tests.work.manual_worker import claim_task
 
+pytestmark = pytest.mark.integration
+
 NEWER = {"code_version": "v2", "queues": ["default"], "agents": [{"name": "a", "tasks": ["job"]}]}
 LOADING = {"code_version": "", "queues": []}
 
@@ -59,7 +61,6 @@ async def test_only_a_worker_that_could_take_the_task_is_waited_for(
     assert await pass_on(client, url) == version
 
 
-@pytest.mark.integration
 async def test_the_log_says_what_could_not_be_read(
     client: Client, url: str, caplog: pytest.LogCaptureFixture
 ) -> None:

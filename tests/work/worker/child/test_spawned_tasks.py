@@ -20,6 +20,8 @@ from tests.waiting import wait_until
 from tests.work.manual_worker import claim_task, succeed
 from tests.work.worker.worker_process import started
 
+pytestmark = pytest.mark.integration
+
 AGENT = """
     import asyncio
     import os

@@ -13,6 +13,8 @@ from coordq.testing import InProcessWorker
 from tests.servers import Server
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 LATER = coordq.Backoff.fixed(600)
 AT_ONCE = coordq.Backoff.fixed(0)
 
@@ -110,7 +112,6 @@ def test_a_repeated_error_is_stored_once(client: Client, redis_server: Server) -
     assert client.engine.execute(0, "GET", key).count(b"a" * 200) == 1
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("is_full", [False, True])
 def test_a_dead_letter_keeps_its_traceback_while_there_is_room(
     new_server: Callable[..., Server], *, is_full: bool

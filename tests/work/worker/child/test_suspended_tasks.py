@@ -25,6 +25,8 @@ from tests.waiting import wait_until
 from tests.work.worker.child.suspending_tasks import kinds, lasting
 from tests.work.worker.worker_process import started
 
+pytestmark = pytest.mark.integration
+
 
 def state_of(client: Client, task_id: str) -> str:
     return client.tasks.get(task_id).state.value
@@ -165,7 +167,6 @@ def test_waiting_for_a_task_may_have_a_timeout(
     wait_until_suspended(client, child_id(handle.id, "sleeper"))
 
 
-@pytest.mark.integration
 def test_sleeping_task_occupies_no_slot_and_costs_no_attempt(
     new_thread_worker: NewThreadWorker, client: Client, tmp_path: Path
 ) -> None:

@@ -15,6 +15,8 @@ from coordq.work.flows.flow import Flow
 from tests.fixtures.processes import NewThreadWorker
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 PANEL = """
     import asyncio
     from pathlib import Path
