@@ -42,6 +42,7 @@ class InProcessWorker:
     the worker logs a warning. At the end of the block, its thread is left behind.
 
     Unlike a real worker, it replays a task after each wait, so that a mistake shows in the test.
+    Its release is always `test`.
 
     It does not change the environment either, so set COORDQ_URL and COORDQ_NAMESPACE if handlers
     start threads or subprocesses that connect by themselves.
