@@ -116,7 +116,7 @@ def lua_root() -> Traversable:
 
 
 def _read(name: str) -> str:
-    return _read_below(lua_root(), name)
+    return _read_below(lua_root(), name)  # type: ignore[arg-type]  # paths are hashable
 
 
 @cache  # many scripts include the same libraries
