@@ -1,5 +1,5 @@
 # Generated from ../lookup.py by scripts/generate_sync_client.py: do not edit.
-"""Reads or deletes one flow, and reads its progress, for `client.flows`, plans and the leader."""
+"""Reads or deletes one flow, and reads its progress."""
 
 from __future__ import annotations
 

@@ -1,31 +1,29 @@
-"""Filters, pages and cursors of lists of tasks, and the rule that groups errors."""
+"""Filters and pages of lists of tasks, and the rule that groups errors."""
 
 from __future__ import annotations
 
-import base64
 import hashlib
 import re
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import lru_cache
-from typing import Final, TypedDict, Unpack
+from typing import TYPE_CHECKING, Final, TypedDict, Unpack
 
-from coordq.base.json_fields import JSONFields, dump_json, read_json
+from coordq.base.json_fields import JSONFields
 from coordq.base.names import check_is_text
-from coordq.base.untrusted_data import READ_ERRORS
-from coordq.errors import InvalidInput
 from coordq.work.tasks import arguments
-from coordq.work.tasks.listing.sources import Position, ScanRow, Source, TaskIndex
 from coordq.work.tasks.model import HELD, Task, TaskState
 from coordq.work.tasks.option_values import to_unix_ms
 from coordq.work.tasks.stored_error import MESSAGE_MAX
 
+if TYPE_CHECKING:
+    from coordq.work.tasks.listing.sources import ScanRow
+
 NEVER_MS: Final = 2**53
 NAMES_MAX: Final = 10
-_DIGEST_LENGTH: Final = 12
+DIGEST_LENGTH: Final = 12
 """In hex digits."""
 _ZEROS: Final = "".join("0" if chr(code).isdigit() else chr(code) for code in range(128))
 """Translates each digit to 0, so that similar messages share an entry of the cache."""
@@ -152,7 +150,7 @@ def group_key(kind: str, message: str) -> str:
 
 @lru_cache(maxsize=256)
 def _key_of_pattern(kind: str, message: str) -> str:
-    return _digest(f"{kind}\n{_VARIABLE.sub('#', message)}")
+    return short_digest(f"{kind}\n{_VARIABLE.sub('#', message)}")
 
 
 def group_errors(rows: Iterable[ScanRow]) -> list[ErrorGroup]:
@@ -180,33 +178,8 @@ def group_errors(rows: Iterable[ScanRow]) -> list[ErrorGroup]:
     return sorted(groups, key=lambda group: -group.count)
 
 
-def _digest(text: str) -> str:
+def short_digest(text: str) -> str:
+    """Returns a hash of `DIGEST_LENGTH` hex digits."""
     return hashlib.blake2b(
-        text.encode(errors="replace"), digest_size=_DIGEST_LENGTH // 2
+        text.encode(errors="replace"), digest_size=DIGEST_LENGTH // 2
     ).hexdigest()
-
-
-def write_cursor(positions: Mapping[Source, Position], wanted: Selection) -> str:
-    """Encodes the positions of a search, with a checksum that also covers its filters."""
-    entries = [[*source, position] for source, position in positions.items()]
-    encoded = base64.urlsafe_b64encode(dump_json(entries)).decode().rstrip("=")
-    return _digest(f"{wanted}{encoded}") + encoded
-
-
-def read_cursor(cursor: object, wanted: Selection) -> dict[Source, Position]:
-    """Decodes what `write_cursor` returned. Raises InvalidInput (invalid-cursor)."""
-    text = cursor if isinstance(cursor, str) else ""
-    checksum = text[:_DIGEST_LENGTH]
-    encoded = text[_DIGEST_LENGTH:]
-    if checksum == _digest(f"{wanted}{encoded}"):
-        with suppress(*READ_ERRORS):
-            entries = read_json(base64.urlsafe_b64decode(encoded + "=="))
-            return {
-                Source(TaskIndex(index), shard): Position(str(position))
-                for index, shard, position in entries
-            }
-    raise InvalidInput(
-        "The cursor is not one of this list. Pass the cursor of the previous page with the same "
-        "filters, or begin again without a cursor.",
-        code="invalid-cursor",
-    )

@@ -17,7 +17,7 @@ from coordq.engine.call import PAGE
 from coordq.engine.schema import read_time
 from coordq.work.tasks.calls.queries import by_shard
 from coordq.work.tasks.listing import calls
-from coordq.work.tasks.listing.model import Selection, TaskPage, read_cursor, write_cursor
+from coordq.work.tasks.listing.model import Selection, TaskPage
 from coordq.work.tasks.listing.sources import (
     SHOWN_ORDER,
     START,
@@ -27,6 +27,8 @@ from coordq.work.tasks.listing.sources import (
     Source,
     TaskIndex,
     merge_scans,
+    read_cursor,
+    write_cursor,
 )
 from coordq.work.tasks.model import HELD_RETRY_MAX_MS, Task, TaskState
 

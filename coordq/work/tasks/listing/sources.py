@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import base64
 import heapq
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from enum import StrEnum
 from typing import Final, NamedTuple, NewType
 
+from coordq.base.json_fields import dump_json, read_json
+from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.codes import FLAG, STATE
+from coordq.errors import InvalidInput
+from coordq.work.tasks.listing.model import DIGEST_LENGTH, Selection, short_digest
 
 Position = NewType("Position", str)
 """Where a scan of an index continues. Only the script that scans the index interprets it."""
@@ -122,3 +128,29 @@ def _steps(source: Source, scan: Scan, *, by_time: bool) -> Iterator[_Step]:
 
 def _merge_order(step: _Step) -> tuple[int, int, int]:
     return step.rank, SHOWN_ORDER[step.source.task_index], step.source.shard
+
+
+def write_cursor(positions: Mapping[Source, Position], wanted: Selection) -> str:
+    """Encodes the positions of a search, with a checksum that also covers its filters."""
+    entries = [[*source, position] for source, position in positions.items()]
+    encoded = base64.urlsafe_b64encode(dump_json(entries)).decode().rstrip("=")
+    return short_digest(f"{wanted}{encoded}") + encoded
+
+
+def read_cursor(cursor: object, wanted: Selection) -> dict[Source, Position]:
+    """Decodes what `write_cursor` returned. Raises InvalidInput (invalid-cursor)."""
+    text = cursor if isinstance(cursor, str) else ""
+    checksum = text[:DIGEST_LENGTH]
+    encoded = text[DIGEST_LENGTH:]
+    if checksum == short_digest(f"{wanted}{encoded}"):
+        with suppress(*READ_ERRORS):
+            entries = read_json(base64.urlsafe_b64decode(encoded + "=="))
+            return {
+                Source(TaskIndex(index), shard): Position(str(position))
+                for index, shard, position in entries
+            }
+    raise InvalidInput(
+        "The cursor is not one of this list. Pass the cursor of the previous page with the same "
+        "filters, or begin again without a cursor.",
+        code="invalid-cursor",
+    )
