@@ -189,7 +189,7 @@ def test_doctor_mentions_dead_messages(shell: Shell, client: Client) -> None:
     )
 
     assert "orders.created" in found["message"]
-    assert found["message"].endswith("coordq bus dead-letter list")
+    assert found["message"].endswith("`coordq bus dead-letter list`")
 
 
 def test_dead_letters_are_purged_by_filter(shell: Shell, client: Client) -> None:

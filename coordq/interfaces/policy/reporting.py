@@ -14,7 +14,6 @@ from typing import Final, NamedTuple
 from coordq import errors
 from coordq.base.content_hash import digest
 from coordq.interfaces.policy.tokens import Caller
-from coordq.work.tasks.argument_errors import ValidatorCrashed
 from coordq.work.tasks.model import Task, TaskState
 
 ERROR_ID_LENGTH: Final = 12
@@ -89,9 +88,9 @@ def public_task_error(task: Task) -> ErrorForCaller | None:
     reason = str(task.reason or "exception").partition(":")[0]
     message = str(task.error.get("message") or reason)
     kind = str(task.error.get("type"))
-    if reason == "rejected" or (
-        reason == "invalid-arguments" and kind != ValidatorCrashed.__name__
-    ):
+    # The text of a validator's unexpected exception is as private as that of the handler's.
+    has_bad_arguments = reason == "invalid-arguments" and not task.error.get("validator_crashed")
+    if reason == "rejected" or has_bad_arguments:
         return ErrorForCaller(reason, message)
     if reason == "approval-rejected":  # who rejected it, and their note, are for the team
         return ErrorForCaller(reason, "The task needed an approval, which was rejected.")

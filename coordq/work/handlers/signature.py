@@ -31,7 +31,6 @@ from coordq.work.handlers.injection import (
     resolve_hint,
 )
 from coordq.work.tasks.argument_errors import (
-    ValidatorCrashed,
     explain_problems,
     invalid_argument,
     no_such_parameter,
@@ -608,7 +607,8 @@ class Signature:
         get_details = getattr(error, "errors", None)
         if get_details is None:
             invalid = self._invalid("", f"they cannot be checked: {first_line(error)}")
-            return ValidatorCrashed(invalid.message, code=invalid.code, **invalid.facts)
+            facts = {**invalid.facts, "validator_crashed": True}
+            return InvalidArguments(invalid.message, code=invalid.code, **facts)
         problems: list[ErrorDetails] = get_details(include_url=False, include_context=False)
         return explain_problems(self.task, self.parameters, problems, self.secret_names)
 

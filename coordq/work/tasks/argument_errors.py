@@ -13,10 +13,6 @@ if TYPE_CHECKING:
     from pydantic_core import ErrorDetails
 
 
-class ValidatorCrashed(InvalidArguments):
-    """A validator has raised an unexpected exception, whose text the servers hide from callers."""
-
-
 def explain_problems(
     task: str,
     parameters: Collection[str],

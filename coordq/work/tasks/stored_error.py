@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from coordq.base.json_fields import dump_json, read_json
 from coordq.base.untrusted_data import READ_ERRORS
-from coordq.errors import CoordqError, TaskFailed
+from coordq.errors import CoordqError, InvalidArguments, TaskFailed
 from coordq.work.tasks.control_exceptions import ControlException, Retry
 
 MESSAGE_MAX: Final = 2_000
@@ -78,20 +78,21 @@ def error_fields(error: BaseException) -> dict[str, Any]:
         "type": type(reported).__name__,
         **({"code": _without_escapes(code)} if code else {}),
         "message": stored_message(message_of(reported)),
-        **_retry_order(reported),
+        **_facts_for_readers(reported),
         "traceback": _valid_unicode(_trace(reported)),
         **vars(reported).get(ORIGIN, {}),
         **vars(error).get(ORIGIN, {}),
     }
 
 
-def _retry_order(error: BaseException) -> dict[str, Any]:
-    """Returns the field with the tasks that a failed plan tells the user to retry, if any.
-
-    The task that waits for the plan fails with the plan's message, and so gets the field too.
-    """
+def _facts_for_readers(error: BaseException) -> dict[str, Any]:
+    """Returns the facts of an error that coordq itself reads later, so it needs no message."""
+    if isinstance(error, InvalidArguments) and error.facts.get("validator_crashed"):
+        return {"validator_crashed": True}
     if not isinstance(error, TaskFailed):
         return {}
+    # The tasks that a failed plan tells the user to retry. The task that waits for the plan fails
+    # with the plan's message, and so gets the field too.
     stored = error.facts.get("error")
     facts = stored if isinstance(stored, dict) else error.facts
     return {"retry_order": facts["retry_order"]} if "retry_order" in facts else {}

@@ -11,6 +11,7 @@ import pytest
 
 from coordq import Agent, AsyncClient, connect, connect_async, errors, new_id
 from coordq.base.json_fields import read_json
+from coordq.errors import InvalidArguments
 from coordq.interfaces.policy.api import CallerPolicy
 from coordq.interfaces.policy.flows import get_task_or_flow
 from coordq.interfaces.policy.memory import CallerMemory, hidden_tags
@@ -18,7 +19,6 @@ from coordq.interfaces.policy.reporting import log_call, public_error, public_ta
 from coordq.interfaces.policy.tokens import Caller
 from coordq.testing import run_burst
 from coordq.work.claims.model import PLAN_ITEMS_QUEUE
-from coordq.work.tasks.argument_errors import ValidatorCrashed
 from coordq.work.tasks.model import TaskState
 from coordq.work.tasks.stored_error import error_body
 
@@ -285,7 +285,8 @@ async def test_a_caller_hears_only_the_errors_of_a_task_that_were_written_for_it
         assert error
         assert (error.code, "secret" in error.message) == (code, is_shown)
         assert ("(exception)" in error.message) == (reason is None)
-    crash = read_json(error_body(ValidatorCrashed("secret"), "invalid-arguments"))
+    crashed = InvalidArguments("secret", validator_crashed=True)
+    crash = read_json(error_body(crashed, "invalid-arguments"))
     hidden = public_task_error(replace(task, error=crash, state=TaskState.FAILED))
     assert hidden
     assert (hidden.code, "secret" in hidden.message) == ("task-failed", False)
