@@ -128,6 +128,7 @@ nav:
           - agents/budgets.md
           - agents/token-limits.md
           - agents/streaming.md
+          - agents/chat-pages.md
           - agents/circuit-breakers.md
           - agents/pydantic-ai.md
           - agents/langgraph.md

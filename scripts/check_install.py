@@ -63,6 +63,11 @@ with coordq.connect() as client:
         finally:
             server.terminate()
 """,
+    "ag-ui": """
+from ag_ui.core import RunAgentInput
+from coordq.integrations.ag_ui import resumed_task_id
+assert resumed_task_id(RunAgentInput(thread_id="t", run_id="r", messages=[])) is None
+""",
     "django": """
 import django, django.conf, django.core.management
 django.conf.settings.configure(INSTALLED_APPS=["coordq.integrations.django"])

@@ -24,6 +24,7 @@ from coordq.base.durations import Duration
 from coordq.base.names import KEY_MAX
 from coordq.base.wording import warn_once
 from coordq.errors import ApprovalRejected, InvalidInput, InvalidOption
+from coordq.integrations.agent_events import emit_approval
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.current import current_context, refuse_agent
 from coordq.work.handlers.replay.errors.final_errors import causes, mark_final
@@ -119,7 +120,12 @@ class ModelOptions:
     """The options that all adapters have. Raises InvalidOption."""
 
     def __init__(
-        self, *, limits: Sequence[str], emit: bool, cost: Callable[[Any], float] | None
+        self,
+        *,
+        limits: Sequence[str],
+        emit: bool,
+        cost: Callable[[Any], float] | None,
+        events: bool = False,
     ) -> None:
         check_limits(limits)
         if limits and cost is not None:
@@ -130,6 +136,7 @@ class ModelOptions:
             )
         self.limits = tuple(limits)
         self.emit = emit
+        self.events = events
         self._cost = cost
 
     def spend(self, answer: object, *, model: str | None, tokens: int) -> None:
@@ -265,10 +272,12 @@ class ToolDecision:
 
 
 async def ask_approval(
-    ctx: Context, key: str, *, tool: str, args: object, timeout: Duration | None
+    ctx: Context, key: str, *, tool: str, args: object, timeout: Duration | None, emits: bool
 ) -> ToolDecision:
     """Waits for the decision about one call of a tool. Raises WaitExpired."""
     proposal = {"tool": tool, "args": args}
+    if emits:
+        await emit_approval(ctx, short_key(key), tool)
     try:
         approval = await ctx.wait_approval(short_key(key), proposal=proposal, timeout=timeout)
     except ApprovalRejected as error:

@@ -107,7 +107,7 @@ def test_the_image_has_the_extras_of_all_commands_and_stores() -> None:
     root = DEPLOY.parents[1]
     project = tomllib.loads((root / "pyproject.toml").read_text())["project"]
     for_the_code_of_tasks = {"django", "fake", "otel", "rq", "semantic", "sentry"}
-    for_the_code_of_tasks |= {"langchain", "openai-agents", "pydantic-ai"}
+    for_the_code_of_tasks |= {"ag-ui", "langchain", "openai-agents", "pydantic-ai"}
     (installed,) = re.findall(r'pip install "\.\[(.*)\]"', (root / "Dockerfile").read_text())
 
     assert (

@@ -88,6 +88,8 @@ class GraphRun(BaseCallbackHandler):
         self.ctx = ctx
         self.fatal_error: Exception | None = None
         """It ends the run, even if middleware has turned it into an answer."""
+        self.emits_events = False
+        """Whether one of its models has the option `events`, which also applies to approvals."""
         self.interrupt_keys: dict[str, str] = {}
         """By the id of the interrupt."""
         self.failed_tools: dict[object, str] = {}

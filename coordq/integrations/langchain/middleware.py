@@ -39,6 +39,7 @@ class CoordqMiddleware(AgentMiddleware[Any, Any, Any]):
     Args:
         limits: Each model call waits for room in these limits, with an estimate of its tokens.
         emit: Whether the model's text is streamed to the task's output. Defaults to True.
+        events: Whether tool calls, their results and approvals are streamed too, as AG-UI events.
         cost: Returns the units that an answer spends of the task's budget, instead of its tokens.
 
     Raises:
@@ -50,9 +51,10 @@ class CoordqMiddleware(AgentMiddleware[Any, Any, Any]):
         *,
         limits: Sequence[str] = (),
         emit: bool = True,
+        events: bool = False,
         cost: Callable[[AIMessage], float] | None = None,
     ) -> None:
-        self._options = agent_steps.ModelOptions(limits=limits, emit=emit, cost=cost)
+        self._options = agent_steps.ModelOptions(limits=limits, emit=emit, cost=cost, events=events)
 
     def wrap_model(self, model: ModelT) -> ModelT:
         """Returns a copy of a chat model whose `invoke` and `ainvoke` are steps with these options.

@@ -5,16 +5,18 @@ from __future__ import annotations
 from contextlib import aclosing, closing
 from dataclasses import dataclass
 from functools import cache
+from itertools import takewhile
 from typing import Any, Final
 
 from langchain_core.exceptions import ModelError
 from langchain_core.language_models import BaseChatModel
-from langchain_core.messages import BaseMessage, message_chunk_to_message
+from langchain_core.messages import AIMessage, BaseMessage, ToolMessage, message_chunk_to_message
 from langchain_core.runnables import RunnableBinding, ensure_config
 from langgraph.constants import TAG_NOSTREAM
 
 from coordq.errors import BudgetExceeded
 from coordq.integrations import agent_steps
+from coordq.integrations.agent_events import emit_tool_call, emit_tool_result
 from coordq.integrations.agent_steps import ModelOptions, unsupported
 from coordq.integrations.langchain.blocking import call_blocking
 from coordq.integrations.langchain.graph_run import current_run, task_context
@@ -76,6 +78,7 @@ class _ModelCall:
 
     async def run(self) -> Any:
         run = current_run()
+        run.emits_events |= self._options.events
         if stored := run.repeated_answer():
             return _ANSWERS.load(stored)
         limits = self._options.limits
@@ -98,6 +101,9 @@ class _ModelCall:
         return agent_steps.estimate_tokens([*map(_sent_part, messages), self.settings], max_tokens)
 
     async def _attempt(self) -> Any:
+        emits_events = self._options.events and self._is_for_readers()
+        if emits_events:
+            await self._emit_results()
         try:
             answer = await agent_steps.ask_provider(self._ask())
         except ModelError as error:
@@ -107,7 +113,17 @@ class _ModelCall:
         tokens = (answer.usage_metadata or {}).get("total_tokens", 0)
         name = answer.response_metadata.get("model_name")
         self._options.spend(answer, model=name, tokens=tokens)
+        for call in answer.tool_calls if emits_events else ():
+            await emit_tool_call(self.ctx, call["id"], call["name"], call["args"])
         return _ANSWERS.dump(answer)
+
+    async def _emit_results(self) -> None:
+        """Emits the results of tools that this call passes to the model for the first time."""
+        messages = self.messages if isinstance(self.messages, list) else []
+        unread = takewhile(lambda message: not isinstance(message, AIMessage), reversed(messages))
+        for message in reversed(list(unread)):
+            if isinstance(message, ToolMessage):
+                await emit_tool_result(self.ctx, message.tool_call_id, message.content)
 
     async def _ask(self) -> Any:
         model = _for_one_request(self.model)

@@ -150,7 +150,12 @@ class _AgentRunner:
 
     async def _decide(self, ctx: Any, key: str, call: Any) -> dict[str, Any]:
         decision = await agent_steps.ask_approval(
-            ctx, key, tool=call["name"], args=call["args"], timeout=self.approval_timeout
+            ctx,
+            key,
+            tool=call["name"],
+            args=call["args"],
+            timeout=self.approval_timeout,
+            emits=graph_run.current_run().emits_events,
         )
         if native := _native_decision(decision.value):
             return native

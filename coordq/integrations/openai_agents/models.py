@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import copy
+from collections.abc import AsyncIterator
 from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
+from itertools import count, takewhile
 from typing import Any, Final
 
 import agents
 from agents.usage import deserialize_usage, serialize_usage
+from openai.types import responses
 from openai.types.responses import Response
 
 from coordq.integrations import agent_steps
+from coordq.integrations.agent_events import emit_tool_call, emit_tool_result
 from coordq.integrations.agent_steps import unsupported
 from coordq.integrations.openai_agents.run import SdkRun, current_run, tracing_to
 from coordq.work.handlers.replay.errors.final_errors import mark_final
@@ -20,6 +24,23 @@ from coordq.work.handlers.replay.errors.final_errors import mark_final
 _ORIGINAL: Final = "_coordq_original"
 _CUT_OFF: Final = ("response.incomplete", "finish_reason='length'")
 _PLAIN_FIELDS: Final = ("response_id", "request_id", "raw_usage", "checkpoint_reason", "end_turn")
+_POSITIONAL: Final = (
+    "system_instructions",
+    "input",
+    "model_settings",
+    "tools",
+    "output_schema",
+    "handoffs",
+    "tracing",
+)
+"""The parameters of `Model.stream_response` that the SDK passes by position."""
+_USAGE_DETAILS: Final = ("input_tokens_details", "output_tokens_details")
+_EVENTS: Final[dict[str, Any]] = {
+    "output_item.added": responses.ResponseOutputItemAddedEvent,
+    "output_text.delta": responses.ResponseTextDeltaEvent,
+    "output_item.done": responses.ResponseOutputItemDoneEvent,
+    "completed": responses.ResponseCompletedEvent,
+}
 
 
 def durable_model(model: Any) -> Any:
@@ -46,9 +67,33 @@ class DurableProvider(agents.ModelProvider):
 
 
 def _stream_response(model: agents.Model, *args: Any, **request: Any) -> Any:
-    if current_run.get() is not None:
-        raise unsupported("as_tool(on_stream=...)", "Call ctx.emit from the agent's tools instead")
-    return model.stream_response(*args, **request)
+    if current_run.get() is None:
+        return model.stream_response(*args, **request)
+    return _events_of_step(model, dict(zip(_POSITIONAL, args, strict=False)) | request)
+
+
+async def _events_of_step(model: agents.Model, request: dict[str, Any]) -> AsyncIterator[Any]:
+    """Yields the events of a stream from its stored response, so they are the same in each run."""
+    answer = await _get_response(model, **request)
+    numbers = count()
+    for index, item in enumerate(answer.output):
+        place = {"output_index": index, "item": item}
+        yield _event("output_item.added", next(numbers), **place)
+        texts = item.content if item.type == "message" else ()
+        for part, text in enumerate(texts):
+            if text.type == "output_text":
+                where = {"item_id": item.id, "output_index": index, "content_index": part}
+                yield _event("output_text.delta", next(numbers), delta=text.text, **where)
+        yield _event("output_item.done", next(numbers), **place)
+    fields: dict[str, Any] = {"id": answer.response_id, "usage": serialize_usage(answer.usage)}
+    fields["usage"] |= {name: getattr(answer.usage, name).to_dict() for name in _USAGE_DETAILS}
+    response = Response.construct(status="completed", **fields)
+    response.output = answer.output
+    yield _event("completed", next(numbers), response=response)
+
+
+def _event(kind: str, number: int, **fields: Any) -> Any:
+    return _EVENTS[kind].model_construct(type=f"response.{kind}", sequence_number=number, **fields)
 
 
 async def _get_response(model: agents.Model, **request: Any) -> agents.ModelResponse:
@@ -91,6 +136,8 @@ def _is_structured(request: dict[str, Any]) -> bool:
 
 
 async def _call(run: SdkRun, model: agents.Model, request: dict[str, Any]) -> Any:
+    if run.emits_events:
+        await _emit_results(run, request["input"])
     is_streamed = run.emits and not _is_structured(request)
     answer = _stream(run, model, request) if is_streamed else model.get_response(**request)
     try:
@@ -103,11 +150,24 @@ async def _call(run: SdkRun, model: agents.Model, request: dict[str, Any]) -> An
             _spend(run, model, agents.ModelResponse([], usage, None))
         raise
     _spend(run, model, response)
+    for item in response.output if run.emits_events else ():
+        if item.type == "function_call":
+            await emit_tool_call(run.ctx, item.call_id, item.name, item.arguments)
     return {
         "output": [item.to_dict(mode="json", warnings=False) for item in response.output],
         "usage": serialize_usage(response.usage),
         **{name: getattr(response, name) for name in _PLAIN_FIELDS},
     }
+
+
+async def _emit_results(run: SdkRun, items: Any) -> None:
+    """Emits the results of tools that a request passes to the model for the first time."""
+
+    def is_result(item: Any) -> bool:
+        return isinstance(item, dict) and item.get("type") == "function_call_output"
+
+    for item in reversed(list(takewhile(is_result, reversed(items)))):
+        await emit_tool_result(run.ctx, item["call_id"], item["output"])
 
 
 def _load(stored: dict[str, Any]) -> agents.ModelResponse:

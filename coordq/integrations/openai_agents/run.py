@@ -33,6 +33,7 @@ class SdkRun:
     """The SDK's trace, which is current only inside steps, so that a replay adds nothing to it."""
     options: ModelOptions
     emits: bool = False
+    emits_events: bool = False
     turn: int = 0
     owner: object = None
     """Identifies the call of the SDK's runner whose agents belong to this run."""

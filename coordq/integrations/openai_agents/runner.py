@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
 from functools import partial, wraps
 from typing import Any, Final, NoReturn, TypeVar, cast
@@ -85,7 +85,7 @@ class DurableAgent(agents.Agent[TContext]):
     ) -> agents.FunctionTool:
         """Returns a tool in which this agent has steps and approvals of its own.
 
-        It takes the options of `agents.Agent.as_tool` as keywords, except for `on_stream`.
+        It takes the options of `agents.Agent.as_tool` as keywords.
         """
         tool = super().as_tool(tool_name, tool_description, **_durable_options(options))
         return without_step(tool)
@@ -109,6 +109,7 @@ class DurableRunner:
     Args:
         limits: Each model call waits for room in these limits, with an estimate of its tokens.
         emit: Whether the model's text is streamed to the task's output. Defaults to True.
+        events: Whether tool calls, their results and approvals are streamed too, as AG-UI events.
         cost: Returns the units that a response spends of the task's budget. By default its tokens.
         approval_timeout: The time after which the wait for an approval raises WaitExpired.
 
@@ -121,10 +122,11 @@ class DurableRunner:
         *,
         limits: Sequence[str] = (),
         emit: bool = True,
+        events: bool = False,
         cost: Callable[[agents.ModelResponse], float] | None = None,
         approval_timeout: Duration | None = None,
     ) -> None:
-        self._options = agent_steps.ModelOptions(limits=limits, emit=emit, cost=cost)
+        self._options = agent_steps.ModelOptions(limits=limits, emit=emit, cost=cost, events=events)
         self._approval_timeout = approval_timeout
 
     @_needs_instance
@@ -153,6 +155,63 @@ class DurableRunner:
         if ctx is None:
             agent_steps.warn_if_in_listener(starting_agent.name)
             return await agents.Runner.run(starting_agent, input, **options)
+        async with self._start_run(ctx, starting_agent, run_id, options) as (run, durable_options):
+            given: Any = input
+            while True:
+                with _calling_sdk(run), _translating_errors():
+                    result = await agents.Runner.run(starting_agent, given, **durable_options)
+                if not result.interruptions:
+                    return result
+                given = await self._answer_interruptions(run, result)
+
+    def run_streamed(
+        self,
+        starting_agent: agents.Agent[Any],
+        input: str | list[agents.TResponseInputItem] | agents.RunState[Any],  # noqa: A002 - as in the SDK
+        *,
+        run_id: str | None = None,
+        **options: Any,
+    ) -> agents.RunResultStreaming:
+        """Runs an agent like `run`, while you iterate over `stream_events()` of the result.
+
+        The events are the same in every replay. So those of a model call come when its answer is
+        complete, with one delta for each text. The task's own stream has the text while the model
+        is writing it. Outside a task this only calls `agents.Runner.run_streamed`.
+        """
+        ctx = find_async_context()
+        if ctx is None:
+            agent_steps.warn_if_in_listener(starting_agent.name)
+            return agents.Runner.run_streamed(starting_agent, input, **options)
+
+        async def events() -> AsyncIterator[agents.StreamEvent]:
+            starting = self._start_run(ctx, starting_agent, run_id, options)
+            async with starting as (run, durable_options):
+                given: Any = input
+                while True:
+                    with _calling_sdk(run):
+                        result = agents.Runner.run_streamed(
+                            starting_agent, given, **durable_options
+                        )
+                    streamed.latest = result
+                    with _translating_errors():
+                        async for event in result.stream_events():
+                            yield event
+                    if not result.interruptions:
+                        return
+                    given = await self._answer_interruptions(run, result)
+
+        streamed = _StreamedResult(events())
+        return cast("agents.RunResultStreaming", streamed)
+
+    @asynccontextmanager
+    async def _start_run(
+        self,
+        ctx: Context,
+        starting_agent: agents.Agent[Any],
+        run_id: str | None,
+        options: dict[str, Any],
+    ) -> AsyncIterator[tuple[SdkRun, dict[str, Any]]]:
+        """Yields a new run, and the options with which the SDK's runner has to be called."""
         outer = current_run.get()
         name = starting_agent.name if run_id is None else f"{starting_agent.name}[{run_id}]"
         name = f"{outer.name}/{name}" if outer else name
@@ -161,40 +220,32 @@ class DurableRunner:
         given_config = options.get("run_config")
         config = _as_config(given_config or {})
         options = _durable_options(options | {"run_config": config})
-        emits = self._options.emit and outer is None  # not the agent of a guardrail or a tool
         try:
-            with _trace_for(ctx, config, outer) as trace, tracing_to(_NO_TRACE):
-                run = SdkRun(ctx, name, trace, self._options, emits=emits)
+            with _trace_for(ctx, config, outer) as trace:
+                run = SdkRun(ctx, name, trace, self._options)
+                if outer is None:  # readers do not see the agent of a guardrail or a tool
+                    run.emits = self._options.emit
+                    run.emits_events = self._options.events
                 run.has_hooks = options.get("hooks") is not None
-                with set_temporarily(current_run, run):
-                    return await self._run_to_its_end(run, starting_agent, input, options)
+                yield run, options
         finally:
             if given_config is None:
                 await config.model_provider.aclose()
-
-    def run_streamed(self, *_args: Any, **_options: Any) -> NoReturn:
-        """Raises Refused, since a replay has no events."""
-        raise unsupported("run_streamed", "Await run, and read its text with handle.stream()")
 
     def run_sync(self, *_args: Any, **_options: Any) -> NoReturn:
         """Raises Refused, since steps cannot be awaited on another event loop."""
         raise unsupported("run_sync", "Make the handler async, and await run")
 
-    async def _run_to_its_end(
-        self, run: SdkRun, agent: agents.Agent[Any], given: Any, options: dict[str, Any]
-    ) -> agents.RunResult:
-        while True:
-            run.owner = None
-            result = await _run_until_interrupted(agent, given, options)
-            if not result.interruptions:
-                return result
-            given = result.to_state()
-            for item in result.interruptions:
-                denial = await self._ask_approval(run, item)
-                if denial is None:
-                    given.approve(item)
-                else:
-                    given.reject(item, rejection_message=denial)
+    async def _answer_interruptions(self, run: SdkRun, result: Any) -> agents.RunState[Any]:
+        """Waits for the approvals that a result asks for, and returns the state to resume."""
+        state: agents.RunState[Any] = result.to_state()
+        for item in result.interruptions:
+            denial = await self._ask_approval(run, item)
+            if denial is None:
+                state.approve(item)
+            else:
+                state.reject(item, rejection_message=denial)
+        return state
 
     async def _ask_approval(self, run: SdkRun, item: agents.ToolApprovalItem) -> str | None:
         """Returns None if the call may run, or else what the model is told."""
@@ -210,18 +261,47 @@ class DurableRunner:
         if may_be_invalid(item, args):
             key += " with unexpected arguments"
         decision = await agent_steps.ask_approval(
-            run.ctx, key, tool=str(item.name), args=args, timeout=self._approval_timeout
+            run.ctx,
+            key,
+            tool=str(item.name),
+            args=args,
+            timeout=self._approval_timeout,
+            emits=run.options.events,
         )
         if decision.args is not None:  # the SDK can approve a call only as it is
             return agent_steps.ask_for_change({"args": decision.args})
         return decision.denial
 
 
-async def _run_until_interrupted(
-    agent: agents.Agent[Any], given: Any, options: dict[str, Any]
-) -> agents.RunResult:
+class _StreamedResult:
+    """Stands for the SDK's `RunResultStreaming`, of which each approval creates a new one."""
+
+    def __init__(self, events: AsyncIterator[agents.StreamEvent]) -> None:
+        self._events = events
+        self.latest: agents.RunResultStreaming | None = None
+
+    def stream_events(self) -> AsyncIterator[agents.StreamEvent]:
+        return self._events
+
+    def __getattr__(self, name: str) -> Any:
+        if self.latest is None:
+            raise AttributeError(f"{name} is available only once you iterate over stream_events().")
+        return getattr(self.latest, name)
+
+
+@contextmanager
+def _calling_sdk(run: SdkRun) -> Iterator[None]:
+    """Makes the agents that the SDK's runner starts inside the block a part of a run."""
+    run.owner = None
+    with tracing_to(_NO_TRACE), set_temporarily(current_run, run):
+        yield
+
+
+@contextmanager
+def _translating_errors() -> Iterator[None]:
     try:
-        return await agents.Runner.run(agent, given, **options)
+        yield
+        return  # noqa: TRY300 - the cause below is raised outside the `except` block
     except agents.UserError as error:
         # The SDK wraps what a tool raises, but a handler may want to catch BudgetExceeded.
         cause = coordq_cause(error)
@@ -266,17 +346,24 @@ def _check_agent(users_filter: Any, call: Any) -> Any:
     return users_filter(call) if users_filter else call.model_data
 
 
+@contextmanager
 def _trace_for(
     ctx: Context, config: agents.RunConfig, outer: SdkRun | None
-) -> AbstractContextManager[agents.Trace]:
-    if config.tracing_disabled:
-        return nullcontext(_NO_TRACE)
-    if existing := outer.trace if outer else agents.get_current_trace():
-        return nullcontext(existing)
-    return agents.trace(
+) -> Iterator[agents.Trace]:
+    """Yields the trace of a run. It does not become current, since only steps may add to it."""
+    existing = outer.trace if outer else agents.get_current_trace()
+    if config.tracing_disabled or existing:
+        yield existing if existing and not config.tracing_disabled else _NO_TRACE
+        return
+    trace = agents.trace(
         config.workflow_name,
         trace_id=config.trace_id,
         group_id=config.group_id or ctx.task_id,
         metadata=config.trace_metadata,
         tracing=config.tracing,
     )
+    trace.start()
+    try:
+        yield trace
+    finally:
+        trace.finish()

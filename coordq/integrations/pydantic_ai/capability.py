@@ -25,7 +25,7 @@ from pydantic_ai.output import OutputContext
 from coordq.base.durations import Duration
 from coordq.errors import InvalidInput
 from coordq.integrations import agent_steps
-from coordq.integrations.pydantic_ai import retries
+from coordq.integrations.pydantic_ai import retries, tool_events
 from coordq.integrations.pydantic_ai.outputs import OutputFunction
 from coordq.integrations.pydantic_ai.proposals import proposed_args
 from coordq.integrations.pydantic_ai.span_usage import take_over_span_usage
@@ -51,6 +51,7 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
     Args:
         limits: each model call waits for room in these limits, with an estimate of its tokens.
         emit: stream the model's text to the task's output. It needs a model that can stream.
+        events: also stream tool calls, their results and approvals, as AG-UI events.
         cost: the units that a response spends of the task's budget. Default: its tokens.
         approvals: let tools with `requires_approval=True` wait for `client.tasks.approve`.
         approval_timeout: the time after which such a wait raises WaitExpired.
@@ -79,6 +80,7 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
         *,
         limits: Sequence[str] = (),
         emit: bool = True,
+        events: bool = False,
         cost: Callable[[ai.ModelResponse], float] | None = None,
         approvals: bool = True,
         approval_timeout: Duration | None = None,
@@ -88,7 +90,7 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
     ) -> None:
         handler = self._emit_text if emit else event_stream_handler
         super().__init__(models=models, event_stream_handler=handler, name=name)
-        self._options = agent_steps.ModelOptions(limits=limits, emit=emit, cost=cost)
+        self._options = agent_steps.ModelOptions(limits=limits, emit=emit, cost=cost, events=events)
         self._users_handler = event_stream_handler
         self._approvals = approvals
         self._approval_timeout = approval_timeout
@@ -187,7 +189,12 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
             key = _key(self.name, ctx, f"{call.tool_name}[{call.tool_call_id}]")
             args = proposed_args(ctx, requests, call)
             decision = await agent_steps.ask_approval(
-                task, key, tool=call.tool_name, args=args, timeout=self._approval_timeout
+                task,
+                key,
+                tool=call.tool_name,
+                args=args,
+                timeout=self._approval_timeout,
+                emits=self._options.events,
             )
             if decision.denial is None:
                 results.approvals[call.tool_call_id] = ai.ToolApproved(override_args=decision.args)
@@ -237,6 +244,8 @@ class _StepBackend(durable.JournalCallableOperationBackend[Any]):
         async def spending(params: Any) -> Any:
             if isinstance(operation.operation_id, durable.ModelRequestId):
                 params = _without_sdk_retries(params)
+                if self._options.events:
+                    await tool_events.emit_results(params)
             result = await operation.handler(params)
             response = getattr(result, "response", result)
             if isinstance(response, ai.ModelResponse) and find_async_context():
@@ -245,6 +254,10 @@ class _StepBackend(durable.JournalCallableOperationBackend[Any]):
                 usage = response.usage
                 _current_steps().span_usage.incr(usage)
                 self._options.spend(response, model=response.model_name, tokens=usage.total_tokens)
+                if self._options.events and isinstance(
+                    operation.operation_id, durable.ModelRequestId
+                ):
+                    await tool_events.emit_calls(params, response)
             return result
 
         handler: Any = spending if operation.config_role == "model" else operation.handler

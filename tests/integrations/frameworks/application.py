@@ -25,6 +25,7 @@ class Job:
     prompt: str
     folder: Path
     limits: list[str]
+    events: bool = False
 
     async def search(self, n: int) -> str:
         """Finds a number."""
@@ -124,7 +125,7 @@ async def with_pydantic_ai(job: Job, client: Any) -> str:
         name="clerk",
         instructions=INSTRUCTIONS,
         tools=[Tool(job.search), Tool(job.refund, requires_approval=True)],
-        capabilities=[CoordqDurability(limits=job.limits)],
+        capabilities=[CoordqDurability(limits=job.limits, events=job.events)],
     )
     return (await clerk.run(job.prompt)).output
 
@@ -137,7 +138,9 @@ async def with_openai_agents(job: Job, client: Any) -> str:
     tools: Any = [function_tool(job.search), function_tool(job.refund, needs_approval=True)]
     clerk = DurableAgent[None]("clerk", instructions=INSTRUCTIONS, model=MODEL, tools=tools)
     config = RunConfig(model_provider=OpenAIProvider(openai_client=client), tracing_disabled=True)
-    result = await DurableRunner(limits=job.limits).run(clerk, job.prompt, run_config=config)
+    result = await DurableRunner(limits=job.limits, events=job.events).run(
+        clerk, job.prompt, run_config=config
+    )
     return str(result.final_output)
 
 
@@ -155,7 +158,7 @@ async def with_langchain(job: Job, _client: Any) -> str:
         system_prompt=INSTRUCTIONS,
         middleware=[
             HumanInTheLoopMiddleware({"refund": True}),
-            CoordqMiddleware(limits=job.limits),
+            CoordqMiddleware(limits=job.limits, events=job.events),
         ],
     )
     state = await arun_agent(clerk, {"messages": [("user", job.prompt)]})
@@ -172,8 +175,10 @@ FRAMEWORKS = {
 
 
 @agent.task(backoff=coordq.Backoff.fixed(0), max_attempts=3)
-async def serve(framework: str, url: str, prompt: str, folder: str, limits: list[str]) -> str:
-    job = Job(url, prompt, Path(folder), limits)
+async def serve(
+    framework: str, url: str, prompt: str, folder: str, limits: list[str], *, events: bool = False
+) -> str:
+    job = Job(url, prompt, Path(folder), limits, events)
     (job.folder / "pid").write_text(str(os.getpid()))
     async with new_client(url) as client:
         return await FRAMEWORKS[framework](job, client)

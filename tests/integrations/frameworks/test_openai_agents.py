@@ -521,10 +521,6 @@ REFUSED: dict[str, Callable[[], Any]] = {
     "to let it wait": lambda: answer(new_agent(wait), [("wait", {})]),
     "run_id=": in_two_asyncio_tasks,
     "on the class": lambda: cast("Any", DurableRunner).run(new_agent(), "a"),
-    "run_streamed": lambda: runner.run_streamed(new_agent(), "a"),
-    "on_stream": lambda: answer(
-        new_agent(new_agent().as_tool("ask", "", on_stream=id)), [("ask", {"input": "a"})]
-    ),
     "OpenAIConversationsSession": lambda: answer(
         new_agent(), session=agents.OpenAIConversationsSession(openai_client=deployed["client"])
     ),
@@ -686,3 +682,42 @@ def test_a_tool_that_the_model_has_made_up_is_no_deploy(client: Client) -> None:
 
     with pytest.raises(TaskFailed, match="unknown"):
         handle.result(60)
+
+
+def test_a_streamed_run_has_the_same_events_in_each_replay(
+    client: Client, provider: LocalProvider
+) -> None:
+    """A handler may pass them on to its stream, which would otherwise drop and repeat them."""
+
+    async def handler() -> Any:
+        streamed = DurableRunner(emit=False).run_streamed(new_agent(), script([SEARCH], [REFUND]))
+        async for event in streamed.stream_events():
+            if event.type == "run_item_stream_event":
+                await coordq.current_context().emit(event.name)
+            elif event.type == "raw_response_event" and hasattr(event.data, "delta"):
+                await coordq.current_context().emit(event.data.delta)
+        return streamed.final_output, streamed.context_wrapper.usage.total_tokens
+
+    handle = start(client, handler)
+    client.tasks.approve(wait_until(client.tasks.approvals)[0].task_id)
+    *items, _ = handle.stream(timeout=60)
+
+    text = "Done: found 1, refunded 2"
+    assert results == 2 * [(text, sum(call.tokens for call in provider.calls))]
+    chunks = [item.chunk for item in items]
+    assert chunks == [*2 * ["tool_called", "tool_output"], text, "message_output_created"]
+    assert (effects, len(provider.calls)) == (["search 1", "refund 2"], 3)
+
+
+def test_an_agent_in_a_tool_may_report_its_events(client: Client, provider: LocalProvider) -> None:
+    """`on_stream` makes the SDK run that agent as a stream."""
+    seen: list[Any] = []
+
+    async def handler() -> Any:
+        expert = new_agent(name="expert").as_tool("ask", "", on_stream=seen.append)
+        return await answer(new_agent(expert), [("ask", {"input": script([SEARCH])})])
+
+    start(client, handler).result(60)
+
+    assert results == 2 * ["Done: Done: found 1"]
+    assert (effects, len(provider.calls), bool(seen)) == (["search 1"], 4, True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 from collections.abc import Iterator
@@ -30,13 +31,16 @@ class AgentRuns:
     framework: str
     folder: Path
 
-    def start(self, *turns: list[ToolCall], limit: str = "", **options: Any) -> Any:
+    def start(
+        self, *turns: list[ToolCall], limit: str = "", events: bool = False, **options: Any
+    ) -> Any:
         args = {
             "framework": self.framework,
             "url": self.provider.url,
             "prompt": script(*turns),
             "folder": str(self.folder),
             "limits": [limit] if limit else [],
+            "events": events,
         }
         return self.client.tasks.enqueue("serve", args, **options)
 
@@ -144,6 +148,31 @@ def test_text_is_streamed_while_the_model_writes(runs: AgentRuns) -> None:
 
     assert shown_chunks(handle) == ["Done:", " found", " 1"]
     assert runs.spent(handle) == sum(call.tokens for call in runs.provider.calls)
+
+
+@pytest.mark.usefixtures("worker")
+@pytest.mark.parametrize("runs", ["pydantic_ai", "agents", "langchain_openai"], indirect=True)
+def test_each_tool_call_result_and_approval_is_streamed_once(runs: AgentRuns) -> None:
+    """The task is replayed after each of its two approvals."""
+    handle = runs.start([search(1), search(2)], [refund(3)], [refund(4)], events=True)
+    approved = runs.next_request(handle)
+    runs.client.tasks.approve(handle.id, request=approved.id)
+    wait_until(lambda: "refund 3" in runs.effects())
+    runs.client.tasks.reject(handle.id, request=runs.next_request(handle).id, note="too much")
+
+    items = list(handle.stream(timeout=60))
+
+    assert {item.kind for item in items} == {"chunk", "end"}
+    events = [item.chunk for item in items if isinstance(item.chunk, dict)]
+    call = ["TOOL_CALL_START", "TOOL_CALL_ARGS", "TOOL_CALL_END"]
+    result = ["TOOL_CALL_RESULT"]
+    approval = [*call, "CUSTOM", *result]
+    assert [event["type"] for event in events] == 2 * call + 2 * result + 2 * approval
+    assert [json.loads(one["delta"])["n"] for one in events if "delta" in one] == [1, 2, 3, 4]
+    *results, rejection = (event["content"] for event in events if "content" in event)
+    assert (results, "too much" in rejection) == (["found 1", "found 2", "refunded 3"], True)
+    assert events[11]["value"] == {"key": approved.key, "tool": "refund"}
+    assert "".join(item.chunk for item in items if isinstance(item.chunk, str)) == handle.result()
 
 
 @pytest.mark.usefixtures("worker")

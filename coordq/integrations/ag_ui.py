@@ -1,0 +1,225 @@
+"""Serves a task to a client of the AG-UI protocol. Needs `pip install 'coordq[ag-ui]'`.
+
+A *run* of AG-UI is one HTTP response. It ends when the task ends or needs an approval. The id of
+each interrupt holds the task, the approval and the position in the task's stream. So the run that
+answers the interrupt can continue on any server, and the servers keep no state.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from contextlib import aclosing, suppress
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+
+from pydantic import TypeAdapter, ValidationError
+
+from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
+from coordq.errors import Conflict, CoordqError, InvalidInput
+
+try:
+    from ag_ui import core
+except ImportError as error:
+    raise ImportError("Serving AG-UI needs its library: pip install 'coordq[ag-ui]'") from error
+
+if TYPE_CHECKING:
+    from coordq.client import AsyncClient
+    from coordq.work.tasks.output.model import OutputItem
+
+__all__ = ["resumed_task_id", "stream_run"]
+
+QUIET_S: Final = 0.5
+"""How long the stream has to be quiet before the task is checked for open approvals."""
+_EVENT: Final[TypeAdapter[core.BaseEvent]] = TypeAdapter(core.Event)
+
+
+class _InterruptId(NamedTuple):
+    task_id: str
+    request: str
+    cursor: str
+
+    @classmethod
+    def parse(cls, text: str) -> _InterruptId:
+        parts = text.split(":")
+        if len(parts) != len(cls._fields):
+            raise InvalidInput(f"{text!r:.80} is not the id of an interrupt that coordq has sent.")
+        return cls(*parts)
+
+
+def resumed_task_id(run: core.RunAgentInput) -> str | None:
+    """Returns the id of the task whose approvals a request answers, or None for a new question.
+
+    The id comes from the client. Check that the user may see this task before you serve it.
+
+    Raises:
+        InvalidInput: The request answers an interrupt that `stream_run` has not sent.
+    """
+    return _InterruptId.parse(run.resume[0].interrupt_id).task_id if run.resume else None
+
+
+async def stream_run(
+    client: AsyncClient, task_id: str, run: core.RunAgentInput, *, by: str = ""
+) -> AsyncIterator[core.BaseEvent]:
+    """Yields the events of one run, from `RUN_STARTED` to `RUN_FINISHED` or `RUN_ERROR`.
+
+    If the request answers interrupts, their approvals are granted or rejected first. An approval
+    is granted only by the status `resolved` with the payload `{"approved": true}`.
+
+    Args:
+        client: The client that reads the task.
+        task_id: The task that runs the agent.
+        run: The body of the request.
+        by: Who is answering. This is stored with each approval.
+    """
+    ids: dict[str, Any] = {"thread_id": run.thread_id, "run_id": run.run_id}
+    yield core.RunStartedEvent(**ids)
+    transcript = _Transcript(run.messages)
+    try:
+        cursor = await _answer_interrupts(client, task_id, run, by)
+        async with aclosing(_read_until_approval(client, task_id, cursor)) as items:
+            async for item in items:
+                for event in transcript.close() if isinstance(item, list) else transcript.add(item):
+                    yield event
+                if isinstance(item, list):
+                    outcome = core.RunFinishedInterruptOutcome(interrupts=item)
+                    yield core.RunFinishedEvent(**ids, outcome=outcome)
+                elif item.state == "succeeded":
+                    yield core.RunFinishedEvent(**ids)
+                elif item.kind == "end":  # without the task's error, which is for operators
+                    yield core.RunErrorEvent(message="The task did not succeed.", code=item.state)
+    except CoordqError as error:  # its message may name the Redis server
+        yield core.RunErrorEvent(message="The task cannot be read.", code=error.code)
+
+
+async def _answer_interrupts(
+    client: AsyncClient, task_id: str, run: core.RunAgentInput, by: str
+) -> str:
+    """Grants or rejects the approvals that a request answers. Returns where its run begins."""
+    answers = [(_InterruptId.parse(one.interrupt_id), one) for one in run.resume or ()]
+    if any(asked.task_id != task_id or not asked.request for asked, _ in answers):
+        raise InvalidInput(f"The request answers an interrupt that is not of task {task_id}.")
+    for asked, answer in answers:
+        payload = answer.payload if isinstance(answer.payload, dict) else {}
+        options = {"request": asked.request, "by": by, "note": str(payload.get("note", ""))}
+        # A client may repeat its request, and somebody else may have answered meanwhile.
+        with suppress(Conflict):
+            if answer.status == "resolved" and payload.get("approved") is True:
+                await client.tasks.approve(task_id, value=payload.get("value"), **options)
+            else:
+                await client.tasks.reject(task_id, **options)
+    return answers[0][0].cursor if answers else ""
+
+
+async def _read_until_approval(
+    client: AsyncClient, task_id: str, cursor: str
+) -> AsyncGenerator[OutputItem | list[core.Interrupt]]:
+    """Yields the items of a task's stream. If the task needs approvals, it ends with these."""
+    stream = cast("AsyncGenerator[OutputItem]", client.tasks.stream(task_id, after=cursor))
+    async with aclosing(stream):
+        while True:
+            reading = BackgroundTasks.start_awaited(anext(stream))
+            try:
+                while not (await asyncio.wait([reading], timeout=QUIET_S))[0]:
+                    if interrupts := await _open_interrupts(client, task_id, cursor):
+                        yield interrupts
+                        return
+            finally:
+                await cancel_and_wait(reading)
+            item = reading.result()
+            cursor = item.cursor
+            yield item
+            if item.kind == "end":
+                return
+
+
+async def _open_interrupts(client: AsyncClient, task_id: str, cursor: str) -> list[core.Interrupt]:
+    return [
+        core.Interrupt(
+            id=":".join(_InterruptId(task_id, request.id, cursor)),
+            reason="confirmation",
+            metadata={"key": request.key, "proposal": request.proposal},
+        )
+        for request in await client.tasks.approvals(task_id)
+    ]
+
+
+class _Transcript:
+    """Turns the items of a stream into events, and remembers them so that it can withdraw some."""
+
+    def __init__(self, earlier: list[core.Message]) -> None:
+        self._earlier = earlier
+        self._sent: list[tuple[OutputItem, core.BaseEvent]] = []
+        self._open_message = ""
+
+    def add(self, item: OutputItem) -> Iterator[core.BaseEvent]:
+        """Yields the events for an item."""
+        if item.kind != "chunk":
+            yield from self.close()
+            if item.kind == "drop":
+                yield self._withdraw(item)
+            return
+        message_id = f"{item.task_id}:{item.step}"
+        event = _event_of(item.chunk, message_id)
+        is_text = isinstance(event, core.TextMessageContentEvent)
+        if not is_text or self._open_message != message_id:
+            yield from self.close()
+        if is_text and not self._open_message:
+            self._open_message = message_id
+            yield core.TextMessageStartEvent(message_id=message_id, role="assistant")
+        self._sent.append((item, event))
+        yield event
+
+    def close(self) -> Iterator[core.BaseEvent]:
+        """Yields the end of the text message that is being written, if there is one."""
+        if self._open_message:
+            yield core.TextMessageEndEvent(message_id=self._open_message)
+            self._open_message = ""
+
+    def _withdraw(self, drop: OutputItem) -> core.BaseEvent:
+        """Returns the conversation without dropped chunks. The protocol has no other way back."""
+        self._sent = [
+            (item, event)
+            for item, event in self._sent
+            if item.step != drop.step or item.index < drop.index
+        ]
+        messages = _messages_of([event for _, event in self._sent])
+        return core.MessagesSnapshotEvent(messages=[*self._earlier, *messages])
+
+
+def _event_of(chunk: object, message_id: str) -> core.BaseEvent:
+    if isinstance(chunk, str):
+        return core.TextMessageContentEvent(message_id=message_id, delta=chunk)
+    try:
+        event = _EVENT.validate_python(chunk)
+    except ValidationError:
+        return core.CustomEvent(name="chunk", value=chunk)
+    if isinstance(event, core.ToolCallStartEvent):
+        event.parent_message_id = message_id
+    return event
+
+
+def _messages_of(events: list[core.BaseEvent]) -> list[core.Message]:
+    """Returns the messages that a client has built from events."""
+    messages: dict[str, Any] = {}
+    calls: dict[str, core.FunctionCall] = {}
+
+    def answer(message_id: str) -> Any:
+        return messages.setdefault(message_id, core.AssistantMessage(id=message_id))
+
+    for event in events:
+        if isinstance(event, core.TextMessageContentEvent):
+            message = answer(event.message_id)
+            message.content = (message.content or "") + event.delta
+        elif isinstance(event, core.ToolCallStartEvent):
+            call = core.FunctionCall(name=event.tool_call_name, arguments="")
+            calls[event.tool_call_id] = call
+            message = answer(str(event.parent_message_id))
+            tool_call = core.ToolCall(id=event.tool_call_id, function=call)
+            message.tool_calls = [*(message.tool_calls or ()), tool_call]
+        elif isinstance(event, core.ToolCallArgsEvent) and event.tool_call_id in calls:
+            calls[event.tool_call_id].arguments += event.delta
+        elif isinstance(event, core.ToolCallResultEvent):
+            messages[event.message_id] = core.ToolMessage(
+                id=event.message_id, tool_call_id=event.tool_call_id, content=event.content
+            )
+    return list(messages.values())

@@ -1,0 +1,58 @@
+"""Emits an agent's tool calls and approvals as events of the AG-UI protocol (https://ag-ui.com).
+
+Tool calls are emitted inside the step of the model call that requests them, and their results
+inside the step of the model call that reads them. So a replay sends no event again, and a step
+that is repeated withdraws its events together with its text.
+
+The events are plain dictionaries, so a worker does not need AG-UI's library.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from pydantic_core import to_json
+
+APPROVAL: Final = "approval"
+"""The name of the custom event for an approval."""
+TEXT_MAX: Final = 10_000
+"""Characters in one event. Even if all of them are escaped, the event fits into a chunk."""
+
+
+async def emit_tool_call(ctx: Any, call_id: str, name: str, args: object) -> None:
+    """Emits the start, the arguments and the end of a tool call that the model has requested."""
+    await ctx.emit({"type": "TOOL_CALL_START", "toolCallId": call_id, "toolCallName": name})
+    text = _as_text(args)
+    for start in range(0, len(text), TEXT_MAX):
+        delta = text[start : start + TEXT_MAX]
+        await ctx.emit({"type": "TOOL_CALL_ARGS", "toolCallId": call_id, "delta": delta})
+    await ctx.emit({"type": "TOOL_CALL_END", "toolCallId": call_id})
+
+
+async def emit_tool_result(ctx: Any, call_id: str, result: object) -> None:
+    """Emits what the model is told about a tool call: its result, its error or its rejection."""
+    event = {
+        "type": "TOOL_CALL_RESULT",
+        "messageId": f"result-{call_id}",
+        "toolCallId": call_id,
+        "content": _shortened(_as_text(result)),
+    }
+    await ctx.emit(event)
+
+
+async def emit_approval(ctx: Any, key: str, tool: str) -> None:
+    """Emits that a tool call needs the approval with this key."""
+    await ctx.emit({"type": "CUSTOM", "name": APPROVAL, "value": {"key": key, "tool": tool}})
+
+
+def _as_text(value: object) -> str:
+    if isinstance(value, str):
+        return value
+    return to_json(value, bytes_mode="base64", fallback=str).decode()
+
+
+def _shortened(text: str) -> str:
+    """The protocol has no way to send a result in parts."""
+    if len(text) <= TEXT_MAX:
+        return text
+    return f"{text[:TEXT_MAX]}... ({len(text) - TEXT_MAX:,} more characters)"

@@ -1,0 +1,35 @@
+"""Finds the tool calls and results of a model request, for `agent_events.py`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pydantic_ai as ai
+
+from coordq.integrations.agent_events import emit_tool_call, emit_tool_result
+from coordq.work.handlers.current import find_async_context
+
+
+async def emit_results(request: Any) -> None:
+    """Emits the results of tools that a request passes to the model for the first time."""
+    if (ctx := find_async_context()) is None:
+        return
+    for part in request.messages[-1].parts:
+        if isinstance(part, ai.ToolReturnPart) and _is_shown(request, part.tool_name):
+            await emit_tool_result(ctx, part.tool_call_id, part.model_response_str())
+        elif isinstance(part, ai.RetryPromptPart) and _is_shown(request, part.tool_name):
+            await emit_tool_result(ctx, part.tool_call_id, part.model_response())
+
+
+async def emit_calls(request: Any, response: ai.ModelResponse) -> None:
+    """Emits the tool calls of a model's response."""
+    for call in response.tool_calls:
+        if _is_shown(request, call.tool_name):
+            args = call.args_as_json_str()
+            await emit_tool_call(find_async_context(), call.tool_call_id, call.tool_name, args)
+
+
+def _is_shown(request: Any, tool: str | None) -> bool:
+    """Returns False for the tools by which a model returns structured output."""
+    output_tools = {one.name for one in request.model_request_parameters.output_tools}
+    return tool is not None and tool not in output_tools
