@@ -1,110 +1,189 @@
-"""Notices a tool that changes the objects of its run, such as Pydantic AI's `deps`.
+"""Stores the changes of a tool to its context, such as Pydantic AI's `deps`, with the tool's step.
 
-A replay makes these objects anew and skips the tools that have finished, so the change would be
-lost. The objects are compared before and after each call, which does not show who has changed them.
+A replay creates the context again and skips the tools that have finished, so it has to repeat their
+changes. A comparison cannot tell which of several parallel tools has made a change. So these tools
+share one log, and each tool that ends adds a patch with all changes since the previous patch.
+
+Steps may be stored in another order than their tools have ended, and an attempt that is retried is
+not stored at all. So a step stores all patches that are not known to be stored yet, and a replay
+applies each patch once.
 """
 
 from __future__ import annotations
 
-import dataclasses
 import logging
 import threading
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Final
-
-from pydantic import BaseModel
+from uuid import uuid4
+from weakref import WeakValueDictionary
 
 from coordq.base.wording import warn_once
+from coordq.errors import InvalidInput
 from coordq.integrations.agent_steps import unsupported
+from coordq.integrations.snapshots import ContextSnapshot, Path, apply_change, is_inspected
+from coordq.integrations.stored_values import TypedValues
+from coordq.work.handlers.current import current_context
+from coordq.work.handlers.replay.errors.stored_exceptions import ATTACHMENT
+from coordq.work.handlers.replay.identity import current_step
 
 _log: Final = logging.getLogger("coordq.worker")
-_DEPTH_MAX: Final = 4
-_ITEMS_MAX: Final = 100
-"""The items of a larger collection are not looked into, since that would block the event loop."""
+_PATCHES: Final = "context_changes"
+"""The key in the result of a step. It is left out if nothing has changed."""
 
 
-@dataclasses.dataclass(eq=False)
-class _ToolCall:
-    may_change: bool
-    """Whether the tool, or a hook around it, is allowed to change the objects."""
-    is_beside_changes: bool = False
-    """Whether such a call has run at the same time."""
-    is_alone: bool = True
+class _PatchLog:
+    """What the parallel tools of one context share."""
+
+    def __init__(self, roots: dict[str, Any]) -> None:
+        self.roots = roots
+        self.lock = threading.RLock()  # the garbage collector may end an abandoned call at any time
+        self.snapshot = ContextSnapshot({})
+        self.running_steps = 0
+        self.running_without_step = 0
+        self.has_tool_without_step = False
+        """Whether such a tool has run beside the running steps."""
+        self.unstored: dict[str, Any] = {}
+        """The patches by their ids, oldest first."""
+        self.applied: set[str] = set()
 
 
-_running: Final[dict[int, list[_ToolCall]]] = {}
-"""By the id of what they share, which parallel runs may have in common too."""
-_lock: Final = threading.RLock()  # the garbage collector may end an abandoned call at any time
+_logs: Final[WeakValueDictionary[object, _PatchLog]] = WeakValueDictionary()
+_logs_lock: Final = threading.Lock()
 
 
-@contextmanager
-def allowing_changes(shared: object) -> Iterator[None]:
-    """Surrounds a tool that is no step, so that parallel tools are not blamed for its changes."""
-    with _tracking_overlaps(_ToolCall(may_change=True), shared):
-        yield
-
-
-@contextmanager
-def refusing_changes(
-    shared: object, data: object, *, what: str, advice: str, has_hooks: bool = False
-) -> Iterator[None]:
-    """Surrounds a tool inside its step, and fails the task if it changes `data`.
-
-    Args:
-        shared: The same object for all tools that can reach the data.
-        what: Names the data and the tool, for the error.
-        has_hooks: Whether the user's hooks run around each tool. They may change the data.
-    """
-    call = _ToolCall(may_change=has_hooks)
-    with _tracking_overlaps(call, shared):
-        before = _snapshot_of(data)
-        yield
-        if _snapshot_of(data) == before:
-            return
-    advice = (
-        f"A replay would skip the change. {advice}. If it may be lost, like a cache, begin the "
-        "name of its field with an underscore"
-    )
-    if not call.is_beside_changes:
-        place = what if call.is_alone else f"{what}, or in a parallel one,"
-        raise unsupported(f"Changing {place}", advice)
-    warn_once(_log, f"Changing {what} is not safe, unless a parallel tool or hook did it. {advice}")
+def _log_of(context: object, settings: Mapping[str, Any] | None) -> _PatchLog:
+    roots = {f"config {key}": one for key, one in (settings or {}).items() if is_inspected(one)}
+    roots["context"] = context
+    # The tools of a sub-agent have their own log, since a replay may skip the step around them.
+    key = current_context().task_id, current_step.get(), *map(id, roots.values())
+    with _logs_lock:
+        return _logs.setdefault(key, _PatchLog(roots))
 
 
 @contextmanager
-def _tracking_overlaps(call: _ToolCall, shared: object) -> Iterator[None]:
-    with _lock:
-        calls = _running.setdefault(id(shared), [])
-        for other in calls:
-            call.is_alone = other.is_alone = False
-            other.is_beside_changes |= call.may_change
-            call.is_beside_changes |= other.may_change
-        calls.append(call)
+def allowing_changes(context: object, settings: Mapping[str, Any] | None = None) -> Iterator[None]:
+    """Surrounds a tool that is no step, so that parallel tools are not blamed for its objects."""
+    log = _log_of(context, settings)
+    with log.lock:
+        log.running_without_step += 1
+        log.has_tool_without_step = True
     try:
         yield
     finally:
-        with _lock:
-            calls.remove(call)
-            if not calls:
-                del _running[id(shared)]
+        with log.lock:
+            log.running_without_step -= 1
 
 
-def _snapshot_of(value: Any, depth: int = 0) -> object:
-    """Returns a copy of the plain data in a value. Clients and the like change by themselves."""
-    if isinstance(value, str | bytes | int | float):
-        return repr(value)
-    if depth > _DEPTH_MAX:
-        return None
-    if dataclasses.is_dataclass(type(value)):
-        value = {one.name: getattr(value, one.name, None) for one in dataclasses.fields(value)}
-    elif isinstance(value, BaseModel):
-        value = {name: vars(value).get(name) for name in type(value).model_fields}
-    if not isinstance(value, dict | list | tuple | set):
-        return id(value)
-    if len(value) > _ITEMS_MAX:
-        return list(map(id, value.values() if isinstance(value, dict) else value))
-    if isinstance(value, dict):
-        public = [pair for pair in list(value.items()) if not str(pair[0]).startswith("_")]
-        return {key: _snapshot_of(item, depth + 1) for key, item in public}
-    return [_snapshot_of(item, depth + 1) for item in list(value)]
+class ToolChanges:
+    """The changes of one call of a tool. Use it as `restore(ctx.step(key, record, call))`.
+
+    Args:
+        context: The object that the framework passes to each tool.
+        place: Names the tool, for errors.
+        workaround: How the user makes the tool run outside a step, for errors.
+        settings: Further values that the tool can reach, by their names.
+    """
+
+    def __init__(
+        self,
+        context: object,
+        place: str,
+        workaround: str,
+        settings: Mapping[str, Any] | None = None,
+    ) -> None:
+        self._log = _log_of(context, settings)
+        self._place = place
+        self._workaround = workaround
+        self._values = TypedValues(place)
+
+    async def record(self, call: Callable[[], Awaitable[Any]]) -> Any:
+        """Calls the tool inside its step, and adds the changes to its result, which is a dict.
+
+        Raises:
+            Refused: A new value cannot be stored (`no-durable-context`).
+        """
+        log = self._log
+        with log.lock:
+            if not log.running_steps:
+                log.snapshot = ContextSnapshot(log.roots)
+                log.has_tool_without_step = log.running_without_step > 0
+            log.running_steps += 1
+        try:
+            result = await call()
+        except Exception as error:
+            # The agent may continue after the error, and then it sees the changes.
+            vars(error)[ATTACHMENT] = self._add_patch()
+            raise
+        else:
+            patches = self._add_patch()
+            return {**result, _PATCHES: patches} if patches else result
+        finally:
+            with log.lock:
+                log.running_steps -= 1
+
+    async def restore(self, step: Awaitable[Any]) -> Any:
+        """Returns the tool's own result. If the step is replayed, it repeats the changes."""
+        try:
+            result = dict(await step)
+        except Exception as error:
+            self._apply(vars(error).pop(ATTACHMENT, ()))
+            raise
+        self._apply(result.pop(_PATCHES, ()))
+        return result
+
+    def _add_patch(self) -> list[Any]:
+        """Notes what has changed since the last patch. Returns the patches for the step."""
+        log = self._log
+        with log.lock:
+            earlier, log.snapshot = log.snapshot, ContextSnapshot(log.roots)
+            patch = []
+            for action, path, value in log.snapshot.changes_since(earlier):
+                try:
+                    patch.append(self._values.dump([action, list(path), value]))
+                except (InvalidInput, RecursionError):
+                    self._reject(path, value)
+            if patch:
+                patch_id = uuid4().hex
+                log.unstored[patch_id] = patch
+                log.applied.add(patch_id)
+            return [[patch_id, patch] for patch_id, patch in log.unstored.items()]
+
+    def _apply(self, patches: Any) -> None:
+        log = self._log
+        with log.lock:
+            for patch_id, patch in patches:
+                log.unstored.pop(patch_id, None)
+                if patch_id not in log.applied:
+                    log.applied.add(patch_id)
+                    for action, path, value in self._values.load(patch):
+                        self._apply_change(action, path, value)
+
+    def _apply_change(self, action: str, path: Path, value: Any) -> None:
+        try:
+            apply_change(self._log.roots, action, path, value)
+        except (LookupError, AttributeError, TypeError) as error:
+            raise unsupported(
+                f"A context that no longer has the {_name_of(path)} that {self._place} has changed",
+                "Create the context with the same content in each attempt",
+            ) from error
+
+    def _reject(self, path: Path, value: object) -> None:
+        what = f"Storing the {type(value).__name__} at {_name_of(path)} in {self._place}"
+        advice = (
+            "A replay can restore only plain data, dataclasses and pydantic models, without "
+            "secrets. Create such an object before the run, or begin the name of its field with "
+            f"an underscore if it may be lost. Or else {self._workaround}: the whole tool then "
+            "runs again in each replay, and repeats every request, download or payment that is "
+            "not inside a ctx.step"
+        )
+        if not self._log.has_tool_without_step:
+            raise unsupported(what, advice) from None
+        warn_once(
+            _log, f"{what} is not safe, unless a parallel tool that is no step did it. {advice}"
+        )
+
+
+def _name_of(path: Path) -> str:
+    return ".".join(map(str, path))

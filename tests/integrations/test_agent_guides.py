@@ -98,12 +98,16 @@ def test_the_guide_to_pydantic_ai(
     """A tool is approved, also when its agent works for another one."""
     pytest.importorskip("pydantic_ai")
     monkeypatch.setenv("COORDQ_URL", url)
-    new_thread_worker(targets=[str(EXAMPLES / "support.py"), str(EXAMPLES / "manager.py")])
+    files = "support.py", "manager.py", "cart.py"
+    new_thread_worker(targets=[str(EXAMPLES / name) for name in files])
 
     runpy.run_path(str(EXAMPLES / "customer.py"))
     managed = client.tasks.enqueue("manage", {"goal": "help"})
     approve(client, wait_until(client.tasks.approvals, what="the child asks")[0].task_id)
+    shopping = client.tasks.enqueue("shop", {"message": "A cup, please."})
+    approve(client, shopping.id)
 
+    assert shopping.result(60) == ["cup"]
     assert "refunded" in managed.result(60)
     assert capsys.readouterr().out.splitlines()[-2:] == [
         "{'tool': 'refund', 'args': {'order': 0}}",

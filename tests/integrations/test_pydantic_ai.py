@@ -6,11 +6,13 @@ import asyncio
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass
+from datetime import date
+from pathlib import Path
 from typing import Any
 from uuid import UUID, uuid4
 
 import pytest
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, Field, SecretStr
 
 import coordq
 from coordq import Client, Context
@@ -31,6 +33,7 @@ from pydantic_ai import (
     TextOutput,
     TextPart,
     ToolCallPart,
+    ToolReturn,
     UsageLimits,
 )
 from pydantic_ai.capabilities import ModelFallback
@@ -633,47 +636,133 @@ def test_a_replay_counts_the_usage_of_sub_agents(client: Client) -> None:
     assert requests == paid.count("model") == 4
 
 
-@pytest.mark.parametrize(("name", "is_step"), [("cart", True), ("cart", False), ("_cache", True)])
-def test_a_change_of_deps_that_a_replay_would_lose_is_refused(
-    client: Client, name: str, *, is_step: bool
+class Order(BaseModel, extra="allow"):
+    state: str = "open"
+
+
+@dataclass(slots=True)
+class Shop:
+    orders: list[Order]
+    stock: dict[Any, Any]
+    tags: set[str]
+    connection: object
+    token: SecretStr
+    current: Order | None = None
+    _cache: object = None
+
+
+def new_shop() -> Shop:
+    stock = {"cup": 1, "pot": 2, "log": ["old entry"] * 1000}
+    return Shop([Order(), Order()], stock, {"new"}, object(), SecretStr("password"))
+
+
+def test_changes_of_deps_are_restored_in_place_and_with_their_types(client: Client) -> None:
+    """Only the changes are stored, and the handler's references remain valid."""
+    agent = new_agent(("sell", 1))
+
+    @agent.tool
+    def sell(run: RunContext[Any], n: int) -> None:
+        paid.append("sell")
+        shop = run.deps
+        shop.orders.pop()
+        shop.current = shop.orders[0]
+        shop.current.state = "sold"
+        shop.current.day = date(2030, 1, 2)
+        del shop.stock["cup"]
+        shop.stock[n] = (Order(), {"_id": 7})
+        shop.stock["log"].append("new entry")
+        shop.tags ^= {"new", "used"}
+        shop._cache = object()
+
+    async def handler(_: Context) -> Any:
+        shop = new_shop()
+        order, stock, tags = shop.orders[0], shop.stock, shop.tags
+        await output(agent, deps=shop)
+        assert shop.current is order
+        return shop.orders, order.model_dump(exclude_unset=True), stock, tags
+
+    (orders, order, stock, tags), handle = replayed(client, handler)
+
+    assert (len(orders), order, tags) == (1, {"state": "sold", "day": date(2030, 1, 2)}, {"used"})
+    assert list(stock) == ["pot", "log", 1]
+    assert paid.count("sell") == 1
+    stored = repr(client.tasks.steps(handle.id))
+    assert "new entry" in stored
+    assert "old entry" not in stored
+    assert "password" not in stored
+
+
+def test_changes_of_deps_keep_their_order_if_a_large_result_is_stored_late(
+    client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A step that only runs beside an allowed change is not blamed for it."""
-    agent = new_agent(("look", 1), ("add", 1))
-    is_looking, has_added = asyncio.Event(), asyncio.Event()
+    """The step of the second tool overtakes it."""
+    monkeypatch.setenv("COORDQ_BLOB_URL", str(tmp_path))
+    agent = new_agent(("note", 1_100_000), ("note", 1))
+
+    @agent.tool
+    async def note(run: RunContext[Any], n: int) -> ToolReturn[Any]:
+        run.deps["all"].append(n)
+        run.deps["last"] = n
+        return ToolReturn("noted", metadata="x" * n)
+
+    async def handler(_: Context) -> Any:
+        deps: Any = {"all": []}
+        await output(agent, deps=deps)
+        return deps
+
+    assert replayed(client, handler)[0] == {"all": [1_100_000, 1], "last": 1}
+
+
+@pytest.mark.parametrize("value", [object(), SecretStr("other"), [{"key": SecretStr("other")}]])
+def test_a_new_value_in_deps_that_cannot_be_stored_is_rejected(client: Client, value: Any) -> None:
+    """The message says what the workaround costs."""
+    agent = new_agent(("connect", 1))
+
+    @agent.tool
+    async def connect(run: RunContext[Any], n: int) -> int:
+        run.deps.connection = value
+        return n
+
+    with pytest.raises(TaskFailed, match=r"context\.connection .*durable=False.* runs again"):
+        start(client, lambda _: output(agent, deps=new_shop())).result(60)
+
+
+def test_a_step_is_not_blamed_for_the_object_of_a_parallel_tool(client: Client) -> None:
+    """That tool is no step, so each run repeats its change."""
+    agent = new_agent(("look", 1), ("connect", 1))
+    is_looking, has_connected = asyncio.Event(), asyncio.Event()
 
     @agent.tool_plain
     async def look(n: int) -> int:
         is_looking.set()
-        await has_added.wait()
+        await has_connected.wait()
         return n
 
-    @agent.tool(durable=is_step)
-    async def add(run: RunContext[Any], n: int) -> None:
+    @agent.tool(durable=False)
+    async def connect(run: RunContext[Any], n: int) -> int:
         await is_looking.wait()
-        run.deps[name].append(n)
-        has_added.set()
+        run.deps.connection = object()
+        has_connected.set()
+        return n
 
-    handle = start(client, lambda _: output(agent, deps={name: []}))
-
-    if is_step and name == "cart":
-        with pytest.raises(TaskFailed, match="Changing deps in the tool"):
-            handle.result(60)
-    else:
-        handle.result(60)
+    start(client, lambda _: output(agent, deps=new_shop())).result(60)
 
 
-def test_an_output_function_may_not_change_deps(client: Client) -> None:
+def test_the_changes_of_an_output_function_to_deps_are_restored(client: Client) -> None:
     """It is a step too."""
 
     def keep(run: RunContext[Any], text: str) -> str:
-        run.deps["answers"].append(text)
+        paid.append("keep")
+        run.deps.append(text)
         return text
 
-    agent = new_agent()
-    options: dict[str, Any] = {"output_type": TextOutput(keep), "deps": {"answers": []}}
+    async def handler(_: Context) -> Any:
+        answers: list[str] = []
+        await output(new_agent(), output_type=TextOutput(keep), deps=answers)
+        return answers
 
-    with pytest.raises(TaskFailed, match="Changing deps in the output function 'keep'"):
-        start(client, lambda _: output(agent, **options)).result(60)
+    assert replayed(client, handler)[0] == ["hello (1)"]
+    assert paid.count("keep") == 1
 
 
 @pytest.mark.parametrize("kind", [FallbackModel, ModelFallback])

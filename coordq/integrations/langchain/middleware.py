@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from langchain.agents.middleware import AgentMiddleware, ModelRequest, ToolCallRequest
@@ -25,7 +25,7 @@ from coordq.integrations.langchain.graph_run import (
 )
 from coordq.integrations.langchain.models import in_steps
 from coordq.integrations.langchain.stored_values import StoredValues
-from coordq.integrations.tool_state import allowing_changes, refusing_changes
+from coordq.integrations.tool_state import ToolChanges, allowing_changes
 
 ModelT = TypeVar("ModelT", bound=BaseChatModel)
 _NO_STEP: Final = 'set its metadata to {"durable": False}'
@@ -86,7 +86,7 @@ async def _run_tool(ctx: Any, request: ToolCallRequest, handler: Any) -> Any:
     if ctx is None:
         return await handler(request)
     if not is_durable(getattr(request.tool, "metadata", None)):
-        with allowing_changes(_shared_by_tools(request)):
+        with allowing_changes(request.runtime.context, _settings_of(request)):
             return await handler(request)
     outcome = await _ToolStep(request, handler).run(ctx)
     # `interrupt` returns the answers to the tool's earlier questions, and then raises. Once this
@@ -96,9 +96,10 @@ async def _run_tool(ctx: Any, request: ToolCallRequest, handler: Any) -> Any:
     return outcome["result"]
 
 
-def _shared_by_tools(request: ToolCallRequest) -> object:
-    context = request.runtime.context
-    return current_run() if context is None else context
+def _settings_of(request: ToolCallRequest) -> dict[str, Any]:
+    """Returns the application's own entries of `configurable`, without those of LangGraph."""
+    entries = request.runtime.config.get("configurable", {}).items()
+    return {key: value for key, value in entries if not key.startswith(("_", "checkpoint_"))}
 
 
 class _ToolStep:
@@ -109,13 +110,17 @@ class _ToolStep:
         self._handler = handler
         self._name = request.tool_call["name"]
         self._values = StoredValues(f"the tool {self._name!r}", request.state["messages"])
+        self._changes = ToolChanges(
+            request.runtime.context, f"the tool {self._name!r}", _NO_STEP, _settings_of(request)
+        )
 
     async def run(self, ctx: Any) -> Any:
         run = current_run()
         call = current_namespace(), repr(self._request.tool_call)
         with run.new_key() as key:
             try:
-                stored = await ctx.step(key, self._attempt, run.failed_tools.get(call))
+                attempt = partial(self._attempt, run.failed_tools.get(call))
+                stored = await self._changes.restore(ctx.step(key, self._changes.record, attempt))
             except Exception:
                 run.failed_tools.setdefault(call, key)
                 raise
@@ -125,19 +130,8 @@ class _ToolStep:
         run = current_run()
         if failed_key is not None:  # other middleware retries it, which must not pay twice
             run.step.take_idempotency_key_of(failed_key)
-        with agent_steps.explaining_waits(self._name, _NO_STEP), self._watching_runtime():
+        with agent_steps.explaining_waits(self._name, _NO_STEP):
             return self._values.dump(await self._call(run))
-
-    def _watching_runtime(self) -> AbstractContextManager[None]:
-        runtime = self._request.runtime
-        # LangGraph's own entries that change have names with an underscore, which are left out.
-        data = {**runtime.config.get("configurable", {}), "runtime.context": runtime.context}
-        return refusing_changes(
-            _shared_by_tools(self._request),
-            data,
-            what=f"the context or the config in the tool {self._name!r}",
-            advice=f"Let the tool return a Command or an artifact, or {_NO_STEP}",
-        )
 
     async def _call(self, run: GraphRun) -> dict[str, Any]:
         try:

@@ -36,8 +36,6 @@ class SdkRun:
     turn: int = 0
     owner: object = None
     """Identifies the call of the SDK's runner whose agents belong to this run."""
-    has_hooks: bool = True
-    """Whether the run may have hooks. Those of an agent inside a tool are not known."""
     _counts: Counter[str] = field(default_factory=Counter)
     _inner: dict[str, SdkRun] = field(default_factory=dict)
 

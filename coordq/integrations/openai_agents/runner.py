@@ -165,7 +165,6 @@ class DurableRunner:
         try:
             with _trace_for(ctx, config, outer) as trace, tracing_to(_NO_TRACE):
                 run = SdkRun(ctx, name, trace, self._options, emits=emits)
-                run.has_hooks = options.get("hooks") is not None
                 with set_temporarily(current_run, run):
                     return await self._run_to_its_end(run, starting_agent, input, options)
         finally:

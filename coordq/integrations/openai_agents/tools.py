@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import inspect
-from contextlib import AbstractContextManager, suppress
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
@@ -20,8 +20,7 @@ from coordq.errors import CoordqError, InvalidInput
 from coordq.integrations.agent_steps import explaining_waits, unsupported
 from coordq.integrations.openai_agents.arguments import prepare_arguments
 from coordq.integrations.openai_agents.run import SdkRun, current_run, tracing_to
-from coordq.integrations.tool_state import allowing_changes, refusing_changes
-from coordq.work.handlers.context import Context
+from coordq.integrations.tool_state import ToolChanges, allowing_changes
 from coordq.work.handlers.replay.errors.final_errors import causes
 from coordq.work.handlers.replay.steps.step_results import codec_of
 from coordq.work.handlers.replay.steps.steps import set_temporarily
@@ -45,8 +44,8 @@ _MEDIA: Final = (agents.ToolOutputText, agents.ToolOutputImage, agents.ToolOutpu
 def without_step(tool: agents.FunctionTool) -> agents.FunctionTool:
     """Returns a copy of a tool that runs again in each replay, as the code of a handler does.
 
-    Such a tool may wait and may change the run's context. It has to put its other effects into
-    `ctx.step`. As a decorator, it stands above `@function_tool`.
+    Such a tool may wait, and may put any object into the run's context. It has to put its other
+    effects into `ctx.step`. As a decorator, it stands above `@function_tool`.
 
     Raises:
         InvalidInput: It is no `FunctionTool`.
@@ -131,12 +130,16 @@ async def _invoke(
     inner.owner = None if _runs_agent(tool) else tool
     try:
         with set_temporarily(current_run, inner):
+            if _runs_agent(tool):
+                return await _call(tool, call, arguments)
             if _WITHOUT_STEP in vars(tool):
                 with allowing_changes(call.context):
                     return await _call(tool, call, arguments)
             tells_model = sdk.resolve_function_tool_failure_error_function(tool, call) is not None
             step = run.ctx.step.options(retry_on=()) if tells_model else run.ctx.step
-            stored = await step(run.key(label), partial(_call_in_step, run, tool, call, arguments))
+            changes = ToolChanges(call.context, f"the tool {tool.name!r}", "add @without_step")
+            attempt = partial(_call_in_step, run, tool, call, arguments)
+            stored = await changes.restore(step(run.key(label), changes.record, attempt))
             return _load(tool, stored)
     except Suspended as end:
         durable_run = run.ctx._run  # noqa: SLF001 - it is ours
@@ -168,28 +171,12 @@ async def _call_in_step(
     run: SdkRun, tool: agents.FunctionTool, call: ToolContext[Any], arguments: str
 ) -> Any:
     with tracing_to(run.trace), agents.function_span(tool.name) as span:
-        with explaining_waits(tool.name, "add @without_step"), _watching_context(run, tool, call):
+        with explaining_waits(tool.name, "add @without_step"):
             result = await _call(tool, call, arguments)
         if call.run_config and call.run_config.trace_include_sensitive_data:
             span.span_data.input = arguments
             span.span_data.output = result
     return _dump(tool, result, is_read_by_code=_may_be_final_output(tool, call.agent))
-
-
-def _watching_context(
-    run: SdkRun, tool: agents.FunctionTool, call: ToolContext[Any]
-) -> AbstractContextManager[None]:
-    data = call.context
-    if not isinstance(data, Context | dict | list | set):
-        data = getattr(data, "__dict__", data)  # the SDK's contexts are often plain classes
-    has_guardrails = tool.tool_input_guardrails or tool.tool_output_guardrails
-    return refusing_changes(
-        call.context,
-        data,
-        what=f"the run's context in the tool {tool.name!r}",
-        advice="Add @without_step",
-        has_hooks=bool(run.has_hooks or getattr(call.agent, "hooks", None) or has_guardrails),
-    )
 
 
 def _may_be_final_output(tool: agents.FunctionTool, agent: Any) -> bool:

@@ -30,7 +30,7 @@ from coordq.integrations.pydantic_ai.outputs import OutputFunction
 from coordq.integrations.pydantic_ai.proposals import proposed_args
 from coordq.integrations.pydantic_ai.span_usage import take_over_span_usage
 from coordq.integrations.pydantic_ai.tools import call_tool
-from coordq.integrations.tool_state import allowing_changes
+from coordq.integrations.tool_state import ToolChanges, allowing_changes
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.current import find_async_context
 from coordq.work.handlers.replay.errors.final_errors import is_marked_final, mark_final
@@ -172,8 +172,12 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
             return await handler(output)
         call = output_context.tool_call
         label = f"{function.name}[{call.tool_call_id if call else 'text'}]"
-        operation = _Operation(partial(function.call, partial(handler, output)))
-        stored = await _current_steps().run(task, _key(self.name, ctx, label), operation)
+        place = f"the output function {function.name!r}"
+        changes = ToolChanges(ctx.deps, place, "move that work into a tool with durable=False")
+        process = partial(function.call, partial(handler, output))
+        operation = _Operation(partial(changes.record, process))
+        key = _key(self.name, ctx, label)
+        stored = await changes.restore(_current_steps().run(task, key, operation))
         return function.load(stored)
 
     async def handle_deferred_tool_calls(
@@ -279,6 +283,11 @@ class _StepBackend(durable.JournalCallableOperationBackend[Any]):
         elif isinstance(operation_id, durable.ToolsetCallToolId):
             label = run.tool_name
         key = _key(self._name, run, f"{label}[{call_id}]" if call_id else label)
+        if isinstance(operation_id, durable.ToolsetCallToolId):
+            workaround = "make the tool async and give it durable=False"
+            changes = ToolChanges(run.deps, f"the tool {label!r}", workaround)
+            operation = _Operation(partial(changes.record, body))
+            return await changes.restore(_current_steps().run(ctx, key, operation))
         operation = _Operation(body, model_run=run if is_model_request else None)
         if is_model_request and self._options.limits:
             operation.limits = self._options.limits

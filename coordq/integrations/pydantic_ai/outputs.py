@@ -17,7 +17,6 @@ from pydantic_ai.output import OutputContext
 
 from coordq.base.json_fields import read_json
 from coordq.errors import InvalidInput
-from coordq.integrations.pydantic_ai.tools import refusing_changed_deps
 from coordq.work.handlers.replay.errors.final_errors import mark_final
 from coordq.work.handlers.replay.steps.step_results import codec_of
 from coordq.work.tasks import type_codec
@@ -28,7 +27,6 @@ class OutputFunction:
 
     def __init__(self, run: RunContext[Any], output: OutputContext) -> None:
         self.name = output.function_name or "output"
-        self._run = run
         self._functions: list[Callable[..., Any]] = []
         self._input_types: list[Any] = [output.output_type]
         with suppress(AttributeError, KeyError):  # see README.md
@@ -49,11 +47,6 @@ class OutputFunction:
 
     async def call(self, process: Callable[[], Awaitable[Any]]) -> dict[str, Any]:
         """Processes the output, and returns what the step stores."""
-        place = f"the output function {self.name!r} or its validators"
-        with refusing_changed_deps(self._run, place, "make it a part of the output"):
-            return await self._process(process)
-
-    async def _process(self, process: Callable[[], Awaitable[Any]]) -> dict[str, Any]:
         try:
             value = await process()
         except (ModelRetry, ToolRetryError) as retry:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +18,21 @@ MODEL = "first"
 
 
 @dataclass
+class Find:
+    n: int
+
+
+class Notes:
+    """The context of a run, which is of an ordinary class."""
+
+    def __init__(self) -> None:
+        self.finds: list[Find] = []
+        self.last = 0
+        self.searching = 0
+        self.has_found = asyncio.Event()
+
+
+@dataclass
 class Job:
     """The input of a run, and its two tools. `refund` needs an approval."""
 
@@ -25,12 +40,20 @@ class Job:
     prompt: str
     folder: Path
     limits: list[str]
+    notes: Notes = field(default_factory=Notes)
 
     async def search(self, n: int) -> str:
         """Finds a number."""
         self._note(f"search {n}")
         if self._takes(f"hold {n}"):
             await asyncio.Event().wait()
+        self.notes.searching += 1
+        if self._takes(f"follow {n}"):
+            await self.notes.has_found.wait()
+        self.notes.searching -= 1
+        self.notes.finds.append(Find(n))
+        self.notes.last = n
+        self.notes.has_found.set()
         if self._takes(f"throttle {n}"):
             raise coordq.RateLimited(0.01)
         return f"found {n}"
@@ -122,11 +145,12 @@ async def with_pydantic_ai(job: Job, client: Any) -> str:
     clerk = Agent(
         OpenAIChatModel(MODEL, provider=OpenAIProvider(openai_client=client)),
         name="clerk",
+        deps_type=Notes,
         instructions=INSTRUCTIONS,
         tools=[Tool(job.search), Tool(job.refund, requires_approval=True)],
         capabilities=[CoordqDurability(limits=job.limits)],
     )
-    return (await clerk.run(job.prompt)).output
+    return (await clerk.run(job.prompt, deps=job.notes)).output
 
 
 async def with_openai_agents(job: Job, client: Any) -> str:
@@ -135,9 +159,10 @@ async def with_openai_agents(job: Job, client: Any) -> str:
     from coordq.integrations.openai_agents import DurableAgent, DurableRunner
 
     tools: Any = [function_tool(job.search), function_tool(job.refund, needs_approval=True)]
-    clerk = DurableAgent[None]("clerk", instructions=INSTRUCTIONS, model=MODEL, tools=tools)
+    clerk = DurableAgent[Notes]("clerk", instructions=INSTRUCTIONS, model=MODEL, tools=tools)
     config = RunConfig(model_provider=OpenAIProvider(openai_client=client), tracing_disabled=True)
-    result = await DurableRunner(limits=job.limits).run(clerk, job.prompt, run_config=config)
+    runner = DurableRunner(limits=job.limits)
+    result = await runner.run(clerk, job.prompt, context=job.notes, run_config=config)
     return str(result.final_output)
 
 
@@ -158,7 +183,7 @@ async def with_langchain(job: Job, _client: Any) -> str:
             CoordqMiddleware(limits=job.limits),
         ],
     )
-    state = await arun_agent(clerk, {"messages": [("user", job.prompt)]})
+    state = await arun_agent(clerk, {"messages": [("user", job.prompt)]}, context=job.notes)
     return str(state["messages"][-1].text)
 
 
@@ -176,7 +201,10 @@ async def serve(framework: str, url: str, prompt: str, folder: str, limits: list
     job = Job(url, prompt, Path(folder), limits)
     (job.folder / "pid").write_text(str(os.getpid()))
     async with new_client(url) as client:
-        return await FRAMEWORKS[framework](job, client)
+        answer = await FRAMEWORKS[framework](job, client)
+    notes = job.notes
+    (job.folder / "notes").write_text(f"{notes.finds} {notes.last=} {notes.searching=}")
+    return answer
 
 
 @agent.task

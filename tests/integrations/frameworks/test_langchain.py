@@ -553,6 +553,24 @@ def collect(n: int, runtime: ToolRuntime[Any]) -> str:
     return "noted"
 
 
+@only_async
+@pytest.mark.parametrize("place", ["context", "config"])
+def test_what_tools_in_threads_have_collected_is_restored(start: Start, place: str) -> None:
+    """The threads may end in any order, but the replay has to get the same one."""
+    lists: list[list[int]] = []
+
+    def run() -> Any:
+        lists.append([])
+        data = {"found": lists[-1]}
+        options: Any = {place: data if place == "context" else {"configurable": data}}
+        return arun_agent(new_agent(*range(6), uses=collect), prompt(), **options)
+
+    start(run).result(60)
+
+    assert lists[0] == lists[1]
+    assert sorted(lists[0]) == list(range(6))
+
+
 @tool
 def remember(n: int, runtime: ToolRuntime[Any]) -> str:
     """Reads from the store, and writes what it lacks."""
@@ -589,12 +607,6 @@ def test_a_step_before_an_interrupt_is_explained(start: Start, client: Client) -
 
 
 REFUSED: dict[str, Callable[[], Any]] = {
-    "Changing the context": lambda: (
-        lambda: arun_agent(new_agent(1, uses=collect), prompt(), context={"found": []})
-    ),
-    "config in the tool 'collect'": lambda: (
-        lambda: arun_agent(new_agent(1, uses=collect), prompt(), {"configurable": {"found": []}})
-    ),
     "A checkpointer": lambda: new_agent(checkpointer=InMemorySaver()),
     "own checkpointer": lambda: in_node(lambda: new_agent(checkpointer=True).ainvoke(prompt())),
     "or thread_id": lambda: in_node(

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, Field, TypeAdapter
 
 import coordq
 from benchmarks.provider import HttpRefusal, LocalProvider, script
@@ -294,6 +294,51 @@ def test_a_tool_that_does_not_tell_the_model_is_retried(client: Client) -> None:
     assert effects == [effects[0]] * 2
 
 
+@pytest.mark.parametrize("fail", [lambda: 1 / 0, lambda: TypeAdapter(int).validate_python("a")])
+def test_the_changes_of_a_tool_whose_error_the_model_sees_are_restored(
+    client: Client, fail: Callable[[], Any]
+) -> None:
+    """The run continues with them, as it does without coordq."""
+
+    @function_tool
+    async def drop(run: RunContextWrapper[Cart]) -> None:
+        effects.append("drop")
+        run.context.items.append(2)
+        fail()
+
+    async def handler() -> Any:
+        cart = Cart()
+        await answer(new_agent(add, drop), [("drop", {})], [("add", {})], context=cart)
+        return cart.items
+
+    assert result_of(start(client, handler)) == [2, 1]
+    assert effects == ["drop"]
+
+
+def test_the_changes_of_hooks_around_parallel_tools_count_once(client: Client) -> None:
+    """Hooks run again in a replay, although the steps have stored some of their changes."""
+    all_three = asyncio.Barrier(3)
+
+    class Counting(agents.RunHooks[Any]):
+        async def on_tool_start(self, context: Any, agent: Any, tool: Any) -> None:
+            context.context["hooks"] += 1
+
+        async def on_tool_end(self, context: Any, agent: Any, tool: Any, result: Any) -> None:
+            context.context["hooks"] += 1
+
+    @function_tool
+    async def put(run: RunContextWrapper[Any]) -> None:
+        await all_three.wait()
+        run.context["items"].append(1)
+
+    async def handler() -> Any:
+        context = {"hooks": 0, "items": []}
+        await answer(new_agent(put), [("put", {})] * 3, context=context, hooks=Counting())
+        return context
+
+    assert result_of(start(client, handler)) == {"hooks": 6, "items": [1, 1, 1]}
+
+
 def test_a_tool_without_a_step_may_wait_and_change_the_context(client: Client) -> None:
     """The SDK must take neither the wait nor the cancel of its branches for a tool's failure."""
 
@@ -481,15 +526,12 @@ def plain() -> Any:
     return new_agent(name="other", kind=agents.Agent)
 
 
-async def changing_in_parallel() -> None:
-    both = asyncio.Barrier(2)
-
+async def storing_a_client() -> None:
     @function_tool
-    async def put(run: RunContextWrapper[Cart]) -> None:
-        await both.wait()
-        run.context.items.append(1)
+    async def connect(run: RunContextWrapper[Any]) -> None:
+        run.context["client"] = deployed["client"]
 
-    await answer(new_agent(put), [("put", {})] * 2, context=Cart())
+    await answer(new_agent(connect), [("connect", {})], context={})
 
 
 async def with_session_in_memory() -> None:
@@ -514,8 +556,7 @@ REFUSED: dict[str, Callable[[], Any]] = {
     "agents.Runner": lambda: agents.Runner.run(new_agent(), "a"),
     "also in tools and guardrails": lambda: answer(guarded(agents.Runner.run, in_parallel=False)),
     "LocalShellTool": lambda: answer(new_agent(agents.LocalShellTool(str))),
-    "context in the tool 'add'": lambda: answer(new_agent(add), [("add", {})], context=Cart()),
-    "context in the tool 'put'": changing_in_parallel,
+    "AsyncOpenAI at context.client .* runs again in each replay": storing_a_client,
     "session in memory": with_session_in_memory,
     "for tool_use_behavior": stopping_at_untyped_tool,
     "to let it wait": lambda: answer(new_agent(wait), [("wait", {})]),

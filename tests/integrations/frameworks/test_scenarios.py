@@ -133,6 +133,38 @@ def test_a_tool_runs_after_an_approval_and_not_after_a_rejection(runs: AgentRuns
     assert len(runs.provider.calls) == 3
 
 
+with_adapters = pytest.mark.parametrize(
+    "runs", [name for name in application.FRAMEWORKS if name != "openai"], indirect=True
+)
+
+
+@with_adapters
+@pytest.mark.usefixtures("worker")
+def test_a_replay_restores_what_tools_have_changed_in_their_context(runs: AgentRuns) -> None:
+    """The throttled attempt has changed it too, which must not count."""
+    (runs.folder / "throttle 2").touch()
+
+    runs.start([search(1)], [search(2)]).result(60)
+
+    notes = (runs.folder / "notes").read_text()
+    assert notes == "[Find(n=1), Find(n=2)] notes.last=2 notes.searching=0"
+    assert runs.effects() == ["search 1", "search 2", "search 2"]
+
+
+@with_adapters
+@pytest.mark.usefixtures("worker")
+def test_changes_of_parallel_tools_are_restored_in_the_order_of_their_ends(runs: AgentRuns) -> None:
+    """The first tool ends last, and takes back a change that the second one has seen."""
+    (runs.folder / "follow 1").touch()
+    (runs.folder / "throttle 3").touch()
+
+    runs.start([search(1), search(2)], [search(3)]).result(60)
+
+    notes = (runs.folder / "notes").read_text()
+    assert notes == "[Find(n=2), Find(n=1), Find(n=3)] notes.last=3 notes.searching=0"
+    assert runs.effects() == ["search 1", "search 2", "search 3", "search 3"]
+
+
 @pytest.mark.usefixtures("worker")
 def test_text_is_streamed_while_the_model_writes(runs: AgentRuns) -> None:
     """A streamed call reports its tokens only if the client asks for them."""

@@ -31,6 +31,8 @@ TEXT_MAX: Final = 16 * 1024
 """How much of a message, and of the body of an HTTP response, is kept."""
 DEPTH_MAX: Final = 4
 """How deep errors inside errors are stored."""
+ATTACHMENT: Final = "_coordq_attachment"
+"""The attribute for JSON that an adapter stores with the error of a step, whatever its size."""
 _HTTP_CLIENTS: Final = ("httpx", "httpx2", "requests")
 _COLLECTIONS: Final[dict[str, Any]] = {
     "list": list,
@@ -51,13 +53,18 @@ _FROM_TEXT: Final[dict[str, tuple[type, Callable[[str], Any]]]] = {
 def dump_exception(error: BaseException, **facts: Any) -> bytes:
     """Returns the body of a failed call: the fields of a task's error, `facts`, and `exception`."""
     fields = {**facts, **error_fields(error), "exception": _describe(error, DEPTH_MAX)}
+    if attachment := vars(error).get(ATTACHMENT):
+        fields["exception"]["attachment"] = attachment
     return json.dumps(fields, separators=(",", ":")).encode()
 
 
 def load_exception(body: bytes) -> Exception:
     """Rebuilds what `dump_exception` has stored. The error is final."""
     fields = read_json(body)
-    error = _rebuild(fields.pop("exception"))
+    record = fields.pop("exception")
+    error = _rebuild(record)
+    if "attachment" in record:
+        vars(error)[ATTACHMENT] = record["attachment"]
     vars(error)[ORIGIN] = fields
     return mark_final(mark_replayed(error))
 

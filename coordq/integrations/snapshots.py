@@ -1,0 +1,168 @@
+"""Finds what has changed inside a tool's context, and repeats these changes on another context.
+
+A change is `(action, path, value)`, and its path consists of keys, indexes and attribute names.
+The action is "set", "insert" or "delete". With " link" after it, the value is another path.
+An object that was changed in place is restored in place, since the application may refer to it.
+Repeating a change does no harm, because a hook that runs in each replay may have made it already.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import deque
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from functools import cached_property, lru_cache
+from types import MemberDescriptorType
+from typing import Any, Final
+
+from pydantic import BaseModel
+
+from coordq.work.handlers.context import Context
+
+Path = Sequence[Any]
+Change = tuple[str, Path, Any]
+_SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
+_MISSING: Final = object()
+
+
+class ContextSnapshot:
+    """A shallow copy of each inspected object that can be reached from the roots."""
+
+    def __init__(self, roots: dict[str, Any]) -> None:
+        self._roots = roots
+        self._members: dict[int, dict[Any, Any]] = {id(roots): dict(roots)}
+        """By the id of their owner. They keep each other alive, so no id is used again."""
+        context = roots.get("context")
+        # The context itself may be of any class.
+        pending = [one for one in roots.values() if type(one) not in _SCALARS]
+        pending = [one for one in pending if not isinstance(one, Context)]
+        while pending:
+            owner = pending.pop()
+            if id(owner) not in self._members:
+                members = _members_of(owner, is_context=owner is context)
+                self._members[id(owner)] = members
+                pending += filter(is_inspected, members.values())
+
+    def changes_since(self, earlier: ContextSnapshot) -> Iterator[Change]:
+        """Yields the changes that lead from an earlier snapshot of the same roots to this one."""
+        paths: dict[int, Path] = {}
+        for action, path, value in list(self._compare(earlier, self._roots, (), paths, set())):
+            if id(value) in paths:
+                # As in `context.current = context.orders[0]`, which must remain one object.
+                yield f"{action} link", path, list(paths[id(value)])
+                continue
+            if id(value) in self._members:
+                paths.setdefault(id(value), path)
+            yield action, path, value
+
+    def _compare(
+        self,
+        earlier: ContextSnapshot,
+        owner: Any,
+        path: Path,
+        paths: dict[int, Path],
+        outer: set[int],
+    ) -> Iterator[Change]:
+        """Also notes in `paths` where the objects are that have kept their place."""
+        paths.setdefault(id(owner), path)
+        outer = outer | {id(owner)}
+        old, new = earlier._members[id(owner)], self._members[id(owner)]
+        # Backwards, so that a list loses its last item first.
+        for key in reversed(old):
+            if key not in new:
+                yield "delete", (*path, key), None
+        for key, value in new.items():
+            old_value = old.get(key, _MISSING)
+            if old_value is _MISSING and isinstance(owner, list | deque):
+                yield "insert", (*path, key), value
+            elif value is old_value:
+                if id(value) in self._members and id(value) not in outer:
+                    yield from self._compare(earlier, value, (*path, key), paths, outer)
+            elif not _is_same_scalar(value, old_value):
+                yield "set", (*path, key), value
+
+
+def is_inspected(value: object) -> bool:
+    """Returns False for scalars, and for objects such as clients, which change by themselves."""
+    kind = type(value)
+    if kind in _SCALARS:
+        return False
+    containers = dict, list, tuple, set, deque, BaseModel
+    return issubclass(kind, containers) or dataclasses.is_dataclass(kind)
+
+
+def _is_same_scalar(first: object, second: object) -> bool:
+    return type(first) in _SCALARS and type(first) is type(second) and first == second
+
+
+def _members_of(owner: Any, *, is_context: bool) -> dict[Any, Any]:
+    if isinstance(owner, list | tuple | deque):
+        return dict(enumerate(list(owner)))
+    if isinstance(owner, set):
+        return dict.fromkeys(owner)
+    if isinstance(owner, dict) and not is_context:
+        return dict(owner)  # with all keys, since one like "_id" is ordinary data here
+    members = dict(owner) if isinstance(owner, dict) else _attributes_of(owner)
+    return {key: value for key, value in members.items() if not str(key).startswith("_")}
+
+
+def _attributes_of(owner: Any) -> dict[str, Any]:
+    attributes = dict(getattr(owner, "__dict__", {}))
+    if isinstance(owner, BaseModel):
+        attributes |= owner.model_extra or {}
+    slots, caches = _descriptors_of(owner.__class__)
+    attributes |= {name: getattr(owner, name) for name in slots if hasattr(owner, name)}
+    return {name: value for name, value in attributes.items() if name not in caches}
+
+
+@lru_cache(maxsize=256)
+def _descriptors_of(kind: Any) -> tuple[list[str], list[str]]:
+    """Returns the names of the slots of a class, and the names of its cached properties."""
+    members = [pair for base in kind.__mro__ for pair in vars(base).items()]
+    slots = [name for name, one in members if isinstance(one, MemberDescriptorType)]
+    caches = [name for name, one in members if isinstance(one, cached_property)]
+    return slots, caches
+
+
+def apply_change(roots: dict[str, Any], action: str, path: Path, value: Any) -> None:
+    """Repeats a change. Raises LookupError, AttributeError or TypeError if its owner is missing."""
+    owner, key = _find(roots, path[:-1]), path[-1]
+    if action.endswith(" link"):
+        value = _find(roots, value)
+    if action == "delete":
+        _delete(owner, key)
+    elif action.startswith("set"):
+        _set(owner, key, value)
+    elif key >= len(owner) or owner[key] != value:
+        owner.insert(key, value)
+
+
+def _set(owner: Any, key: Any, value: Any) -> None:
+    if isinstance(owner, set):
+        owner.add(key)
+    elif isinstance(owner, dict | list | deque):
+        owner[key] = value
+    elif isinstance(owner, BaseModel) and key not in type(owner).model_fields:
+        setattr(owner, key, value)
+    else:
+        object.__setattr__(owner, key, value)  # validators have seen the value in the first run
+        if isinstance(owner, BaseModel):
+            owner.model_fields_set.add(key)
+
+
+def _delete(owner: Any, key: Any) -> None:
+    with suppress(LookupError, AttributeError):
+        if isinstance(owner, set):
+            owner.remove(key)
+        elif isinstance(owner, dict | list | deque):
+            del owner[key]
+        else:
+            delattr(owner, key)
+
+
+def _find(value: Any, path: Path) -> Any:
+    for key in path:
+        has_items = isinstance(value, dict | list | tuple | deque)
+        value = value[key] if has_items else getattr(value, key)
+    return value

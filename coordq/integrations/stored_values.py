@@ -1,0 +1,109 @@
+"""Stores plain data, dataclasses and pydantic models with their types, and reads them back.
+
+JSON stays as it is, and any other value becomes an object with the key "$". LangGraph's own
+serializer is not used, because it imports and calls what the stored data names.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections import Counter
+from typing import Any
+
+from pydantic import BaseModel
+
+from coordq.errors import InvalidInput
+from coordq.work.handlers.replay.errors.stored_exceptions import (
+    loaded_class,
+    pack_value,
+    unpack_value,
+)
+
+
+class TypedValues:
+    """Converts the values of one step.
+
+    Args:
+        source: What has returned the values, for errors.
+    """
+
+    def __init__(self, source: str) -> None:
+        self._source = source
+
+    def dump(self, value: Any) -> Any:
+        """Returns a value as JSON. Raises InvalidInput (`result-not-json`)."""
+        kind = type(value)
+        if value is None or kind in (str, int, bool) or (kind is float and math.isfinite(value)):
+            return value
+        if isinstance(value, list):
+            return [self.dump(item) for item in value]
+        if kind is Counter:
+            return {"$": "counter", "value": self.dump(list(value.items()))}
+        if isinstance(value, dict) and all(type(key) is str and key != "$" for key in value):
+            return {key: self.dump(item) for key, item in value.items()}
+        tag, content = self._describe(value)
+        return {"$": tag, "value": content}
+
+    def _describe(self, value: Any) -> tuple[str, Any]:
+        name = f"{type(value).__module__}:{type(value).__qualname__}"
+        if (fields := _fields_of(value)) is not None:
+            return "object", self.dump([name, fields])
+        if isinstance(value, tuple):
+            return "tuple", self.dump(list(value))
+        if isinstance(value, dict):
+            return "pairs", self.dump(list(value.items()))
+        try:
+            return "packed", pack_value(value, 0)
+        except (TypeError, AttributeError):
+            raise self._not_json(name, "Use JSON, pydantic models and dataclasses") from None
+
+    def load(self, stored: Any) -> Any:
+        """Returns the value that `dump` has stored. Raises InvalidInput (`result-not-json`)."""
+        if isinstance(stored, list):
+            return [self.load(item) for item in stored]
+        if not isinstance(stored, dict):
+            return stored
+        if "$" not in stored:
+            return {key: self.load(item) for key, item in stored.items()}
+        return self._rebuild(stored["$"], self.load(stored["value"]))
+
+    def _rebuild(self, tag: str, parts: list[Any]) -> Any:
+        match tag:
+            case "tuple":
+                return tuple(parts)
+            case "pairs" | "counter":
+                return dict(parts) if tag == "pairs" else Counter(dict(parts))
+            case "object":
+                return self._rebuild_object(*parts)
+        return unpack_value(*parts)
+
+    def _rebuild_object(self, name: str, fields: dict[str, Any]) -> Any:
+        kind = loaded_class(name, object)
+        if kind is not None and issubclass(kind, BaseModel):
+            return kind.model_construct(**fields)
+        if kind is not None and issubclass(kind, tuple) and hasattr(kind, "_fields"):
+            return tuple.__new__(kind, map(fields.get, kind._fields))
+        if not isinstance(kind, type) or not dataclasses.is_dataclass(kind):
+            raise self._not_json(name, "Keep that class, and import it when the worker starts")
+        value = object.__new__(kind)
+        for field in dataclasses.fields(kind):
+            object.__setattr__(value, field.name, fields.get(field.name, field.default))
+        return value
+
+    def _not_json(self, name: str, advice: str) -> InvalidInput:
+        message = (
+            f"The result of {self._source} has a {name}, which cannot be stored and read back."
+        )
+        return InvalidInput(f"{message} {advice}.", code="result-not-json")
+
+
+def _fields_of(value: Any) -> dict[str, Any] | None:
+    """Returns the fields of a pydantic model, a dataclass or a named tuple."""
+    if isinstance(value, BaseModel):
+        return dict(value)
+    if dataclasses.is_dataclass(type(value)):
+        return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    if isinstance(value, tuple) and hasattr(value, "_asdict"):
+        return dict(value._asdict())
+    return None
