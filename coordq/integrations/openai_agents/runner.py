@@ -226,7 +226,6 @@ class DurableRunner:
                 if outer is None:  # readers do not see the agent of a guardrail or a tool
                     run.emits = self._options.emit
                     run.emits_events = self._options.events
-                run.has_hooks = options.get("hooks") is not None
                 yield run, options
         finally:
             if given_config is None:
