@@ -23,7 +23,7 @@ from coordq.base.content_hash import digest
 from coordq.base.durations import Duration
 from coordq.base.names import KEY_MAX
 from coordq.base.wording import warn_once
-from coordq.errors import ApprovalRejected, InvalidInput, InvalidOption
+from coordq.errors import ApprovalRejected, InvalidInput
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.current import current_context, refuse_agent
 from coordq.work.handlers.replay.errors.final_errors import causes, mark_final
@@ -122,12 +122,6 @@ class ModelOptions:
         self, *, limits: Sequence[str], emit: bool, cost: Callable[[Any], float] | None
     ) -> None:
         check_limits(limits)
-        if limits and cost is not None:
-            raise InvalidOption(
-                "limits= and cost= cannot be combined: a call would reserve tokens, and then "
-                "report other units. Leave out cost=, and give the budget in tokens.",
-                option="cost",
-            )
         self.limits = tuple(limits)
         self.emit = emit
         self._cost = cost
@@ -136,6 +130,14 @@ class ModelOptions:
         """Reports what an answer has cost: the result of the cost function, or else its tokens."""
         ctx = current_context()
         units = self._cost(answer) if self._cost else tokens
+        if self.limits and units % 1:
+            # It is probably a price, with which a quota of tokens would limit nothing.
+            ctx.spend(tokens)
+            raise InvalidInput(
+                f"The cost= function has returned {units!r}. With limits=, it must return a whole "
+                "number of tokens, which counts for both the limits and the budget.",
+                code="invalid-limit",
+            )
         if tokens or units:  # otherwise the limits keep the estimate
             ctx.spend(units)
         elif ctx._claim.spec.budget_owners(ctx.task_id):  # noqa: SLF001 - it is ours

@@ -66,6 +66,8 @@ class LocalProvider(ThreadingHTTPServer):
         self.refused: list[int] = []
         """The status of each request that it has not accepted."""
         self.refuse_next: list[HttpRefusal] = []
+        self.cached_tokens = 0
+        """How many of the input tokens of each call it reports as read from its cache."""
         self.broken_call = 0
         """The number of a call whose stream ends after its first word, without an error."""
         self.held_call = 0
@@ -126,7 +128,7 @@ class _ProviderHandler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers["content-length"]))
         request = json.loads(body)
-        answer = _ModelAnswer(request, input_tokens=len(body) // 4)
+        answer = _ModelAnswer(request, len(body) // 4, self.server.cached_tokens)
         number = self.server.admit(request, answer.tokens)
         if isinstance(number, HttpRefusal):
             error = {"message": number.code, "type": number.code, "code": number.code}
@@ -165,10 +167,11 @@ class _ProviderHandler(BaseHTTPRequestHandler):
 class _ModelAnswer:
     """The answer to one request, in each format. A stream yields None where it can be held."""
 
-    def __init__(self, request: Json, input_tokens: int) -> None:
+    def __init__(self, request: Json, input_tokens: int, cached_tokens: int) -> None:
         self._request = request
         self._id = secrets.token_hex(6)
         self._input_tokens = input_tokens
+        self._input_details = {"cached_tokens": cached_tokens, "cache_write_tokens": 0}
         names = ("max_tokens", "max_completion_tokens", "max_output_tokens")
         self._output_tokens: int = next(filter(None, map(request.get, names)), 20)
         self.tokens = self._input_tokens + self._output_tokens
@@ -194,6 +197,7 @@ class _ModelAnswer:
             "choices": [{"index": 0, "message": message, "finish_reason": reason}],
             "usage": {
                 "prompt_tokens": self._input_tokens,
+                "prompt_tokens_details": self._input_details,
                 "completion_tokens": self._output_tokens,
                 "total_tokens": self.tokens,
             },
@@ -240,7 +244,7 @@ class _ModelAnswer:
             "tools": [],
             "usage": {
                 "input_tokens": self._input_tokens,
-                "input_tokens_details": {"cached_tokens": 0, "cache_write_tokens": 0},
+                "input_tokens_details": self._input_details,
                 "output_tokens": self._output_tokens,
                 "output_tokens_details": {"reasoning_tokens": 0},
                 "total_tokens": self.tokens,

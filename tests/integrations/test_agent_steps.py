@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import pytest
-
-from coordq.errors import InvalidOption
-from coordq.integrations.agent_steps import ModelOptions, estimate_tokens, retry_after_s
+from coordq.integrations.agent_steps import estimate_tokens, retry_after_s
 
 LARGE = "A" * 100_000
 
@@ -29,9 +26,3 @@ def test_each_form_of_retry_after_is_read() -> None:
     assert retry_after_s({"retry-after": "1", "retry-after-ms": "250"}) == 0.25
     assert retry_after_s({"retry-after": "Fri, 01 Jan 2100 00:00:00 GMT"}) > 86_400
     assert retry_after_s({"retry-after": "soon"}) == retry_after_s({}) == 0
-
-
-def test_limits_cannot_be_combined_with_other_units() -> None:
-    """A quota of tokens that is charged in cents would limit nothing."""
-    with pytest.raises(InvalidOption, match="cost="):
-        ModelOptions(limits=["openai"], emit=True, cost=len)

@@ -40,9 +40,10 @@ class CoordqMiddleware(AgentMiddleware[Any, Any, Any]):
         limits: Each model call waits for room in these limits, with an estimate of its tokens.
         emit: Whether the model's text is streamed to the task's output. Defaults to True.
         cost: Returns the units that an answer spends of the task's budget, instead of its tokens.
+            With `limits`, it must return a whole number of tokens, which they count too.
 
     Raises:
-        InvalidOption: Both `limits` and `cost` are given.
+        InvalidOption: `limits` is not a list of valid names.
     """
 
     def __init__(

@@ -110,10 +110,11 @@ class DurableRunner:
         limits: Each model call waits for room in these limits, with an estimate of its tokens.
         emit: Whether the model's text is streamed to the task's output. Defaults to True.
         cost: Returns the units that a response spends of the task's budget. By default its tokens.
+            With `limits`, it must return a whole number of tokens, which they count too.
         approval_timeout: The time after which the wait for an approval raises WaitExpired.
 
     Raises:
-        InvalidOption: Both `limits` and `cost` are given.
+        InvalidOption: `limits` is not a list of valid names.
     """
 
     def __init__(

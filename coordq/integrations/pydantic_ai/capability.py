@@ -52,6 +52,7 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
         limits: each model call waits for room in these limits, with an estimate of its tokens.
         emit: stream the model's text to the task's output. It needs a model that can stream.
         cost: the units that a response spends of the task's budget. Default: its tokens.
+            With `limits`, it must return a whole number of tokens, which they count too.
         approvals: let tools with `requires_approval=True` wait for `client.tasks.approve`.
         approval_timeout: the time after which such a wait raises WaitExpired.
         models: further models by name, for `agent.run(model=name)`.
@@ -59,7 +60,7 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
         name: begins the keys of the steps. Default: the agent's name.
 
     Raises:
-        InvalidOption: Both `limits` and `cost` are given.
+        InvalidOption: `limits` is not a list of valid names.
     """
 
     engine_spec = durable.DurabilityEngineSpec(

@@ -15,6 +15,8 @@ from coordq.errors import ApprovalRejected
 agent = coordq.Agent("frameworks")
 INSTRUCTIONS = "Be brief."
 MODEL = "first"
+OPTIONS: dict[str, Any] = {}
+"""Further options for the adapters, which a test may set."""
 
 
 @dataclass
@@ -124,7 +126,7 @@ async def with_pydantic_ai(job: Job, client: Any) -> str:
         name="clerk",
         instructions=INSTRUCTIONS,
         tools=[Tool(job.search), Tool(job.refund, requires_approval=True)],
-        capabilities=[CoordqDurability(limits=job.limits)],
+        capabilities=[CoordqDurability(limits=job.limits, **OPTIONS)],
     )
     return (await clerk.run(job.prompt)).output
 
@@ -137,7 +139,9 @@ async def with_openai_agents(job: Job, client: Any) -> str:
     tools: Any = [function_tool(job.search), function_tool(job.refund, needs_approval=True)]
     clerk = DurableAgent[None]("clerk", instructions=INSTRUCTIONS, model=MODEL, tools=tools)
     config = RunConfig(model_provider=OpenAIProvider(openai_client=client), tracing_disabled=True)
-    result = await DurableRunner(limits=job.limits).run(clerk, job.prompt, run_config=config)
+    result = await DurableRunner(limits=job.limits, **OPTIONS).run(
+        clerk, job.prompt, run_config=config
+    )
     return str(result.final_output)
 
 
@@ -155,7 +159,7 @@ async def with_langchain(job: Job, _client: Any) -> str:
         system_prompt=INSTRUCTIONS,
         middleware=[
             HumanInTheLoopMiddleware({"refund": True}),
-            CoordqMiddleware(limits=job.limits),
+            CoordqMiddleware(limits=job.limits, **OPTIONS),
         ],
     )
     state = await arun_agent(clerk, {"messages": [("user", job.prompt)]})

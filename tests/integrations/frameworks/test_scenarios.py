@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import runpy
 import signal
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -16,6 +17,7 @@ from coordq import Client
 from coordq.errors import TaskFailed
 from coordq.testing import InProcessWorker
 from tests.integrations.frameworks import application
+from tests.pages import DOCS
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("exact_replays")]
@@ -165,6 +167,38 @@ def test_a_used_up_budget_stops_the_agent(runs: AgentRuns) -> None:
         handle.result(60)
 
     assert (len(runs.provider.calls), runs.effects()) == (1, [])
+
+
+@pytest.mark.usefixtures("worker")
+@pytest.mark.parametrize(
+    ("runs", "function"),
+    [
+        ("pydantic_ai", "for_pydantic_ai"),
+        ("agents", "for_openai_agents"),
+        ("langchain_openai", "for_langchain"),
+    ],
+    indirect=["runs"],
+)
+def test_a_cost_function_counts_for_both_the_limit_and_the_budget(
+    runs: AgentRuns, function: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The guide's functions leave out cached tokens. A price would make the limit useless."""
+    example = runpy.run_path(str(DOCS / "examples/agents/uncached_tokens.py"))
+    monkeypatch.setitem(application.OPTIONS, "cost", example[function])
+    runs.client.limits.set("model", quota="100000/365days")
+    runs.provider.cached_tokens = 30
+
+    handle = runs.start(limit="model", budget=100_000)
+
+    handle.result(60)
+    uncached = runs.provider.calls[0].tokens - 30
+    assert runs.client.tasks.budgets(handle.id)[0].spent == uncached
+    assert runs.client.limits.get("model").spent == uncached
+
+    monkeypatch.setitem(application.OPTIONS, "cost", lambda _: 0.25)
+    with pytest.raises(TaskFailed, match="whole number of tokens"):
+        runs.start(limit="model").result(60)
+    assert len(runs.provider.calls) == 2
 
 
 @pytest.mark.usefixtures("worker")
