@@ -26,9 +26,11 @@ from coordq.base.wording import warn_once
 from coordq.errors import ApprovalRejected, InvalidInput
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.current import current_context, refuse_agent
-from coordq.work.handlers.replay.errors.final_errors import causes, mark_final
+from coordq.work.handlers.replay.errors.final_errors import causes, is_replayed, mark_final
 from coordq.work.limits.model import check_limits
 from coordq.work.tasks.control_exceptions import WAIT_MAX_S, ControlException, RateLimited
+from coordq.work.tasks.journal.model import step_name
+from coordq.work.tasks.stored_error import ORIGIN, stored_message
 
 _log: Final = logging.getLogger("coordq.worker")
 
@@ -80,7 +82,7 @@ def name_run(ctx: Context, name: str, *, example: str, run_id: str | None = None
     """Returns the start of the keys of an agent's run: `name`, then `name#2`, and so on.
 
     Args:
-        example: How a user gives a run an id of its own, for the error.
+        example: A call that gives a run an id made from `url`, for the error.
         run_id: The id that the user has given, likewise.
 
     Raises:
@@ -90,7 +92,10 @@ def name_run(ctx: Context, name: str, *, example: str, run_id: str | None = None
     try:
         number = checkpoints.count(f"agent {name}", "step", name, inside=step)
     except InvalidInput as error:
-        advice = f"Give each an id that is the same in every attempt, such as {example}"
+        advice = (
+            "Give each run an id that is the same in every attempt, as in "
+            f"`await asyncio.gather(*[{example} for url in urls])`"
+        )
         if run_id is not None:
             advice = f"They share the run_id {run_id!r}. Make the ids differ, as with an index"
         mistake = InvalidInput(
@@ -206,6 +211,18 @@ async def model_step(
                 raise
             estimate = error.facts["quota"]
     return await ctx.step.options(limits=limits, cost=estimate)(key, call, *args)
+
+
+def blame_response(ctx: Context, error: Exception, key: str) -> None:
+    """Notes that the stored response of the model step `key` has caused an error.
+
+    Each replay would get that response again, so `coordq why` advises a retry from that step.
+    """
+    if not key or is_replayed(error):
+        return  # it is the error of a step, which a plain retry repeats
+    outer = ctx._step  # noqa: SLF001 - it is ours
+    name = step_name(f"{outer.id}/{key}") if outer else key
+    vars(mark_final(error)).setdefault(ORIGIN, {"retry_from": stored_message(name)})
 
 
 # -- errors of providers -------------------------------------------------------------------------

@@ -86,6 +86,7 @@ class GraphRun(BaseCallbackHandler):
 
     def __init__(self, ctx: Context, graph: Any, thread_id: object) -> None:
         self.ctx = ctx
+        self.last_model_key = ""
         self.fatal_error: Exception | None = None
         """It ends the run, even if middleware has turned it into an answer."""
         self.interrupt_keys: dict[str, str] = {}

@@ -89,6 +89,7 @@ class _ModelCall:
             run.fatal_error = error
             raise
         run.note_answer(stored)
+        run.last_model_key = key
         return _ANSWERS.load(stored)
 
     def _estimate(self) -> int:

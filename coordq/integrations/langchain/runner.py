@@ -6,6 +6,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Literal
 
+from langchain.agents.structured_output import StructuredOutputError
+from langchain_core.exceptions import OutputParserException
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import merge_configs
 from langgraph.checkpoint.memory import InMemorySaver
@@ -121,9 +123,14 @@ class _AgentRunner:
                 run.prepare_resume()
 
     async def _invoke(self, agent: Any, state: Any, config: Any, **options: Any) -> Any:
-        if self.blocking:
-            return agent.invoke(state, config, context=self.context, **options)
-        return await agent.ainvoke(state, config, context=self.context, **options)
+        try:
+            if self.blocking:
+                return agent.invoke(state, config, context=self.context, **options)
+            return await agent.ainvoke(state, config, context=self.context, **options)
+        except (OutputParserException, StructuredOutputError) as error:
+            if run := active_run.get():
+                agent_steps.blame_response(run.ctx, error, run.last_model_key)
+            raise
 
     async def _answer_all(self, run: GraphRun, interrupts: Any) -> dict[str, Any]:
         keys = run.interrupt_keys

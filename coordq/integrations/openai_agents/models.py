@@ -62,7 +62,7 @@ async def _get_response(model: agents.Model, **request: Any) -> agents.ModelResp
     run.turn += 1
     estimate = _estimate(request) if limits else 0
     call = partial(_call, run, model, request)
-    key = run.key("model")
+    key = run.last_model_key = run.key("model")
     stored = await agent_steps.model_step(run.ctx, key, call, limits=limits, estimate=estimate)
     return _load(stored)
 

@@ -34,6 +34,7 @@ class SdkRun:
     options: ModelOptions
     emits: bool = False
     turn: int = 0
+    last_model_key: str = ""
     owner: object = None
     """Identifies the call of the SDK's runner whose agents belong to this run."""
     has_hooks: bool = True

@@ -39,13 +39,16 @@ _NO_TRACE: Final = NoOpTrace()  # type: ignore[no-untyped-call]
 _NO_RETRIES: Final = agents.ModelSettings(retry=agents.ModelRetrySettings(max_retries=0))
 _CAUSED_BY_DEPLOYS: Final = (agents.MaxTurnsExceeded, agents.ModelBehaviorError)
 """What a replay raises if `max_turns` was lowered, or a tool or a handoff was removed."""
-_REPEATED_BY_REPLAYS: Final = (
-    agents.InputGuardrailTripwireTriggered,
-    agents.MaxTurnsExceeded,
+_BAD_RESPONSES: Final = (
     agents.ModelBehaviorError,
     agents.ModelRefusalError,
     agents.OutputGuardrailTripwireTriggered,
     agents.ToolInputGuardrailTripwireTriggered,
+)
+_REPEATED_BY_REPLAYS: Final = (
+    *_BAD_RESPONSES,
+    agents.InputGuardrailTripwireTriggered,
+    agents.MaxTurnsExceeded,
     agents.ToolOutputGuardrailTripwireTriggered,
 )
 
@@ -127,6 +130,9 @@ class DurableRunner:
     ) -> None:
         self._options = agent_steps.ModelOptions(limits=limits, emit=emit, cost=cost)
         self._approval_timeout = approval_timeout
+
+    def __mro_entries__(self, _bases: object) -> NoReturn:
+        raise TypeError("Subclass DurableRunner itself, and not an instance of it.")
 
     @_needs_instance
     async def run(
@@ -230,6 +236,8 @@ async def _run_until_interrupted(
             raise
     except _REPEATED_BY_REPLAYS as error:
         mark_final(error)
+        if isinstance(error, _BAD_RESPONSES) and (run := current_run.get()):
+            agent_steps.blame_response(run.ctx, error, run.last_model_key)
         if isinstance(error, _CAUSED_BY_DEPLOYS) and not is_replayed(error):
             mark_refuses_outcome(error)
         raise

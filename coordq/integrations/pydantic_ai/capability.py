@@ -32,7 +32,7 @@ from coordq.integrations.pydantic_ai.span_usage import take_over_span_usage
 from coordq.integrations.pydantic_ai.tools import call_tool
 from coordq.integrations.tool_state import allowing_changes
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.current import find_async_context
+from coordq.work.handlers.current import current_context, find_async_context
 from coordq.work.handlers.replay.errors.final_errors import is_marked_final, mark_final
 from coordq.work.handlers.replay.identity import running_task
 from coordq.work.handlers.replay.steps.steps import set_temporarily
@@ -126,11 +126,13 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
         try:
             with (
                 take_over_span_usage() as usage,
-                set_temporarily(_run_steps, _AgentSteps(usage)),
+                set_temporarily(_run_steps, steps := _AgentSteps(usage)),
                 durable.replay_scope(),
             ):
                 return await super().wrap_run(ctx, handler=handler)
         except Exception as error:
+            if isinstance(error, ai.UnexpectedModelBehavior):
+                agent_steps.blame_response(current_context(), error, steps.last_model_key)
             if durable.is_non_retryable(error):
                 mark_final(error)
             raise
@@ -300,6 +302,7 @@ class _AgentSteps:
         """By key: the asyncio task in which the last operation has failed."""
         self.model_calls: list[bool] = []
         """For each request to a model, whether it ran in this run."""
+        self.last_model_key = ""
         self.span_usage = span_usage
         """What the span of the agent reports."""
 
@@ -324,6 +327,7 @@ class _AgentSteps:
             durable.record_durable_unit(executed=operation.ran)
             if operation.model_run:
                 self.model_calls.append(operation.ran)
+                self.last_model_key = agent_steps.numbered_key(key, number)
 
 
 def _current_steps() -> _AgentSteps:

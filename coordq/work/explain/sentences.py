@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum, auto
 from typing import Any, Final
@@ -287,14 +288,16 @@ def _explain_retention(task: Task, status: RetentionStatus) -> str:
 
 
 def _how_to_retry(task: Task) -> str:
-    if (task.error or {}).get("reason") == "budget-exceeded":
-        return ""  # its error names the command, and a plain retry would fail again
-    if task.id in (task.error or {}).get("retry_order", ()):
-        return ""  # so does the error of a plan, with the tasks that have to be retried first
+    error = task.error or {}
+    if error.get("reason") == "budget-exceeded" or task.id in error.get("retry_order", ()):
+        return ""  # the error of a budget or a plan names the commands that work
     if task.args_deleted:
         return " Its arguments were deleted, so it cannot be retried."
     if task.superseded:
         return " A later call with its unique key has superseded it, so it cannot be retried."
+    if step := error.get("retry_from"):
+        command = f"coordq retry {task.id} --from {shlex.quote(str(step))}"
+        return f" A plain retry would replay the same response. Ask the model again: `{command}`."
     flow = task.spec.flow
     if task.ended_waiting:
         return f" It never started. If its flow has failed, run `coordq flow retry {flow}`."

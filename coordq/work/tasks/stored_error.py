@@ -33,7 +33,7 @@ SHORT_MESSAGE_MAX: Final = 240
 SHORT_FRAME_MAX: Final = 130
 """In bytes, for the place of a frame together with its line of code."""
 ORIGIN: Final = "_coordq_origin"
-"""The attribute in which a rebuilt error has the stored fields of the original one."""
+"""The attribute with fields to store with an error. A rebuilt error has those of the original."""
 _PACKAGE_FOLDER: Final = str(Path(__file__).parents[2]) + os.sep
 _TRACEBACK_HEADING: Final = re.compile(r"^[ |]*Traceback \(most recent call last\):$", re.MULTILINE)
 _FRAME: Final = re.compile(

@@ -519,7 +519,7 @@ REFUSED: dict[str, Callable[[], Any]] = {
     "session in memory": with_session_in_memory,
     "for tool_use_behavior": stopping_at_untyped_tool,
     "to let it wait": lambda: answer(new_agent(wait), [("wait", {})]),
-    "run_id=": in_two_asyncio_tasks,
+    "run_id=url. for url in urls": in_two_asyncio_tasks,
     "on the class": lambda: cast("Any", DurableRunner).run(new_agent(), "a"),
     "run_streamed": lambda: runner.run_streamed(new_agent(), "a"),
     "on_stream": lambda: answer(
@@ -686,3 +686,11 @@ def test_a_tool_that_the_model_has_made_up_is_no_deploy(client: Client) -> None:
 
     with pytest.raises(TaskFailed, match="unknown"):
         handle.result(60)
+
+
+def test_subclassing_an_instance_of_the_runner_is_explained() -> None:
+    """It happens after `Runner = DurableRunner()` in an application that subclasses `Runner`."""
+    with pytest.raises(TypeError, match="Subclass DurableRunner itself"):
+
+        class Custom(runner):  # type: ignore[misc,valid-type]
+            pass

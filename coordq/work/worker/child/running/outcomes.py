@@ -159,7 +159,12 @@ def cancelled(claim: Claim, why: str) -> TaskOutcome:
 
 def failed(claim: Claim, error: BaseException, reason: str) -> TaskOutcome:
     """Returns an outcome that makes the task a dead letter."""
-    return TaskOutcome("failed", claim.id, claim.fence, error_body(error, reason))
+    # A handler may have wrapped an error that names the step from which to retry.
+    facts = {}
+    for cause in causes(error, only_wrapped=True):
+        if step := vars(cause).get(ORIGIN, {}).get("retry_from"):
+            facts["retry_from"] = step
+    return TaskOutcome("failed", claim.id, claim.fence, error_body(error, reason, **facts))
 
 
 def of_error(
