@@ -6,6 +6,7 @@ import asyncio
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 from uuid import UUID, uuid4
 
@@ -33,7 +34,7 @@ from pydantic_ai import (
     ToolCallPart,
     UsageLimits,
 )
-from pydantic_ai.capabilities import ModelFallback
+from pydantic_ai.capabilities import LocalWorkspace, ModelFallback
 from pydantic_ai.exceptions import ModelOverloadedError
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
@@ -294,6 +295,25 @@ def test_the_answer_of_a_fallback_stays_when_the_first_model_is_back(client: Cli
     answer, _ = replayed(client, lambda _: output(agent))
 
     assert (answer, paid) == ("hello (2)", ["first model", "model"])
+
+
+def test_instructions_and_the_handler_can_use_the_workspace(client: Client, tmp_path: Path) -> None:
+    """Coding agents read their rules from it. A replay gets the text from before a change."""
+    (tmp_path / "a").write_text("Be brief.")
+    (tmp_path / "b").write_text("Be kind.")
+    capabilities: Any = [LocalWorkspace(tmp_path), CoordqDurability()]
+    agent = Agent(model(), name="coder", capabilities=capabilities)
+
+    @agent.instructions
+    async def rules(run: RunContext[Any]) -> str:
+        return " ".join(await asyncio.gather(*map(run.workspace.read_text, "ab")))
+
+    async def handler(_: Context) -> tuple[str, str]:
+        result: Any = await agent.run("hello")
+        await result.workspace.write_text("a", "Changed.")
+        return result.all_messages()[0].instructions, await result.workspace.read_text("a")
+
+    assert replayed(client, handler)[0] == ("Be brief. Be kind.", "Changed.")
 
 
 @pytest.mark.parametrize("method", ["run_stream", "run_stream_events", "iter"])

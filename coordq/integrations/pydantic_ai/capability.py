@@ -22,6 +22,7 @@ from pydantic_ai.models import Model
 from pydantic_ai.models.wrapper import WrapperModel
 from pydantic_ai.output import OutputContext
 
+from coordq.base.content_hash import digest
 from coordq.base.durations import Duration
 from coordq.errors import InvalidInput
 from coordq.integrations import agent_steps
@@ -281,6 +282,8 @@ class _StepBackend(durable.JournalCallableOperationBackend[Any]):
             label = "model"  # without its name, so that a deploy may change the model
         elif isinstance(operation_id, durable.ToolsetCallToolId):
             label = run.tool_name
+        elif label == "capability__workspace.call":
+            label = _workspace_label(params.call)
         key = _key(self._name, run, f"{label}[{call_id}]" if call_id else label)
         operation = _Operation(body, model_run=run if is_model_request else None)
         if is_model_request and self._options.limits:
@@ -419,6 +422,14 @@ def _key(agent: str, run: ai.RunContext[Any] | None, label: str) -> str:
     if not (slash and prefix.startswith("coordq:")):
         name = f"{agent}[{run.run_id}]"
     return agent_steps.short_key(f"{name}/{run.run_step}/{label}")
+
+
+def _workspace_label(call: Any) -> str:
+    """Names a use of the workspace outside tools by its subject, so that several may overlap."""
+    subject = digest(str(call.command)) if call.command else call.path
+    # The calls of `result.workspace` come from another asyncio task than those of the run.
+    owner = "workspace" if _run_steps.get(None) else "outer workspace"
+    return f"{owner}.{call.method}[{subject}]"
 
 
 def _text_of(event: ai.AgentStreamEvent) -> str:
