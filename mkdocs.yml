@@ -133,6 +133,7 @@ nav:
           - agents/langgraph.md
           - agents/openai-agents.md
           - agents/langchain.md
+          - agents/coding-agents.md
       - Agents that work together:
           - agents/teamwork.md
           - agents/plan-claims.md

@@ -1,8 +1,8 @@
 """Writes text to stdout and stderr so that it cannot control a terminal or forge a line.
 
 Names, senders, errors and logs are written by others. All plain output and all logs go through
-`write_lines`; tables and live views go through `interfaces/cli/views/console.py`. Both escape with
-`printable`. tests/lint/test_output.py checks that the package has no other way.
+`write_lines` or `write_text`; tables and live views go through `interfaces/cli/views/console.py`.
+All escape with `printable`. tests/lint/test_output.py checks that the package has no other way.
 """
 
 from __future__ import annotations
@@ -89,8 +89,16 @@ def write_lines(lines: Iterable[Line], stream: TextIO) -> None:
     Escapes line breaks, other control characters, tabs inside cells, and characters that the
     stream's encoding lacks. Raises OSError or ValueError if the stream is closed.
     """
+    _write("".join(f"{_escaped(line)}\n" for line in lines), stream)
+
+
+def write_text(text: str, stream: TextIO) -> None:
+    """Writes a piece of a longer text as `write_lines` would, but with its own line breaks."""
+    _write(printable(text, keep="\n\t"), stream)
+
+
+def _write(text: str, stream: TextIO) -> None:
     encoding = getattr(stream, "encoding", None) or "utf-8"
-    text = "".join(f"{_escaped(line)}\n" for line in lines)
     try:
         text.encode(encoding)
     except UnicodeEncodeError:

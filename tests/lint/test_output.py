@@ -15,7 +15,7 @@ UNESCAPED = re.compile(
     r"|rich\.(print\w*|get_console|console\.Console|(text|markup|markdown|control|prompt)\..*)"
 )
 STREAM = re.compile(r"sys\._*std(out|err)_*")
-STREAM_USES = re.compile(r"\.(isatty|flush|encoding|fileno|reconfigure)$|^write_lines\(")
+STREAM_USES = re.compile(r"\.(isatty|flush|encoding|fileno|reconfigure)$|^write_(lines|text)\(")
 ALLOWED = {
     "interfaces/cli/work/check_replay.py": {"sys.stderr"},  # for what handlers print
     "interfaces/cli/views/console.py": {"rich.text.Text.assemble"},

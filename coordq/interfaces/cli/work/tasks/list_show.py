@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Callable
 from datetime import datetime, timedelta
 from threading import Event
@@ -10,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from coordq.base.terminal import printable
+from coordq.base.terminal import printable, write_text
 from coordq.base.wording import pluralize
 from coordq.errors import TaskNotFound
 from coordq.interfaces.cli.click_base import CLICommand, option, option_group
@@ -43,8 +44,9 @@ from coordq.interfaces.task_history import (
     read_summary_and_errors,
     with_plan_items,
 )
-from coordq.interfaces.text_format import format_time, value_text
+from coordq.interfaces.text_format import format_time, json_text, value_text
 from coordq.work.tasks.history.model import summary_as_task
+from coordq.work.tasks.journal.model import step_name
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
@@ -235,9 +237,15 @@ def _print_outcome(task: Task, steps: list[StepRecord]) -> None:
 @click.command("result", cls=CLICommand)
 @_id_argument
 @option("--timeout", "Wait for this time at most. Default: no limit.", type=DURATION)
+@option("--follow -f", "First print the task's streamed output, as it arrives.", is_flag=True)
 @option("--wait", is_flag=True, hidden=True, expose_value=False)  # as in enqueue; it always waits
-def result_command(cli: GlobalOptions, *, task_id: str, timeout: float | None) -> None:
+def result_command(
+    cli: GlobalOptions, *, task_id: str, timeout: float | None, follow: bool
+) -> None:
     """Wait for a task and print its result.
+
+    --follow prints text chunks as they are, and other chunks as lines of JSON. With --json, it
+    prints one line for each item of the stream, and one for the result.
 
     The exit code is 1 if the task failed or was cancelled.
     """
@@ -245,8 +253,31 @@ def result_command(cli: GlobalOptions, *, task_id: str, timeout: float | None) -
         explaining_missing_task(cli.client, task_id, "show"),
         explaining_wait(cli, why_task_waits, task_id, timeout),
     ):
+        if follow:
+            _print_stream(cli, task_id, timeout)
         result = cli.client.tasks.result(task_id, timeout=timeout)
-    cli.print({"id": task_id, "result": result}, *result_lines(result))
+    print_result = cli.print_item if follow else cli.print
+    print_result({"id": task_id, "result": result}, *result_lines(result))
+
+
+def _print_stream(cli: GlobalOptions, task_id: str, timeout: float | None) -> None:
+    """Prints what a task emits, until it has ended."""
+    is_line_open = False
+    for item in cli.client.tasks.stream(task_id, timeout=timeout):
+        if cli.json:
+            cli.print_item(item)
+        elif isinstance(item.chunk, str):
+            write_text(item.chunk, sys.stdout)
+            is_line_open = not item.chunk.endswith("\n") if item.chunk else is_line_open
+        else:
+            if is_line_open:
+                print_text("")
+                is_line_open = False
+            if item.kind == "chunk":
+                print_text(json_text(item.chunk))
+            elif item.kind == "drop":
+                source = f"step {step_name(item.step)!r}" if item.step else "the handler"
+                cli.print_note(f"coordq: discard the output of {source} from chunk {item.index} on")
 
 
 @click.command("why", cls=CLICommand)
