@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import logging
+import pkgutil
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from email.utils import parsedate_to_datetime
@@ -51,6 +52,21 @@ _HOPELESS_429: Final = ("insufficient_quota", "Request too large")
 def unsupported(what: str, advice: str) -> Exception:
     """Fails the task for a feature that would go wrong in a replay. Returns the error to raise."""
     return refuse_agent(f"{what} is not supported for a durable agent. {advice}.", what=what)
+
+
+def require_private_names(package: str, *names: str) -> None:
+    """Raises RuntimeError if a framework lacks one of these names, which it has not promised."""
+    for name in names:
+        path, _, attribute = name.rpartition(".")
+        owner = None
+        with suppress(ImportError, AttributeError):
+            owner = pkgutil.resolve_name(path)
+        is_field = attribute in getattr(owner, "__dataclass_fields__", ())
+        if not is_field and not hasattr(owner, attribute):
+            raise RuntimeError(
+                f"coordq cannot use the installed release of {package}, which has no {name}. "
+                f"Upgrade coordq, or go back to the release of {package} that you used before."
+            )
 
 
 @contextmanager

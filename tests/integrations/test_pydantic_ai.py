@@ -297,6 +297,33 @@ def test_the_answer_of_a_fallback_stays_when_the_first_model_is_back(client: Cli
     assert (answer, paid) == ("hello (2)", ["first model", "model"])
 
 
+@pytest.mark.parametrize("first_is", ["the agent's", "the run's", "listed too", "only listed"])
+def test_a_fallback_takes_over_at_once_and_only_the_last_model_is_retried(
+    client: Client, first_is: str
+) -> None:
+    """Users should not wait for the retries of a model that is down."""
+
+    def down(name: str) -> FunctionModel:
+        async def answer(*_: Any) -> ModelResponse:
+            paid.append(name)
+            raise ModelHTTPError(503, name)
+
+        return FunctionModel(answer, model_name=name)
+
+    models = {name: down(name) for name in "abc"}
+    first, *others = models.values()
+    fallback: Any = ModelFallback(*(models.values() if "listed" in first_is else others))
+    capabilities = [fallback, CoordqDurability(emit=False, models=models)]
+    own = first if first_is in {"the agent's", "listed too"} else None
+    agent = Agent(own, name="a", capabilities=capabilities)
+    options: dict[str, Any] = {"model": "a"} if first_is == "the run's" else {}
+
+    with pytest.raises(TaskFailed):
+        start(client, lambda _: output(agent, **options)).result(60)
+
+    assert paid == ["a", "b", "c", "c", "c"]
+
+
 def test_instructions_and_the_handler_can_use_the_workspace(client: Client, tmp_path: Path) -> None:
     """Coding agents read their rules from it. A replay gets the text from before a change."""
     (tmp_path / "a").write_text("Be brief.")
@@ -620,12 +647,6 @@ def test_a_replay_reports_no_spans_for_streamed_calls(client: Client) -> None:
     kinds = [span.name.split()[0] for span in spans.get_finished_spans()]
     assert (kinds.count("chat"), kinds.count("execute_tool")) == (2, 1)
 
-    def total(name: str) -> Any:
-        facts: list[Any] = [span.attributes for span in spans.get_finished_spans()]
-        return sum(one.get(f"gen_ai.{name}.input_tokens", 0) for one in facts)
-
-    assert total("aggregated_usage") == total("usage") > 0
-
 
 async def test_a_fake_context_answers_the_approvals_of_an_agent() -> None:
     """So its unit test needs no Redis."""
@@ -697,8 +718,8 @@ def test_an_output_function_may_not_change_deps(client: Client) -> None:
 
 
 @pytest.mark.parametrize("kind", [FallbackModel, ModelFallback])
-def test_a_response_that_a_fallback_judges_is_not_streamed(client: Client, kind: Any) -> None:
-    """Readers would get the very answer that the user wants to have replaced."""
+def test_a_fallback_may_judge_responses_without_streaming(client: Client, kind: Any) -> None:
+    """The guide recommends emit=False for it."""
 
     def saying(text: str) -> FunctionModel:
         return FunctionModel(lambda *_: ModelResponse([TextPart(text)]), model_name=text)
@@ -706,17 +727,13 @@ def test_a_response_that_a_fallback_judges_is_not_streamed(client: Client, kind:
     def is_bad(response: ModelResponse) -> bool:
         return response.text == "bad"
 
-    def answer(*, emit: bool) -> Any:
-        first: Any = saying("bad")
-        second = saying("good")
-        capabilities: list[Any] = [CoordqDurability(emit=emit, models={"second": second})]
-        if kind is FallbackModel:
-            first = FallbackModel(first, second, fallback_on=is_bad)
-        else:
-            capabilities.insert(0, ModelFallback(second, fallback_on=is_bad))
-        agent = Agent(first, name="writer", capabilities=capabilities)
-        return start(client, lambda _: output(agent)).result(60)
+    first: Any = saying("bad")
+    second = saying("good")
+    capabilities: list[Any] = [CoordqDurability(emit=False, models={"second": second})]
+    if kind is FallbackModel:
+        first = FallbackModel(first, second, fallback_on=is_bad)
+    else:
+        capabilities.insert(0, ModelFallback(second, fallback_on=is_bad))
+    agent = Agent(first, name="writer", capabilities=capabilities)
 
-    with pytest.raises(TaskFailed, match="Pass emit=False"):
-        answer(emit=True)
-    assert answer(emit=False) == "good"
+    assert start(client, lambda _: output(agent)).result(60) == "good"

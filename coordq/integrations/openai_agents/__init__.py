@@ -1,11 +1,14 @@
 """Runs agents of the OpenAI Agents SDK in steps. Needs `pip install 'coordq[openai-agents]'`."""
 
 try:
+    # It comes first, so that it can explain a missing name before another module imports it.
+    from coordq.integrations.openai_agents import private_names  # noqa: F401
     from coordq.integrations.openai_agents.runner import DurableAgent, DurableRunner
     from coordq.integrations.openai_agents.tools import without_step
 except ImportError as missing:
     raise ImportError(
-        "DurableRunner needs the OpenAI Agents SDK 0.30: pip install 'coordq[openai-agents]'"
+        "DurableRunner needs the OpenAI Agents SDK 0.30 or newer: "
+        "pip install 'coordq[openai-agents]'"
     ) from missing
 
 __all__ = ["DurableAgent", "DurableRunner", "without_step"]

@@ -99,8 +99,7 @@ async def _call(run: SdkRun, model: agents.Model, request: dict[str, Any]) -> An
     except agents.ModelBehaviorError as error:
         if any(words in str(error) for words in _CUT_OFF):
             mark_final(error)  # each attempt would pay for all of max_tokens again
-            usage = getattr(error, "_terminal_usage", None) or _usage_if_cut_off(request)
-            _spend(run, model, agents.ModelResponse([], usage, None))
+            _spend(run, model, agents.ModelResponse([], _usage_if_cut_off(request), None))
         raise
     _spend(run, model, response)
     return {

@@ -11,7 +11,6 @@ from typing import Any, Final
 
 import agents
 from agents import tool as sdk
-from agents.run_internal.guardrails import _input_guardrail_tool_gate
 from agents.tool_context import ToolContext
 from pydantic_core import to_jsonable_python
 
@@ -19,6 +18,7 @@ from coordq.base.json_fields import read_json
 from coordq.errors import CoordqError, InvalidInput
 from coordq.integrations.agent_steps import explaining_waits, unsupported
 from coordq.integrations.openai_agents.arguments import prepare_arguments
+from coordq.integrations.openai_agents.private_names import input_guardrail_gate
 from coordq.integrations.openai_agents.run import SdkRun, current_run, tracing_to
 from coordq.integrations.tool_state import allowing_changes, refusing_changes
 from coordq.work.handlers.context import Context
@@ -112,7 +112,7 @@ async def _wait_for_input_guardrails() -> None:
     The SDK relies on their being faster than the model. But a guardrail's step may wait for a limit
     or a retry, and a replay has the model's answer at once.
     """
-    gate = _input_guardrail_tool_gate.get()
+    gate = input_guardrail_gate()
     if gate is None or gate.task is None:
         return
     if not gate.task.done():

@@ -17,7 +17,6 @@ from typing import Any, Final
 import pydantic_ai as ai
 from pydantic_ai import durable_exec as durable
 from pydantic_ai.agent import EventStreamHandler
-from pydantic_ai.capabilities import ModelFallback
 from pydantic_ai.models import Model
 from pydantic_ai.models.wrapper import WrapperModel
 from pydantic_ai.output import OutputContext
@@ -28,8 +27,8 @@ from coordq.errors import InvalidInput
 from coordq.integrations import agent_steps
 from coordq.integrations.pydantic_ai import retries
 from coordq.integrations.pydantic_ai.outputs import OutputFunction
+from coordq.integrations.pydantic_ai.private_names import UsageAddingCapability, falls_back_on
 from coordq.integrations.pydantic_ai.proposals import proposed_args
-from coordq.integrations.pydantic_ai.span_usage import take_over_span_usage
 from coordq.integrations.pydantic_ai.tools import call_tool
 from coordq.integrations.tool_state import allowing_changes
 from coordq.work.handlers.context import Context
@@ -44,7 +43,7 @@ _tool_call: Final = ContextVar("coordq_tool_call", default="")
 _run_steps: Final[ContextVar[_AgentSteps]] = ContextVar("coordq_agent_steps")
 
 
-class CoordqDurability(durable.BaseDurabilityCapability[Any]):
+class CoordqDurability(UsageAddingCapability):
     """A capability that runs an agent's model calls, tools and output functions as steps.
 
     Outside a task it does nothing. The agent needs a `name`.
@@ -124,12 +123,9 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
         if not self.in_durable_context:
             agent_steps.warn_if_in_listener(self.name)
             return await super().wrap_run(ctx, handler=handler)
+        steps = _AgentSteps()
         try:
-            with (
-                take_over_span_usage() as usage,
-                set_temporarily(_run_steps, steps := _AgentSteps(usage)),
-                durable.replay_scope(),
-            ):
+            with set_temporarily(_run_steps, steps), durable.replay_scope():
                 return await super().wrap_run(ctx, handler=handler)
         except Exception as error:
             if isinstance(error, ai.UnexpectedModelBehavior):
@@ -143,8 +139,7 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
 
         The step cannot do so, since Pydantic AI opens a stream in another asyncio task.
         """
-        if self._options.emit and self.in_durable_context:
-            _refuse_judged_stream(ctx, request["request_context"].model)
+        _current_steps().models = retries.count_models(ctx, request["request_context"])
         calls = _current_steps().model_calls
         before = len(calls)
         try:
@@ -199,10 +194,6 @@ class CoordqDurability(durable.BaseDurabilityCapability[Any]):
                 results.approvals[call.tool_call_id] = ai.ToolDenied(decision.denial)
         return results
 
-    def _rolls_up_child_workflow_usage(self) -> bool:
-        """Has Pydantic AI add the usage that `call_tool` has stored, also in a replay."""
-        return True
-
     async def _emit_text(
         self, run: ai.RunContext[Any], events: AsyncIterable[ai.AgentStreamEvent]
     ) -> None:
@@ -246,9 +237,8 @@ class _StepBackend(durable.JournalCallableOperationBackend[Any]):
             if isinstance(response, ai.ModelResponse) and find_async_context():
                 if self._options.emit:
                     _check_stream_has_ended(response)
-                usage = response.usage
-                _current_steps().span_usage.incr(usage)
-                self._options.spend(response, model=response.model_name, tokens=usage.total_tokens)
+                tokens = response.usage.total_tokens
+                self._options.spend(response, model=response.model_name, tokens=tokens)
             return result
 
         handler: Any = spending if operation.config_role == "model" else operation.handler
@@ -299,20 +289,23 @@ class _AgentSteps:
     occurrences of a key. So a repetition gets a number in its key.
     """
 
-    def __init__(self, span_usage: ai.RunUsage) -> None:
+    def __init__(self) -> None:
         self._counts: Counter[str] = Counter()
         self._failed_in: dict[str, object] = {}
         """By key: the asyncio task in which the last operation has failed."""
         self.model_calls: list[bool] = []
         """For each request to a model, whether it ran in this run."""
         self.last_model_key = ""
-        self.span_usage = span_usage
-        """What the span of the agent reports."""
+        self.models = 1
+        """How many models may be asked in the current turn, one after the other."""
 
     async def run(self, ctx: Context, key: str, operation: _Operation) -> Any:
         # A hook that retries a tool uses the same key, so that the tool keeps its idempotency key.
         is_retry = self._failed_in.pop(key, None) is running_task() and not operation.model_run
         number = self._counts[key] + (0 if is_retry else 1)
+        # The requests of a turn have the same key, and go through the models in order.
+        if operation.model_run and number % self.models:
+            operation.fallbacks = retries.fallbacks_of(operation.model_run)
         try:
             return await agent_steps.model_step(
                 ctx,
@@ -334,7 +327,7 @@ class _AgentSteps:
 
 
 def _current_steps() -> _AgentSteps:
-    return _run_steps.get(None) or _AgentSteps(ai.RunUsage())
+    return _run_steps.get(None) or _AgentSteps()
 
 
 @dataclass(init=False)  # without fields
@@ -349,6 +342,8 @@ class _Operation:
         """The agent's run, if the operation is a request to a model."""
         self.limits: tuple[str, ...] = ()
         self.estimate = 0
+        self.fallbacks: list[Any] = []
+        """The capabilities that still have another model for this request."""
         self.ran = False
 
     async def run(self) -> Any:
@@ -356,17 +351,12 @@ class _Operation:
         try:
             return await self.body()
         except Exception as error:
-            if is_marked_final(error) or await self._is_for_the_agent(error):
+            is_permanent = is_marked_final(error) or retries.is_permanent(error)
+            if is_permanent or await falls_back_on(self.fallbacks, error):
                 mark_final(error)
             elif seconds := retries.rate_limit_s(error):
                 raise RateLimited(seconds) from error
             raise
-
-    async def _is_for_the_agent(self, error: Exception) -> bool:
-        """Returns whether the agent should get an error at once, without a retry."""
-        if retries.is_permanent(error):
-            return True
-        return self.model_run is not None and await retries.has_fallback(self.model_run, error)
 
 
 def _estimate(request: Any) -> int:
@@ -375,16 +365,6 @@ def _estimate(request: Any) -> int:
     parts = [message.parts for message in request.messages]
     max_tokens = (request.model_settings or {}).get("max_tokens")
     return agent_steps.estimate_tokens([parts, request.model_request_parameters], max_tokens)
-
-
-def _refuse_judged_stream(run: ai.RunContext[Any], model: Model) -> None:
-    """`FallbackModel` accepts any stream, and `ModelFallback` judges one that readers have seen."""
-    fallbacks = [one for one in run.capabilities.values() if isinstance(one, ModelFallback)]
-    if any(map(retries.judges_responses, [model, *fallbacks])):
-        raise agent_steps.unsupported(
-            "Streaming with a fallback that judges responses",
-            "Readers would get a response that it should replace. Pass emit=False",
-        )
 
 
 def _check_stream_has_ended(response: ai.ModelResponse) -> None:

@@ -17,6 +17,7 @@ from pydantic_ai.output import OutputContext
 
 from coordq.base.json_fields import read_json
 from coordq.errors import InvalidInput
+from coordq.integrations.pydantic_ai.private_names import find_outputs
 from coordq.integrations.pydantic_ai.tools import refusing_changed_deps
 from coordq.work.handlers.replay.errors.final_errors import mark_final
 from coordq.work.handlers.replay.steps.step_results import codec_of
@@ -29,23 +30,9 @@ class OutputFunction:
     def __init__(self, run: RunContext[Any], output: OutputContext) -> None:
         self.name = output.function_name or "output"
         self._run = run
-        self._functions: list[Callable[..., Any]] = []
-        self._input_types: list[Any] = [output.output_type]
-        with suppress(AttributeError, KeyError):  # see README.md
-            self._find_functions(run, output)
+        self._functions, input_types = find_outputs(run, output)
+        self._input_types = [output.output_type, *input_types]
         self.exists = output.has_function or bool(self._functions)
-
-    def _find_functions(self, run: Any, output: OutputContext) -> None:
-        # Not `agent.output_type`, since a run may have its own.
-        schema = run._output_submitter.ctx.deps.output_schema  # noqa: SLF001
-        call = output.tool_call
-        processor = schema.toolset.processors[call.tool_name] if call else schema.text_processor
-        for member in getattr(processor, "_processors", {"": processor}).values():
-            self._input_types.append(getattr(member, "output_type", None))
-            if function_schema := getattr(member, "_function_schema", None):
-                self._functions.append(function_schema.function)
-            choices = getattr(member, "_choice_values", None) or {}
-            self._functions += filter(callable, choices.values())
 
     async def call(self, process: Callable[[], Awaitable[Any]]) -> dict[str, Any]:
         """Processes the output, and returns what the step stores."""

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from http import HTTPStatus
 from typing import Any, Final
 
 from pydantic_ai import RunContext, exceptions
 from pydantic_ai.capabilities import TRANSIENT_MODEL_ERRORS, ModelFallback
 from pydantic_ai.durable_exec import is_non_retryable
+from pydantic_ai.models.wrapper import WrapperModel
 
 from coordq.integrations.agent_steps import REFUSING_STATUSES, is_hopeless_429, retry_after_s
 from coordq.work.tasks.control_exceptions import WAIT_MAX_S
@@ -57,20 +57,18 @@ def rate_limit_s(error: Exception) -> float:
     return 0
 
 
-async def has_fallback(run: RunContext[Any], error: Exception) -> bool:
-    """Returns whether a `ModelFallback` will answer this error of a model with another model."""
-    for capability in run.capabilities.values():
-        if isinstance(capability, ModelFallback):
-            with suppress(AttributeError):  # see README.md
-                attempted = map(capability._already_attempted, capability._remaining)  # noqa: SLF001
-                if not all(attempted) and await capability._predicates.matches(error):  # noqa: SLF001
-                    return True
-    return False
+def fallbacks_of(run: RunContext[Any]) -> list[ModelFallback[Any]]:
+    """Returns the `ModelFallback` capabilities of a run."""
+    return [one for one in run.capabilities.values() if isinstance(one, ModelFallback)]
 
 
-def judges_responses(fallback: Any) -> bool:
-    """Returns whether the `fallback_on` of a model or a capability looks at responses."""
-    with suppress(AttributeError):  # see README.md. A wrapper passes the attribute on.
-        has_handlers = bool(fallback._predicates.response_handlers)  # noqa: SLF001
-        return has_handlers or any(map(judges_responses, fallback.models))
-    return False
+def count_models(run: RunContext[Any], request: Any) -> int:
+    """Returns how many models may get a request: its own, and those of a `ModelFallback`."""
+    others = [model for fallback in fallbacks_of(run) for model in fallback.models]
+    # The request's own model is not asked twice, even if it is listed as a fallback.
+    own = request.model
+    while own is not None:
+        names = request.model_id, own.model_id
+        others = [model for model in others if model is not own and model not in names]
+        own = own.wrapped if isinstance(own, WrapperModel) else None
+    return 1 + len(others)

@@ -1,0 +1,30 @@
+"""What the adapter needs of the SDK beyond its public API. The import fails if a name is gone."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import agents
+
+from coordq.integrations.agent_steps import require_private_names
+
+require_private_names(
+    "openai-agents",
+    "agents.run_internal.guardrails._input_guardrail_tool_gate",
+    "agents.tool._FailureHandlingFunctionToolInvoker.prepare_arguments",
+    # These have no underscore, but the SDK's top package does not export them.
+    "agents.tool.get_function_tool_origin",
+    "agents.tool.invoke_function_tool",
+    "agents.tool.maybe_invoke_function_tool_failure_error_function",
+    "agents.tool.resolve_function_tool_failure_error_function",
+    "agents.tool.set_function_tool_failure_error_function",
+    "agents.tracing.scope.Scope",
+    "agents.tracing.traces.NoOpTrace",
+    "agents.usage.deserialize_usage",
+    "agents.usage.serialize_usage",
+)
+
+
+def input_guardrail_gate() -> Any:
+    """Returns None, or an object whose `task` runs the guardrails beside the first model call."""
+    return agents.run_internal.guardrails._input_guardrail_tool_gate.get()  # noqa: SLF001

@@ -1,0 +1,54 @@
+"""All that the adapter needs of Pydantic AI's private names. The import fails if one is gone."""
+
+# ruff: noqa: SLF001 - they are the subject of this module
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from pydantic_ai.durable_exec import BaseDurabilityCapability
+from pydantic_ai.output import OutputContext
+
+from coordq.integrations.agent_steps import require_private_names
+
+require_private_names(
+    "pydantic-ai-slim",
+    "pydantic_ai.RunContext._output_submitter",
+    "pydantic_ai._output.ObjectOutputProcessor._choice_values",
+    "pydantic_ai._output.ObjectOutputProcessor._function_schema",
+    "pydantic_ai._output.UnionOutputProcessor._processors",
+    "pydantic_ai.capabilities.ModelFallback._predicates",
+    "pydantic_ai.durable_exec.BaseDurabilityCapability._rolls_up_child_workflow_usage",
+)
+
+
+class UsageAddingCapability(BaseDurabilityCapability[Any]):
+    """Has Pydantic AI add the usage that `call_tool` has stored, also in a replay."""
+
+    def _rolls_up_child_workflow_usage(self) -> bool:
+        return True
+
+
+def find_outputs(run: Any, output: OutputContext) -> tuple[list[Callable[..., Any]], list[Any]]:
+    """Returns the functions that may get an output, and the types that the output may have."""
+    if run._output_submitter is None:
+        return [], []
+    # Not `agent.output_type`, since a run may have its own.
+    schema = run._output_submitter.ctx.deps.output_schema
+    call = output.tool_call
+    by_tool = schema.toolset.processors if schema.toolset else {}
+    processor = by_tool.get(call.tool_name) if call else schema.text_processor
+    members = getattr(processor, "_processors", {"": processor}).values()
+    functions = []
+    for member in members:
+        if function_schema := getattr(member, "_function_schema", None):
+            functions.append(function_schema.function)
+        choices = getattr(member, "_choice_values", None) or {}
+        functions += filter(callable, choices.values())
+    return functions, [getattr(member, "output_type", None) for member in members]
+
+
+async def falls_back_on(fallbacks: list[Any], error: Exception) -> bool:
+    """Returns whether an error matches the `fallback_on` of one of these capabilities."""
+    return any([await fallback._predicates.matches(error) for fallback in fallbacks])
