@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import logging
+import pkgutil
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from email.utils import parsedate_to_datetime
@@ -23,13 +24,15 @@ from coordq.base.content_hash import digest
 from coordq.base.durations import Duration
 from coordq.base.names import KEY_MAX
 from coordq.base.wording import warn_once
-from coordq.errors import ApprovalRejected, InvalidInput, InvalidOption
+from coordq.errors import ApprovalRejected, InvalidInput
 from coordq.integrations.agent_events import emit_approval
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.current import current_context, refuse_agent
-from coordq.work.handlers.replay.errors.final_errors import causes, mark_final
+from coordq.work.handlers.replay.errors.final_errors import causes, is_replayed, mark_final
 from coordq.work.limits.model import check_limits
 from coordq.work.tasks.control_exceptions import WAIT_MAX_S, ControlException, RateLimited
+from coordq.work.tasks.journal.model import step_name
+from coordq.work.tasks.stored_error import ORIGIN, stored_message
 
 _log: Final = logging.getLogger("coordq.worker")
 
@@ -50,6 +53,21 @@ _HOPELESS_429: Final = ("insufficient_quota", "Request too large")
 def unsupported(what: str, advice: str) -> Exception:
     """Fails the task for a feature that would go wrong in a replay. Returns the error to raise."""
     return refuse_agent(f"{what} is not supported for a durable agent. {advice}.", what=what)
+
+
+def require_private_names(package: str, *names: str) -> None:
+    """Raises RuntimeError if a framework lacks one of these names, which it has not promised."""
+    for name in names:
+        path, _, attribute = name.rpartition(".")
+        owner = None
+        with suppress(ImportError, AttributeError):
+            owner = pkgutil.resolve_name(path)
+        is_field = attribute in getattr(owner, "__dataclass_fields__", ())
+        if not is_field and not hasattr(owner, attribute):
+            raise RuntimeError(
+                f"coordq cannot use the installed release of {package}, which has no {name}. "
+                f"Upgrade coordq, or go back to the release of {package} that you used before."
+            )
 
 
 @contextmanager
@@ -81,7 +99,7 @@ def name_run(ctx: Context, name: str, *, example: str, run_id: str | None = None
     """Returns the start of the keys of an agent's run: `name`, then `name#2`, and so on.
 
     Args:
-        example: How a user gives a run an id of its own, for the error.
+        example: A call that gives a run an id made from `url`, for the error.
         run_id: The id that the user has given, likewise.
 
     Raises:
@@ -91,7 +109,10 @@ def name_run(ctx: Context, name: str, *, example: str, run_id: str | None = None
     try:
         number = checkpoints.count(f"agent {name}", "step", name, inside=step)
     except InvalidInput as error:
-        advice = f"Give each an id that is the same in every attempt, such as {example}"
+        advice = (
+            "Give each run an id that is the same in every attempt, as in "
+            f"`await asyncio.gather(*[{example} for url in urls])`"
+        )
         if run_id is not None:
             advice = f"They share the run_id {run_id!r}. Make the ids differ, as with an index"
         mistake = InvalidInput(
@@ -128,12 +149,6 @@ class ModelOptions:
         events: bool = False,
     ) -> None:
         check_limits(limits)
-        if limits and cost is not None:
-            raise InvalidOption(
-                "limits= and cost= cannot be combined: a call would reserve tokens, and then "
-                "report other units. Leave out cost=, and give the budget in tokens.",
-                option="cost",
-            )
         self.limits = tuple(limits)
         self.emit = emit
         self.events = events
@@ -143,6 +158,14 @@ class ModelOptions:
         """Reports what an answer has cost: the result of the cost function, or else its tokens."""
         ctx = current_context()
         units = self._cost(answer) if self._cost else tokens
+        if self.limits and units % 1:
+            # It is probably a price, with which a quota of tokens would limit nothing.
+            ctx.spend(tokens)
+            raise InvalidInput(
+                f"The cost= function has returned {units!r}. With limits=, it must return a whole "
+                "number of tokens, which counts for both the limits and the budget.",
+                code="invalid-limit",
+            )
         if tokens or units:  # otherwise the limits keep the estimate
             ctx.spend(units)
         elif ctx._claim.spec.budget_owners(ctx.task_id):  # noqa: SLF001 - it is ours
@@ -211,6 +234,18 @@ async def model_step(
                 raise
             estimate = error.facts["quota"]
     return await ctx.step.options(limits=limits, cost=estimate)(key, call, *args)
+
+
+def blame_response(ctx: Context, error: Exception, key: str) -> None:
+    """Notes that the stored response of the model step `key` has caused an error.
+
+    Each replay would get that response again, so `coordq why` advises a retry from that step.
+    """
+    if not key or is_replayed(error):
+        return  # it is the error of a step, which a plain retry repeats
+    outer = ctx._step  # noqa: SLF001 - it is ours
+    name = step_name(f"{outer.id}/{key}") if outer else key
+    vars(mark_final(error)).setdefault(ORIGIN, {"retry_from": stored_message(name)})
 
 
 # -- errors of providers -------------------------------------------------------------------------

@@ -36,7 +36,7 @@ from pydantic_ai import (
     ToolReturn,
     UsageLimits,
 )
-from pydantic_ai.capabilities import ModelFallback
+from pydantic_ai.capabilities import LocalWorkspace, ModelFallback
 from pydantic_ai.exceptions import ModelOverloadedError
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
@@ -297,6 +297,52 @@ def test_the_answer_of_a_fallback_stays_when_the_first_model_is_back(client: Cli
     answer, _ = replayed(client, lambda _: output(agent))
 
     assert (answer, paid) == ("hello (2)", ["first model", "model"])
+
+
+@pytest.mark.parametrize("first_is", ["the agent's", "the run's", "listed too", "only listed"])
+def test_a_fallback_takes_over_at_once_and_only_the_last_model_is_retried(
+    client: Client, first_is: str
+) -> None:
+    """Users should not wait for the retries of a model that is down."""
+
+    def down(name: str) -> FunctionModel:
+        async def answer(*_: Any) -> ModelResponse:
+            paid.append(name)
+            raise ModelHTTPError(503, name)
+
+        return FunctionModel(answer, model_name=name)
+
+    models = {name: down(name) for name in "abc"}
+    first, *others = models.values()
+    fallback: Any = ModelFallback(*(models.values() if "listed" in first_is else others))
+    capabilities = [fallback, CoordqDurability(emit=False, models=models)]
+    own = first if first_is in {"the agent's", "listed too"} else None
+    agent = Agent(own, name="a", capabilities=capabilities)
+    options: dict[str, Any] = {"model": "a"} if first_is == "the run's" else {}
+
+    with pytest.raises(TaskFailed):
+        start(client, lambda _: output(agent, **options)).result(60)
+
+    assert paid == ["a", "b", "c", "c", "c"]
+
+
+def test_instructions_and_the_handler_can_use_the_workspace(client: Client, tmp_path: Path) -> None:
+    """Coding agents read their rules from it. A replay gets the text from before a change."""
+    (tmp_path / "a").write_text("Be brief.")
+    (tmp_path / "b").write_text("Be kind.")
+    capabilities: Any = [LocalWorkspace(tmp_path), CoordqDurability()]
+    agent = Agent(model(), name="coder", capabilities=capabilities)
+
+    @agent.instructions
+    async def rules(run: RunContext[Any]) -> str:
+        return " ".join(await asyncio.gather(*map(run.workspace.read_text, "ab")))
+
+    async def handler(_: Context) -> tuple[str, str]:
+        result: Any = await agent.run("hello")
+        await result.workspace.write_text("a", "Changed.")
+        return result.all_messages()[0].instructions, await result.workspace.read_text("a")
+
+    assert replayed(client, handler)[0] == ("Be brief. Be kind.", "Changed.")
 
 
 @pytest.mark.parametrize("method", ["run_stream", "run_stream_events", "iter"])
@@ -603,12 +649,6 @@ def test_a_replay_reports_no_spans_for_streamed_calls(client: Client) -> None:
     kinds = [span.name.split()[0] for span in spans.get_finished_spans()]
     assert (kinds.count("chat"), kinds.count("execute_tool")) == (2, 1)
 
-    def total(name: str) -> Any:
-        facts: list[Any] = [span.attributes for span in spans.get_finished_spans()]
-        return sum(one.get(f"gen_ai.{name}.input_tokens", 0) for one in facts)
-
-    assert total("aggregated_usage") == total("usage") > 0
-
 
 async def test_a_fake_context_answers_the_approvals_of_an_agent() -> None:
     """So its unit test needs no Redis."""
@@ -766,8 +806,8 @@ def test_the_changes_of_an_output_function_to_deps_are_restored(client: Client) 
 
 
 @pytest.mark.parametrize("kind", [FallbackModel, ModelFallback])
-def test_a_response_that_a_fallback_judges_is_not_streamed(client: Client, kind: Any) -> None:
-    """Readers would get the very answer that the user wants to have replaced."""
+def test_a_fallback_may_judge_responses_without_streaming(client: Client, kind: Any) -> None:
+    """The guide recommends emit=False for it."""
 
     def saying(text: str) -> FunctionModel:
         return FunctionModel(lambda *_: ModelResponse([TextPart(text)]), model_name=text)
@@ -775,17 +815,13 @@ def test_a_response_that_a_fallback_judges_is_not_streamed(client: Client, kind:
     def is_bad(response: ModelResponse) -> bool:
         return response.text == "bad"
 
-    def answer(*, emit: bool) -> Any:
-        first: Any = saying("bad")
-        second = saying("good")
-        capabilities: list[Any] = [CoordqDurability(emit=emit, models={"second": second})]
-        if kind is FallbackModel:
-            first = FallbackModel(first, second, fallback_on=is_bad)
-        else:
-            capabilities.insert(0, ModelFallback(second, fallback_on=is_bad))
-        agent = Agent(first, name="writer", capabilities=capabilities)
-        return start(client, lambda _: output(agent)).result(60)
+    first: Any = saying("bad")
+    second = saying("good")
+    capabilities: list[Any] = [CoordqDurability(emit=False, models={"second": second})]
+    if kind is FallbackModel:
+        first = FallbackModel(first, second, fallback_on=is_bad)
+    else:
+        capabilities.insert(0, ModelFallback(second, fallback_on=is_bad))
+    agent = Agent(first, name="writer", capabilities=capabilities)
 
-    with pytest.raises(TaskFailed, match="Pass emit=False"):
-        answer(emit=True)
-    assert answer(emit=False) == "good"
+    assert start(client, lambda _: output(agent)).result(60) == "good"

@@ -107,7 +107,7 @@ async def _get_response(model: agents.Model, **request: Any) -> agents.ModelResp
     run.turn += 1
     estimate = _estimate(request) if limits else 0
     call = partial(_call, run, model, request)
-    key = run.key("model")
+    key = run.last_model_key = run.key("model")
     stored = await agent_steps.model_step(run.ctx, key, call, limits=limits, estimate=estimate)
     return _load(stored)
 
@@ -146,8 +146,7 @@ async def _call(run: SdkRun, model: agents.Model, request: dict[str, Any]) -> An
     except agents.ModelBehaviorError as error:
         if any(words in str(error) for words in _CUT_OFF):
             mark_final(error)  # each attempt would pay for all of max_tokens again
-            usage = getattr(error, "_terminal_usage", None) or _usage_if_cut_off(request)
-            _spend(run, model, agents.ModelResponse([], usage, None))
+            _spend(run, model, agents.ModelResponse([], _usage_if_cut_off(request), None))
         raise
     _spend(run, model, response)
     for item in response.output if run.emits_events else ():

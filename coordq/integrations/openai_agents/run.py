@@ -35,6 +35,7 @@ class SdkRun:
     emits: bool = False
     emits_events: bool = False
     turn: int = 0
+    last_model_key: str = ""
     owner: object = None
     """Identifies the call of the SDK's runner whose agents belong to this run."""
     _counts: Counter[str] = field(default_factory=Counter)

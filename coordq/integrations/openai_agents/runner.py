@@ -39,13 +39,16 @@ _NO_TRACE: Final = NoOpTrace()  # type: ignore[no-untyped-call]
 _NO_RETRIES: Final = agents.ModelSettings(retry=agents.ModelRetrySettings(max_retries=0))
 _CAUSED_BY_DEPLOYS: Final = (agents.MaxTurnsExceeded, agents.ModelBehaviorError)
 """What a replay raises if `max_turns` was lowered, or a tool or a handoff was removed."""
-_REPEATED_BY_REPLAYS: Final = (
-    agents.InputGuardrailTripwireTriggered,
-    agents.MaxTurnsExceeded,
+_BAD_RESPONSES: Final = (
     agents.ModelBehaviorError,
     agents.ModelRefusalError,
     agents.OutputGuardrailTripwireTriggered,
     agents.ToolInputGuardrailTripwireTriggered,
+)
+_REPEATED_BY_REPLAYS: Final = (
+    *_BAD_RESPONSES,
+    agents.InputGuardrailTripwireTriggered,
+    agents.MaxTurnsExceeded,
     agents.ToolOutputGuardrailTripwireTriggered,
 )
 
@@ -111,10 +114,11 @@ class DurableRunner:
         emit: Whether the model's text is streamed to the task's output. Defaults to True.
         events: Whether tool calls, their results and approvals are streamed too, as AG-UI events.
         cost: Returns the units that a response spends of the task's budget. By default its tokens.
+            With `limits`, it must return a whole number of tokens, which they count too.
         approval_timeout: The time after which the wait for an approval raises WaitExpired.
 
     Raises:
-        InvalidOption: Both `limits` and `cost` are given.
+        InvalidOption: `limits` is not a list of valid names.
     """
 
     def __init__(
@@ -128,6 +132,9 @@ class DurableRunner:
     ) -> None:
         self._options = agent_steps.ModelOptions(limits=limits, emit=emit, cost=cost, events=events)
         self._approval_timeout = approval_timeout
+
+    def __mro_entries__(self, _bases: object) -> NoReturn:
+        raise TypeError("Subclass DurableRunner itself, and not an instance of it.")
 
     @_needs_instance
     async def run(
@@ -158,7 +165,7 @@ class DurableRunner:
         async with self._start_run(ctx, starting_agent, run_id, options) as (run, durable_options):
             given: Any = input
             while True:
-                with _calling_sdk(run), _translating_errors():
+                with _calling_sdk(run), _translating_errors(run):
                     result = await agents.Runner.run(starting_agent, given, **durable_options)
                 if not result.interruptions:
                     return result
@@ -193,7 +200,7 @@ class DurableRunner:
                             starting_agent, given, **durable_options
                         )
                     streamed.latest = result
-                    with _translating_errors():
+                    with _translating_errors(run):
                         async for event in result.stream_events():
                             yield event
                     if not result.interruptions:
@@ -297,7 +304,7 @@ def _calling_sdk(run: SdkRun) -> Iterator[None]:
 
 
 @contextmanager
-def _translating_errors() -> Iterator[None]:
+def _translating_errors(run: SdkRun) -> Iterator[None]:
     try:
         yield
         return  # noqa: TRY300 - the cause below is raised outside the `except` block
@@ -308,6 +315,8 @@ def _translating_errors() -> Iterator[None]:
             raise
     except _REPEATED_BY_REPLAYS as error:
         mark_final(error)
+        if isinstance(error, _BAD_RESPONSES):
+            agent_steps.blame_response(run.ctx, error, run.last_model_key)
         if isinstance(error, _CAUSED_BY_DEPLOYS) and not is_replayed(error):
             mark_refuses_outcome(error)
         raise

@@ -15,6 +15,8 @@ from coordq.errors import ApprovalRejected
 agent = coordq.Agent("frameworks")
 INSTRUCTIONS = "Be brief."
 MODEL = "first"
+OPTIONS: dict[str, Any] = {}
+"""Further options for the adapters, which a test may set."""
 
 
 @dataclass
@@ -149,7 +151,7 @@ async def with_pydantic_ai(job: Job, client: Any) -> str:
         deps_type=Notes,
         instructions=INSTRUCTIONS,
         tools=[Tool(job.search), Tool(job.refund, requires_approval=True)],
-        capabilities=[CoordqDurability(limits=job.limits, events=job.events)],
+        capabilities=[CoordqDurability(limits=job.limits, events=job.events, **OPTIONS)],
     )
     return (await clerk.run(job.prompt, deps=job.notes)).output
 
@@ -162,7 +164,7 @@ async def with_openai_agents(job: Job, client: Any) -> str:
     tools: Any = [function_tool(job.search), function_tool(job.refund, needs_approval=True)]
     clerk = DurableAgent[Notes]("clerk", instructions=INSTRUCTIONS, model=MODEL, tools=tools)
     config = RunConfig(model_provider=OpenAIProvider(openai_client=client), tracing_disabled=True)
-    runner = DurableRunner(limits=job.limits, events=job.events)
+    runner = DurableRunner(limits=job.limits, events=job.events, **OPTIONS)
     result = await runner.run(clerk, job.prompt, context=job.notes, run_config=config)
     return str(result.final_output)
 
@@ -181,7 +183,7 @@ async def with_langchain(job: Job, _client: Any) -> str:
         system_prompt=INSTRUCTIONS,
         middleware=[
             HumanInTheLoopMiddleware({"refund": True}),
-            CoordqMiddleware(limits=job.limits, events=job.events),
+            CoordqMiddleware(limits=job.limits, events=job.events, **OPTIONS),
         ],
     )
     state = await arun_agent(clerk, {"messages": [("user", job.prompt)]}, context=job.notes)
