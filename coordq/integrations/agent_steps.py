@@ -138,8 +138,13 @@ class ModelOptions:
         units = self._cost(answer) if self._cost else tokens
         if tokens or units:  # otherwise the limits keep the estimate
             ctx.spend(units)
-        elif ctx._claim.spec.budget_owners(ctx.task_id):  # noqa: SLF001 - it is ours
+        elif has_budget(ctx):
             _warn_of_no_usage(ctx.task_id, str(model))
+
+
+def has_budget(ctx: Context) -> bool:
+    """Returns whether the task's spending counts against a budget."""
+    return bool(ctx._claim.spec.budget_owners(ctx.task_id))  # noqa: SLF001 - it is ours
 
 
 @lru_cache(maxsize=1024)  # so that a task warns once, and not at each call

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import runpy
-import shutil
 from pathlib import Path
 
 import pytest
 
 from benchmarks.provider import LocalProvider, script
-from coordq import Backoff, Client
-from coordq.errors import TaskFailed
+from coordq import Client
 from tests.fixtures.processes import NewThreadWorker, NewWorker
 from tests.pages import DOCS
 from tests.waiting import wait_until
@@ -19,46 +17,13 @@ pytestmark = pytest.mark.integration
 
 EXAMPLES = DOCS / "examples/agents"
 KILLED_IN_THE_SECOND_CALL = """
-async def ask_model(prompt):
+async def call_service(action, text):
     import os, pathlib
     with open("calls", "a") as calls:
-        print(prompt.split()[0], file=calls)
+        print(action, file=calls)
     if len(pathlib.Path("calls").read_text().split()) == 2:
         os.kill(os.getpid(), 9)
-    return prompt
-"""
-ASKS_THE_SAME_AGAIN = """
-def confirm(state):
-    return {"text": state["text"] + " and " + interrupt("sure?")["by"] + interrupt("sure?")["by"]}
-
-builder.add_node(confirm).add_edge("publish", "confirm")
-"""
-FAILS_AFTER_EACH_ANSWER = """
-failed = set()
-
-def confirm(state):
-    names = []
-    for number, question in enumerate(["print?", "pay?", "pay?"]):
-        names.append(interrupt(question)["by"])
-        if number not in failed:
-            failed.add(number)
-            raise ConnectionError
-    return {"text": " ".join(names)}
-
-subgraph = StateGraph(Article).add_node(confirm).add_edge(START, "confirm").compile()
-builder.add_node("last", NODE).add_edge("publish", "last")
-"""
-FAILS_IN_THE_DRAFT = """
-ask_working_model = ask_model
-
-async def ask_model(prompt):
-    answer = await ask_working_model(prompt)
-    if prompt.startswith("draft") and coordq.current_context().attempt == 1:
-        raise ConnectionError
-    return answer
-"""
-AS_SUBGRAPH = """
-builder = StateGraph(Article).add_node("all", builder.compile()).add_edge(START, "all")
+    return f"{action} of {text}"
 """
 
 
@@ -112,81 +77,41 @@ def test_the_guide_to_pydantic_ai(
 
 
 @pytest.mark.long
-def test_a_graph_continues_after_a_kill_and_after_each_approval(
+def test_a_graph_continues_after_an_approval_and_a_kill(
     client: Client, tmp_path: Path, new_worker: NewWorker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Only the interrupted node runs again, and no answer is used for a second question."""
-    pytest.importorskip("langgraph")
+    """Only the interrupted side effect happens again."""
+    pytest.importorskip("langchain")
     monkeypatch.chdir(tmp_path)
-    for name in ("article_graph.py", "articles.py"):
-        shutil.copy(EXAMPLES / name, tmp_path)
-    with (tmp_path / "article_graph.py").open("a") as graph:
-        graph.write(KILLED_IN_THE_SECOND_CALL + ASKS_THE_SAME_AGAIN)
-    new_worker(targets=(str(tmp_path / "articles.py"),), lease_s=60)
+    module = tmp_path / "articles.py"
+    module.write_text((EXAMPLES / "articles.py").read_text() + KILLED_IN_THE_SECOND_CALL)
+    new_worker(targets=(str(module),), lease_s=60)
 
     handle = client.tasks.enqueue("write_article", {"topic": "bees"})
-    asked = [approve(client, handle.id, by) for by in ("ann", "b", "c")]
 
-    assert asked == [{"publish": "draft from outline of bees"}, "sure?", "sure?"]
-    assert handle.result(60) == "draft from outline of bees, approved by ann and bc"
-    assert (tmp_path / "calls").read_text().split() == ["outline", "draft", "draft"]
+    assert approve(client, handle.id) == {"publish": "draft of bees"}
+    assert handle.result(60) == "publication of draft of bees"
+    assert (tmp_path / "calls").read_text().split() == ["draft", "publication", "publication"]
 
 
-@pytest.mark.parametrize("node", ["confirm", pytest.param("subgraph", marks=pytest.mark.long)])
-def test_a_node_that_fails_between_its_questions_asks_each_of_them(
+def test_a_graph_keeps_its_chat_in_sqlite(
     *,
     client: Client,
     tmp_path: Path,
-    new_worker: NewWorker,
+    new_thread_worker: NewThreadWorker,
+    provider: LocalProvider,
     monkeypatch: pytest.MonkeyPatch,
-    node: str,
 ) -> None:
-    """The retry must not send the first answer again, or it would approve the payment too."""
-    pytest.importorskip("langgraph")
+    """LangGraph itself can read the thread that the tasks have written."""
+    sqlite = pytest.importorskip("langgraph.checkpoint.sqlite")
     monkeypatch.chdir(tmp_path)
-    for name in ("article_graph.py", "articles.py"):
-        shutil.copy(EXAMPLES / name, tmp_path)
-    with (tmp_path / "article_graph.py").open("a") as graph:
-        graph.write(FAILS_AFTER_EACH_ANSWER.replace("NODE", node))
-    new_worker(targets=(str(tmp_path / "articles.py"),), lease_s=60)
+    monkeypatch.setenv("OPENAI_BASE_URL", provider.url)
+    monkeypatch.setenv("OPENAI_API_KEY", "none")
+    new_thread_worker(targets=[str(EXAMPLES / "chat_graph.py")])
 
-    handle = client.tasks.enqueue("write_article", {"topic": "bees"}, backoff=Backoff.fixed(0))
-    asked = [approve(client, handle.id, by) for by in "aabc"]
+    for message in ("hello", script([("track", {"order": 7})])):
+        client.tasks.enqueue("reply", {"chat": "ann", "message": message}).result(60)
 
-    assert (asked[1:], handle.result(60)) == (["print?", "pay?", "pay?"], "a b c")
-
-
-@pytest.mark.parametrize(
-    "shape", ["", pytest.param(AS_SUBGRAPH, marks=pytest.mark.long)], ids=["nodes", "subgraph"]
-)
-def test_a_graph_keeps_the_text_of_finished_nodes_and_keeps_to_its_budget(
-    *,
-    client: Client,
-    tmp_path: Path,
-    new_worker: NewWorker,
-    monkeypatch: pytest.MonkeyPatch,
-    shape: str,
-) -> None:
-    """LangGraph does not run a finished node again, so nothing would replace its dropped text."""
-    pytest.importorskip("langgraph")
-    monkeypatch.chdir(tmp_path)
-    for name in ("article_graph.py", "articles.py"):
-        shutil.copy(EXAMPLES / name, tmp_path)
-    with (tmp_path / "article_graph.py").open("a") as graph:
-        graph.write(FAILS_IN_THE_DRAFT + shape)
-    new_worker(targets=(str(tmp_path / "articles.py"),), lease_s=60)
-    handle = client.tasks.enqueue(
-        "write_article", {"topic": "bees"}, backoff=Backoff.fixed(0), budget=400
-    )
-
-    with pytest.raises(TaskFailed, match="BudgetExceeded"):
-        handle.result(60)
-    assert sum(step.cost for step in client.tasks.steps(handle.id)) == 400
-    client.tasks.retry(handle.id, budget=5000)
-    approve(client, handle.id)
-
-    text_of_step = {item.step: item.chunk for item in handle.stream()}  # a drop has no chunk
-    assert list(filter(None, text_of_step.values())) == [
-        "outline of bees",
-        "draft from outline of bees",
-    ]
+    with sqlite.SqliteSaver.from_conn_string("chats.db") as saver:
+        state = saver.get({"configurable": {"thread_id": "ann"}})["channel_values"]
+    assert [one.type for one in state["messages"]] == ["human", "ai", "human", "ai", "tool", "ai"]

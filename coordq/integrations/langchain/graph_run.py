@@ -1,7 +1,8 @@
 """Follows one run of a graph, to give its calls keys and to refuse those outside steps.
 
 The key of a step is `<run>/<nodes>`, with a number from its second use on: `clerk/model 2`,
-`clerk/refund[call_7]`, or `clerk/ask[call_8]/model` for a sub-agent. Stored tasks depend on these
+`clerk/refund[call_7]`, or `clerk/ask[call_8]/model` for a sub-agent. In a ToolNode
+that runs several calls, it is `graph/refund[call_7]/tools`. Stored tasks depend on these
 keys, so they must not change.
 
 LangGraph calls the place of a running node its namespace, such as `tools:<id>|model:<id>`. These
@@ -12,13 +13,14 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, Final, NoReturn
 from uuid import UUID
 
 from langchain_core.callbacks import BaseCallbackHandler
+from langchain_core.messages import AIMessage
 from langchain_core.runnables import ensure_config
 from langgraph.errors import GraphInterrupt
 from langgraph.pregel import Pregel
@@ -32,13 +34,6 @@ from coordq.work.handlers.current import find_async_context, find_task_context, 
 from coordq.work.handlers.replay.identity import running_task
 
 RUN_ID_EXAMPLE: Final = 'arun_agent(agent, state, run_id=f"summary {url}")'
-HISTORY_ADVICE: Final = (
-    "earlier messages can be passed as input: see docs/agents/langchain.md#continue-a-conversation"
-)
-NO_CHECKPOINTER: Final = (
-    "A replay would add its messages to the thread again. Leave it out: approvals work without it, "
-    f"and {HISTORY_ADVICE}"
-)
 _NAMESPACE: Final = "langgraph_checkpoint_ns"
 
 active_run: Final[ContextVar[GraphRun | None]] = ContextVar("coordq_graph_run", default=None)
@@ -92,6 +87,9 @@ class GraphRun(BaseCallbackHandler):
         """By the id of the interrupt."""
         self.failed_tools: dict[object, str] = {}
         """By tool call: the key of its first step that has failed."""
+        self.tool_steps: set[object] = set()
+        self.has_limits = False
+        """Whether the models of this run, as far as they are known, have limits."""
         self._graph = graph
         self._thread_id = thread_id
         self._labels: dict[str, str] = {}
@@ -151,6 +149,15 @@ class GraphRun(BaseCallbackHandler):
                 error.args = (error.message,)
             raise
 
+    def check_tool_can_interrupt(self, call: Mapping[str, Any], messages: Sequence[Any]) -> None:
+        """Refuses an interrupt after which LangGraph would run other tools of the node again."""
+        answer = next((one for one in reversed(messages) if isinstance(one, AIMessage)), None)
+        if not self._has_own_node(call) and (answer is None or len(answer.tool_calls) > 1):
+            self._refuse(
+                f"An interrupt in the tool {call['name']!r} beside other calls in one ToolNode",
+                "They would all run again. Use create_agent, or ask in a node before the ToolNode",
+            )
+
     def repeated_answer(self) -> Any:
         """Returns what the calling node has got at this point before its interrupt, or None."""
         answers = self._answers_to_repeat.get(current_namespace())
@@ -188,7 +195,17 @@ class GraphRun(BaseCallbackHandler):
         keeps_state = any(":" not in parent and not parent.isdigit() for parent in parents)
         thread_id = ensure_config()["configurable"].get("thread_id", self._thread_id)
         if keeps_state or str(thread_id) != str(self._thread_id):
-            self._refuse("A sub-agent's own checkpointer or thread_id", NO_CHECKPOINTER)
+            advice = "Leave it out, since only the outermost graph can keep a thread"
+            self._refuse("A sub-agent's own checkpointer or thread_id", advice)
+
+    def name_for_tool(self, call: Mapping[str, Any]) -> str:
+        """Returns the run's name during a tool call, which it includes unless the node's does."""
+        name = run_name.get()
+        return name if self._has_own_node(call) else f"{name}/{call['name']}[{call['id']}]"
+
+    def _has_own_node(self, call: Mapping[str, Any]) -> bool:
+        node = current_namespace().rpartition("|")[2]
+        return self._labels.get(node) == f"{call['name']}[{call['id']}]"
 
     def key_of(self, namespace: str) -> str:
         """Returns the key of a running node, without a number."""
@@ -222,15 +239,20 @@ class GraphRun(BaseCallbackHandler):
             for interrupt in error.args[0]:
                 self.interrupt_keys.setdefault(interrupt.id, self.key_of(namespace))
 
-    def on_llm_start(self, *_: Any, **facts: Any) -> None:
-        """Refuses a call of a model that each replay would pay for again."""
+    def on_llm_start(self, serialized: Any = None, *_: Any, **facts: Any) -> None:
+        """Refuses a call of a model that a replay would repeat, or that would not be counted."""
+        metadata = facts.get("metadata") or {}
+        source = metadata.get("lc_source") or metadata.get("langgraph_node")
+        model = metadata.get("ls_model_name") or facts.get("name") or (serialized or {}).get("name")
+        advice = (
+            f"Use CoordqMiddleware.wrap_model for the model {model!r}, make CoordqMiddleware the "
+            "last middleware of its agent, or call it in ctx.step"
+        )
         if self.step is None:
-            metadata = facts.get("metadata") or {}
-            source = metadata.get("lc_source") or metadata.get("langgraph_node")
+            self._refuse(f"The model call of {source!r} outside steps", advice)
+        if self.step in self.tool_steps and (self.has_limits or agent_steps.has_budget(self.ctx)):
             self._refuse(
-                f"The model call of {source!r} outside steps",
-                "Make CoordqMiddleware the last middleware of each agent. Give other middleware "
-                "and your own nodes a chat model from CoordqMiddleware.wrap_model, or use ctx.step",
+                f"A model call in {self.step.key!r} that no budget or limit counts", advice
             )
 
     on_chat_model_start = on_llm_start
@@ -240,7 +262,8 @@ class GraphRun(BaseCallbackHandler):
         if self.step is None and is_durable(facts.get("metadata")):
             self._refuse(
                 f"The call of the tool {serialized['name']!r} outside steps",
-                "Let an agent with CoordqMiddleware call it, or use ctx.step",
+                "Let an agent with CoordqMiddleware call it, or a ToolNode that is itself a node "
+                "of the graph, or use ctx.step",
             )
 
     def _refuse(self, what: str, advice: str) -> NoReturn:

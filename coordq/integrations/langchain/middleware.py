@@ -11,21 +11,26 @@ from langchain.agents.middleware import AgentMiddleware, ModelRequest, ToolCallR
 from langchain_core.language_models import BaseChatModel
 from langchain_core.messages import AIMessage
 from langgraph.errors import GraphInterrupt, ParentCommand
+from langgraph.pregel import Pregel
 from langgraph.types import Command, interrupt
 
 from coordq.errors import InvalidInput
 from coordq.integrations import agent_steps
+from coordq.integrations.langchain import internals
 from coordq.integrations.langchain.blocking import as_async, call_blocking
 from coordq.integrations.langchain.graph_run import (
     GraphRun,
+    active_run,
     current_namespace,
     current_run,
     is_durable,
+    run_name,
     task_context,
 )
 from coordq.integrations.langchain.models import in_steps
 from coordq.integrations.langchain.stored_values import StoredValues
 from coordq.integrations.tool_state import allowing_changes, refusing_changes
+from coordq.work.handlers.replay.steps.steps import set_temporarily
 
 ModelT = TypeVar("ModelT", bound=BaseChatModel)
 _NO_STEP: Final = 'set its metadata to {"durable": False}'
@@ -76,15 +81,51 @@ class CoordqMiddleware(AgentMiddleware[Any, Any, Any]):
         return await handler(request.override(model=self.wrap_model(request.model)))
 
     def wrap_tool_call(self, request: ToolCallRequest, handler: Any) -> Any:
-        return call_blocking(_run_tool, task_context(blocking=True), request, as_async(handler))
+        ctx = task_context(blocking=True)
+        return call_blocking(self._call_tool, ctx, request, as_async(handler))
 
     async def awrap_tool_call(self, request: ToolCallRequest, handler: Any) -> Any:
-        return await _run_tool(task_context(blocking=False), request, handler)
+        return await self._call_tool(task_context(blocking=False), request, handler)
+
+    async def _call_tool(self, ctx: Any, request: Any, handler: Any) -> Any:
+        if ctx is None:
+            return await handler(request)
+        run = current_run()
+        sub_agent = internals.prepare_deep_sub_agent(request, self)
+        if isinstance(sub_agent, Pregel):
+            # Its own calls are steps. As one step, it could not wait for an approval.
+            add_steps_to_tool_nodes(sub_agent)
+            no_step = request.tool.model_copy(update={"metadata": {"durable": False}})
+            request = request.override(tool=no_step)
+        with set_temporarily(run_name, run.name_for_tool(request.tool_call)):
+            return await _run_tool(ctx, request, handler)
+
+
+def add_steps_to_tool_nodes(graph: Any) -> None:
+    """Makes the tools of a graph's plain ToolNodes steps, but only within durable runs."""
+    middleware = CoordqMiddleware()
+
+    def wrap(request: ToolCallRequest, handler: Any) -> Any:
+        if active_run.get() is None:
+            return handler(request)
+        return middleware.wrap_tool_call(request, handler)
+
+    async def awrap(request: ToolCallRequest, handler: Any) -> Any:
+        if active_run.get() is None:
+            return await handler(request)
+        return await middleware.awrap_tool_call(request, handler)
+
+    internals.wrap_tool_nodes(graph, wrap, awrap)
+
+
+def _conversation(state: Any) -> Any:
+    """Returns the messages of a ToolNode's input, which is a dict, an object or just a list."""
+    if isinstance(state, dict):
+        return state.get("messages", ())
+    return state if isinstance(state, list) else getattr(state, "messages", ())
 
 
 async def _run_tool(ctx: Any, request: ToolCallRequest, handler: Any) -> Any:
-    if ctx is None:
-        return await handler(request)
     if not is_durable(getattr(request.tool, "metadata", None)):
         with allowing_changes(_shared_by_tools(request)):
             return await handler(request)
@@ -102,13 +143,17 @@ def _shared_by_tools(request: ToolCallRequest) -> object:
 
 
 class _ToolStep:
-    """One call of a tool. Its outcome has the "result", or the "question" of an interrupt."""
+    """One call of a tool. Its outcome has the "result", or the "question" of an interrupt.
+
+    Beside a result are the "writes" that the tool has made directly to the state of its graph.
+    """
 
     def __init__(self, request: ToolCallRequest, handler: Any) -> None:
         self._request = request
         self._handler = handler
         self._name = request.tool_call["name"]
-        self._values = StoredValues(f"the tool {self._name!r}", request.state["messages"])
+        self._values = StoredValues(f"the tool {self._name!r}", _conversation(request.state))
+        self._has_run = False
 
     async def run(self, ctx: Any) -> Any:
         run = current_run()
@@ -119,10 +164,15 @@ class _ToolStep:
             except Exception:
                 run.failed_tools.setdefault(call, key)
                 raise
-        return self._values.load(stored)
+        outcome = self._values.load(stored)
+        if "writes" in outcome and not self._has_run:
+            internals.write_channels(self._request.runtime.config, outcome["writes"])
+        return outcome
 
     async def _attempt(self, failed_key: str | None) -> Any:
         run = current_run()
+        self._has_run = True
+        run.tool_steps.add(run.step)
         if failed_key is not None:  # other middleware retries it, which must not pay twice
             run.step.take_idempotency_key_of(failed_key)
         with agent_steps.explaining_waits(self._name, _NO_STEP), self._watching_runtime():
@@ -141,13 +191,18 @@ class _ToolStep:
 
     async def _call(self, run: GraphRun) -> dict[str, Any]:
         try:
-            return {"result": await self._handler(self._request)}
+            with internals.recording_writes(self._request.runtime.config) as writes:
+                result = await self._handler(self._request)
         except ParentCommand as handoff:  # from a sub-agent, to the graph of this tool
             command = handoff.args[0]
             is_for_this_graph = command.graph != Command.PARENT
-            return {"result": replace(command, graph=None) if is_for_this_graph else command}
+            result = replace(command, graph=None) if is_for_this_graph else command
         except GraphInterrupt as pause:
             if run.has_run_subgraph() or run.step.has_inner_calls:
                 problem = "An interrupt would repeat the work of a sub-agent or of inner steps."
                 raise InvalidInput(problem, code="inside-step") from None
+            run.check_tool_can_interrupt(
+                self._request.tool_call, _conversation(self._request.state)
+            )
             return {"question": pause.args[0][0].value}
+        return {"result": result, "writes": writes} if writes else {"result": result}

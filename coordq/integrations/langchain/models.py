@@ -79,6 +79,7 @@ class _ModelCall:
         if stored := run.repeated_answer():
             return _ANSWERS.load(stored)
         limits = self._options.limits
+        run.has_limits |= bool(limits)
         estimate = self._estimate() if limits else 0
         try:
             with run.new_key() as key:

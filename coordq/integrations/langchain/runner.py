@@ -16,10 +16,12 @@ from langgraph.types import Command
 
 from coordq.base.durations import Duration
 from coordq.integrations import agent_steps
-from coordq.integrations.agent_steps import unsupported
+from coordq.integrations.agent_steps import short_key, unsupported
 from coordq.integrations.langchain import graph_run
 from coordq.integrations.langchain.blocking import call_blocking
 from coordq.integrations.langchain.graph_run import GraphRun, active_run, run_name
+from coordq.integrations.langchain.middleware import add_steps_to_tool_nodes
+from coordq.integrations.langchain.saved_thread import SavedThread
 from coordq.work.handlers.replay.steps.steps import set_temporarily
 
 
@@ -36,9 +38,10 @@ async def arun_agent(
     """Runs an agent durably, in place of `agent.ainvoke`, which it calls outside tasks.
 
     Args:
-        agent: One with `CoordqMiddleware`, or a compiled graph of such agents.
+        agent: One with `CoordqMiddleware`, or a compiled graph.
         state: Its input, such as `{"messages": [...]}`.
-        config: As for `ainvoke`, but without a `thread_id`.
+        config: As for `ainvoke`. The thread of a checkpointer is read at the start of the run,
+            and written at its end.
         context: As for `ainvoke`.
         version: With "v2", the result is a `GraphOutput`, whose `value` is the state.
         run_id: Tells parallel runs of agents with the same name apart. It must be the same in
@@ -50,8 +53,8 @@ async def arun_agent(
         The agent's final state, such as `{"messages": [...], "structured_response": ...}`.
 
     Raises:
-        Refused: The agent uses something that a replay would repeat, such as a checkpointer or a
-            model call outside steps (`no-durable-context`).
+        Refused: The agent uses something that a replay would repeat, such as a model
+            call outside steps (`no-durable-context`).
         InvalidInput: Parallel runs have no `run_id`, or the same (`ambiguous-key`).
         BudgetExceeded: A budget of the task is used up.
         ApprovalRejected: The question of your own `interrupt()` was rejected.
@@ -90,6 +93,7 @@ class _AgentRunner:
             agent_steps.warn_if_in_listener(agent.name)
             return await self._invoke(agent, state, config, version=self.version)
         _check(agent)
+        add_steps_to_tool_nodes(agent)
         if type(agent.store) is InMemoryStore:
             agent = agent.copy({"store": _GuardedStore(agent.store)})
         name = agent.name if self.run_id is None else f"{agent.name}[{self.run_id}]"
@@ -98,15 +102,23 @@ class _AgentRunner:
             # LangGraph makes it a part of the outer graph, which gets its interrupts.
             with set_temporarily(run_name, f"{run_name.get()}/{name}"):
                 return await self._invoke(agent, state, config, version=self.version)
+        return await self._run_outermost(ctx, name, agent, state, config)
 
-        if _has_thread(config) or _has_thread(agent.config):
-            advice = f"No thread is stored, so leave it out. The {graph_run.HISTORY_ADVICE}"
-            raise unsupported("A thread_id", advice)
+    async def _run_outermost(self, ctx: Any, name: str, agent: Any, state: Any, config: Any) -> Any:
+        keeps_thread = agent.checkpointer and (_has_thread(config) or _has_thread(agent.config))
         name = agent_steps.name_run(ctx, name, example=graph_run.RUN_ID_EXAMPLE, run_id=self.run_id)
-        config = merge_configs({"configurable": {"thread_id": ctx.task_id}}, config)
+        own_config: Any = {"configurable": (agent.config or {}).get("configurable", {})}
+        config = merge_configs({"configurable": {"thread_id": ctx.task_id}}, own_config, config)
         run = GraphRun(ctx, agent, config["configurable"]["thread_id"])
-        config = merge_configs(config, {"callbacks": [run]})
+        if "checkpoint_id" in config["configurable"]:
+            raise unsupported("A checkpoint_id", "A run continues the latest state of its thread")
+        saved = SavedThread(agent, config, self.blocking)
+        # The run has checkpoints of its own, since a replay would extend the user's thread again.
         agent = agent.copy({"checkpointer": InMemorySaver(serde=_KeptObjects())})
+        in_memory = SavedThread(agent, config, self.blocking)
+        if keeps_thread:
+            await in_memory.write(await ctx.step(short_key(f"{name}/read thread"), saved.read))
+        config = merge_configs(config, {"callbacks": [run]})
         with set_temporarily(active_run, run), set_temporarily(run_name, name):
             while True:
                 with run.explaining_repeated_steps():
@@ -116,9 +128,12 @@ class _AgentRunner:
                 if run.fatal_error is not None:
                     raise run.fatal_error
                 if not output.interrupts:
-                    return output if self.version == "v2" else output.value
+                    break
                 state = Command(resume=await self._answer_all(run, output.interrupts))
                 run.prepare_resume()
+        if keeps_thread:
+            await ctx.step(short_key(f"{name}/write thread"), saved.copy_from, in_memory)
+        return output if self.version == "v2" else output.value
 
     async def _invoke(self, agent: Any, state: Any, config: Any, **options: Any) -> Any:
         if self.blocking:
@@ -131,7 +146,7 @@ class _AgentRunner:
         answers = {}
         # Parallel nodes may end in another order in the next run.
         for interrupt_id in sorted(questions, key=keys.__getitem__):
-            key = agent_steps.short_key(keys[interrupt_id])
+            key = short_key(keys[interrupt_id])
             answers[interrupt_id] = await self._answer(run.ctx, key, questions[interrupt_id])
         return answers
 
@@ -178,8 +193,6 @@ def _has_thread(config: Any) -> bool:
 def _check(agent: Any) -> None:
     if not isinstance(agent, Pregel):
         raise unsupported(type(agent).__name__, "Pass what create_agent or compile has returned")
-    if agent.checkpointer:
-        raise unsupported("A checkpointer", graph_run.NO_CHECKPOINTER)
     if agent.interrupt_before_nodes or agent.interrupt_after_nodes:
         raise unsupported("interrupt_before or interrupt_after", "Use HumanInTheLoopMiddleware")
     if agent.cache is not None:

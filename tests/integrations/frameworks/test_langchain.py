@@ -8,8 +8,9 @@ import asyncio
 import itertools
 from collections import Counter
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from datetime import date
-from typing import Any, NamedTuple, cast
+from typing import Annotated, Any, NamedTuple, cast
 
 import pytest
 from pydantic import BaseModel
@@ -34,8 +35,10 @@ from langchain_core.exceptions import ModelInvalidRequestError
 from langchain_core.language_models import BaseChatModel
 from langchain_core.messages import AIMessage, RemoveMessage, ToolMessage
 from langchain_core.outputs import ChatGeneration, ChatResult
+from langchain_core.runnables import RunnableLambda
 from langgraph.checkpoint.memory import InMemorySaver
-from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.graph import START, MessagesState, StateGraph, add_messages
+from langgraph.prebuilt import ToolNode, tools_condition
 from langgraph.store.memory import InMemoryStore
 from langgraph.types import Command, Send, interrupt
 
@@ -411,6 +414,139 @@ def test_the_tools_of_an_mcp_server_are_steps(client: Client, start: Start) -> N
     assert paid == ["model", "transfer", "model", "replay"]
 
 
+# -- LangGraph and deepagents --------------------------------------------------------------------
+
+
+@dataclass
+class Chat:
+    messages: Annotated[list[Any], add_messages]
+
+
+def react_graph(uses: Any, *numbers: int) -> Any:
+    model = CoordqMiddleware().wrap_model(Scripted(calls=[(uses.name, {"n": n}) for n in numbers]))
+
+    async def think_async(state: Chat) -> Any:
+        return {"messages": [await model.ainvoke(state.messages)]}
+
+    think = RunnableLambda(lambda state: {"messages": [model.invoke(state.messages)]}, think_async)
+    graph = StateGraph(Chat).add_node("think", think).add_node("tools", ToolNode([uses]))
+    graph.add_edge(START, "think").add_conditional_edges("think", tools_condition)
+    return graph.add_edge("tools", "think").compile()
+
+
+def test_each_call_in_a_tool_node_is_a_step(start: Start) -> None:
+    """They share one node."""
+    graph = react_graph(pay, 1, -2)
+
+    assert start(graph).result(60) == ["hi", "paid 1", "paid -2", "<paid -2>"]
+    assert sorted(paid) == ["model", "model", "pay -2", "pay -2", "pay 1", "replay"]
+
+
+def test_a_tool_in_a_tool_node_may_interrupt(client: Client, start: Start) -> None:
+    """LangGraph starts the node again after each answer."""
+    handle = start(react_graph(confirm, 1))
+
+    assert [approve(client, handle, value) for value in "ab"] == ["sure?", "really?"]
+    assert handle.result(60)[-1] == "<a b>"
+
+
+@only_async
+def test_a_supervisor_hands_over_to_a_graph_that_a_function_calls(start: Start) -> None:
+    """The library langgraph-supervisor builds its graph in this way."""
+    worker = react_graph(pay, 1)
+
+    @tool
+    def transfer(n: int) -> Command[Any]:
+        """Hands over."""
+        paid.append("transfer")
+        return Command(goto="work", graph=Command.PARENT)
+
+    async def work(state: MessagesState) -> Any:
+        return await worker.ainvoke(state)
+
+    team = StateGraph(MessagesState).add_node("lead", react_graph(transfer, 1)).add_node(work)
+
+    assert start(team.add_edge(START, "lead").compile()).result(60)[-1] == "<paid 1>"
+    assert paid == ["model", "transfer", "model", "pay 1", "model", "replay"]
+
+
+def test_a_model_in_a_tool_cannot_escape_the_budget(start: Start) -> None:
+    """Without a budget or a limit there is nothing to count."""
+    clerk = new_agent(1, uses=as_tool(create_agent(Scripted())))
+
+    with pytest.raises(TaskFailed, match="wrap_model for the model 'Scripted'"):
+        start(clerk, budget=1000).result(60)
+    assert start(clerk).result(60)[-1] == "<<1>>"
+
+
+def deep_agent(*calls: tuple[str, Any], **options: Any) -> Any:
+    deepagents = pytest.importorskip("deepagents")
+    model = Scripted(calls=list(calls))
+    return deepagents.create_deep_agent(model, [pay], middleware=[CoordqMiddleware()], **options)
+
+
+def write_file(name: str) -> tuple[str, Any]:
+    return "write_file", {"file_path": f"/{name}", "content": name}
+
+
+def test_a_deep_agent_keeps_its_files_in_a_replay(start: Start) -> None:
+    """Its tools write them to the graph's state directly."""
+    start(deep_agent(write_file("a"), write_file("b"))).result(60)
+
+    assert set(results[1]["files"]) == {"/a", "/b"}
+    assert results[1]["files"] == results[0]["files"]
+
+
+@only_async
+def test_a_deep_agents_summary_needs_a_wrapped_model(start: Start) -> None:
+    """Its middleware calls the model itself."""
+    deepagents = pytest.importorskip("deepagents")
+    durable = CoordqMiddleware()
+    model = Scripted(profile={"max_input_tokens": 20_000})
+    chat = {"messages": [(role, "word " * 800) for role in ["user", "ai"] * 10 + ["user"]]}
+
+    def with_long_chat(model: Any) -> Any:
+        clerk = deepagents.create_deep_agent(model, middleware=[durable])
+        return lambda: arun_agent(clerk, chat)
+
+    with pytest.raises(TaskFailed, match="wrap_model for the model 'Scripted'"):
+        start(with_long_chat(model)).result(60)
+    start(with_long_chat(durable.wrap_model(model))).result(60)
+    assert paid == ["model", "model", "replay"]
+
+
+def test_a_deep_agents_sub_agent_is_approved_and_counted(client: Client, start: Start) -> None:
+    """Nobody has given it the middleware."""
+    model = Scripted(calls=[("pay", {"n": 5}), write_file("a")])
+    expert = {"name": "expert", "description": "Pays.", "system_prompt": "Pay.", "model": model}
+    task = "task", {"description": "go", "subagent_type": "expert"}
+    handle = start(deep_agent(task, subagents=[expert], interrupt_on={"pay": True}))
+
+    assert approve(client, handle) == {"tool": "pay", "args": {"n": 5}}
+    handle.result(60)
+    assert paid == ["model", "model", "pay 5", "model", "model", "replay"]
+    assert sum(step.cost or 0 for step in client.tasks.steps(handle.id)) == 40
+    assert set(results[1]["files"]) == {"/a"}
+
+
+@pytest.mark.parametrize("is_deep", [False, True])
+def test_a_checkpointer_keeps_the_chat_across_tasks(start: Start, *, is_deep: bool) -> None:
+    """Each task is replayed. A deep agent stores only the changes of its messages."""
+    build = deep_agent if is_deep else new_agent
+    thread: Any = {"configurable": {"thread_id": "ann"}}
+    chat = build(checkpointer=InMemorySaver()).with_config(thread)
+    chat.invoke(prompt("a"))
+
+    for text in "bc":
+        results.clear()
+        paid.clear()
+        texts = start(chat, {"text": text}).result(60)
+    paid.clear()
+
+    assert texts == ["a", "<a>", "b", "<b>", "c", "<c>"]
+    assert [one.text for one in chat.invoke(prompt("d"))["messages"]] == [*texts, "d", "<d>"]
+
+
 # -- with OpenAI's client ------------------------------------------------------------------------
 
 
@@ -595,7 +731,7 @@ REFUSED: dict[str, Callable[[], Any]] = {
     "config in the tool 'collect'": lambda: (
         lambda: arun_agent(new_agent(1, uses=collect), prompt(), {"configurable": {"found": []}})
     ),
-    "A checkpointer": lambda: new_agent(checkpointer=InMemorySaver()),
+    "beside other calls": lambda: react_graph(confirm, 1, 2),
     "own checkpointer": lambda: in_node(lambda: new_agent(checkpointer=True).ainvoke(prompt())),
     "or thread_id": lambda: in_node(
         lambda: new_agent().ainvoke(prompt(), {"configurable": {"thread_id": "1"}})
@@ -616,8 +752,8 @@ REFUSED: dict[str, Callable[[], Any]] = {
     "without await in 'LangGraph/node/model'": lambda: in_node(
         lambda: new_agent().invoke(prompt())
     ),
-    "A thread_id": lambda: (
-        lambda: arun_agent(new_agent(), prompt(), {"configurable": {"thread_id": "1"}})
+    "A checkpoint_id": lambda: (
+        lambda: arun_agent(new_agent(), prompt(), {"configurable": {"checkpoint_id": "1"}})
     ),
     "plain model in ctx.step": lambda: (
         lambda: CoordqMiddleware().wrap_model(Scripted()).ainvoke("hi")
