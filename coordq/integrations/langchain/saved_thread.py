@@ -44,7 +44,7 @@ class SavedThread:
         versions = {name: saver.get_next_version(known.get(name), None) for name in values}
         checkpoint = {**empty_checkpoint(), "channel_values": values, "channel_versions": versions}
         step = latest.metadata["step"] + 1 if latest else -1
-        metadata = {"source": "update", "step": step, "parents": {}}
+        metadata: dict[str, Any] = {"source": "update", "step": step, "parents": {}}
         parent = latest.config if latest else thread
         await self._call(saver, "put", parent, checkpoint, metadata, versions)
 

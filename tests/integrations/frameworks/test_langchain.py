@@ -547,6 +547,25 @@ def test_a_checkpointer_keeps_the_chat_across_tasks(start: Start, *, is_deep: bo
     assert [one.text for one in chat.invoke(prompt("d"))["messages"]] == [*texts, "d", "<d>"]
 
 
+def test_a_thread_that_is_written_twice_has_each_message_once(start: Start) -> None:
+    """As after a crash between the checkpointer's write and the end of the step."""
+    writes = itertools.count()
+
+    class LosesFirstReply(InMemorySaver):
+        def put(self, *args: Any, **kwargs: Any) -> Any:
+            saved = super().put(*args, **kwargs)
+            if next(writes) == 0:
+                raise ConnectionError
+            return saved
+
+    thread: Any = {"configurable": {"thread_id": "ann"}}
+    chat = new_agent(checkpointer=LosesFirstReply()).with_config(thread)
+
+    start(chat).result(60)
+
+    assert [one.text for one in chat.get_state(thread).values["messages"]] == ["hi", "<hi>"]
+
+
 # -- with OpenAI's client ------------------------------------------------------------------------
 
 
