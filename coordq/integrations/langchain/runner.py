@@ -118,8 +118,10 @@ class _AgentRunner:
         # The run has checkpoints of its own, since a replay would extend the user's thread again.
         agent = agent.copy({"checkpointer": InMemorySaver(serde=_KeptObjects())})
         in_memory = SavedThread(agent, config, self.blocking)
+        read_key = short_key(f"{name}/read thread")
         if keeps_thread:
-            await in_memory.write(await ctx.step(short_key(f"{name}/read thread"), saved.read))
+            base = await ctx.step(read_key, saved.read)
+            await in_memory.write(base)
         config = merge_configs(config, {"callbacks": [run]})
         with set_temporarily(active_run, run), set_temporarily(run_name, name):
             while True:
@@ -134,7 +136,8 @@ class _AgentRunner:
                 state = Command(resume=await self._answer_all(run, output.interrupts))
                 run.prepare_resume()
         if keeps_thread:
-            await ctx.step(short_key(f"{name}/write thread"), saved.copy_from, in_memory)
+            write_key = short_key(f"{name}/write thread")
+            await ctx.step(write_key, saved.copy_from, in_memory, base["id"], read_key)
         return output if self.version == "v2" else output.value
 
     async def _invoke(self, agent: Any, state: Any, config: Any, **options: Any) -> Any:

@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from shlex import quote
 from typing import Any, Final
 
 from langgraph.checkpoint.base import empty_checkpoint
 
+from coordq.errors import Conflict
 from coordq.integrations.langchain.stored_values import StoredValues
+from coordq.work.handlers.current import current_context
+from coordq.work.handlers.replay.errors.final_errors import mark_final
 
 _STATE: Final = StoredValues("the graph's checkpointer")
+_WRITER: Final = "coordq_step"
+"""The entry of a checkpoint's metadata with the idempotency key of the step that has written it."""
 
 
 @dataclass(frozen=True)
@@ -21,21 +27,42 @@ class SavedThread:
     blocking: bool
 
     async def read(self) -> Any:
-        """Returns the latest state, as JSON."""
+        """Returns the latest state and the id of its checkpoint, as JSON."""
         snapshot = await self._call(self.graph, "get_state", self.config)
-        return _STATE.dump(snapshot.values)
+        return {"values": _STATE.dump(snapshot.values), "id": _id_of(snapshot)}
 
     async def write(self, stored: Any) -> None:
         """Adds a checkpoint with the state that `read` has returned."""
-        await self._put(_STATE.load(stored))
+        await self._put(_STATE.load(stored["values"]))
 
-    async def copy_from(self, other: SavedThread) -> None:
-        """Adds a checkpoint with the latest state of another thread."""
+    async def copy_from(self, other: SavedThread, base_id: str | None, read_key: str) -> None:
+        """Adds a checkpoint with the latest state of another thread. Call this inside a step.
+
+        Args:
+            other: The thread of the run.
+            base_id: The id of the checkpoint from which the run has started.
+            read_key: The key of the step that has read that checkpoint, for the error.
+
+        Raises:
+            Conflict: Somebody else has continued the thread since then.
+        """
+        ctx = current_context()
+        latest = await self._call(self.graph, "get_state", self.config)
+        if (latest.metadata or {}).get(_WRITER) == ctx.idempotency_key:
+            return  # an earlier attempt of this step has written it
+        if _id_of(latest) != base_id:
+            thread_id = self.config["configurable"]["thread_id"]
+            message = (
+                f"Another run has continued the thread {thread_id!r} meanwhile, so this run would "
+                "overwrite its messages. Run the turns of a thread one at a time. To repeat this "
+                f"turn on the new state, run `coordq retry {ctx.task_id} --from {quote(read_key)}`."
+            )
+            raise mark_final(Conflict(message))
         snapshot = await self._call(other.graph, "get_state", other.config)
-        await self._put(snapshot.values)
+        await self._put(snapshot.values, writer=ctx.idempotency_key)
 
-    async def _put(self, values: dict[str, Any]) -> None:
-        """Writes the whole state, and not an update, so that a repetition adds no messages."""
+    async def _put(self, values: dict[str, Any], writer: str = "") -> None:
+        """Writes the whole state, and not an update, so that no reducer adds messages again."""
         saver = self.graph.checkpointer
         thread_id = self.config["configurable"]["thread_id"]
         thread = {"configurable": {"thread_id": str(thread_id), "checkpoint_ns": ""}}
@@ -44,7 +71,12 @@ class SavedThread:
         versions = {name: saver.get_next_version(known.get(name), None) for name in values}
         checkpoint = {**empty_checkpoint(), "channel_values": values, "channel_versions": versions}
         step = latest.metadata["step"] + 1 if latest else -1
-        metadata: dict[str, Any] = {"source": "update", "step": step, "parents": {}}
+        metadata: dict[str, Any] = {
+            "source": "update",
+            "step": step,
+            "parents": {},
+            _WRITER: writer,
+        }
         parent = latest.config if latest else thread
         await self._call(saver, "put", parent, checkpoint, metadata, versions)
 
@@ -52,3 +84,9 @@ class SavedThread:
         if self.blocking:
             return getattr(target, method)(*args)
         return await getattr(target, f"a{method}")(*args)
+
+
+def _id_of(snapshot: Any) -> str | None:
+    """Returns the id of a state's checkpoint, or None for a new thread."""
+    checkpoint_id: str | None = snapshot.config["configurable"].get("checkpoint_id")
+    return checkpoint_id

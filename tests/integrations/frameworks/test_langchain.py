@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -564,6 +565,33 @@ def test_a_thread_that_is_written_twice_has_each_message_once(start: Start) -> N
     start(chat).result(60)
 
     assert [one.text for one in chat.get_state(thread).values["messages"]] == ["hi", "<hi>"]
+
+
+def test_a_run_does_not_overwrite_the_turn_of_another(start: Start, client: Client) -> None:
+    """The other turn would vanish from the chat without a trace."""
+    thread: Any = {"configurable": {"thread_id": "ann"}}
+    reads = itertools.count()
+
+    class ContinuedMeanwhile(InMemorySaver):
+        def get_tuple(self, config: Any) -> Any:
+            found = super().get_tuple(config)
+            if next(reads) == 0:  # outside the task's context, as another process would
+                other = threading.Thread(target=chat.invoke, args=(prompt("a"), thread))
+                other.start()
+                other.join()
+            return found
+
+    chat = new_agent(checkpointer=ContinuedMeanwhile()).with_config(thread)
+    handle = start(chat)
+
+    with pytest.raises(TaskFailed, match=r"Another run has continued.*--from '(.*)'") as failure:
+        handle.result(60)
+    assert [one.text for one in chat.get_state(thread).values["messages"]] == ["a", "<a>"]
+
+    results.clear()
+    paid.clear()
+    client.tasks.retry(handle.id, from_step=str(failure.value).split("--from '")[1].split("'")[0])
+    assert handle.result(60) == ["a", "<a>", "hi", "<hi>"]
 
 
 # -- with OpenAI's client ------------------------------------------------------------------------
