@@ -104,7 +104,7 @@ async def _answer_interrupts(
         # A client may repeat its request, and somebody else may have answered meanwhile.
         with suppress(Conflict):
             if answer.status == "resolved" and payload.get("approved") is True:
-                await client.tasks.approve(task_id, value=payload.get("value"), **options)
+                await client.tasks.approve(task_id, **options)
             else:
                 await client.tasks.reject(task_id, **options)
     return answers[0][0].cursor if answers else ""

@@ -3,7 +3,7 @@
 A change is `(action, path, value)`, and its path consists of keys, indexes and attribute names.
 The action is "set", "insert" or "delete". With " link" after it, the value is another path.
 An object that was changed in place is restored in place, since the application may refer to it.
-Repeating a change does no harm, because a hook that runs in each replay may have made it already.
+An item is not inserted twice, because a hook that runs in each replay may have inserted it already.
 """
 
 from __future__ import annotations
@@ -43,6 +43,10 @@ class ContextSnapshot:
                 members = _members_of(owner, is_context=owner is context)
                 self._members[id(owner)] = members
                 pending += filter(is_inspected, members.values())
+
+    def ids_in_common(self, other: ContextSnapshot) -> set[int]:
+        """Returns the ids of the objects that both snapshots have reached."""
+        return self._members.keys() & other._members.keys()
 
     def changes_since(self, earlier: ContextSnapshot) -> Iterator[Change]:
         """Yields the changes that lead from an earlier snapshot of the same roots to this one."""
@@ -127,9 +131,9 @@ def _descriptors_of(kind: Any) -> tuple[list[str], list[str]]:
 
 def apply_change(roots: dict[str, Any], action: str, path: Path, value: Any) -> None:
     """Repeats a change. Raises LookupError, AttributeError or TypeError if its owner is missing."""
-    owner, key = _find(roots, path[:-1]), path[-1]
+    owner, key = find_at(roots, path[:-1]), path[-1]
     if action.endswith(" link"):
-        value = _find(roots, value)
+        value = find_at(roots, value)
     if action == "delete":
         _delete(owner, key)
     elif action.startswith("set"):
@@ -161,7 +165,8 @@ def _delete(owner: Any, key: Any) -> None:
             delattr(owner, key)
 
 
-def _find(value: Any, path: Path) -> Any:
+def find_at(value: Any, path: Path) -> Any:
+    """Returns the object at a path below a value."""
     for key in path:
         has_items = isinstance(value, dict | list | tuple | deque)
         value = value[key] if has_items else getattr(value, key)

@@ -98,6 +98,12 @@ class TypedValues:
         return InvalidInput(f"{message} {advice}.", code="result-not-json")
 
 
+def excluded_fields(value: object) -> set[str]:
+    """Returns the fields that a pydantic model keeps out of its JSON, such as an API key."""
+    fields = type(value).model_fields if isinstance(value, BaseModel) else {}
+    return {name for name, field in fields.items() if field.exclude}
+
+
 def _fields_of(value: Any) -> dict[str, Any] | None:
     """Returns the fields of a pydantic model, a dataclass or a named tuple."""
     if isinstance(value, BaseModel):

@@ -15,18 +15,20 @@ import logging
 import threading
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any, Final
 from uuid import uuid4
-from weakref import WeakValueDictionary
+from weakref import WeakValueDictionary, ref
 
 from coordq.base.wording import warn_once
 from coordq.errors import InvalidInput
 from coordq.integrations.agent_steps import unsupported
-from coordq.integrations.snapshots import ContextSnapshot, Path, apply_change, is_inspected
-from coordq.integrations.stored_values import TypedValues
+from coordq.integrations.snapshots import ContextSnapshot, Path, apply_change, find_at, is_inspected
+from coordq.integrations.stored_values import TypedValues, excluded_fields
 from coordq.work.handlers.current import current_context
 from coordq.work.handlers.replay.errors.stored_exceptions import ATTACHMENT
 from coordq.work.handlers.replay.identity import current_step
+from coordq.work.handlers.replay.steps.steps import set_temporarily
 
 _log: Final = logging.getLogger("coordq.worker")
 _PATCHES: Final = "context_changes"
@@ -47,10 +49,49 @@ class _PatchLog:
         self.unstored: dict[str, Any] = {}
         """The patches by their ids, oldest first."""
         self.applied: set[str] = set()
+        self.task_id = current_context().task_id
+        self.shared_ids = {id(root) for root in roots.values() if _was_in_other_run(root)}
+        """The objects that other runs can reach too. A patch must neither copy nor reset them."""
+
+    def find_shared_objects(self) -> None:
+        """Notes the objects that the running tools of other tasks can reach as well."""
+        with _logs_lock:
+            others = [log for log in _logs.values() if log.task_id != self.task_id]
+        for other in others:
+            common = self.snapshot.ids_in_common(other.snapshot)
+            self.shared_ids |= common
+            other.shared_ids |= common
+
+    def is_shared(self, path: Path) -> bool:
+        """Returns whether a path leads through an object that other runs can reach."""
+        owners = (find_at(self.roots, path[:length]) for length in range(1, len(path)))
+        return bool(self.shared_ids) and any(id(owner) in self.shared_ids for owner in owners)
+
+
+class _ContextValues(TypedValues):
+    def _describe(self, value: Any) -> tuple[str, Any]:
+        # The value of such a field would reach Redis, which it never does in the result of a step.
+        if excluded_fields(value):
+            raise self._not_json(type(value).__name__, "It has a field with exclude=True")
+        return super()._describe(value)
 
 
 _logs: Final[WeakValueDictionary[object, _PatchLog]] = WeakValueDictionary()
 _logs_lock: Final = threading.Lock()
+_first_users: Final[dict[int, tuple[ref[Any], ref[Any]]]] = {}
+"""By the id of each context: the context, and the `ctx` of the first run that has used it."""
+_is_in_tool_without_step: Final = ContextVar("coordq_tool_without_step", default=False)
+
+
+def _was_in_other_run(root: object) -> bool:
+    """Returns whether a context has outlived a run, as one at the top of a module does."""
+    ctx = current_context()
+    root_id = id(root)
+    try:
+        users = ref(root, lambda _: _first_users.pop(root_id, None)), ref(ctx)
+    except TypeError:  # a plain dict or list cannot be followed
+        return False
+    return _first_users.setdefault(root_id, users)[1]() is not ctx
 
 
 def _log_of(context: object, settings: Mapping[str, Any] | None) -> _PatchLog:
@@ -70,7 +111,8 @@ def allowing_changes(context: object, settings: Mapping[str, Any] | None = None)
         log.running_without_step += 1
         log.has_tool_without_step = True
     try:
-        yield
+        with set_temporarily(_is_in_tool_without_step, value=True):
+            yield
     finally:
         with log.lock:
             log.running_without_step -= 1
@@ -96,7 +138,8 @@ class ToolChanges:
         self._log = _log_of(context, settings)
         self._place = place
         self._workaround = workaround
-        self._values = TypedValues(place)
+        self._values = _ContextValues(place)
+        self._is_of_sub_agent = _is_in_tool_without_step.get()
 
     async def record(self, call: Callable[[], Awaitable[Any]]) -> Any:
         """Calls the tool inside its step, and adds the changes to its result, which is a dict.
@@ -109,6 +152,7 @@ class ToolChanges:
             if not log.running_steps:
                 log.snapshot = ContextSnapshot(log.roots)
                 log.has_tool_without_step = log.running_without_step > 0
+                log.find_shared_objects()
             log.running_steps += 1
         try:
             result = await call()
@@ -140,10 +184,20 @@ class ToolChanges:
             earlier, log.snapshot = log.snapshot, ContextSnapshot(log.roots)
             patch = []
             for action, path, value in log.snapshot.changes_since(earlier):
+                self._check_owner(path)
+                if path[-1] in excluded_fields(find_at(log.roots, path[:-1])):
+                    self._reject(path, value)
+                    continue
                 try:
                     patch.append(self._values.dump([action, list(path), value]))
                 except (InvalidInput, RecursionError):
                     self._reject(path, value)
+            if patch and log.has_tool_without_step and not self._is_of_sub_agent:
+                raise unsupported(
+                    f"Changing the context while {self._place} runs beside a tool that is no step",
+                    "A replay could make the change twice. Turn off parallel tool calls, or make "
+                    "both tools steps",
+                )
             if patch:
                 patch_id = uuid4().hex
                 log.unstored[patch_id] = patch
@@ -162,12 +216,21 @@ class ToolChanges:
 
     def _apply_change(self, action: str, path: Path, value: Any) -> None:
         try:
+            self._check_owner(path)
             apply_change(self._log.roots, action, path, value)
         except (LookupError, AttributeError, TypeError) as error:
             raise unsupported(
                 f"A context that no longer has the {_name_of(path)} that {self._place} has changed",
                 "Create the context with the same content in each attempt",
             ) from error
+
+    def _check_owner(self, path: Path) -> None:
+        if self._log.is_shared(path):
+            raise unsupported(
+                f"Changing {_name_of(path)}, which other runs share, during {self._place}",
+                "Create the context inside the handler. If it needs a shared cache, begin the name "
+                "of that field with an underscore",
+            )
 
     def _reject(self, path: Path, value: object) -> None:
         what = f"Storing the {type(value).__name__} at {_name_of(path)} in {self._place}"

@@ -806,8 +806,8 @@ def test_the_changes_of_an_output_function_to_deps_are_restored(client: Client) 
 
 
 @pytest.mark.parametrize("kind", [FallbackModel, ModelFallback])
-def test_a_fallback_may_judge_responses_without_streaming(client: Client, kind: Any) -> None:
-    """The guide recommends emit=False for it."""
+def test_a_response_that_a_fallback_judges_is_not_streamed(client: Client, kind: Any) -> None:
+    """Readers would get the very answer that the user wants to have replaced."""
 
     def saying(text: str) -> FunctionModel:
         return FunctionModel(lambda *_: ModelResponse([TextPart(text)]), model_name=text)
@@ -815,13 +815,17 @@ def test_a_fallback_may_judge_responses_without_streaming(client: Client, kind: 
     def is_bad(response: ModelResponse) -> bool:
         return response.text == "bad"
 
-    first: Any = saying("bad")
-    second = saying("good")
-    capabilities: list[Any] = [CoordqDurability(emit=False, models={"second": second})]
-    if kind is FallbackModel:
-        first = FallbackModel(first, second, fallback_on=is_bad)
-    else:
-        capabilities.insert(0, ModelFallback(second, fallback_on=is_bad))
-    agent = Agent(first, name="writer", capabilities=capabilities)
+    def answer(*, emit: bool) -> Any:
+        first: Any = saying("bad")
+        second = saying("good")
+        capabilities: list[Any] = [CoordqDurability(emit=emit, models={"second": second})]
+        if kind is FallbackModel:
+            first = FallbackModel(first, second, fallback_on=is_bad)
+        else:
+            capabilities.insert(0, ModelFallback(second, fallback_on=is_bad))
+        agent = Agent(first, name="writer", capabilities=capabilities)
+        return start(client, lambda _: output(agent)).result(60)
 
-    assert start(client, lambda _: output(agent)).result(60) == "good"
+    with pytest.raises(TaskFailed, match="Pass emit=False"):
+        answer(emit=True)
+    assert answer(emit=False) == "good"

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 from langchain.agents.structured_output import StructuredOutputError
 from langchain_core.exceptions import OutputParserException
@@ -17,6 +18,7 @@ from langgraph.store.memory import InMemoryStore
 from langgraph.types import Command
 
 from coordq.base.durations import Duration
+from coordq.base.wording import warn_once
 from coordq.integrations import agent_steps
 from coordq.integrations.agent_steps import short_key, unsupported
 from coordq.integrations.langchain import graph_run
@@ -25,6 +27,12 @@ from coordq.integrations.langchain.graph_run import GraphRun, active_run, run_na
 from coordq.integrations.langchain.middleware import add_steps_to_tool_nodes
 from coordq.integrations.langchain.saved_thread import SavedThread
 from coordq.work.handlers.replay.steps.steps import set_temporarily
+
+_log: Final = logging.getLogger("coordq.worker")
+_IN_MEMORY_WARNING: Final = (
+    "an InMemorySaver keeps a chat in one process only, so other workers and restarted ones have "
+    "forgotten it. Use a checkpointer with a database, such as AsyncPostgresSaver"
+)
 
 
 async def arun_agent(
@@ -120,6 +128,8 @@ class _AgentRunner:
         in_memory = SavedThread(agent, config, self.blocking)
         read_key = short_key(f"{name}/read thread")
         if keeps_thread:
+            if type(saved.graph.checkpointer) is InMemorySaver:
+                warn_once(_log, _IN_MEMORY_WARNING)
             base = await ctx.step(read_key, saved.read)
             await in_memory.write(base)
         config = merge_configs(config, {"callbacks": [run]})

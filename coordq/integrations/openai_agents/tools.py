@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import inspect
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any, Final
 
@@ -133,7 +133,8 @@ async def _invoke(
             if _runs_agent(tool):
                 return await _call(tool, call, arguments)
             if _WITHOUT_STEP in vars(tool):
-                with allowing_changes(call.context):
+                # The tools of an agent store their changes themselves.
+                with nullcontext() if _runs_agent(tool) else allowing_changes(call.context):
                     return await _call(tool, call, arguments)
             tells_model = sdk.resolve_function_tool_failure_error_function(tool, call) is not None
             step = run.ctx.step.options(retry_on=()) if tells_model else run.ctx.step

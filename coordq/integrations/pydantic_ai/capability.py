@@ -27,7 +27,11 @@ from coordq.errors import InvalidInput
 from coordq.integrations import agent_steps
 from coordq.integrations.pydantic_ai import retries, tool_events
 from coordq.integrations.pydantic_ai.outputs import OutputFunction
-from coordq.integrations.pydantic_ai.private_names import UsageAddingCapability, falls_back_on
+from coordq.integrations.pydantic_ai.private_names import (
+    UsageAddingCapability,
+    falls_back_on,
+    judges_responses,
+)
 from coordq.integrations.pydantic_ai.proposals import proposed_args
 from coordq.integrations.pydantic_ai.tools import call_tool
 from coordq.integrations.tool_state import ToolChanges, allowing_changes
@@ -141,6 +145,8 @@ class CoordqDurability(UsageAddingCapability):
 
         The step cannot do so, since Pydantic AI opens a stream in another asyncio task.
         """
+        if self._options.emit and self.in_durable_context:
+            _refuse_judged_stream(ctx, request["request_context"].model)
         _current_steps().models = retries.count_models(ctx, request["request_context"])
         calls = _current_steps().model_calls
         before = len(calls)
@@ -386,6 +392,15 @@ def _estimate(request: Any) -> int:
     parts = [message.parts for message in request.messages]
     max_tokens = (request.model_settings or {}).get("max_tokens")
     return agent_steps.estimate_tokens([parts, request.model_request_parameters], max_tokens)
+
+
+def _refuse_judged_stream(run: ai.RunContext[Any], model: Model) -> None:
+    """`FallbackModel` accepts any stream, and `ModelFallback` judges one that readers have seen."""
+    if any(map(judges_responses, [model, *retries.fallbacks_of(run)])):
+        raise agent_steps.unsupported(
+            "Streaming with a fallback that judges responses",
+            "Readers would get a response that it should replace. Pass emit=False",
+        )
 
 
 def _check_stream_has_ended(response: ai.ModelResponse) -> None:

@@ -19,6 +19,7 @@ require_private_names(
     "pydantic_ai._output.ObjectOutputProcessor._function_schema",
     "pydantic_ai._output.UnionOutputProcessor._processors",
     "pydantic_ai.capabilities.ModelFallback._predicates",
+    "pydantic_ai.models.fallback.FallbackModel._predicates",
     "pydantic_ai.durable_exec.BaseDurabilityCapability._rolls_up_child_workflow_usage",
 )
 
@@ -52,3 +53,11 @@ def find_outputs(run: Any, output: OutputContext) -> tuple[list[Callable[..., An
 async def falls_back_on(fallbacks: list[Any], error: Exception) -> bool:
     """Returns whether an error matches the `fallback_on` of one of these capabilities."""
     return any([await fallback._predicates.matches(error) for fallback in fallbacks])
+
+
+def judges_responses(fallback: Any) -> bool:
+    """Returns whether the `fallback_on` of a model or a capability looks at responses."""
+    predicates = getattr(fallback, "_predicates", None)  # a wrapper passes the attribute on
+    if predicates is None:
+        return False
+    return bool(predicates.response_handlers) or any(map(judges_responses, fallback.models))

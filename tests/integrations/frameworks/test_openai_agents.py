@@ -770,3 +770,77 @@ def test_subclassing_an_instance_of_the_runner_is_explained() -> None:
 
         class Custom(runner):  # type: ignore[misc,valid-type]
             pass
+
+
+def test_a_context_that_outlives_its_run_is_not_reset_by_a_replay(client: Client) -> None:
+    """One at the top of a module has the data of other tasks by then."""
+    cart = Cart()
+
+    with pytest.raises(TaskFailed, match="which other runs share"):
+        start(client, lambda: answer(new_agent(add), [("add", {})], context=cart)).result(60)
+
+
+def test_a_step_does_not_store_what_another_task_has_put_into_a_shared_cache(
+    client: Client,
+) -> None:
+    """That task may belong to another tenant."""
+    cache: list[str] = []
+    both_have_written = asyncio.Barrier(2)
+
+    @function_tool
+    async def remember() -> None:
+        cache.append("private")
+        await both_have_written.wait()
+
+    def handler() -> Any:
+        return answer(new_agent(remember), [("remember", {})], context={"cache": cache})
+
+    for handle in [start(client, handler), start(client, handler)]:
+        with pytest.raises(TaskFailed, match=r"context\.cache.*which other runs share"):
+            handle.result(60)
+
+
+def test_a_change_beside_a_tool_that_is_no_step_is_not_made_twice(client: Client) -> None:
+    """The ordinary tool would store it, and the other tool makes it again in each replay."""
+    has_started, has_added = asyncio.Event(), asyncio.Event()
+
+    @function_tool
+    async def slow() -> None:
+        has_started.set()
+        await has_added.wait()
+
+    @function_tool
+    async def count(run: RunContextWrapper[dict[str, int]]) -> None:
+        await has_started.wait()
+        run.context["total"] += 10
+        has_added.set()
+
+    def handler() -> Any:
+        clerk = new_agent(slow, without_step(count))
+        return answer(clerk, [("slow", {}), ("count", {})], context={"total": 0})
+
+    with pytest.raises(TaskFailed, match="beside a tool that is no step"):
+        start(client, handler).result(60)
+
+
+class Login(BaseModel):
+    token: str = Field(default="", exclude=True)
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_an_excluded_field_is_not_stored_with_the_context(
+    client: Client, *, is_replaced: bool
+) -> None:
+    """The result of a step leaves it out too."""
+
+    @function_tool
+    async def log_in(run: RunContextWrapper[dict[str, Login]]) -> None:
+        if is_replaced:
+            run.context["login"] = Login()
+        run.context["login"].token = str(6 * 7)
+
+    def handler() -> Any:
+        return answer(new_agent(log_in), [("log_in", {})], context={"login": Login()})
+
+    with pytest.raises(TaskFailed, match=r"Storing the .* at context\.login"):
+        start(client, handler).result(60)
