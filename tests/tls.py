@@ -14,6 +14,7 @@ import pytest
 
 from coordq.engine.sync_loop_runner import LoopRunner
 from tests.servers import HOST
+from tests.stream_servers import close_server
 
 
 def make_certificate(folder: Path) -> tuple[Path, Path]:
@@ -39,15 +40,12 @@ def tls_proxy(port: int, certificate: tuple[Path, Path]) -> Iterator[int]:
         with suppress(asyncio.CancelledError):
             await asyncio.gather(_copy(reader, requests), _copy(replies, writer))
 
-    async def close() -> None:
-        server.close()
-
     runner = LoopRunner()
     server = runner.run(lambda: asyncio.start_server(serve, HOST, 0, ssl=context))
     try:
         yield server.sockets[0].getsockname()[1]
     finally:
-        runner.close(close)
+        runner.close(lambda: close_server(server))
 
 
 async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -19,6 +19,7 @@ import pytest
 
 from coordq.engine.sync_loop_runner import LoopRunner
 from tests.servers import HOST
+from tests.stream_servers import close_server
 
 JSON = dict[str, Any]
 
@@ -95,7 +96,7 @@ class StandInEtcd:
 
     async def close(self) -> None:
         for server in self._servers:
-            server.close()
+            await close_server(server)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         address = f"{HOST}:{writer.get_extra_info('sockname')[1]}"

@@ -40,6 +40,7 @@ from tests.coordination.consensus.stores import (
     start_cluster,
     wait_for_voters,
 )
+from tests.stream_servers import close_server
 from tests.waiting import wait_until, wait_until_async
 
 pytestmark = pytest.mark.integration
@@ -208,6 +209,7 @@ async def test_a_version_that_loses_writes_is_refused() -> None:
         with pytest.raises(errors.UnsafeServer, match=r"3\.5\.2 can lose committed writes"):
             await put(store, "a", b"a")
         assert (await store.status(timeout_s=LONG_S)).voters[0].version == "3.5.2"
+        await close_server(server)
 
 
 async def test_the_limits_of_etcd_are_explained() -> None:
