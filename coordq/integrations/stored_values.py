@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections import Counter
-from typing import Any
+from collections import Counter, defaultdict
+from typing import Any, Final
 
 from pydantic import BaseModel
 
@@ -19,6 +19,9 @@ from coordq.work.handlers.replay.errors.stored_exceptions import (
     pack_value,
     unpack_value,
 )
+
+_FACTORIES: Final = {kind.__name__: kind for kind in (dict, float, int, list, set, str)}
+"""The default factories with which a `defaultdict` keeps its type."""
 
 
 class TypedValues:
@@ -40,6 +43,9 @@ class TypedValues:
             return [self.dump(item) for item in value]
         if kind is Counter:
             return {"$": "counter", "value": self.dump(list(value.items()))}
+        if kind is defaultdict and value.default_factory in _FACTORIES.values():
+            parts = [value.default_factory.__name__, dict(value)]
+            return {"$": "defaultdict", "value": self.dump(parts)}
         if isinstance(value, dict) and all(type(key) is str and key != "$" for key in value):
             return {key: self.dump(item) for key, item in value.items()}
         tag, content = self._describe(value)
@@ -74,6 +80,9 @@ class TypedValues:
                 return tuple(parts)
             case "pairs" | "counter":
                 return dict(parts) if tag == "pairs" else Counter(dict(parts))
+            case "defaultdict":
+                factory, items = parts
+                return defaultdict(_FACTORIES[factory], items)
             case "object":
                 return self._rebuild_object(*parts)
         return unpack_value(*parts)

@@ -7,6 +7,10 @@ share one log, and each tool that ends adds a patch with all changes since the p
 Steps may be stored in another order than their tools have ended, and an attempt that is retried is
 not stored at all. So a step stores all patches that are not known to be stored yet, and a replay
 applies each patch once.
+
+A patch may thus contain a change by a tool that is later interrupted and repeated. The change
+cannot be undone, because the finished tools may have read it. Each patch names the steps that were
+running, so that the repeated tool can report a change that it may have made twice.
 """
 
 from __future__ import annotations
@@ -18,7 +22,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, Final
 from uuid import uuid4
-from weakref import WeakValueDictionary, ref
+from weakref import WeakKeyDictionary, WeakValueDictionary, ref
 
 from coordq.base.wording import warn_once
 from coordq.errors import InvalidInput
@@ -42,12 +46,12 @@ class _PatchLog:
         self.roots = roots
         self.lock = threading.RLock()  # the garbage collector may end an abandoned call at any time
         self.snapshot = ContextSnapshot({})
-        self.running_steps = 0
+        self.running_steps: list[str] = []
         self.running_without_step = 0
         self.has_tool_without_step = False
         """Whether such a tool has run beside the running steps."""
         self.unstored: dict[str, Any] = {}
-        """The patches by their ids, oldest first."""
+        """The patches by their ids, oldest first. Each has "changes" and the running "steps"."""
         self.applied: set[str] = set()
         self.task_id = current_context().task_id
         self.shared_ids = {id(root) for root in roots.values() if _was_in_other_run(root)}
@@ -80,6 +84,8 @@ _logs: Final[WeakValueDictionary[object, _PatchLog]] = WeakValueDictionary()
 _logs_lock: Final = threading.Lock()
 _first_users: Final[dict[int, tuple[ref[Any], ref[Any]]]] = {}
 """By the id of each context: the context, and the `ctx` of the first run that has used it."""
+_restored_fields: Final[WeakKeyDictionary[Any, set[tuple[str, str]]]] = WeakKeyDictionary()
+"""By `ctx`: pairs of a step and a field that changed while an earlier attempt of the step ran."""
 _is_in_tool_without_step: Final = ContextVar("coordq_tool_without_step", default=False)
 
 
@@ -100,7 +106,7 @@ def _log_of(context: object, settings: Mapping[str, Any] | None) -> _PatchLog:
     # The tools of a sub-agent have their own log, since a replay may skip the step around them.
     key = current_context().task_id, current_step.get(), *map(id, roots.values())
     with _logs_lock:
-        return _logs.setdefault(key, _PatchLog(roots))
+        return _logs.get(key) or _logs.setdefault(key, _PatchLog(roots))
 
 
 @contextmanager
@@ -140,6 +146,8 @@ class ToolChanges:
         self._workaround = workaround
         self._values = _ContextValues(place)
         self._is_of_sub_agent = _is_in_tool_without_step.get()
+        self._restored_fields = _restored_fields.setdefault(current_context(), set())
+        self._step_id = ""
 
     async def record(self, call: Callable[[], Awaitable[Any]]) -> Any:
         """Calls the tool inside its step, and adds the changes to its result, which is a dict.
@@ -148,12 +156,14 @@ class ToolChanges:
             Refused: A new value cannot be stored (`no-durable-context`).
         """
         log = self._log
+        step: Any = current_step.get()
+        self._step_id = step.id
         with log.lock:
             if not log.running_steps:
                 log.snapshot = ContextSnapshot(log.roots)
                 log.has_tool_without_step = log.running_without_step > 0
                 log.find_shared_objects()
-            log.running_steps += 1
+            log.running_steps.append(step.id)
         try:
             result = await call()
         except Exception as error:
@@ -165,7 +175,7 @@ class ToolChanges:
             return {**result, _PATCHES: patches} if patches else result
         finally:
             with log.lock:
-                log.running_steps -= 1
+                log.running_steps.remove(step.id)
 
     async def restore(self, step: Awaitable[Any]) -> Any:
         """Returns the tool's own result. If the step is replayed, it repeats the changes."""
@@ -185,6 +195,7 @@ class ToolChanges:
             patch = []
             for action, path, value in log.snapshot.changes_since(earlier):
                 self._check_owner(path)
+                self._warn_if_repeated(_field_of(action, path))
                 if path[-1] in excluded_fields(find_at(log.roots, path[:-1])):
                     self._reject(path, value)
                     continue
@@ -200,7 +211,7 @@ class ToolChanges:
                 )
             if patch:
                 patch_id = uuid4().hex
-                log.unstored[patch_id] = patch
+                log.unstored[patch_id] = {"changes": patch, "steps": log.running_steps.copy()}
                 log.applied.add(patch_id)
             return [[patch_id, patch] for patch_id, patch in log.unstored.items()]
 
@@ -211,8 +222,22 @@ class ToolChanges:
                 log.unstored.pop(patch_id, None)
                 if patch_id not in log.applied:
                     log.applied.add(patch_id)
-                    for action, path, value in self._values.load(patch):
+                    for action, path, value in self._values.load(patch["changes"]):
                         self._apply_change(action, path, value)
+                        field = _field_of(action, path)
+                        self._restored_fields.update((step, field) for step in patch["steps"])
+
+    def _warn_if_repeated(self, field: str) -> None:
+        if (self._step_id, field) not in self._restored_fields:
+            return
+        self._restored_fields.remove((self._step_id, field))
+        warning = (
+            f"{self._place} was repeated and may have changed {field} twice, because a parallel "
+            "tool stored that field during the first attempt. To be safe, a tool must change its "
+            "context last, after any call that can be slow or fail"
+        )
+        _log.warning("task %s: %s", self._log.task_id, warning)
+        current_context().log(f"warning: {warning}")
 
     def _apply_change(self, action: str, path: Path, value: Any) -> None:
         try:
@@ -246,6 +271,11 @@ class ToolChanges:
         warn_once(
             _log, f"{what} is not safe, unless a parallel tool that is no step did it. {advice}"
         )
+
+
+def _field_of(action: str, path: Path) -> str:
+    """Returns the name of a changed field. For a new item of a list, the field is the list."""
+    return _name_of(path[:-1] if action.startswith("insert") else path)
 
 
 def _name_of(path: Path) -> str:

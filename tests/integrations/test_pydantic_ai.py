@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from datetime import date
@@ -709,7 +710,7 @@ def test_changes_of_deps_are_restored_in_place_and_with_their_types(client: Clie
         shop.current.state = "sold"
         shop.current.day = date(2030, 1, 2)
         del shop.stock["cup"]
-        shop.stock[n] = (Order(), {"_id": 7})
+        shop.stock[n] = (Order(), {"_id": 7}, defaultdict(list))
         shop.stock["log"].append("new entry")
         shop.tags ^= {"new", "used"}
         shop._cache = object()
@@ -719,6 +720,7 @@ def test_changes_of_deps_are_restored_in_place_and_with_their_types(client: Clie
         order, stock, tags = shop.orders[0], shop.stock, shop.tags
         await output(agent, deps=shop)
         assert shop.current is order
+        assert stock[1][2]["missing"] == []
         return shop.orders, order.model_dump(exclude_unset=True), stock, tags
 
     (orders, order, stock, tags), handle = replayed(client, handler)

@@ -159,7 +159,9 @@ def test_a_replay_restores_what_tools_have_changed_in_their_context(runs: AgentR
 
 @with_adapters
 @pytest.mark.usefixtures("worker")
-def test_changes_of_parallel_tools_are_restored_in_the_order_of_their_ends(runs: AgentRuns) -> None:
+def test_changes_of_parallel_tools_are_restored_in_the_order_of_their_ends(
+    runs: AgentRuns, caplog: pytest.LogCaptureFixture
+) -> None:
     """The first tool ends last, and takes back a change that the second one has seen."""
     (runs.folder / "follow 1").touch()
     (runs.folder / "throttle 3").touch()
@@ -169,6 +171,20 @@ def test_changes_of_parallel_tools_are_restored_in_the_order_of_their_ends(runs:
     notes = (runs.folder / "notes").read_text()
     assert notes == "[Find(n=2), Find(n=1), Find(n=3)] notes.last=3 notes.searching=0"
     assert runs.effects() == ["search 1", "search 2", "search 3", "search 3"]
+    assert "may have changed" not in caplog.text
+
+
+@with_adapters
+@pytest.mark.usefixtures("worker")
+def test_a_repeated_tool_reports_a_field_that_a_parallel_tool_has_stored(runs: AgentRuns) -> None:
+    """The second tool may have stored a change of the first tool's failed attempt."""
+    (runs.folder / "follow 1").touch()
+    (runs.folder / "throttle 1").touch()
+
+    handle = runs.start([search(1), search(2)])
+    handle.result(60)
+
+    wait_until(lambda: "context.finds twice" in str(runs.client.tasks.logs(handle.id)))
 
 
 @pytest.mark.usefixtures("worker")
