@@ -136,12 +136,14 @@ def test_forks_in_c_make_different_ids() -> None:
     assert len(set(in_fork(make_ids))) == 3
 
 
+@pytest.mark.forks
 def test_a_fork_in_c_does_not_wait_for_a_thread_of_its_parent(url: str) -> None:
     """That thread does not exist in the fork, so it would never release its lock."""
     with held_by_a_thread(features.loading):
         assert in_fork(lambda: coordq.connect(url).engine.execute(0, "PING") == b"PONG") is True
 
 
+@pytest.mark.forks
 def test_an_async_client_needs_a_new_loop_after_a_fork(url: str) -> None:
     """The old loop reads from the parent's sockets, whatever the client does."""
     with asyncio.Runner() as runner:
@@ -160,6 +162,7 @@ def test_an_async_client_needs_a_new_loop_after_a_fork(url: str) -> None:
         assert runner.run(identify()) == ours
 
 
+@pytest.mark.forks
 def test_a_subscription_stays_with_its_process(client: Client) -> None:
     """A fork would deliver the parent's prefetched messages again, and end its group on closing."""
     with client.bus.subscribe("news") as subscription:
@@ -172,12 +175,14 @@ def test_a_subscription_stays_with_its_process(client: Client) -> None:
         assert delivery is not None
 
 
+@pytest.mark.forks
 def test_an_open_plan_stays_with_its_process(client: Client) -> None:
     """No more edits arrive in the fork, so it would read an old state for ever."""
     with client.plans.open("launch", me="ada") as plan:
         assert in_fork(lambda: list(plan.ids())).startswith("ClientClosed")
 
 
+@pytest.mark.forks
 def test_a_sqlite_store_that_was_in_use_at_the_fork_is_refused(tmp_path: Path) -> None:
     """The fork has half of its parent's transaction, which it can neither finish nor drop."""
     with closing(SQLiteStore(tmp_path / "cold.db")) as store:

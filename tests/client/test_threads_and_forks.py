@@ -66,6 +66,7 @@ def _forked(client: Client, amount: int) -> None:
         client.tasks.enqueue("job", {"pid": os.getpid(), "n": number})
 
 
+@pytest.mark.forks
 def test_a_client_works_on_both_sides_of_a_fork(client: Client) -> None:
     """Pre-forking servers connect first and fork later: replies must not get mixed up."""
     client.tasks.enqueue("job")
@@ -201,6 +202,7 @@ def test_a_url_is_read_while_another_thread_imports_redis(address: str) -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
+@pytest.mark.forks
 def test_forked_processes_generate_different_ids() -> None:
     """Ids are unguessable and unique, also right after a fork."""
     first = coordq.new_id()
@@ -219,6 +221,7 @@ def _wait_in_child(client: Client, task_id: str) -> None:
     os._exit(0 if client.tasks.result(task_id, timeout=60) == "child" else 1)
 
 
+@pytest.mark.forks
 def test_parent_and_child_wait_for_their_own_results(client: Client) -> None:
     """Each process has its own mailbox, despite the same client object and thread id."""
     ours, theirs = client.tasks.enqueue("job").id, client.tasks.enqueue("job").id

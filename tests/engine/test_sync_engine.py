@@ -115,6 +115,7 @@ def test_an_error_keeps_the_connection(engine: Engine) -> None:
     assert connections(engine) == 1
 
 
+@pytest.mark.forks
 def test_a_forked_child_gets_connections_of_its_own(engine: Engine) -> None:
     """Two processes on one socket would read each other's replies."""
     mine = engine.execute(0, "CLIENT", "ID")
@@ -132,6 +133,7 @@ def test_a_forked_child_gets_connections_of_its_own(engine: Engine) -> None:
     assert engine.execute(0, "CLIENT", "ID") == mine
 
 
+@pytest.mark.forks
 def test_a_child_that_closes_the_engine_leaves_its_parent_alone(engine: Engine) -> None:
     """Both processes have the sockets that were open at the fork."""
     mine = engine.execute(0, "CLIENT", "ID")

@@ -91,6 +91,7 @@ def test_the_async_client_gossips_without_redis(
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+@pytest.mark.forks
 def test_a_forked_process_is_a_member_of_its_own(
     new_member: NewMember, redis_url: str, namespace: str
 ) -> None:

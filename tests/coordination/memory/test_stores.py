@@ -236,6 +236,7 @@ def test_vectors_of_different_embedders_are_never_compared(store: Store) -> None
 
 
 @pytest.mark.filterwarnings("ignore")
+@pytest.mark.forks
 def test_a_forked_child_has_its_own_connection(store: Store) -> None:
     """Sharing one would corrupt the file, or mix up the replies."""
     store.put([row("a")])

@@ -191,6 +191,7 @@ def test_closing_the_client_sends_the_last_edits(fleet: PlanFleet) -> None:
 
 @pytest.mark.integration
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+@pytest.mark.forks
 def test_a_forked_process_opens_its_own_replica(fleet: PlanFleet) -> None:
     """Two processes that write under one identity would damage the plan."""
     ada = settle(fleet.open("ada"))

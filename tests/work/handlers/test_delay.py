@@ -97,6 +97,7 @@ def _send_from_fork() -> None:
 
 @pytest.mark.integration
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.forks
 def test_forks_may_use_the_default_client(client: Client) -> None:
     """Gunicorn's `--preload` forks after the application may have enqueued."""
     _send_from_fork()
