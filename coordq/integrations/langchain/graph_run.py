@@ -2,8 +2,8 @@
 
 The key of a step is `<run>/<nodes>`, with a number from its second use on: `clerk/model 2`,
 `clerk/refund[call_7]`, or `clerk/ask[call_8]/model` for a sub-agent. In a ToolNode
-that runs several calls, it is `graph/refund[call_7]/tools`. Stored tasks depend on these
-keys, so they must not change.
+that runs several calls, it is `graph/refund[call_7]/tools`. A tool from `wrap_tool` has a hash of
+its input in place of the id. Stored tasks depend on these keys, so they must not change.
 
 LangGraph calls the place of a running node its namespace, such as `tools:<id>|model:<id>`. These
 ids differ in each run.
@@ -29,6 +29,7 @@ from coordq.errors import InvalidInput
 from coordq.integrations import agent_steps
 from coordq.integrations.agent_steps import unsupported
 from coordq.integrations.langchain.blocking import BlockingContext
+from coordq.integrations.langchain.private_names import StateWrites
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.current import find_async_context, find_task_context, refuse_agent
 from coordq.work.handlers.replay.identity import running_task
@@ -73,6 +74,11 @@ def current_namespace() -> str:
     return str(ensure_config()["metadata"].get(_NAMESPACE, ""))
 
 
+def _caller() -> tuple[str, str]:
+    """The run's name tells the parallel tool calls of one node apart."""
+    return current_namespace(), run_name.get()
+
+
 class GraphRun(BaseCallbackHandler):
     """One call of `run_agent` or `arun_agent`, with all its sub-agents."""
 
@@ -86,11 +92,14 @@ class GraphRun(BaseCallbackHandler):
         """It ends the run, even if middleware has turned it into an answer."""
         self.emits_events = False
         """Whether one of its models has the option `events`, which also applies to approvals."""
+        self.open_tool_calls: set[str] = set()
+        """The ids of the calls that readers have seen as events, but without a result so far."""
         self.interrupt_keys: dict[str, str] = {}
         """By the id of the interrupt."""
         self.failed_tools: dict[object, str] = {}
         """By tool call: the key of its first step that has failed."""
         self.tool_steps: set[object] = set()
+        self.state_writes = StateWrites()
         self.has_limits = False
         """Whether the models of this run, as far as they are known, have limits."""
         self._graph = graph
@@ -100,9 +109,10 @@ class GraphRun(BaseCallbackHandler):
         self._namespaces: dict[UUID, str] = {}
         self._counts: Counter[object] = Counter()
         self._running: dict[object, object] = {}
-        self._answers: dict[str, list[Any]] = {}
-        """By node: the stored answers of the models that it has called outside other steps."""
-        self._answers_to_repeat: dict[str, Iterator[Any]] = {}
+        self._answers: dict[object, list[Any]] = {}
+        """By caller: the stored answers of models and wrapped tools, outside other steps."""
+        self._answers_to_repeat: dict[object, Iterator[Any]] = {}
+        self._numbering = threading.Lock()
 
     @property
     def step(self) -> Any:
@@ -126,9 +136,9 @@ class GraphRun(BaseCallbackHandler):
     # -- nodes that start again ------------------------------------------------------------------
 
     def note_answer(self, stored: Any) -> None:
-        """Keeps the answer of a model for the calling node, which may yet be interrupted."""
+        """Keeps the answer of a model or tool for the calling node, which may be interrupted."""
         if self.step is None:
-            self._answers.setdefault(current_namespace(), []).append(stored)
+            self._answers.setdefault(_caller(), []).append(stored)
 
     def prepare_resume(self) -> None:
         """Lets the interrupted nodes, which LangGraph starts again, get their earlier answers.
@@ -157,13 +167,14 @@ class GraphRun(BaseCallbackHandler):
         answer = next((one for one in reversed(messages) if isinstance(one, AIMessage)), None)
         if not self._has_own_node(call) and (answer is None or len(answer.tool_calls) > 1):
             self._refuse(
-                f"An interrupt in the tool {call['name']!r} beside other calls in one ToolNode",
-                "They would all run again. Use create_agent, or ask in a node before the ToolNode",
+                f"An interrupt in the tool {call['name']!r} beside other calls in one ToolNode, "
+                "or in a node of your own,",
+                "The whole node would run again. Use create_agent, or ask in an earlier node",
             )
 
     def repeated_answer(self) -> Any:
         """Returns what the calling node has got at this point before its interrupt, or None."""
-        answers = self._answers_to_repeat.get(current_namespace())
+        answers = self._answers_to_repeat.get(_caller())
         return next(answers, None) if answers and self.step is None else None
 
     # -- keys ------------------------------------------------------------------------------------
@@ -205,6 +216,13 @@ class GraphRun(BaseCallbackHandler):
         """Returns the run's name during a tool call, which it includes unless the node's does."""
         name = run_name.get()
         return name if self._has_own_node(call) else f"{name}/{call['name']}[{call['id']}]"
+
+    def number_equal_calls(self, tool: str, call_id: str) -> str:
+        """Returns the id with a number. Equal calls can swap results, so any order will do."""
+        place = self.key_of(current_namespace()), tool, call_id
+        with self._numbering:
+            self._counts[place] += 1
+            return agent_steps.numbered_key(call_id, self._counts[place])
 
     def _has_own_node(self, call: Mapping[str, Any]) -> bool:
         node = current_namespace().rpartition("|")[2]
@@ -265,8 +283,8 @@ class GraphRun(BaseCallbackHandler):
         if self.step is None and is_durable(facts.get("metadata")):
             self._refuse(
                 f"The call of the tool {serialized['name']!r} outside steps",
-                "Let an agent with CoordqMiddleware call it, or a ToolNode that is itself a node "
-                "of the graph, or use ctx.step",
+                "Use CoordqMiddleware.wrap_tool for a tool that your own node calls, or make "
+                "CoordqMiddleware the last middleware of its agent",
             )
 
     def _refuse(self, what: str, advice: str) -> NoReturn:

@@ -5,12 +5,16 @@ from __future__ import annotations
 from contextlib import aclosing, closing
 from dataclasses import dataclass
 from functools import cache
-from itertools import takewhile
 from typing import Any, Final
 
 from langchain_core.exceptions import ModelError
 from langchain_core.language_models import BaseChatModel
-from langchain_core.messages import AIMessage, BaseMessage, ToolMessage, message_chunk_to_message
+from langchain_core.messages import (
+    BaseMessage,
+    ToolMessage,
+    convert_to_messages,
+    message_chunk_to_message,
+)
 from langchain_core.runnables import RunnableBinding, ensure_config
 from langgraph.constants import TAG_NOSTREAM
 
@@ -34,7 +38,10 @@ def in_steps(model: Any, options: ModelOptions) -> Any:
     if isinstance(model, RunnableBinding):
         return model.model_copy(update={"bound": in_steps(model.bound, options)})
     if not isinstance(model, BaseChatModel):
-        advice = "Use a chat model, and middleware for retries, fallbacks and the choice of models"
+        advice = (
+            "Wrap the chat model itself, before with_structured_output or with_fallbacks. To "
+            "choose a model during the run, use middleware, or create and wrap it in the node"
+        )
         raise unsupported(f"The model {type(model).__name__}", advice)
     if _OPTIONS in vars(model):
         return model
@@ -94,7 +101,11 @@ class _ModelCall:
             raise
         run.note_answer(stored)
         run.last_model_key = key
-        return _ANSWERS.load(stored)
+        answer = _ANSWERS.load(stored)
+        if self._emits_events():  # outside the step, so that a replay knows the open calls too
+            run.open_tool_calls.difference_update(self._new_results())
+            run.open_tool_calls.update(call["id"] for call in answer.tool_calls)
+        return answer
 
     def _estimate(self) -> int:
         messages = self.messages if isinstance(self.messages, list) else [self.messages]
@@ -103,9 +114,10 @@ class _ModelCall:
         return agent_steps.estimate_tokens([*map(_sent_part, messages), self.settings], max_tokens)
 
     async def _attempt(self) -> Any:
-        emits_events = self._options.events and self._is_for_readers()
+        emits_events = self._emits_events()
         if emits_events:
-            await self._emit_results()
+            for call_id, content in self._new_results().items():
+                await emit_tool_result(self.ctx, call_id, content)
         try:
             answer = await agent_steps.ask_provider(self._ask())
         except ModelError as error:
@@ -119,13 +131,19 @@ class _ModelCall:
             await emit_tool_call(self.ctx, call["id"], call["name"], call["args"])
         return _ANSWERS.dump(answer)
 
-    async def _emit_results(self) -> None:
-        """Emits the results of tools that this call passes to the model for the first time."""
-        messages = self.messages if isinstance(self.messages, list) else []
-        unread = takewhile(lambda message: not isinstance(message, AIMessage), reversed(messages))
-        for message in reversed(list(unread)):
-            if isinstance(message, ToolMessage):
-                await emit_tool_result(self.ctx, message.tool_call_id, message.content)
+    def _emits_events(self) -> bool:
+        return self._options.events and self._is_for_readers()
+
+    def _new_results(self) -> dict[str, Any]:
+        """Returns the results in the prompt that readers are waiting for, by the id of the call."""
+        # This accepts the output of a prompt template, and dictionaries as well as messages.
+        messages = [] if isinstance(self.messages, str) else convert_to_messages(self.messages)
+        open_calls = current_run().open_tool_calls
+        return {
+            message.tool_call_id: message.content
+            for message in messages
+            if isinstance(message, ToolMessage) and message.tool_call_id in open_calls
+        }
 
     async def _ask(self) -> Any:
         model = _for_one_request(self.model)

@@ -14,7 +14,7 @@ from datetime import date
 from typing import Annotated, Any, NamedTuple, cast
 
 import pytest
-from pydantic import BaseModel
+from pydantic import BaseModel, ValidationError
 
 import coordq
 from benchmarks.provider import HttpRefusal, LocalProvider, script
@@ -36,6 +36,7 @@ from langchain_core.exceptions import ModelInvalidRequestError
 from langchain_core.language_models import BaseChatModel
 from langchain_core.messages import AIMessage, RemoveMessage, ToolMessage
 from langchain_core.outputs import ChatGeneration, ChatResult
+from langchain_core.prompts import ChatPromptTemplate, MessagesPlaceholder
 from langchain_core.runnables import RunnableLambda
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import START, MessagesState, StateGraph, add_messages
@@ -443,6 +444,81 @@ def test_each_call_in_a_tool_node_is_a_step(start: Start) -> None:
     assert sorted(paid) == ["model", "model", "pay -2", "pay -2", "pay 1", "replay"]
 
 
+def test_a_wrapped_tool_in_a_tool_node_is_one_step(client: Client, start: Start) -> None:
+    """An application may use the same tools in both kinds of node."""
+    handle = start(react_graph(CoordqMiddleware().wrap_tool(pay), 1))
+
+    assert handle.result(60)[-1] == "<paid 1>"
+    assert len([step for step in client.tasks.steps(handle.id) if "pay" in step.key]) == 1
+
+
+def test_a_node_of_the_user_calls_wrapped_tools(client: Client, start: Start) -> None:
+    """They run in parallel, two are equal, and the node starts again after its interrupt."""
+    wrapped = CoordqMiddleware().wrap_tool(pay)
+    whole_call = {"type": "tool_call", "name": "pay", "id": "c", "args": {"n": 3}}
+    calls: Any = [{"n": 1}, {"n": -2}, {"n": 1}, whole_call]
+
+    def review(receipts: list[Any]) -> Any:
+        interrupt("fine?")
+        return {"messages": receipts}
+
+    async def act_async(state: Any) -> Any:
+        return review(await wrapped.abatch(calls))
+
+    act = RunnableLambda(lambda _: review(wrapped.batch(calls)), act_async)
+    handle = start(StateGraph(MessagesState).add_node("act", act).add_edge(START, "act").compile())
+    approve(client, handle)
+
+    assert handle.result(60) == ["hi", "paid 1", "paid -2", "paid 1", "paid 3"]
+    assert sorted(paid) == ["pay -2", "pay -2", "pay 1", "pay 1", "pay 3", "replay"]
+
+
+@only_async
+def test_a_wrapped_tool_with_other_arguments_holds_the_replay(start: Start) -> None:
+    """The arguments are part of the key, but a new key must not lead to a second payment."""
+    wrapped = CoordqMiddleware().wrap_tool(pay)
+    handle = start(in_node(lambda: wrapped.ainvoke({"n": len(results)})))
+
+    wait_until(lambda: (handle.get().error or {}).get("code") == "journal-mismatch")
+    assert paid == ["pay 0", "replay"]
+
+
+@only_async
+def test_wrong_arguments_for_a_wrapped_tool_are_not_retried(client: Client, start: Start) -> None:
+    """The node can pass the error to the model at once."""
+
+    async def call() -> None:
+        with pytest.raises(ValidationError):
+            await CoordqMiddleware().wrap_tool(pay).ainvoke({}, {"configurable": {"user": "ann"}})
+
+    handle = start(in_node(call))
+    handle.result(60)
+
+    assert [step.attempt for step in client.tasks.steps(handle.id) if "pay" in step.key] == [1]
+
+
+@only_async
+@pytest.mark.parametrize("has_template", [False, True])
+def test_readers_get_one_result_for_each_call(start: Start, *, has_template: bool) -> None:
+    """After a handoff, a supervisor also reads the results of calls that readers have not seen."""
+    model: Any = CoordqMiddleware(events=True).wrap_model(Scripted(calls=[("transfer", {})]))
+    if has_template:
+        model = ChatPromptTemplate([MessagesPlaceholder("messages")]) | model
+
+    async def supervise() -> None:
+        handoff = await model.ainvoke(["hi"])
+        result = {"role": "tool", "tool_call_id": handoff.tool_calls[0]["id"], "content": "away"}
+        messages = [handoff, result, AIMessage("done"), ToolMessage("back", tool_call_id="unseen")]
+        await model.ainvoke(messages)
+        await model.ainvoke(messages)
+
+    handle = start(in_node(supervise))
+    handle.result(60)
+
+    events = [item.chunk for item in handle.stream() if isinstance(item.chunk, dict)]
+    assert [event["content"] for event in events if "content" in event] == ["away"]
+
+
 def test_a_tool_in_a_tool_node_may_interrupt(client: Client, start: Start) -> None:
     """LangGraph starts the node again after each answer."""
     handle = start(react_graph(confirm, 1))
@@ -496,6 +572,37 @@ def test_a_deep_agent_keeps_its_files_in_a_replay(start: Start) -> None:
 
     assert set(results[1]["files"]) == {"/a", "/b"}
     assert results[1]["files"] == results[0]["files"]
+
+
+def test_parallel_writes_to_one_file_keep_their_order(client: Client, start: Start) -> None:
+    """The tool that writes last is the first to be called, and the first to finish."""
+    deepagents = pytest.importorskip("deepagents")
+    files = deepagents.backends.StateBackend()
+    created, may_finish = threading.Event(), threading.Event()
+
+    @tool
+    def edit() -> None:
+        """Changes the file of the other tool."""
+        assert created.wait(60)
+        files.edit("/a", "draft", "final")
+
+    @tool
+    def create() -> None:
+        """Writes at its start."""
+        files.write("/a", "draft")
+        created.set()
+        assert may_finish.wait(60)
+
+    calls: Any = [{"name": name, "args": {}, "id": name} for name in ("edit", "create")]
+    graph = StateGraph(deepagents.middleware.filesystem.FilesystemState)
+    graph.add_node("ask", RunnableLambda(lambda _: {"messages": [AIMessage("", tool_calls=calls)]}))
+    graph.add_node("tools", ToolNode([edit, create]))
+    handle = start(graph.add_edge(START, "ask").add_edge("ask", "tools").compile())
+    wait_until(lambda: any("edit" in step.key for step in client.tasks.steps(handle.id)))
+    may_finish.set()
+    handle.result(60)
+
+    assert [state["files"]["/a"]["content"] for state in results] == ["final", "final"]
 
 
 @only_async
@@ -791,6 +898,9 @@ def test_a_step_before_an_interrupt_is_explained(start: Start, client: Client) -
 
 REFUSED: dict[str, Callable[[], Any]] = {
     "beside other calls": lambda: react_graph(confirm, 1, 2),
+    "in a node of your own": lambda: in_node(
+        lambda: CoordqMiddleware().wrap_tool(confirm).ainvoke({"n": 1})
+    ),
     "own checkpointer": lambda: in_node(lambda: new_agent(checkpointer=True).ainvoke(prompt())),
     "or thread_id": lambda: in_node(
         lambda: new_agent().ainvoke(prompt(), {"configurable": {"thread_id": "1"}})

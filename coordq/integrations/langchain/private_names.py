@@ -1,0 +1,137 @@
+"""What the adapter needs of LangGraph and deepagents beyond their public API.
+
+The import fails if a module has lost a name. Attributes of instances and variables of closures do
+not exist yet at that time, so these are checked when a run uses them.
+"""
+
+from __future__ import annotations
+
+import inspect
+import pkgutil
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from operator import itemgetter
+from typing import Any, Final
+
+from langgraph.prebuilt import ToolNode
+from langgraph.pregel import Pregel
+
+from coordq.integrations.agent_steps import require_private_names, unsupported
+
+_SEND_CONSTANT: Final = "langgraph._internal._constants.CONFIG_KEY_SEND"
+require_private_names("langgraph", _SEND_CONSTANT)
+
+_SEND: Final[str] = pkgutil.resolve_name(_SEND_CONSTANT)
+"""The entry of a node's config that writes to the channels of its graph."""
+
+
+def _require(names: dict[str, Any], name: str) -> Any:
+    if name not in names:
+        what = f"A release of LangGraph or deepagents without {name!r}"
+        raise unsupported(what, "Upgrade coordq, or install an earlier release")
+    return names[name]
+
+
+class StateWrites:
+    """The writes that the tools of one run make directly to the state, such as deepagents' files.
+
+    Parallel tools of one node may finish, and be replayed, in another order than they have written.
+    So each write is stored as `[number, channel, value]`, and a node's writes are kept sorted.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        # Each running node has its own send function, which is the key of both dictionaries.
+        self._sorted: dict[object, list[Any]] = {}
+        self._sent_pairs: dict[object, list[list[Any]]] = {}
+
+    @contextmanager
+    def recording(self, config: Any, step_key: str, recorded: list[Any]) -> Iterator[None]:
+        """Appends to `recorded` the writes of the tool that has this config."""
+        original = config["configurable"]
+        send = original[_SEND]
+
+        def record(writes: Any) -> None:
+            for channel, value in writes:
+                # LangGraph's own channels, such as the one for answers to interrupts, are no state.
+                if channel.startswith("__"):
+                    send([(channel, value)])
+                    continue
+                with self._lock:
+                    numbers = [number for number, *_ in self._sorted.get(send, ())]
+                    write = [max(numbers, default=0) + 1, channel, value]
+                    recorded.append(write)
+                    self._insert(send, step_key, write)  # at once, since tools may read it
+
+        # Each call has its own config, so parallel tools of one node are recorded separately.
+        config["configurable"] = {**original, _SEND: record}
+        try:
+            yield
+        finally:
+            config["configurable"] = original
+
+    def restore(self, config: Any, step_key: str, recorded: list[Any]) -> None:
+        """Repeats the writes of a tool that does not run again."""
+        with self._lock:
+            for write in recorded:
+                self._insert(config["configurable"][_SEND], step_key, write)
+
+    def _insert(self, send: Any, step_key: str, write: list[Any]) -> None:
+        number, *new_pair = write
+        writes = self._sorted.setdefault(send, [])
+        writes.append((number, step_key, tuple(new_pair)))
+        # Tools that have run in different attempts may have used the same number.
+        writes.sort(key=itemgetter(0, 1))
+        # LangGraph can only append, but it keeps the lists that it gets, so they can be refilled.
+        sent_pairs = self._sent_pairs.setdefault(send, [])
+        sent_pairs.append(new_pair)
+        for sent_pair, (_, _, content) in zip(sent_pairs, writes, strict=True):
+            sent_pair[:] = content
+        send([new_pair])
+
+
+def wrap_tool_nodes(graph: Any, wrap: Callable[..., Any], awrap: Callable[..., Any]) -> None:
+    """Gives these wrappers to each ToolNode of a graph and its subgraphs that has none.
+
+    The nodes are changed in place, since a subgraph that a function calls cannot be replaced.
+    """
+    for node in graph.nodes.values():
+        if isinstance(node.bound, ToolNode):
+            fields = vars(node.bound)
+            if not (_require(fields, "_wrap_tool_call") or _require(fields, "_awrap_tool_call")):
+                fields.update(_wrap_tool_call=wrap, _awrap_tool_call=awrap)
+        for subgraph in node.subgraphs:
+            if isinstance(subgraph, Pregel):
+                wrap_tool_nodes(subgraph, wrap, awrap)
+
+
+def prepare_deep_sub_agent(request: Any, middleware: Any) -> Any:
+    """Returns the sub-agent that a call of deepagents' tool `task` starts, or else None.
+
+    A sub-agent that deepagents has built is built again with the middleware, unless it has one.
+    """
+    function: Any = getattr(request.tool, "func", None)
+    module = getattr(function, "__module__", None) or ""
+    if request.tool_call["name"] != "task" or not module.startswith("deepagents."):
+        return None
+    name = str(request.tool_call["args"].get("subagent_type"))
+    variables = _enclosed_variables(function, {})
+    graphs, specs = _require(variables, "subagent_graphs"), _require(variables, "subagents_by_name")
+    if name in specs and "runnable" not in specs[name]:
+        layers = specs[name].get("middleware", [])
+        if not any(isinstance(layer, type(middleware)) for layer in layers):
+            spec = {**specs[name], "middleware": [*layers, middleware]}
+            graphs[name] = _require(variables, "_compile_spec")(spec)["runnable"]
+            specs[name] = spec
+    return graphs.get(name)
+
+
+def _enclosed_variables(function: Any, found: dict[str, Any]) -> dict[str, Any]:
+    """Adds the variables that a nested function shares with the nested functions that it calls."""
+    for name, value in inspect.getclosurevars(function).nonlocals.items():
+        if name not in found:
+            found[name] = value
+            if inspect.isfunction(value):
+                _enclosed_variables(value, found)
+    return found

@@ -1,0 +1,203 @@
+"""Makes the calls of a tool steps."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import cache, partial
+from typing import Any, Final
+
+from langchain_core.runnables import ensure_config
+from langgraph.errors import GraphInterrupt, ParentCommand
+from langgraph.runtime import get_runtime
+from langgraph.types import Command, interrupt
+from pydantic import ValidationError
+
+from coordq.base.content_hash import digest
+from coordq.errors import InvalidInput
+from coordq.integrations import agent_steps
+from coordq.integrations.langchain.blocking import as_async, call_blocking
+from coordq.integrations.langchain.graph_run import (
+    GraphRun,
+    active_run,
+    current_namespace,
+    current_run,
+    is_durable,
+    run_name,
+    task_context,
+)
+from coordq.integrations.langchain.stored_values import StoredValues
+from coordq.integrations.tool_state import ToolChanges, allowing_changes
+from coordq.work.handlers.replay.errors.final_errors import mark_final
+from coordq.work.handlers.replay.steps.steps import set_temporarily
+
+_NO_STEP: Final = 'set its metadata to {"durable": False}'
+
+
+def tool_in_steps(tool: Any) -> Any:
+    """Returns a copy of a tool whose `invoke` and `ainvoke` are steps in the nodes of a run."""
+    copy = tool.model_copy()
+    copy.__class__ = _subclass(tool.__class__)
+    return copy
+
+
+@cache
+def _subclass(base: Any) -> Any:
+    class ToolInSteps(base):  # type: ignore[misc]
+        def invoke(self, input: Any, config: Any = None, **kwargs: Any) -> Any:  # noqa: A002
+            invoke = partial(super().invoke, input, **kwargs)
+            if not _needs_step(self):
+                return invoke(config)
+            ctx = task_context(blocking=True)
+            return call_blocking(_run_in_node, ctx, self.name, input, config, as_async(invoke))
+
+        async def ainvoke(self, input: Any, config: Any = None, **kwargs: Any) -> Any:  # noqa: A002
+            invoke = partial(super().ainvoke, input, **kwargs)
+            if not _needs_step(self):
+                return await invoke(config)
+            ctx = task_context(blocking=False)
+            return await _run_in_node(ctx, self.name, input, config, invoke)
+
+    return ToolInSteps
+
+
+def _needs_step(tool: Any) -> bool:
+    run = active_run.get()
+    return run is not None and run.step is None and is_durable(tool.metadata)
+
+
+async def _run_in_node(ctx: Any, name: str, tool_input: Any, config: Any, invoke: Any) -> Any:
+    """Runs a tool for a node of the user, which usually passes no id of the call."""
+    run = current_run()
+    config = ensure_config(config)
+    # A config that the node has built itself lacks the entries of LangGraph.
+    config["configurable"] = ensure_config()["configurable"] | config["configurable"]
+
+    async def call_tool() -> Any:
+        try:
+            return await invoke(config)
+        except ValidationError as error:
+            mark_final(error)  # another attempt would get the same arguments
+            raise
+
+    # Objects are left out, since messages, for example, have other ids in each run.
+    objects: list[object] = []
+    plain_input = json.dumps(tool_input, sort_keys=True, default=objects.append)
+    call = {"name": name, "id": digest(plain_input)}
+    caller = run.name_for_tool(call)
+    with set_temporarily(run_name, caller):
+        finished = run.repeated_answer()
+    if finished:
+        return finished.repeat(config)["result"]
+    if not objects:  # otherwise calls with one hash may differ, and must not run in parallel
+        call["id"] = run.number_equal_calls(name, call["id"])
+    step = _ToolStep(call, call_tool, config, get_runtime().context)
+    with set_temporarily(run_name, run.name_for_tool(call)):
+        outcome = await step.run(ctx)
+    with set_temporarily(run_name, caller):
+        run.note_answer(step)
+    return outcome["result"]
+
+
+def _conversation(state: Any) -> Any:
+    """Returns the messages of a ToolNode's input, which is a dict, an object or just a list."""
+    if isinstance(state, dict):
+        return state.get("messages", ())
+    return state if isinstance(state, list) else getattr(state, "messages", ())
+
+
+async def run_tool(ctx: Any, request: Any, handler: Any) -> Any:
+    """Runs the call of an agent or a ToolNode, as a step unless the tool is marked otherwise."""
+    config, context = request.runtime.config, request.runtime.context
+    call_tool = partial(handler, request)
+    if not is_durable(getattr(request.tool, "metadata", None)):
+        with allowing_changes(context, _settings_of(config)):
+            return await call_tool()
+    step = _ToolStep(request.tool_call, call_tool, config, context, _conversation(request.state))
+    outcome = await step.run(ctx)
+    # `interrupt` returns the answers to the tool's earlier questions, and then raises. Once this
+    # one has its answer, LangGraph calls the tool again, which is a new step.
+    while "question" in outcome:
+        interrupt(outcome["question"])
+    return outcome["result"]
+
+
+def _settings_of(config: Any) -> dict[str, Any]:
+    """Returns the application's own entries of `configurable`, without those of LangGraph."""
+    entries = config.get("configurable", {}).items()
+    return {key: value for key, value in entries if not key.startswith(("_", "checkpoint_"))}
+
+
+class _ToolStep:
+    """One call of a tool. Its outcome has the "result", or the "question" of an interrupt.
+
+    Beside a result are the "writes" that the tool has made directly to the state of its graph.
+    """
+
+    def __init__(
+        self,
+        tool_call: Mapping[str, Any],
+        call_tool: Any,
+        config: Any,
+        context: Any,
+        conversation: Sequence[Any] = (),
+    ) -> None:
+        self._tool_call = tool_call
+        self._call_tool = call_tool
+        self._config = config
+        self._conversation = conversation
+        self._name = tool_call["name"]
+        place = f"the tool {self._name!r}"
+        self._values = StoredValues(place, conversation)
+        self._changes = ToolChanges(context, place, _NO_STEP, _settings_of(config))
+        self._has_run = False
+        self._key = ""
+        self._stored: Any = None
+        self._writes: list[Any] = []
+        """Includes the writes of failed attempts in this run, since they stay in the state."""
+
+    async def run(self, ctx: Any) -> Any:
+        run = current_run()
+        call = current_namespace(), repr(self._tool_call)
+        with run.new_key() as key:
+            self._key = key
+            try:
+                attempt = partial(self._attempt, run.failed_tools.get(call))
+                step = ctx.step(key, self._changes.record, attempt)
+                self._stored = await self._changes.restore(step)
+            except Exception:
+                run.failed_tools.setdefault(call, key)
+                raise
+        return self._values.load(self._stored) if self._has_run else self.repeat(self._config)
+
+    def repeat(self, config: Any) -> Any:
+        """Returns the stored outcome, and repeats its writes in the node with this config."""
+        outcome = self._values.load(self._stored)
+        current_run().state_writes.restore(config, self._key, outcome.get("writes", []))
+        return outcome
+
+    async def _attempt(self, failed_key: str | None) -> Any:
+        run = current_run()
+        self._has_run = True
+        run.tool_steps.add(run.step)
+        if failed_key is not None:  # other middleware retries it, which must not pay twice
+            run.step.take_idempotency_key_of(failed_key)
+        with agent_steps.explaining_waits(self._name, _NO_STEP):
+            return self._values.dump(await self._call(run))
+
+    async def _call(self, run: GraphRun) -> dict[str, Any]:
+        try:
+            with run.state_writes.recording(self._config, self._key, self._writes):
+                result = await self._call_tool()
+        except ParentCommand as handoff:  # from a sub-agent, to the graph of this tool
+            command = handoff.args[0]
+            is_for_this_graph = command.graph != Command.PARENT
+            result = replace(command, graph=None) if is_for_this_graph else command
+        except GraphInterrupt as pause:
+            if run.has_run_subgraph() or run.step.has_inner_calls:
+                problem = "An interrupt would repeat the work of a sub-agent or of inner steps."
+                raise InvalidInput(problem, code="inside-step") from None
+            run.check_tool_can_interrupt(self._tool_call, self._conversation)
+            return {"question": pause.args[0][0].value}
+        return {"result": result, "writes": self._writes} if self._writes else {"result": result}
