@@ -16,6 +16,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
 from coordq.errors import Conflict, CoordqError, InvalidInput
+from coordq.work.tasks.output.reader import has_items_after
 
 try:
     from ag_ui import core
@@ -73,7 +74,7 @@ async def stream_run(
     """
     ids: dict[str, Any] = {"thread_id": run.thread_id, "run_id": run.run_id}
     yield core.RunStartedEvent(**ids)
-    transcript = _Transcript(run.messages)
+    transcript = _Transcript(run)
     try:
         cursor = await _answer_interrupts(client, task_id, run, by)
         async with aclosing(_read_until_approval(client, task_id, cursor)) as items:
@@ -120,7 +121,9 @@ async def _read_until_approval(
             reading = BackgroundTasks.start_awaited(anext(stream))
             try:
                 while not (await asyncio.wait([reading], timeout=QUIET_S))[0]:
-                    if interrupts := await _open_interrupts(client, task_id, cursor):
+                    interrupts = await _open_interrupts(client, task_id, cursor)
+                    # If the read is only slow, the approval must not overtake its tool call.
+                    if interrupts and not await has_items_after(client.engine, task_id, cursor):
                         yield interrupts
                         return
             finally:
@@ -146,8 +149,9 @@ async def _open_interrupts(client: AsyncClient, task_id: str, cursor: str) -> li
 class _Transcript:
     """Turns the items of a stream into events, and remembers them so that it can withdraw some."""
 
-    def __init__(self, earlier: list[core.Message]) -> None:
-        self._earlier = earlier
+    def __init__(self, run: core.RunAgentInput) -> None:
+        self._earlier = run.messages
+        self._run_id = run.run_id
         self._sent: list[tuple[OutputItem, core.BaseEvent]] = []
         self._open_message = ""
 
@@ -158,7 +162,8 @@ class _Transcript:
             if item.kind == "drop":
                 yield self._withdraw(item)
             return
-        message_id = f"{item.task_id}:{item.step}"
+        # Text from outside steps gets a new message after each approval.
+        message_id = f"{item.task_id}:{item.step or self._run_id}"
         event = _event_of(item.chunk, message_id)
         is_text = isinstance(event, core.TextMessageContentEvent)
         if not is_text or self._open_message != message_id:

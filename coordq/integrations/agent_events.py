@@ -40,8 +40,8 @@ async def emit_tool_result(ctx: Any, call_id: str, result: object) -> None:
     await ctx.emit(event)
 
 
-async def emit_approval(ctx: Any, key: str, tool: str) -> None:
-    """Emits that a tool call needs the approval with this key."""
+async def emit_approval(ctx: Any, key: str, tool: str | None) -> None:
+    """Emits that the run needs the approval with this key, usually for the call of a tool."""
     await ctx.emit({"type": "CUSTOM", "name": APPROVAL, "value": {"key": key, "tool": tool}})
 
 

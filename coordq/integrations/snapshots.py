@@ -56,9 +56,19 @@ class ContextSnapshot:
                 # As in `context.current = context.orders[0]`, which must remain one object.
                 yield f"{action} link", path, list(paths[id(value)])
                 continue
-            if id(value) in self._members:
-                paths.setdefault(id(value), path)
             yield action, path, value
+            yield from self._links_inside(value, path, paths)
+
+    def _links_inside(self, value: Any, path: Path, paths: dict[int, Path]) -> Iterator[Change]:
+        """Yields links for the objects inside a new value that also have another path."""
+        if id(value) not in self._members:
+            return
+        paths[id(value)] = path
+        for key, member in self._members[id(value)].items():
+            if id(member) not in paths:
+                yield from self._links_inside(member, (*path, key), paths)
+            elif not isinstance(value, tuple):  # its items cannot be replaced
+                yield "set link", (*path, key), list(paths[id(member)])
 
     def _compare(
         self,

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections import Counter, defaultdict
+from collections import Counter, defaultdict, deque
 from typing import Any, Final
 
-from pydantic import BaseModel
+from pydantic import AnyUrl, BaseModel
 
 from coordq.errors import InvalidInput
 from coordq.work.handlers.replay.errors.stored_exceptions import (
@@ -54,7 +54,12 @@ class TypedValues:
     def _describe(self, value: Any) -> tuple[str, Any]:
         name = f"{type(value).__module__}:{type(value).__qualname__}"
         if (fields := _fields_of(value)) is not None:
-            return "object", self.dump([name, fields])
+            given = sorted(value.model_fields_set) if isinstance(value, BaseModel) else []
+            return "object", self.dump([name, fields, given])
+        if isinstance(value, deque):
+            return "deque", self.dump([list(value), value.maxlen])
+        if isinstance(value, AnyUrl):
+            return "url", [name, str(value)]
         if isinstance(value, tuple):
             return "tuple", self.dump(list(value))
         if isinstance(value, dict):
@@ -74,7 +79,7 @@ class TypedValues:
             return {key: self.load(item) for key, item in stored.items()}
         return self._rebuild(stored["$"], self.load(stored["value"]))
 
-    def _rebuild(self, tag: str, parts: list[Any]) -> Any:
+    def _rebuild(self, tag: str, parts: list[Any]) -> Any:  # noqa: PLR0911 - one for each type
         match tag:
             case "tuple":
                 return tuple(parts)
@@ -83,14 +88,19 @@ class TypedValues:
             case "defaultdict":
                 factory, items = parts
                 return defaultdict(_FACTORIES[factory], items)
+            case "deque":
+                return deque(*parts)
+            case "url":
+                name, url = parts
+                return (loaded_class(name, AnyUrl) or AnyUrl)(url)
             case "object":
                 return self._rebuild_object(*parts)
         return unpack_value(*parts)
 
-    def _rebuild_object(self, name: str, fields: dict[str, Any]) -> Any:
+    def _rebuild_object(self, name: str, fields: dict[str, Any], given: list[str]) -> Any:
         kind = loaded_class(name, object)
         if kind is not None and issubclass(kind, BaseModel):
-            return kind.model_construct(**fields)
+            return kind.model_construct(set(given), **fields)
         if kind is not None and issubclass(kind, tuple) and hasattr(kind, "_fields"):
             return tuple.__new__(kind, map(fields.get, kind._fields))
         if not isinstance(kind, type) or not dataclasses.is_dataclass(kind):

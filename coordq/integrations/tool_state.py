@@ -66,6 +66,13 @@ class _PatchLog:
             self.shared_ids |= common
             other.shared_ids |= common
 
+    def is_excluded(self, path: Path) -> bool:
+        """Returns whether a path leads through a field with `exclude=True`, such as an API key."""
+        return any(
+            key in excluded_fields(find_at(self.roots, path[:length]))
+            for length, key in enumerate(path)
+        )
+
     def is_shared(self, path: Path) -> bool:
         """Returns whether a path leads through an object that other runs can reach."""
         owners = (find_at(self.roots, path[:length]) for length in range(1, len(path)))
@@ -196,7 +203,7 @@ class ToolChanges:
             for action, path, value in log.snapshot.changes_since(earlier):
                 self._check_owner(path)
                 self._warn_if_repeated(_field_of(action, path))
-                if path[-1] in excluded_fields(find_at(log.roots, path[:-1])):
+                if log.is_excluded(path):
                     self._reject(path, value)
                     continue
                 try:
@@ -233,8 +240,8 @@ class ToolChanges:
         self._restored_fields.remove((self._step_id, field))
         warning = (
             f"{self._place} was repeated and may have changed {field} twice, because a parallel "
-            "tool stored that field during the first attempt. To be safe, a tool must change its "
-            "context last, after any call that can be slow or fail"
+            "tool stored that field during the first attempt. Ignore this warning if the tool "
+            "changes its context last, after any call that can be slow or fail"
         )
         _log.warning("task %s: %s", self._log.task_id, warning)
         current_context().log(f"warning: {warning}")

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass
-from datetime import date
+from datetime import date, time
 from pathlib import Path
 from typing import Any
 from uuid import UUID, uuid4
 
 import pytest
-from pydantic import BaseModel, Field, SecretStr
+from pydantic import BaseModel, Field, HttpUrl, SecretStr
 
 import coordq
 from coordq import Client, Context
@@ -732,6 +732,43 @@ def test_changes_of_deps_are_restored_in_place_and_with_their_types(client: Clie
     assert "new entry" in stored
     assert "old entry" not in stored
     assert "password" not in stored
+
+
+def test_new_values_in_deps_keep_their_types_and_their_identity(client: Client) -> None:
+    """A later change through one name must be seen through the other name."""
+    agent = new_agent(("plan", 1))
+    values = [HttpUrl("https://example.org/"), time(9, 30), deque([1], maxlen=2)]
+
+    @agent.tool
+    def plan(run: RunContext[Any], n: int) -> None:
+        paid.append(f"plan {n}")
+        run.deps["orders"] = [Order(), run.deps["first"]]
+        run.deps["current"] = run.deps["orders"][0]
+        run.deps["values"] = values
+
+    async def handler(_: Context) -> Any:
+        deps: Any = {"first": Order()}
+        await output(agent, deps=deps)
+        assert deps["current"] is deps["orders"][0]
+        assert deps["first"] is deps["orders"][1]
+        return repr(deps["values"]), deps["current"].model_dump(exclude_unset=True)
+
+    assert replayed(client, handler)[0] == (repr(values), {})
+
+
+def test_a_change_inside_an_excluded_field_of_deps_is_not_stored(client: Client) -> None:
+    """Such a field usually holds credentials."""
+    agent = new_agent(("log_in", 1))
+
+    class Session(BaseModel):
+        headers: dict[str, str] = Field(default={}, exclude=True)
+
+    @agent.tool
+    def log_in(run: RunContext[Any], n: int) -> None:
+        run.deps.headers["auth"] = f"token {n}"
+
+    with pytest.raises(TaskFailed, match=r"context\.headers\.auth"):
+        start(client, lambda _: output(agent, deps=Session())).result(60)
 
 
 def test_changes_of_deps_keep_their_order_if_a_large_result_is_stored_late(

@@ -20,6 +20,7 @@ from langgraph.types import Command
 from coordq.base.durations import Duration
 from coordq.base.wording import warn_once
 from coordq.integrations import agent_steps
+from coordq.integrations.agent_events import emit_approval
 from coordq.integrations.agent_steps import short_key, unsupported
 from coordq.integrations.langchain import graph_run
 from coordq.integrations.langchain.blocking import call_blocking
@@ -180,6 +181,8 @@ class _AgentRunner:
                 return {"decisions": decisions}
             case {"type": "tool_approval", "name": _, "args": _}:
                 return await self._decide(ctx, key, question)
+        if graph_run.current_run().emits_events:
+            await emit_approval(ctx, key, None)
         approval = await ctx.wait_approval(key, proposal=question, timeout=self.approval_timeout)
         return True if approval.value is None else approval.value
 

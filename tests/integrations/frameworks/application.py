@@ -32,6 +32,7 @@ class Notes:
         self.last = 0
         self.searching = 0
         self.has_found = asyncio.Event()
+        self.has_follower = asyncio.Event()
 
 
 @dataclass
@@ -51,7 +52,10 @@ class Job:
         if self._takes(f"hold {n}"):
             await asyncio.Event().wait()
         self.notes.searching += 1
+        if self._takes(f"lead {n}"):
+            await self.notes.has_follower.wait()
         if self._takes(f"follow {n}"):
+            self.notes.has_follower.set()
             await self.notes.has_found.wait()
         self.notes.searching -= 1
         self.notes.finds.append(Find(n))

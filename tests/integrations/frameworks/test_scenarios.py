@@ -179,6 +179,7 @@ def test_changes_of_parallel_tools_are_restored_in_the_order_of_their_ends(
 def test_a_repeated_tool_reports_a_field_that_a_parallel_tool_has_stored(runs: AgentRuns) -> None:
     """The second tool may have stored a change of the first tool's failed attempt."""
     (runs.folder / "follow 1").touch()
+    (runs.folder / "lead 2").touch()
     (runs.folder / "throttle 1").touch()
 
     handle = runs.start([search(1), search(2)])

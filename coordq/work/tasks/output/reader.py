@@ -16,6 +16,8 @@ from typing import Final
 from coordq.base.ids import shard_of
 from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import READ_ERRORS
+from coordq.engine import keys
+from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.codes import STATE
 from coordq.engine.loop_local import LoopLocal
 from coordq.errors import InvalidInput, NotFound, UnrecognizedData
@@ -156,6 +158,15 @@ class OutputReader:
 
     def _cursor_text(self) -> str:
         return ".".join(f"{tail}{read}" for tail, read in self._cursor.items())
+
+
+async def has_items_after(engine: AsyncEngine, task_id: str, cursor: str) -> bool:
+    """Returns whether a task has stored output that comes after a cursor."""
+    items_read = re.split("[r.]", cursor[_TAIL:])[0]
+    shard = shard_of(task_id)
+    key = keys.output(keys.root(engine.namespace, shard), task_id)
+    items_stored = await engine.execute(shard, "HGET", key, "last")
+    return int(items_stored or 0) > int(items_read or 0)
 
 
 def _lost(task_id: str) -> NotFound:

@@ -11,7 +11,7 @@ import json
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from datetime import date, datetime, timedelta
+from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from pathlib import Path
@@ -43,6 +43,7 @@ _COLLECTIONS: Final[dict[str, Any]] = {
 _FROM_TEXT: Final[dict[str, tuple[type, Callable[[str], Any]]]] = {
     "datetime": (datetime, datetime.fromisoformat),
     "date": (date, date.fromisoformat),
+    "time": (time, time.fromisoformat),
     "decimal": (Decimal, Decimal),
     "path": (Path, Path),
     "uuid": (UUID, UUID),
