@@ -24,6 +24,7 @@ pytest.importorskip("pydantic_ai")
 
 from pydantic_ai import (
     Agent,
+    FunctionToolset,
     ModelHTTPError,
     ModelResponse,
     ModelRetry,
@@ -40,6 +41,7 @@ from pydantic_ai.capabilities import LocalWorkspace, ModelFallback
 from pydantic_ai.exceptions import ModelOverloadedError
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
+from pydantic_ai.toolsets import DynamicToolset
 
 from coordq.integrations.pydantic_ai import CoordqDurability
 
@@ -162,6 +164,92 @@ def test_text_is_emitted_once_and_a_handler_gets_the_events_too(client: Client) 
 
     assert "".join(item.chunk or "" for item in handle.stream()) == answer
     assert seen == ["part_start", "function_tool_call", "function_tool_result", "part_start"]
+
+
+@pytest.mark.parametrize("emit", [False, True])
+def test_an_event_handlers_changes_to_deps_are_restored(client: Client, *, emit: bool) -> None:
+    """A replay skips the handler together with its steps."""
+
+    async def note_events(run: RunContext[Any], events: Any) -> None:
+        async for event in events:
+            run.deps["seen"].append(event.event_kind)
+
+    agent = new_agent(("search", 1), ("search", 2), event_stream_handler=note_events, emit=emit)
+
+    async def handler(_ctx: Context) -> list[str]:
+        seen: list[str] = []
+        await agent.run("hello", deps={"seen": seen})
+        return seen
+
+    seen, _ = replayed(client, handler)
+
+    assert seen.count("part_start") == 3
+    assert seen.count("function_tool_result") == 2
+
+
+@pytest.mark.parametrize("toolset_id", [None, "extra"])
+def test_function_tools_that_are_given_to_a_run_are_steps(
+    client: Client, toolset_id: str | None
+) -> None:
+    """Capabilities such as those of pydantic-deep create their toolsets for each run."""
+    agent = new_agent(("search", 1), ("buy", 2))
+
+    def buy(n: int) -> str:
+        paid.append(f"buy {n}")
+        return f"bought {n}"
+
+    async def handler(_ctx: Context) -> str:
+        return await output(agent, toolsets=[FunctionToolset([buy], id=toolset_id)])
+
+    answer, _ = replayed(client, handler)
+
+    assert answer.startswith("found 1 bought 2")
+    assert sorted(paid) == ["buy 2", "model", "model", "search 1"]
+
+
+def test_a_dynamic_toolset_that_is_given_to_a_run_fails_without_retries(client: Client) -> None:
+    """Each attempt would get the same error."""
+
+    async def handler(_ctx: Context) -> str:
+        paid.append("attempt")
+        return await output(new_agent(), toolsets=[DynamicToolset(lambda _: None, id="late")])
+
+    with pytest.raises(TaskFailed, match="cannot be added at runtime"):
+        start(client, handler).result(60)
+
+    assert paid == ["attempt"]
+
+
+@pytest.mark.parametrize(("events", "is_step"), [(True, True), (True, False), (False, True)])
+def test_the_events_that_tools_return_are_streamed_once(
+    client: Client, *, events: bool, is_step: bool
+) -> None:
+    """An AG-UI agent shares its state this way. JSON that only looks like an event is data."""
+    ag_ui = pytest.importorskip("ag_ui.core")
+    agent = new_agent(("share", 0), ("share", 1), ("share", 2), events=events)
+
+    @agent.tool_plain(durable=is_step, sequential=True)
+    async def share(n: int) -> Any:
+        event = ag_ui.StateSnapshotEvent(snapshot={"n": n})
+        lookalike = event.model_dump(mode="json")
+        return [event, ToolReturn("shared", metadata=[event]), lookalike][n]
+
+    _, handle = replayed(client, lambda _: output(agent))
+
+    chunks = [item.chunk for item in handle.stream() if isinstance(item.chunk, dict)]
+    states = [chunk["snapshot"] for chunk in chunks if chunk["type"] == "STATE_SNAPSHOT"]
+    assert states == ([{"n": 0}, {"n": 1}] if events else [])
+
+
+def test_a_tool_that_is_no_step_works_outside_a_task() -> None:
+    """The same agent is also used in scripts and tests."""
+    agent = Agent("test", name="writer", capabilities=[CoordqDurability()])
+
+    @agent.tool_plain(durable=False)
+    async def greet() -> str:
+        return "hi"
+
+    assert asyncio.run(output(agent)) == '{"greet":"hi"}'
 
 
 def test_outside_a_task_it_is_a_plain_agent() -> None:
@@ -343,6 +431,27 @@ def test_instructions_and_the_handler_can_use_the_workspace(client: Client, tmp_
         return result.all_messages()[0].instructions, await result.workspace.read_text("a")
 
     assert replayed(client, handler)[0] == ("Be brief. Be kind.", "Changed.")
+
+
+def test_no_tool_runs_after_the_workspace_was_lost(client: Client, tmp_path: Path) -> None:
+    """A file tool would only tell the model, and the task would succeed without its files."""
+    folder = tmp_path / "files"
+    folder.mkdir()
+
+    async def lose_files(n: int) -> None:
+        paid.append(f"tool {n}")
+        folder.rmdir()
+        raise coordq.Retry
+
+    async def handler(_: Context) -> str:
+        capabilities: Any = [LocalWorkspace(folder), CoordqDurability()]
+        calling = model(("lose_files", 1))
+        return await output(Agent(calling, name="a", tools=[lose_files], capabilities=capabilities))
+
+    with pytest.raises(TaskFailed, match="workspace that this worker cannot reach"):
+        start(client, handler).result(60)
+
+    assert paid == ["model", "tool 1"]
 
 
 @pytest.mark.parametrize("method", ["run_stream", "run_stream_events", "iter"])

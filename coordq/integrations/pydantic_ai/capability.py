@@ -31,9 +31,10 @@ from coordq.integrations.pydantic_ai.private_names import (
     UsageAddingCapability,
     falls_back_on,
     judges_responses,
+    make_durable,
 )
 from coordq.integrations.pydantic_ai.proposals import proposed_args
-from coordq.integrations.pydantic_ai.tools import call_tool
+from coordq.integrations.pydantic_ai.tools import call_tool, check_workspace
 from coordq.integrations.tool_state import ToolChanges, allowing_changes
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.current import current_context, find_async_context
@@ -61,7 +62,8 @@ class CoordqDurability(UsageAddingCapability):
         approvals: let tools with `requires_approval=True` wait for `client.tasks.approve`.
         approval_timeout: the time after which such a wait raises WaitExpired.
         models: further models by name, for `agent.run(model=name)`.
-        event_stream_handler: gets the agent's events, inside steps.
+        event_stream_handler: gets the agent's events inside steps, which store its changes
+            to `deps`.
         name: begins the keys of the steps. Default: the agent's name.
 
     Raises:
@@ -76,7 +78,7 @@ class CoordqDurability(UsageAddingCapability):
         serialization_failure=lambda error: InvalidInput(
             f"The result of a tool cannot be stored as JSON: {error}.", code="result-not-json"
         ),
-        unsupported_runtime_toolset_kinds=frozenset({"function", "mcp", "dynamic"}),
+        unsupported_runtime_toolset_kinds=frozenset({"mcp", "dynamic"}),
         control_flow_error_types=(Suspended,),
     )
 
@@ -124,6 +126,22 @@ class CoordqDurability(UsageAddingCapability):
     def get_default_conversation_id(self, run_id: str) -> str | None:
         return durable.conversation_id_from_run_id(run_id) if self.in_durable_context else None
 
+    def get_wrapper_toolset(self, toolset: ai.AbstractToolset[Any]) -> Any:
+        """Makes steps of all function tools, including those that only this run has."""
+        if not self.in_durable_context:
+            return super().get_wrapper_toolset(toolset)
+
+        def wrap(leaf: ai.AbstractToolset[Any]) -> Any:
+            # Other engines must register a tool in advance, but a step needs only the tool's name.
+            return make_durable(self, leaf) if isinstance(leaf, ai.FunctionToolset) else leaf
+
+        toolset = toolset.visit_and_replace(wrap)
+        try:
+            return super().get_wrapper_toolset(toolset) or toolset
+        except ai.UserError as error:
+            mark_final(error)  # `wrap_run` has not begun yet
+            raise
+
     async def wrap_run(self, ctx: ai.RunContext[Any], *, handler: Any) -> ai.AgentRunResult[Any]:
         """Runs the agent with its own count of completed steps."""
         if not self.in_durable_context:
@@ -158,10 +176,13 @@ class CoordqDurability(UsageAddingCapability):
 
     async def wrap_tool_execute(self, ctx: ai.RunContext[Any], **call: Any) -> Any:
         """Runs a tool. If it is no step, agents inside it get its key as their prefix."""
-        if call["tool_def"].durable is False:
+        if call["tool_def"].durable is False and self.in_durable_context:
             prefix = _key(self.name, ctx, f"{ctx.tool_name}[{ctx.tool_call_id}]/")
             with set_temporarily(_tool_call, prefix), allowing_changes(ctx.deps):
-                return await super().wrap_tool_execute(ctx, **call)
+                result = await super().wrap_tool_execute(ctx, **call)
+            if self._options.events:
+                await tool_events.emit_returned_events(result)
+            return result
         with (
             set_temporarily(_tool_call, ""),
             agent_steps.explaining_waits(call["tool_def"].name, "give it durable=False"),
@@ -265,7 +286,7 @@ class _StepBackend(durable.JournalCallableOperationBackend[Any]):
 
         handler: Any = spending if operation.config_role == "model" else operation.handler
         if isinstance(operation.operation_id, durable.ToolsetCallToolId):
-            handler = partial(call_tool, handler)
+            handler = partial(call_tool, handler, emits_events=self._options.events)
         return super().bind(replace(operation, handler=handler, cache_identity=self))
 
     def project(self, params: Any) -> tuple[object, ...]:
@@ -300,13 +321,32 @@ class _StepBackend(durable.JournalCallableOperationBackend[Any]):
         if isinstance(operation_id, durable.ToolsetCallToolId):
             workaround = "make the tool async and give it durable=False"
             changes = ToolChanges(run.deps, f"the tool {label!r}", workaround)
-            operation = _Operation(partial(changes.record, body))
-            return await changes.restore(_current_steps().run(ctx, key, operation))
+            steps = _current_steps()
+            operation = _Operation(partial(steps.start_tool, run, partial(changes.record, body)))
+            return await changes.restore(steps.run(ctx, key, operation))
         operation = _Operation(body, model_run=run if is_model_request else None)
         if is_model_request and self._options.limits:
             operation.limits = self._options.limits
             operation.estimate = _estimate(params)
+        if self._stores_events and (event or is_model_request):
+            return await _run_with_event_handler(ctx, key, operation, run.deps)
         return await _current_steps().run(ctx, key, operation)
+
+
+async def _run_with_event_handler(
+    ctx: Context, key: str, operation: _Operation, deps: object
+) -> object:
+    """Runs a step that calls the user's event handler, and stores its changes to `deps`."""
+    workaround = "move that work into a tool with durable=False"
+    changes = ToolChanges(deps, "the event_stream_handler", workaround)
+    body = operation.body
+
+    async def as_dict(result: Awaitable[object]) -> object:
+        return await result or {}  # the step of an event has no result to add the changes to
+
+    operation.body = partial(changes.record, lambda: as_dict(body()))
+    step = _current_steps().run(ctx, key, operation)
+    return await changes.restore(as_dict(step)) or None
 
 
 class _AgentSteps:
@@ -325,6 +365,14 @@ class _AgentSteps:
         self.last_model_key = ""
         self.models = 1
         """How many models may be asked in the current turn, one after the other."""
+        self._has_checked_workspace = False
+
+    async def start_tool(self, run: ai.RunContext[Any], tool: Callable[[], Awaitable[Any]]) -> Any:
+        """Calls a tool inside its step. A run that is only replayed needs no workspace."""
+        if not self._has_checked_workspace:
+            await check_workspace(run.workspace)
+            self._has_checked_workspace = True
+        return await tool()
 
     async def run(self, ctx: Context, key: str, operation: _Operation) -> Any:
         # A hook that retries a tool uses the same key, so that the tool keeps its idempotency key.

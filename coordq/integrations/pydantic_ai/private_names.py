@@ -21,6 +21,7 @@ require_private_names(
     "pydantic_ai.capabilities.ModelFallback._predicates",
     "pydantic_ai.models.fallback.FallbackModel._predicates",
     "pydantic_ai.durable_exec.BaseDurabilityCapability._rolls_up_child_workflow_usage",
+    "pydantic_ai.durable_exec.BaseDurabilityCapability._wrap_leaf_toolset",
 )
 
 
@@ -29,6 +30,11 @@ class UsageAddingCapability(BaseDurabilityCapability[Any]):
 
     def _rolls_up_child_workflow_usage(self) -> bool:
         return True
+
+
+def make_durable(capability: BaseDurabilityCapability[Any], toolset: Any) -> Any:
+    """Returns a toolset whose calls go through the backend of the capability."""
+    return capability._wrap_leaf_toolset(toolset)
 
 
 def find_outputs(run: Any, output: OutputContext) -> tuple[list[Callable[..., Any]], list[Any]]:

@@ -1,7 +1,8 @@
-"""Finds the tool calls and results of a model request, for `agent_events.py`."""
+"""Finds the tool calls and results of a model request, and the events that tools return."""
 
 from __future__ import annotations
 
+import sys
 from typing import Any
 
 import pydantic_ai as ai
@@ -27,6 +28,19 @@ async def emit_calls(request: Any, response: ai.ModelResponse) -> None:
         if _is_shown(request, call.tool_name):
             args = call.args_as_json_str()
             await emit_tool_call(find_async_context(), call.tool_call_id, call.tool_name, args)
+
+
+async def emit_returned_events(result: object) -> None:
+    """Emits the AG-UI events that a tool has returned, such as a snapshot of the shared state."""
+    ag_ui = sys.modules.get("ag_ui.core")  # optional, and imported by any tool that makes events
+    if ag_ui is None or (ctx := find_async_context()) is None:
+        return
+    if isinstance(result, ai.ToolReturn):
+        result = result.metadata or result.return_value
+    for item in result if isinstance(result, list | tuple) else [result]:
+        # A dictionary does not count, since it may be a stranger's JSON that the tool has fetched.
+        if isinstance(item, ag_ui.BaseEvent):
+            await ctx.emit(item.model_dump(mode="json", by_alias=True))
 
 
 def _is_shown(request: Any, tool: str | None) -> bool:

@@ -7,10 +7,16 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Any
 
+from pydantic_ai.workspaces import Workspace, WorkspaceUnavailableError, WrapperWorkspace
+
+from coordq.integrations.agent_steps import unsupported
+from coordq.integrations.pydantic_ai.tool_events import emit_returned_events
 from coordq.work.handlers.current import find_async_context
 
 
-async def call_tool(handler: Callable[[Any], Awaitable[Any]], params: Any) -> Any:
+async def call_tool(
+    handler: Callable[[Any], Awaitable[Any]], params: Any, *, emits_events: bool
+) -> Any:
     """Calls a tool inside its step. What its sub-agents have used becomes part of its result."""
     if find_async_context() is None:
         return await handler(params)
@@ -18,6 +24,25 @@ async def call_tool(handler: Callable[[Any], Awaitable[Any]], params: Any) -> An
     usage_before = copy.deepcopy(run.usage)
     run.usage = copy.deepcopy(run.usage)  # parallel tools must not count each other's
     result = await handler(replace(params, ctx=run))
+    if emits_events:
+        # Unlike the next model call, this step is rarely repeated. A page cannot undo a delta.
+        await emit_returned_events(getattr(result, "result", None))
     if run.usage == usage_before:
         return result
     return replace(result, usage_delta=run.usage - usage_before)
+
+
+async def check_workspace(workspace: Workspace) -> None:
+    """Fails the task if its workspace is gone, as one in the memory of another worker is.
+
+    File tools would only tell the model, and the task would succeed without its files.
+    """
+    if not isinstance(workspace, WrapperWorkspace) or workspace.ref is None:
+        return
+    try:
+        await workspace.wrapped.working_dir()  # the wrapper would return a stored answer
+    except WorkspaceUnavailableError as error:
+        raise unsupported(
+            f"A workspace that this worker cannot reach ({error})",
+            "Use one that outlives a worker, such as a LocalWorkspace on a shared disk",
+        ) from error
