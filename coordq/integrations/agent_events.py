@@ -2,7 +2,8 @@
 
 Tool calls are emitted inside the step of the model call that requests them, and their results
 inside the step of the model call that reads them. So a replay sends no event again, and a step
-that is repeated withdraws its events together with its text.
+that is repeated withdraws its events together with its text. Results that no model has read are
+emitted at the end of the run, outside steps, where `ctx.emit` leaves out what it has already sent.
 
 The events are plain dictionaries, so a worker does not need AG-UI's library.
 """

@@ -86,6 +86,8 @@ class GraphRun(BaseCallbackHandler):
         """It ends the run, even if middleware has turned it into an answer."""
         self.emits_events = False
         """Whether one of its models has the option `events`, which also applies to approvals."""
+        self.open_calls: set[str] = set()
+        """The ids of the tool calls that readers have seen without a result."""
         self.interrupt_keys: dict[str, str] = {}
         """By the id of the interrupt."""
         self.failed_tools: dict[object, str] = {}

@@ -121,7 +121,7 @@ def add_steps_to_tool_nodes(graph: Any) -> None:
     internals.wrap_tool_nodes(graph, wrap, awrap)
 
 
-def _conversation(state: Any) -> Any:
+def messages_of(state: Any) -> Any:
     """Returns the messages of a ToolNode's input, which is a dict, an object or just a list."""
     if isinstance(state, dict):
         return state.get("messages", ())
@@ -156,7 +156,7 @@ class _ToolStep:
         self._request = request
         self._handler = handler
         self._name = request.tool_call["name"]
-        self._values = StoredValues(f"the tool {self._name!r}", _conversation(request.state))
+        self._values = StoredValues(f"the tool {self._name!r}", messages_of(request.state))
         self._changes = ToolChanges(
             request.runtime.context, f"the tool {self._name!r}", _NO_STEP, _settings_of(request)
         )
@@ -198,8 +198,6 @@ class _ToolStep:
             if run.has_run_subgraph() or run.step.has_inner_calls:
                 problem = "An interrupt would repeat the work of a sub-agent or of inner steps."
                 raise InvalidInput(problem, code="inside-step") from None
-            run.check_tool_can_interrupt(
-                self._request.tool_call, _conversation(self._request.state)
-            )
+            run.check_tool_can_interrupt(self._request.tool_call, messages_of(self._request.state))
             return {"question": pause.args[0][0].value}
         return {"result": result, "writes": writes} if writes else {"result": result}

@@ -5,12 +5,11 @@ from __future__ import annotations
 from contextlib import aclosing, closing
 from dataclasses import dataclass
 from functools import cache
-from itertools import takewhile
 from typing import Any, Final
 
 from langchain_core.exceptions import ModelError
 from langchain_core.language_models import BaseChatModel
-from langchain_core.messages import AIMessage, BaseMessage, ToolMessage, message_chunk_to_message
+from langchain_core.messages import BaseMessage, ToolMessage, message_chunk_to_message
 from langchain_core.runnables import RunnableBinding, ensure_config
 from langgraph.constants import TAG_NOSTREAM
 
@@ -62,6 +61,20 @@ def _subclass(base: Any) -> Any:
     return ModelInSteps
 
 
+async def emit_results(ctx: Any, messages: Any) -> None:
+    """Emits the results among these messages for which readers are still waiting."""
+    for call_id, content in _new_results(messages).items():
+        await emit_tool_result(ctx, call_id, content)
+
+
+def _new_results(messages: Any) -> dict[str, Any]:
+    if not isinstance(messages, list):
+        return {}
+    open_calls = current_run().open_calls
+    results = [one for one in messages if isinstance(one, ToolMessage)]
+    return {one.tool_call_id: one.content for one in results if one.tool_call_id in open_calls}
+
+
 @dataclass(eq=False)
 class _ModelCall:
     ctx: Any
@@ -94,7 +107,11 @@ class _ModelCall:
             raise
         run.note_answer(stored)
         run.last_model_key = key
-        return _ANSWERS.load(stored)
+        answer = _ANSWERS.load(stored)
+        if self._options.events and self._is_for_readers():
+            run.open_calls.difference_update(_new_results(self.messages))
+            run.open_calls.update(call["id"] for call in answer.tool_calls)
+        return answer
 
     def _estimate(self) -> int:
         messages = self.messages if isinstance(self.messages, list) else [self.messages]
@@ -105,7 +122,7 @@ class _ModelCall:
     async def _attempt(self) -> Any:
         emits_events = self._options.events and self._is_for_readers()
         if emits_events:
-            await self._emit_results()
+            await emit_results(self.ctx, self.messages)
         try:
             answer = await agent_steps.ask_provider(self._ask())
         except ModelError as error:
@@ -118,14 +135,6 @@ class _ModelCall:
         for call in answer.tool_calls if emits_events else ():
             await emit_tool_call(self.ctx, call["id"], call["name"], call["args"])
         return _ANSWERS.dump(answer)
-
-    async def _emit_results(self) -> None:
-        """Emits the results of tools that this call passes to the model for the first time."""
-        messages = self.messages if isinstance(self.messages, list) else []
-        unread = takewhile(lambda message: not isinstance(message, AIMessage), reversed(messages))
-        for message in reversed(list(unread)):
-            if isinstance(message, ToolMessage):
-                await emit_tool_result(self.ctx, message.tool_call_id, message.content)
 
     async def _ask(self) -> Any:
         model = _for_one_request(self.model)

@@ -24,7 +24,8 @@ from coordq.integrations.agent_steps import short_key, unsupported
 from coordq.integrations.langchain import graph_run
 from coordq.integrations.langchain.blocking import call_blocking
 from coordq.integrations.langchain.graph_run import GraphRun, active_run, run_name
-from coordq.integrations.langchain.middleware import add_steps_to_tool_nodes
+from coordq.integrations.langchain.middleware import add_steps_to_tool_nodes, messages_of
+from coordq.integrations.langchain.models import emit_results
 from coordq.integrations.langchain.saved_thread import SavedThread
 from coordq.work.handlers.replay.steps.steps import set_temporarily
 
@@ -145,6 +146,7 @@ class _AgentRunner:
                     break
                 state = Command(resume=await self._answer_all(run, output.interrupts))
                 run.prepare_resume()
+            await emit_results(ctx, messages_of(output.value))
         if keeps_thread:
             write_key = short_key(f"{name}/write thread")
             await ctx.step(write_key, saved.copy_from, in_memory, base["id"], read_key)

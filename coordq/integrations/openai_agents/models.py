@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
-from itertools import count, takewhile
+from itertools import count
 from typing import Any, Final
 
 import agents
@@ -109,7 +109,9 @@ async def _get_response(model: agents.Model, **request: Any) -> agents.ModelResp
     call = partial(_call, run, model, request)
     key = run.last_model_key = run.key("model")
     stored = await agent_steps.model_step(run.ctx, key, call, limits=limits, estimate=estimate)
-    return _load(stored)
+    response = _load(stored)
+    run.open_calls = [item.call_id for item in response.output if item.type == "function_call"]
+    return response
 
 
 def _estimate(request: dict[str, Any]) -> int:
@@ -136,8 +138,7 @@ def _is_structured(request: dict[str, Any]) -> bool:
 
 
 async def _call(run: SdkRun, model: agents.Model, request: dict[str, Any]) -> Any:
-    if run.emits_events:
-        await _emit_results(run, request["input"])
+    await emit_results(run, request["input"])
     is_streamed = run.emits and not _is_structured(request)
     answer = _stream(run, model, request) if is_streamed else model.get_response(**request)
     try:
@@ -159,14 +160,18 @@ async def _call(run: SdkRun, model: agents.Model, request: dict[str, Any]) -> An
     }
 
 
-async def _emit_results(run: SdkRun, items: Any) -> None:
-    """Emits the results of tools that a request passes to the model for the first time."""
-
-    def is_result(item: Any) -> bool:
-        return isinstance(item, dict) and item.get("type") == "function_call_output"
-
-    for item in reversed(list(takewhile(is_result, reversed(items)))):
-        await emit_tool_result(run.ctx, item["call_id"], item["output"])
+async def emit_results(run: SdkRun, items: Any) -> None:
+    """Emits the results of the latest tool calls, which are among the items of a conversation."""
+    if not run.emits_events:
+        return
+    results = {
+        item["call_id"]: item["output"]
+        for item in items
+        if isinstance(item, dict) and item.get("type") == "function_call_output"
+    }
+    for call_id in run.open_calls:
+        # The filter of a handoff may have removed the result, but the call has still ended.
+        await emit_tool_result(run.ctx, call_id, results.get(call_id, ""))
 
 
 def _load(stored: dict[str, Any]) -> agents.ModelResponse:

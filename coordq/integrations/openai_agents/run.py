@@ -34,6 +34,8 @@ class SdkRun:
     options: ModelOptions
     emits: bool = False
     emits_events: bool = False
+    open_calls: list[str] = field(default_factory=list)
+    """The ids of the tool calls in the model's latest response."""
     turn: int = 0
     last_model_key: str = ""
     owner: object = None

@@ -17,7 +17,7 @@ from coordq.base.json_fields import read_json
 from coordq.integrations import agent_steps
 from coordq.integrations.agent_steps import unsupported
 from coordq.integrations.openai_agents.arguments import may_be_invalid, missing_arguments
-from coordq.integrations.openai_agents.models import DurableProvider, durable_model
+from coordq.integrations.openai_agents.models import DurableProvider, durable_model, emit_results
 from coordq.integrations.openai_agents.run import SdkRun, current_run, tracing_to
 from coordq.integrations.openai_agents.sessions import DurableSession
 from coordq.integrations.openai_agents.tools import (
@@ -168,6 +168,7 @@ class DurableRunner:
                 with _calling_sdk(run), _translating_errors(run):
                     result = await agents.Runner.run(starting_agent, given, **durable_options)
                 if not result.interruptions:
+                    await emit_results(run, [item.raw_item for item in result.new_items])
                     return result
                 given = await self._answer_interruptions(run, result)
 
@@ -204,6 +205,7 @@ class DurableRunner:
                         async for event in result.stream_events():
                             yield event
                     if not result.interruptions:
+                        await emit_results(run, [item.raw_item for item in result.new_items])
                         return
                     given = await self._answer_interruptions(run, result)
 

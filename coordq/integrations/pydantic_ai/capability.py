@@ -132,13 +132,16 @@ class CoordqDurability(UsageAddingCapability):
         steps = _AgentSteps()
         try:
             with set_temporarily(_run_steps, steps), durable.replay_scope():
-                return await super().wrap_run(ctx, handler=handler)
+                result = await super().wrap_run(ctx, handler=handler)
         except Exception as error:
             if isinstance(error, ai.UnexpectedModelBehavior):
                 agent_steps.blame_response(current_context(), error, steps.last_model_key)
             if durable.is_non_retryable(error):
                 mark_final(error)
             raise
+        if self._options.events and steps.last_request:
+            await tool_events.emit_results(steps.last_request, result.all_messages())
+        return result
 
     async def wrap_model_request(self, ctx: ai.RunContext[Any], **request: Any) -> Any:
         """Tells the request's span whether it was a replay, in which case it is not exported.
@@ -148,6 +151,7 @@ class CoordqDurability(UsageAddingCapability):
         if self._options.emit and self.in_durable_context:
             _refuse_judged_stream(ctx, request["request_context"].model)
         _current_steps().models = retries.count_models(ctx, request["request_context"])
+        _current_steps().last_request = request["request_context"]
         calls = _current_steps().model_calls
         before = len(calls)
         try:
@@ -250,7 +254,8 @@ class _StepBackend(durable.JournalCallableOperationBackend[Any]):
             if isinstance(operation.operation_id, durable.ModelRequestId):
                 params = _without_sdk_retries(params)
                 if self._options.events:
-                    await tool_events.emit_results(params)
+                    # In `params.messages`, the last results of an earlier run would appear as new.
+                    await tool_events.emit_results(params, params.run_context.messages)
             result = await operation.handler(params)
             response = getattr(result, "response", result)
             if isinstance(response, ai.ModelResponse) and find_async_context():
@@ -323,6 +328,7 @@ class _AgentSteps:
         self.model_calls: list[bool] = []
         """For each request to a model, whether it ran in this run."""
         self.last_model_key = ""
+        self.last_request: Any = None
         self.models = 1
         """How many models may be asked in the current turn, one after the other."""
 

@@ -10,11 +10,11 @@ from coordq.integrations.agent_events import emit_tool_call, emit_tool_result
 from coordq.work.handlers.current import find_async_context
 
 
-async def emit_results(request: Any) -> None:
-    """Emits the results of tools that a request passes to the model for the first time."""
+async def emit_results(request: Any, messages: list[ai.ModelMessage]) -> None:
+    """Emits the results of tools in the last message. The request tells which tools to show."""
     if (ctx := find_async_context()) is None:
         return
-    for part in request.messages[-1].parts:
+    for part in messages[-1].parts:
         if isinstance(part, ai.ToolReturnPart) and _is_shown(request, part.tool_name):
             await emit_tool_result(ctx, part.tool_call_id, part.model_response_str())
         elif isinstance(part, ai.RetryPromptPart) and _is_shown(request, part.tool_name):
