@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
@@ -37,7 +37,13 @@ _POSITIONAL: Final = (
 _USAGE_DETAILS: Final = ("input_tokens_details", "output_tokens_details")
 _EVENTS: Final[dict[str, Any]] = {
     "output_item.added": responses.ResponseOutputItemAddedEvent,
+    "content_part.added": responses.ResponseContentPartAddedEvent,
     "output_text.delta": responses.ResponseTextDeltaEvent,
+    "output_text.done": responses.ResponseTextDoneEvent,
+    "content_part.done": responses.ResponseContentPartDoneEvent,
+    "function_call_arguments.delta": responses.ResponseFunctionCallArgumentsDeltaEvent,
+    "reasoning_summary_text.delta": responses.ResponseReasoningSummaryTextDeltaEvent,
+    "reasoning_summary_text.done": responses.ResponseReasoningSummaryTextDoneEvent,
     "output_item.done": responses.ResponseOutputItemDoneEvent,
     "completed": responses.ResponseCompletedEvent,
 }
@@ -77,22 +83,48 @@ async def _events_of_step(model: agents.Model, request: dict[str, Any]) -> Async
     answer = await _get_response(model, **request)
     numbers = count()
     for index, item in enumerate(answer.output):
-        place = {"output_index": index, "item": item}
-        yield _event("output_item.added", next(numbers), **place)
-        texts = item.content if item.type == "message" else ()
-        for part, text in enumerate(texts):
-            if text.type == "output_text":
-                where = {"item_id": item.id, "output_index": index, "content_index": part}
-                yield _event("output_text.delta", next(numbers), delta=text.text, **where)
-        yield _event("output_item.done", next(numbers), **place)
+        event = partial(_event, numbers, output_index=index)
+        yield event("output_item.added", item=_without_content(item))
+        for kind, content in _content_events(item):
+            yield event(kind, item_id=item.id, **content)
+        yield event("output_item.done", item=item)
     fields: dict[str, Any] = {"id": answer.response_id, "usage": serialize_usage(answer.usage)}
     fields["usage"] |= {name: getattr(answer.usage, name).to_dict() for name in _USAGE_DETAILS}
     response = Response.construct(status="completed", **fields)
     response.output = answer.output
-    yield _event("completed", next(numbers), response=response)
+    yield _event(numbers, "completed", response=response)
 
 
-def _event(kind: str, number: int, **fields: Any) -> Any:
+def _without_content(item: Any) -> Any:
+    """Returns an item as it begins, since readers such as ChatKit append the deltas to it."""
+    empty: dict[str, Any] = {
+        "message": {"content": []},
+        "function_call": {"arguments": ""},
+        "reasoning": {"summary": []},
+    }
+    return item.model_copy(update=empty.get(item.type))
+
+
+def _content_events(item: Any) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yields the kind and the fields of each event between the start and the end of an item."""
+    if item.type == "function_call":
+        yield "function_call_arguments.delta", {"delta": item.arguments}
+    elif item.type == "reasoning":
+        for index, part in enumerate(item.summary or ()):
+            yield "reasoning_summary_text.delta", {"summary_index": index, "delta": part.text}
+            yield "reasoning_summary_text.done", {"summary_index": index, "text": part.text}
+    elif item.type == "message":
+        for index, part in enumerate(item.content):
+            if part.type == "output_text":
+                empty = part.model_copy(update={"text": ""})
+                yield "content_part.added", {"content_index": index, "part": empty}
+                yield "output_text.delta", {"content_index": index, "delta": part.text}
+                yield "output_text.done", {"content_index": index, "text": part.text}
+                yield "content_part.done", {"content_index": index, "part": part}
+
+
+def _event(numbers: Iterator[int], kind: str, **fields: Any) -> Any:
+    number = next(numbers)
     return _EVENTS[kind].model_construct(type=f"response.{kind}", sequence_number=number, **fields)
 
 

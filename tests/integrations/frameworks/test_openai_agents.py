@@ -746,8 +746,23 @@ def test_a_streamed_run_has_the_same_events_in_each_replay(
     text = "Done: found 1, refunded 2"
     assert results == 2 * [(text, sum(call.tokens for call in provider.calls))]
     chunks = [item.chunk for item in items]
-    assert chunks == [*2 * ["tool_called", "tool_output"], text, "message_output_created"]
+    call = ["tool_called", "tool_output"]
+    assert chunks == ['{"n": 1}', *call, '{"n": 2}', *call, text, "message_output_created"]
     assert (effects, len(provider.calls)) == (["search 1", "refund 2"], 3)
+
+
+def test_a_streamed_message_begins_empty_and_has_the_events_of_its_parts(client: Client) -> None:
+    """ChatKit appends each delta to the message, and would show the text twice."""
+
+    async def handler() -> Any:
+        events = runner.run_streamed(new_agent(), "Hello").stream_events()
+        return [event.data async for event in events if event.type == "raw_response_event"]
+
+    added, part_added, delta, text_done, part_done, done, _ = result_of(start(client, handler))
+
+    assert (added.item.content, part_added.part.text) == ([], "")
+    assert delta.delta == text_done.text == part_done.part.text == "Hello"
+    assert done.item.content == [part_done.part]
 
 
 def test_an_agent_in_a_tool_may_report_its_events(client: Client, provider: LocalProvider) -> None:
