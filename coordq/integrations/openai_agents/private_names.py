@@ -10,6 +10,7 @@ from coordq.integrations.agent_steps import require_private_names
 
 require_private_names(
     "openai-agents",
+    "agents.Handoff._agent_ref",
     "agents.run_internal.guardrails._input_guardrail_tool_gate",
     "agents.tool._FailureHandlingFunctionToolInvoker.prepare_arguments",
     # These have no underscore, but the SDK's top package does not export them.
@@ -23,6 +24,12 @@ require_private_names(
     "agents.usage.deserialize_usage",
     "agents.usage.serialize_usage",
 )
+
+
+def handoff_target(handoff: agents.Handoff[Any, Any]) -> Any:
+    """Returns the agent that was passed to `handoff()`, or None if the user has built it."""
+    reference = handoff._agent_ref  # noqa: SLF001
+    return reference() if reference else None
 
 
 def input_guardrail_gate() -> Any:

@@ -21,6 +21,7 @@ from coordq.integrations.openai_agents.models import DurableProvider, durable_mo
 from coordq.integrations.openai_agents.run import SdkRun, current_run, tracing_to
 from coordq.integrations.openai_agents.sessions import DurableSession
 from coordq.integrations.openai_agents.tools import (
+    add_step_to_handoff,
     coordq_cause,
     durable_tool,
     without_step,
@@ -81,6 +82,8 @@ class DurableAgent(agents.Agent[TContext]):
             run.owner = run_context.usage
         if run is None or run.owner is not run_context.usage:
             raise unsupported("agents.Runner", "Use DurableRunner, also in tools and guardrails")
+        for handoff in self.handoffs:
+            add_step_to_handoff(handoff)
         return [durable_tool(run, tool) for tool in tools]
 
     def as_tool(  # type: ignore[override]

@@ -1,4 +1,4 @@
-"""Makes each call of a function tool or an MCP tool a step."""
+"""Makes each call of a function tool, an MCP tool or a `handoff()` a step."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import copy
 import inspect
 from contextlib import nullcontext, suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import agents
 from agents import tool as sdk
@@ -18,15 +18,17 @@ from coordq.base.json_fields import read_json
 from coordq.errors import CoordqError, InvalidInput
 from coordq.integrations.agent_steps import explaining_waits, unsupported
 from coordq.integrations.openai_agents.arguments import prepare_arguments
-from coordq.integrations.openai_agents.private_names import input_guardrail_gate
+from coordq.integrations.openai_agents.private_names import handoff_target, input_guardrail_gate
 from coordq.integrations.openai_agents.run import SdkRun, current_run, tracing_to
 from coordq.integrations.tool_state import ToolChanges, allowing_changes
 from coordq.work.handlers.replay.errors.final_errors import causes
+from coordq.work.handlers.replay.identity import current_step
 from coordq.work.handlers.replay.steps.step_results import codec_of
 from coordq.work.handlers.replay.steps.steps import set_temporarily
 from coordq.work.tasks import type_codec
 from coordq.work.tasks.control_exceptions import ControlException, Suspended
 
+ToolT = TypeVar("ToolT", bound=agents.FunctionTool | agents.Handoff[Any, Any])
 _WITHOUT_STEP: Final = "_coordq_without_step"
 _HOSTED: Final = (
     agents.CodeInterpreterTool,
@@ -41,17 +43,19 @@ _HOSTED: Final = (
 _MEDIA: Final = (agents.ToolOutputText, agents.ToolOutputImage, agents.ToolOutputFileContent)
 
 
-def without_step(tool: agents.FunctionTool) -> agents.FunctionTool:
-    """Returns a copy of a tool that runs again in each replay, as the code of a handler does.
+def without_step(tool: ToolT) -> ToolT:
+    """Returns a copy of a tool or a handoff that runs again in each replay, as a handler does.
 
     Such a tool may wait, and may put any object into the run's context. It has to put its other
     effects into `ctx.step`. As a decorator, it stands above `@function_tool`.
 
     Raises:
-        InvalidInput: It is no `FunctionTool`.
+        InvalidInput: It is neither a `FunctionTool` nor a `Handoff`.
     """
-    if not isinstance(tool, agents.FunctionTool):
-        raise InvalidInput("without_step takes a FunctionTool. Put it above @function_tool.")
+    if not isinstance(tool, agents.FunctionTool | agents.Handoff):
+        raise InvalidInput(
+            "without_step takes a FunctionTool or a Handoff. Put it above @function_tool."
+        )
     marked = copy.copy(tool)
     vars(marked)[_WITHOUT_STEP] = True
     return marked
@@ -73,6 +77,51 @@ def durable_tool(run: SdkRun, tool: agents.Tool) -> agents.Tool:
     if callable(tool.needs_approval):
         durable.needs_approval = partial(_needs_approval, tool)
     return durable
+
+
+def add_step_to_handoff(handoff: object) -> None:
+    """Makes the `on_handoff` of a `handoff()` a step, but only within durable runs.
+
+    The handoff is changed in place, because the SDK reads it directly from the agent's list.
+    """
+    if not isinstance(handoff, agents.Handoff) or _WITHOUT_STEP in vars(handoff):
+        return
+    invoke = handoff.on_invoke_handoff
+    has_step = isinstance(invoke, partial) and invoke.func is _invoke_handoff
+    if not has_step and handoff_target(handoff) is not None:
+        handoff.on_invoke_handoff = partial(_invoke_handoff, handoff, invoke)
+
+
+async def _invoke_handoff(
+    handoff: agents.Handoff[Any, Any], invoke: Any, call: Any, arguments: str | None = None
+) -> Any:
+    run = current_run.get()
+    if run is None:
+        return await invoke(call, arguments)
+    await _wait_for_input_guardrails()
+    # A task that has passed this handoff with coordq 0.2.0 has no step for it.
+    if current_step.get() is None and not await run.ctx.patched("coordq handoff steps"):
+        return await invoke(call, arguments)
+    target = handoff_target(handoff)
+    workaround = "write without_step(handoff(...))"
+
+    async def attempt() -> dict[str, Any]:
+        try:
+            with explaining_waits(handoff.tool_name, workaround):
+                chosen = await invoke(call, arguments)
+        except agents.ModelBehaviorError as error:
+            # The model's step is at fault, so a retry of this step would not help.
+            return {"bad_arguments": error.message}
+        if chosen is not target:
+            raise unsupported("A handoff() that chooses another agent", workaround.capitalize())
+        return {}
+
+    step = run.ctx.step.options(retry_on=()) if handoff.failure_error_function else run.ctx.step
+    changes = ToolChanges(call.context, f"the handoff {handoff.tool_name!r}", workaround)
+    stored = await changes.restore(step(run.key(handoff.tool_name), changes.record, attempt))
+    if "bad_arguments" in stored:
+        raise agents.ModelBehaviorError(stored["bad_arguments"])
+    return target
 
 
 def coordq_cause(error: BaseException) -> BaseException | None:

@@ -26,6 +26,7 @@ pytest.importorskip("agents")
 
 import agents
 from agents import RunContextWrapper, function_tool
+from agents.extensions.handoff_filters import remove_all_tools
 from agents.mcp import MCPServerStdio
 
 from coordq.integrations.openai_agents import DurableAgent, DurableRunner, without_step
@@ -39,6 +40,7 @@ results: list[Any] = []
 spans: list[Any] = []
 deployed: dict[str, Any] = {}
 SEARCH = ("search", {"n": 1})
+TRANSFER: Any = ("transfer_to_billing", {})
 REFUND = ("refund", {"n": 2})
 
 
@@ -121,6 +123,83 @@ def result_of(handle: Any) -> Any:
 def approve(client: Client, handle: Any, **options: Any) -> None:
     request = wait_until(lambda: client.tasks.approvals(handle.id), what="a request")[0]
     client.tasks.approve(handle.id, request=request.id, **options)
+
+
+def take_number(run: RunContextWrapper[Cart]) -> None:
+    effects.append("number")
+    run.context.items.append(effects.count("number"))
+
+
+@pytest.mark.parametrize("beside", [[], [REFUND]], ids=["alone", "beside an approval"])
+def test_on_handoff_runs_once_and_keeps_its_changes(client: Client, beside: list[Any]) -> None:
+    """The SDK's own example draws a random flight number there."""
+
+    async def handler() -> Any:
+        cart = Cart()
+        handoff = agents.handoff(new_agent(name="billing"), on_handoff=take_number)
+        prompt = script([SEARCH], [*beside, TRANSFER])
+        result = await runner.run(new_agent(handoffs=[handoff]), prompt, context=cart)
+        return result.last_agent.name, cart.items
+
+    handle = start(client, handler)
+    if beside:
+        approve(client, handle)
+
+    assert result_of(handle) == ("billing", [1])
+    assert effects.count("number") == 1
+
+
+def test_a_task_that_has_passed_a_handoff_without_a_step_continues(client: Client) -> None:
+    """Its first attempt writes the same journal as coordq 0.2.0."""
+
+    async def handler() -> None:
+        handoff = agents.handoff(new_agent(name="billing"), on_handoff=take_number)
+        if coordq.current_context().attempt == 1:
+            handoff = without_step(handoff)
+        await answer(new_agent(handoffs=[handoff]), [TRANSFER], context=Cart())
+
+    start(client, handler).result(60)
+
+    assert effects == ["number", "number"]
+
+
+def test_an_on_handoff_that_fails_is_retried(client: Client, provider: LocalProvider) -> None:
+    def notify(_run: Any) -> None:
+        effects.append("notify")
+        if len(effects) == 1:
+            raise ConnectionError
+
+    async def handler() -> Any:
+        handoff = agents.handoff(new_agent(name="billing"), on_handoff=notify)
+        return await answer(new_agent(handoffs=[handoff]), [TRANSFER])
+
+    start(client, handler).result(60)
+
+    assert (effects, len(provider.calls)) == (["notify", "notify"], 2)
+
+
+def test_bad_arguments_of_a_handoff_raise_the_sdks_error(client: Client) -> None:
+    async def handler() -> Any:
+        billing = new_agent(name="billing")
+        handoff = agents.handoff(billing, on_handoff=lambda _run, _cart: None, input_type=Cart)
+        return await answer(new_agent(handoffs=[handoff]), [("transfer_to_billing", {"items": 1})])
+
+    with pytest.raises(TaskFailed, match="ModelBehaviorError"):
+        start(client, handler).result(60)
+
+
+def test_a_call_whose_result_a_handoff_removes_still_ends_for_readers(client: Client) -> None:
+    def start_afresh(history: agents.HandoffInputData) -> agents.HandoffInputData:
+        return remove_all_tools(history).clone(input_history="Hello")
+
+    async def handler() -> None:
+        handoff = agents.handoff(new_agent(name="billing"), input_filter=start_afresh)
+        await DurableRunner(events=True).run(new_agent(handoffs=[handoff]), script([TRANSFER]))
+
+    *items, _ = start(client, handler).stream(timeout=60)
+
+    started, _, _, result, text = (item.chunk for item in items)
+    assert (result["toolCallId"], result["content"], text) == (started["toolCallId"], "", "Hello")
 
 
 def test_a_handoff_continues_the_turns_of_its_run(client: Client, provider: LocalProvider) -> None:
