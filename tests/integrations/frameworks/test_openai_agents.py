@@ -164,6 +164,8 @@ def test_a_task_that_has_passed_a_handoff_without_a_step_continues(client: Clien
 
 
 def test_an_on_handoff_that_fails_is_retried(client: Client, provider: LocalProvider) -> None:
+    """The retry of its step passes through the SDK, which must not take it for an error."""
+
     def notify(_run: Any) -> None:
         effects.append("notify")
         if len(effects) == 1:
@@ -179,6 +181,8 @@ def test_an_on_handoff_that_fails_is_retried(client: Client, provider: LocalProv
 
 
 def test_bad_arguments_of_a_handoff_raise_the_sdks_error(client: Client) -> None:
+    """The step stores that error as a result, which must not let the handoff proceed."""
+
     async def handler() -> Any:
         billing = new_agent(name="billing")
         handoff = agents.handoff(billing, on_handoff=lambda _run, _cart: None, input_type=Cart)
@@ -189,6 +193,8 @@ def test_bad_arguments_of_a_handoff_raise_the_sdks_error(client: Client) -> None
 
 
 def test_a_call_whose_result_a_handoff_removes_still_ends_for_readers(client: Client) -> None:
+    """A chat page would otherwise show the call as running forever."""
+
     def start_afresh(history: agents.HandoffInputData) -> agents.HandoffInputData:
         return remove_all_tools(history).clone(input_history="Hello")
 
