@@ -71,10 +71,11 @@ def test_a_page_follows_a_run_through_an_approval_and_a_killed_worker(
         url = f"http://127.0.0.1:{listener.getsockname()[1]}/chat"
         serve = [sys.executable, "-m", "uvicorn", "chat_page:app", "--fd", str(listener.fileno())]
         with (
+            # It comes first, because a skip would wait forever for the web server to exit.
+            start_page(url, script([("refund", {"order": 7})])) as page,
             subprocess.Popen(
                 serve, cwd=EXAMPLES, env=variables, pass_fds=[listener.fileno()]
             ) as web,
-            start_page(url, script([("refund", {"order": 7})])) as page,
         ):
             try:
                 (task,) = wait_until(client.tasks.list)
