@@ -69,6 +69,20 @@ def _subclass(base: Any) -> Any:
     return ModelInSteps
 
 
+async def emit_results(ctx: Any, messages: Any) -> None:
+    """Emits the results among these messages for which readers are still waiting."""
+    for call_id, content in _new_results(messages).items():
+        await emit_tool_result(ctx, call_id, content)
+
+
+def _new_results(messages: Any) -> dict[str, Any]:
+    if not isinstance(messages, list):
+        return {}
+    open_calls = current_run().open_tool_calls
+    results = [one for one in messages if isinstance(one, ToolMessage)]
+    return {one.tool_call_id: one.content for one in results if one.tool_call_id in open_calls}
+
+
 @dataclass(eq=False)
 class _ModelCall:
     ctx: Any
@@ -103,7 +117,7 @@ class _ModelCall:
         run.last_model_key = key
         answer = _ANSWERS.load(stored)
         if self._emits_events():  # outside the step, so that a replay knows the open calls too
-            run.open_tool_calls.difference_update(self._new_results())
+            run.open_tool_calls.difference_update(_new_results(self._prompt()))
             run.open_tool_calls.update(call["id"] for call in answer.tool_calls)
         return answer
 
@@ -116,8 +130,7 @@ class _ModelCall:
     async def _attempt(self) -> Any:
         emits_events = self._emits_events()
         if emits_events:
-            for call_id, content in self._new_results().items():
-                await emit_tool_result(self.ctx, call_id, content)
+            await emit_results(self.ctx, self._prompt())
         try:
             answer = await agent_steps.ask_provider(self._ask())
         except ModelError as error:
@@ -134,16 +147,9 @@ class _ModelCall:
     def _emits_events(self) -> bool:
         return self._options.events and self._is_for_readers()
 
-    def _new_results(self) -> dict[str, Any]:
-        """Returns the results in the prompt that readers are waiting for, by the id of the call."""
+    def _prompt(self) -> list[BaseMessage]:
         # This accepts the output of a prompt template, and dictionaries as well as messages.
-        messages = [] if isinstance(self.messages, str) else convert_to_messages(self.messages)
-        open_calls = current_run().open_tool_calls
-        return {
-            message.tool_call_id: message.content
-            for message in messages
-            if isinstance(message, ToolMessage) and message.tool_call_id in open_calls
-        }
+        return [] if isinstance(self.messages, str) else convert_to_messages(self.messages)
 
     async def _ask(self) -> Any:
         model = _for_one_request(self.model)

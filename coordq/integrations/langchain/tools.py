@@ -100,7 +100,7 @@ async def _run_in_node(ctx: Any, name: str, tool_input: Any, config: Any, invoke
     return outcome["result"]
 
 
-def _conversation(state: Any) -> Any:
+def messages_of(state: Any) -> Any:
     """Returns the messages of a ToolNode's input, which is a dict, an object or just a list."""
     if isinstance(state, dict):
         return state.get("messages", ())
@@ -114,7 +114,7 @@ async def run_tool(ctx: Any, request: Any, handler: Any) -> Any:
     if not is_durable(getattr(request.tool, "metadata", None)):
         with allowing_changes(context, _settings_of(config)):
             return await call_tool()
-    step = _ToolStep(request.tool_call, call_tool, config, context, _conversation(request.state))
+    step = _ToolStep(request.tool_call, call_tool, config, context, messages_of(request.state))
     outcome = await step.run(ctx)
     # `interrupt` returns the answers to the tool's earlier questions, and then raises. Once this
     # one has its answer, LangGraph calls the tool again, which is a new step.

@@ -26,6 +26,7 @@ pytest.importorskip("agents")
 
 import agents
 from agents import RunContextWrapper, function_tool
+from agents.extensions.handoff_filters import remove_all_tools
 from agents.mcp import MCPServerStdio
 
 from coordq.integrations.openai_agents import DurableAgent, DurableRunner, without_step
@@ -39,6 +40,7 @@ results: list[Any] = []
 spans: list[Any] = []
 deployed: dict[str, Any] = {}
 SEARCH = ("search", {"n": 1})
+TRANSFER: Any = ("transfer_to_billing", {})
 REFUND = ("refund", {"n": 2})
 
 
@@ -121,6 +123,75 @@ def result_of(handle: Any) -> Any:
 def approve(client: Client, handle: Any, **options: Any) -> None:
     request = wait_until(lambda: client.tasks.approvals(handle.id), what="a request")[0]
     client.tasks.approve(handle.id, request=request.id, **options)
+
+
+def take_number(run: RunContextWrapper[Cart]) -> None:
+    effects.append("number")
+    run.context.items.append(effects.count("number"))
+
+
+@pytest.mark.parametrize("beside", [[], [REFUND]], ids=["alone", "beside an approval"])
+def test_on_handoff_runs_once_and_keeps_its_changes(client: Client, beside: list[Any]) -> None:
+    """The SDK's own example draws a random flight number there."""
+
+    async def handler() -> Any:
+        cart = Cart()
+        handoff = agents.handoff(new_agent(name="billing"), on_handoff=take_number)
+        prompt = script([SEARCH], [*beside, TRANSFER])
+        result = await runner.run(new_agent(handoffs=[handoff]), prompt, context=cart)
+        return result.last_agent.name, cart.items
+
+    handle = start(client, handler)
+    if beside:
+        approve(client, handle)
+
+    assert result_of(handle) == ("billing", [1])
+    assert effects.count("number") == 1
+
+
+def test_an_on_handoff_that_fails_is_retried(client: Client, provider: LocalProvider) -> None:
+    """The retry of its step passes through the SDK, which must not take it for an error."""
+
+    def notify(_run: Any) -> None:
+        effects.append("notify")
+        if len(effects) == 1:
+            raise ConnectionError
+
+    async def handler() -> Any:
+        handoff = agents.handoff(new_agent(name="billing"), on_handoff=notify)
+        return await answer(new_agent(handoffs=[handoff]), [TRANSFER])
+
+    start(client, handler).result(60)
+
+    assert (effects, len(provider.calls)) == (["notify", "notify"], 2)
+
+
+def test_bad_arguments_of_a_handoff_raise_the_sdks_error(client: Client) -> None:
+    """The step stores that error as a result, which must not let the handoff proceed."""
+
+    async def handler() -> Any:
+        billing = new_agent(name="billing")
+        handoff = agents.handoff(billing, on_handoff=lambda _run, _cart: None, input_type=Cart)
+        return await answer(new_agent(handoffs=[handoff]), [("transfer_to_billing", {"items": 1})])
+
+    with pytest.raises(TaskFailed, match="ModelBehaviorError"):
+        start(client, handler).result(60)
+
+
+def test_a_call_whose_result_a_handoff_removes_still_ends_for_readers(client: Client) -> None:
+    """A chat page would otherwise show the call as running forever."""
+
+    def start_afresh(history: agents.HandoffInputData) -> agents.HandoffInputData:
+        return remove_all_tools(history).clone(input_history="Hello")
+
+    async def handler() -> None:
+        handoff = agents.handoff(new_agent(name="billing"), input_filter=start_afresh)
+        await DurableRunner(events=True).run(new_agent(handoffs=[handoff]), script([TRANSFER]))
+
+    *items, _ = start(client, handler).stream(timeout=60)
+
+    started, _, _, result, text = (item.chunk for item in items)
+    assert (result["toolCallId"], result["content"], text) == (started["toolCallId"], "", "Hello")
 
 
 def test_a_handoff_continues_the_turns_of_its_run(client: Client, provider: LocalProvider) -> None:
@@ -746,8 +817,23 @@ def test_a_streamed_run_has_the_same_events_in_each_replay(
     text = "Done: found 1, refunded 2"
     assert results == 2 * [(text, sum(call.tokens for call in provider.calls))]
     chunks = [item.chunk for item in items]
-    assert chunks == [*2 * ["tool_called", "tool_output"], text, "message_output_created"]
+    call = ["tool_called", "tool_output"]
+    assert chunks == ['{"n": 1}', *call, '{"n": 2}', *call, text, "message_output_created"]
     assert (effects, len(provider.calls)) == (["search 1", "refund 2"], 3)
+
+
+def test_a_streamed_message_begins_empty_and_has_the_events_of_its_parts(client: Client) -> None:
+    """ChatKit appends each delta to the message, and would show the text twice."""
+
+    async def handler() -> Any:
+        events = runner.run_streamed(new_agent(), "Hello").stream_events()
+        return [event.data async for event in events if event.type == "raw_response_event"]
+
+    added, part_added, delta, text_done, part_done, done, _ = result_of(start(client, handler))
+
+    assert (added.item.content, part_added.part.text) == ([], "")
+    assert delta.delta == text_done.text == part_done.part.text == "Hello"
+    assert done.item.content == [part_done.part]
 
 
 def test_an_agent_in_a_tool_may_report_its_events(client: Client, provider: LocalProvider) -> None:
