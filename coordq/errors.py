@@ -316,6 +316,9 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         "cannot-order": (
             "A task cannot have an ordered key, as in a flow. The message says what to change."
         ),
+        "depth-limit-exceeded": (
+            "Child tasks are nested too deeply. End the loop, or raise `COORDQ_MAX_DEPTH`."
+        ),
         "id-conflict": (
             "A task's id or an idempotency key was used before with other arguments. Use a new "
             "one. Facts: id."
@@ -608,6 +611,10 @@ def missing_extra(need: str, extra: str) -> MissingExtra:
     return MissingExtra(f"{need}: pip install 'coordq[{extra}]'.")
 
 
+_CHAIN_PART: Final = 500
+"""The characters that are kept at each end of the message for a long chain of failed children."""
+
+
 def ending_error(task_id: str, state: str, error: dict[str, Any], *, name: str = "") -> CoordqError:
     """The TaskCancelled or TaskFailed for a task that has ended without a result."""
     task = f"Task {task_id} ({name})" if name else f"Task {task_id}"
@@ -616,6 +623,9 @@ def ending_error(task_id: str, state: str, error: dict[str, Any], *, name: str =
     if state == "cancelled":
         return TaskCancelled(f"{task} was cancelled: {message}.", id=task_id)
     kind = str(reason).removesuffix(f": {message}")  # a rejection has its message in the reason
+    if reason == TaskFailed.code and len(message) > 2 * _CHAIN_PART:
+        # Each parent adds to the front, which would push the cause out of the stored message.
+        message = f"{message[:_CHAIN_PART]} ... {message[-_CHAIN_PART:]}"
     text = f"{task} is a dead letter ({kind}): {error.get('type', 'error')}: {message}"
     return TaskFailed(text, id=task_id, reason=reason, error=error)
 

@@ -134,6 +134,7 @@ EXPECTED = {
     "session-full": ("Refused", 5),
     "session-not-found": ("NotFound", 3),
     "ambiguous-key": ("InvalidInput", 2),
+    "depth-limit-exceeded": ("InvalidInput", 2),
     "id-conflict": ("InvalidInput", 2),
     "inside-step": ("InvalidInput", 2),
     "name-conflict": ("InvalidInput", 2),

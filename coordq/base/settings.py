@@ -20,6 +20,7 @@ SETTINGS = {
     "WORKER_TARGETS": "The files or modules that `coordq worker` loads. Defaults to `./workers`.",
     "RQ_WORKER_QUEUES": "The queues of RQ that `coordq rq worker` serves.",
     "RELEASE": "The version of your code in the history of tasks. Defaults to a hash of the code.",
+    "MAX_DEPTH": "How deeply a worker lets child tasks be nested. Defaults to 100.",
     "TOKEN": "A bearer token with the scope `write` for coordq's HTTP servers.",
     "BLOB_URL": "The folder or S3 bucket for large values. An embedded server has a folder.",
     "CONSENSUS": "The address of etcd. Without it, consensus uses the namespace's Redis.",

@@ -266,6 +266,8 @@ class OPTION:
     """The ids of up to 100 of its parents, if it has no flow."""
     SPAWNED_BY: Final = "S"
     """The task that spawned it."""
+    DEPTH: Final = "n"
+    """How many ancestors it has, up to the nearest detached one."""
     CALLBACK: Final = "E"
     """It runs at its flow's success (`s`) or failure (`f`), or a callback spawned it (`x`)."""
     CONTENT_DIGEST: Final = "I"

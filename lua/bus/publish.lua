@@ -27,7 +27,7 @@ found no room, no later one for that channel and lane is taken. Then the mode co
   wait    a token in bus:space:<lane><channel> tells the publisher when there is room
   reject  nothing more happens
   shed    low messages that nobody holds become dead letters, to make room for higher lanes
-  loop    as wait, with 10,000 entries and 32 MiB more, for listeners that fill the channel
+  loop    as wait, with 100% more, for listeners whose own messages fill the channel
 
 In each mode, bus/lib/drop_inactive_groups removes groups that are gone from a full channel.
 
@@ -82,10 +82,8 @@ local function lane_capacity(channel, lane)
   local share = 1
   if lane == LANE.CRITICAL then share = 1.1 end
   if lane == LANE.LOW then share = 0.8 end
-  local entries_max = channel.max_entries * share
-  local bytes_max = channel.max_bytes * share
-  if ARG.mode == 'loop' then return entries_max + 10000, bytes_max + 32 * 1024 * 1024 end
-  return entries_max, bytes_max
+  if ARG.mode == 'loop' then share = share + 1 end
+  return channel.max_entries * share, channel.max_bytes * share
 end
 
 -- Returns whether a message that exceeds the capacity can be added after all.

@@ -94,7 +94,7 @@ redis.call('HSET', nonces_key, nonce, session.turn .. ' ' .. ARG.message)
 if asker ~= '' then
   add_reply()
 elseif to == '' then
-  pass_turn(session, speaker)
+  pass_turn(session, speaker, session.turn)
 end
 local turn = tostring(session.turn)
 close_after_last_turn(session)

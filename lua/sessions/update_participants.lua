@@ -37,7 +37,7 @@ if session.state ~= 'open' then return { 'closed', session.why } end
 
 local function leave()
   if old_state ~= PARTICIPANT.JOINED and old_state ~= PARTICIPANT.INVITED then return 'stranger' end
-  pass_turn(session, name)
+  pass_turn(session, name, session.turn + 1) -- the notice below
   write_participant(session, name, PARTICIPANT.LEFT, role)
   if old_state == PARTICIPANT.JOINED then
     remove_from_session(session.id, name)

@@ -92,6 +92,8 @@ class Message(NamedTuple):
     """How many messages in a row have led to this one, each through a listener."""
     via: str = ""
     """The last channels of those messages, each once, separated by spaces."""
+    repliers: str = ""
+    """The agents of the last five consecutive replies on its topic, separated by spaces."""
     other_readings: str = ""
     """Other readings of fields that were typed as key=value, see `tasks/ambiguous_values.py`."""
     trace_headers: str = ""
@@ -201,6 +203,7 @@ def new_template(
     topology_version: int = 0,
     hops: int = 0,
     via: str = "",
+    repliers: str = "",
     other_readings: str = "",
     audience: str = "",
     tenant: str | None = None,
@@ -236,6 +239,7 @@ def new_template(
         "topology_version": topology_version or "",
         "hops": hops or "",
         "via": via,
+        "repliers": repliers,
         "other_readings": other_readings,
         "tenant": current_tenant() if tenant is None else tenant,
         "published_ms": published_ms or "",
@@ -332,6 +336,7 @@ _ENCODED: Final[dict[str, tuple[str, Callable[[str, object], object]]]] = {
     "topology_version": ("v", _check_version),
     "hops": ("h", _check_version),
     "via": ("w", _check_text),
+    "repliers": ("y", partial(_check_text, longest=BODY_MAX)),
     "other_readings": ("u", partial(_check_text, longest=OTHER_READINGS_MAX)),
     "tenant": ("e", check_name),
     "published_ms": ("m", _check_time),

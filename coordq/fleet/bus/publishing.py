@@ -11,7 +11,6 @@ from coordq.base.blocking_waits import current_claims, current_message_claim
 from coordq.base.content_hash import NonceOwner
 from coordq.base.ids import child_id, is_id, new_id
 from coordq.base.names import check_choice
-from coordq.base.number_validation import whole
 from coordq.engine.call import BatchCalls, Call
 from coordq.engine.codes import CHANNEL
 from coordq.errors import AgentNotFound, ChannelFull, InvalidInput, InvalidOption, invalid_message
@@ -19,7 +18,7 @@ from coordq.fleet.bus.calls.publish import BATCH_BYTES, BATCH_MAX, MODES, Publis
 from coordq.fleet.bus.calls.queries import deletion_hint, describe_lags
 from coordq.fleet.bus.channel import check_channel, shard_of_channel
 from coordq.fleet.bus.model import EnvelopeTemplate, OutgoingMessage, new_template
-from coordq.work.handlers.hop_limit import MAX_HOPS, MAX_HOPS_RANGE, next_hop
+from coordq.work.handlers.hop_limit import next_hop, pop_max_hops
 from coordq.work.tasks import arguments
 
 TIMEOUT_S: Final = 30.0
@@ -91,8 +90,10 @@ def new_messages(
     shards: int, items: Iterable[Item], envelope: dict[str, Any]
 ) -> list[OutgoingMessage]:
     """Builds the messages for `(channel, body)` or `(channel, body, envelope)` items."""
-    # Items without an envelope of their own share one, which is encoded only once.
-    shared_template = None if "id" in envelope else _template(envelope, "...")
+    # Items without an envelope of their own share one, which is encoded only once. In a listener
+    # they cannot, since the count of replies depends on the channel.
+    can_share = "id" not in envelope and not current_message_claim()
+    shared_template = _template(envelope, "") if can_share else None
     shard_by_channel: dict[Any, int] = {}
     messages = []
     for item in items:
@@ -131,8 +132,8 @@ def _template(fields: dict[str, Any], to: str) -> EnvelopeTemplate:
     claim = current_message_claim() if current_claims.get() else None
     if claim and "hops" not in fields:
         fields = dict(fields)
-        max_hops = whole("max_hops", fields.pop("max_hops", MAX_HOPS), *MAX_HOPS_RANGE)
-        fields |= next_hop(claim.message, to, max_hops)
+        max_hops = pop_max_hops(fields)
+        fields |= next_hop(claim.message, to, max_hops, claim.listener.agent.name)
     try:
         return new_template(**fields)
     except TypeError as error:

@@ -42,7 +42,6 @@ from coordq.base.durations import Duration
 from coordq.base.ids import Id, as_id, id_to_uuid, is_id
 from coordq.base.masking import mask_texts
 from coordq.base.names import KEY_MAX, check_key, check_name
-from coordq.base.number_validation import whole
 from coordq.base.process_local import ProcessLock
 from coordq.base.wording import closest, warn_once
 from coordq.errors import (
@@ -57,7 +56,7 @@ from coordq.errors import (
 from coordq.work.handlers.agent_metadata import Persona
 from coordq.work.handlers.await_check import AwaitCheck, not_awaited
 from coordq.work.handlers.context_protocols import ClaimLike, ContextBackendProtocol, SpawnRequest
-from coordq.work.handlers.hop_limit import MAX_HOPS, MAX_HOPS_RANGE, next_hop
+from coordq.work.handlers.hop_limit import next_hop, pop_max_hops
 from coordq.work.handlers.message_body import plain_body
 from coordq.work.handlers.replay.checkpoints import Checkpoints, dump_checkpoint
 from coordq.work.handlers.replay.errors.final_errors import mark_replayed
@@ -112,7 +111,7 @@ _WAIT_KINDS: Final = {
     "sleep": "time",
     "sleep_until": "time",
 }
-_RESERVED: Final = ("sender", "causation_id", "id", "once", "hops", "via")
+_RESERVED: Final = ("sender", "causation_id", "id", "once", "hops", "via", "repliers")
 """Options that follow from the agent and from what it handles, so a handler cannot set them."""
 ASK_S: Final = 30.0
 _log: Final = logging.getLogger("coordq.worker")
@@ -665,8 +664,8 @@ class Context(Generic[ClientT]):
             **options: As in coordq.TaskOptionsDict, except `id`.
 
         Raises:
-            InvalidInput: A value is not valid, or parallel calls use the same key
-                (`ambiguous-key`).
+            InvalidInput: A value is not valid, parallel calls use the same key (`ambiguous-key`),
+                or the child would be nested too deeply (`depth-limit-exceeded`).
             Refused: The flow was cancelled (`flow-ended`), or `after` makes a cycle
                 (`dependency-cycle`).
         """
@@ -1109,7 +1108,8 @@ class Context(Generic[ClientT]):
             **options: Those of `client.bus.publish`, except the fields named above.
 
         Keyword Args:
-            max_hops (int): How many messages in a row may have led to this one. Defaults to 100.
+            max_hops (int): How many messages in a row may have led to this one. Without it, the
+                limit is 100, or 5 for agents that reply to each other on one topic.
 
         Raises:
             CoordqError: `max_hops` is reached (`hop-limit-exceeded`), which is not retried. Also
@@ -1170,7 +1170,7 @@ class Context(Generic[ClientT]):
 
         Raises InvalidOption.
         """
-        max_hops = whole("max_hops", options.pop("max_hops", MAX_HOPS), *MAX_HOPS_RANGE)
+        max_hops = pop_max_hops(options)
         for option in _RESERVED:
             if option in options:
                 raise InvalidOption(
@@ -1184,7 +1184,7 @@ class Context(Generic[ClientT]):
         if not self._tasks:
             envelope |= self._origin()
         if self.message is not None:
-            envelope |= next_hop(self.message, to, max_hops)
+            envelope |= next_hop(self.message, to, max_hops, self.agent)
         return {option: value for option, value in envelope.items() if value} | options
 
     def _origin(self) -> dict[str, str]:

@@ -4,10 +4,15 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from coordq.base.number_validation import whole
+from coordq.engine.codes import CHANNEL
 from coordq.errors import CoordqError
 
 MAX_HOPS: Final = 100
 MAX_HOPS_RANGE: Final = (1, 1_000_000)
+MAX_REPLIES: Final = 5
+"""The limit for agents that reply to each other on one topic. It is low because every agent gets
+every reply, so the messages multiply with each hop."""
 VIA_MAX: Final = 200
 """The maximum length of `Message.via`, as of other texts in an envelope."""
 
@@ -18,19 +23,50 @@ def channels_passed(message: Any) -> list[str]:
     return [*earlier, message.channel]
 
 
-def next_hop(message: Any, to: str, max_hops: int = MAX_HOPS) -> dict[str, Any]:
-    """Fields of the envelope for what a listener sends. Raises CoordqError (hop-limit-exceeded).
+def pop_max_hops(options: dict[str, Any]) -> int | None:
+    """Removes `max_hops` from the options of a message, and returns it. Raises InvalidOption."""
+    max_hops = options.pop("max_hops", None)
+    return None if max_hops is None else whole("max_hops", max_hops, *MAX_HOPS_RANGE)
+
+
+def next_hop(message: Any, to: str, max_hops: int | None = None, agent: str = "") -> dict[str, Any]:
+    """Returns the envelope fields that count the hops of a message that a listener sends.
 
     Args:
-        message: The one that the listener handles.
+        message: The message that the listener handles.
+        to: The channel of the new message.
+        max_hops: Replaces both MAX_HOPS and MAX_REPLIES.
+        agent: The agent of the listener.
+
+    Raises:
+        CoordqError: A limit is reached (`hop-limit-exceeded`).
     """
     channels = channels_passed(message)
-    if message.hops >= max_hops:
+    limit = max_hops or MAX_HOPS
+    if message.hops >= limit:
         raise CoordqError(
-            f"The limit of {max_hops} hops is reached: {' -> '.join(channels)} -> {to}. Let a "
+            f"The limit of {limit} hops is reached: {' -> '.join(channels)} -> {to}. Let a "
             "listener end the exchange, or pass a larger max_hops=.",
             code="hop-limit-exceeded",
         )
     while len(via := " ".join(channels)) > VIA_MAX:
         del channels[0]
-    return {"hops": message.hops + 1, "via": via}
+    fields = {"hops": message.hops + 1, "via": via}
+    if to == message.channel and not to.startswith(CHANNEL.MAILBOX):
+        repliers = [*message.repliers.split(), agent]
+        if max_hops is None:
+            _check_replies(repliers, to)
+        fields["repliers"] = " ".join(repliers[-MAX_REPLIES:])
+    return fields
+
+
+def _check_replies(repliers: list[str], topic: str) -> None:
+    agents = sorted(set(repliers))
+    feeds_itself = len(agents) == 1  # as a crawler does
+    if len(repliers) > MAX_REPLIES and not feeds_itself:
+        raise CoordqError(
+            f"The agents {', '.join(agents)} keep replying to each other on the topic {topic!r}, "
+            f"which is stopped after {MAX_REPLIES} replies in a row. Use a session for a "
+            "conversation, or pass a larger max_hops=.",
+            code="hop-limit-exceeded",
+        )

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, Final
 
-from coordq.base import tracing
+from coordq.base import settings, tracing
 from coordq.base.blocking_waits import (
     current_claims,
     current_owner,
@@ -25,7 +25,7 @@ from coordq.base.ids import Id, as_id, is_id
 from coordq.base.names import check_name
 from coordq.base.wording import warn_once
 from coordq.engine.codes import OPTION
-from coordq.errors import InvalidInput, InvalidOption, Refused
+from coordq.errors import InvalidInput, InvalidOption, InvalidSetting, Refused
 from coordq.work.limits.model import UNIQUE_KEY_LIMIT, encode_limit_name
 from coordq.work.tasks.builtin_names import RESERVED
 from coordq.work.tasks.key_templates import KeyTemplate, has_templates, write_limit_templates
@@ -329,6 +329,24 @@ class TaskTemplate:
         child = replace(child, spec=spec, spec_line=f"{child.spec_line} S={parent}")
         return child.with_plan_runs(inherits.plan_runs) if inherits.plan_runs else child
 
+    def nested_in(self, parent: TaskSpec) -> TaskTemplate:
+        """Returns a copy that is one level deeper than its parent.
+
+        Raises:
+            InvalidInput: That is too deep (`depth-limit-exceeded`).
+        """
+        depth = parent.depth + 1
+        if depth > _max_depth():
+            raise InvalidInput(
+                f"Task {parent.name!r} cannot spawn {self.spec.name!r}, because it is already "
+                f"{parent.depth} children deep. If tasks keep delegating to each other, end that "
+                "loop. For a long chain, use ctx.continue_as_new or detached=True, or raise "
+                "COORDQ_MAX_DEPTH for the workers.",
+                code="depth-limit-exceeded",
+            )
+        line = f"{self.spec_line} {OPTION.DEPTH}={depth}"
+        return replace(self, spec=replace(self.spec, depth=depth), spec_line=line)
+
     def under_budgets(self, owners: tuple[str, ...]) -> TaskTemplate:
         """Returns the template for a task that a handler with these budgets enqueues.
 
@@ -520,3 +538,12 @@ class TaskTemplateCache:
             cache.clear()
         cache[key] = template
         return template
+
+
+def _max_depth() -> int:
+    text = settings.get("MAX_DEPTH") or "100"
+    if not text.isdecimal():
+        raise InvalidSetting(
+            f"COORDQ_MAX_DEPTH is {text!r}. Set it to a whole number, such as 100."
+        )
+    return int(text)

@@ -99,6 +99,8 @@ class TaskSpec:
     """After so many crashes of its worker it is a dead letter; 0: MAX_CRASHES."""
     parent: str = ""
     """The id of the task that spawned it."""
+    depth: int = 0
+    """1 for a child, 2 for a grandchild, and so on. A detached child starts again at 0."""
     given_options: tuple[str, ...] | None = None
     """While it has yet to get its declared options: the names of those that its caller gave."""
     partly_declared: tuple[str, ...] | None = None
@@ -178,6 +180,7 @@ def write_spec(spec: TaskSpec) -> str:
         OPTION.WAITS_FOR: quote(spec.waits_for, safe=":"),
         OPTION.DEPENDS_ON: ",".join(spec.depends_on),
         OPTION.SPAWNED_BY: spec.parent,
+        OPTION.DEPTH: str(spec.depth or ""),
         OPTION.PLAN_RUNS: ",".join(spec.plan_runs),
         OPTION.MAPPED_ROUTE: spec.mapped_route,
         OPTION.OWN_HEADERS: "" if spec.own_headers is None else write_headers(spec.own_headers),
@@ -245,6 +248,7 @@ def _parse(line: bytes) -> TaskSpec:
         waits_for=unquote(options.get(OPTION.WAITS_FOR, "")),
         depends_on=tuple(filter(None, options.get(OPTION.DEPENDS_ON, "").split(","))),
         parent=options.get(OPTION.SPAWNED_BY, ""),
+        depth=int(options.get(OPTION.DEPTH, 0)),
         plan_runs=tuple(filter(None, options.get(OPTION.PLAN_RUNS, "").split(","))),
         mapped_route=options.get(OPTION.MAPPED_ROUTE, ""),
         given_options=_read_names(options.get(OPTION.UNDECLARED)),

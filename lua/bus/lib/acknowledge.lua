@@ -69,11 +69,11 @@ local function dead_letter_held(group, stream, id, attempts, reason, fields)
     local header = fields[2]
     add_dead_letter(group, channel, lane, reason, attempts, fields)
     log_deliveries('dead', stream, group, { id }, { header }, reason)
-    local is_question = is_session(stream) and string.find(header, ',"r":"', 1, true)
-    if is_question then -- see sessions/lib/session
+    if is_session(stream) then
+      --- @include sessions/lib/session
       local session_id = string.sub(channel, 2)
-      local message_id = string.sub(header, 7, 28) -- a header begins with {"i":"<id>"
-      redis.call('HSETNX', KEYS[1] .. 'bus:turn-nonces:' .. session_id, '?' .. message_id, 'failed')
+      note_if_question_failed(session_id, header)
+      close_if_speaker_failed(load_session(session_id), string.sub(group, 2), id)
     end
   end
   redis.pcall('XACK', stream_key(stream), group, id)

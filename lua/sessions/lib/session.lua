@@ -9,7 +9,7 @@ HASH bus:session:<id>
   turns, most, people  the most turns, bytes and participants
   order    free | round-robin: turns for everybody are said in the order of joining; turns for some
            participants at any time
-  next     whose turn it is, in a round
+  next     whose turn it is, in a round; prompt: the number of the turn that they have to answer
   idle, ttl, until  in milliseconds: how long without a turn until it is closed; how long it is kept
                     after that; when it is closed in any case, 0 for never
 HASH bus:participants:<id>: name -> "<state> <at> <nth> <role>": state: see PARTICIPANT; at: the
@@ -39,6 +39,7 @@ local SESSION_FIELDS = {
   'people',
   'order',
   'next',
+  'prompt',
   'idle',
   'ttl',
   'until',
@@ -155,10 +156,11 @@ local function next_speaker(session, name)
   return participants[1] and participants[1].name or ''
 end
 
-local function pass_turn(session, name)
+-- `prompt` is the number of the turn from which the next speaker learns that it is their turn.
+local function pass_turn(session, name, prompt)
   if session.order ~= 'round-robin' or session.next ~= name then return end
   session.next = next_speaker(session, name)
-  redis.call('HSET', KEYS[1] .. 'bus:session:' .. session.id, 'next', session.next)
+  redis.call('HSET', KEYS[1] .. 'bus:session:' .. session.id, 'next', session.next, 'prompt', prompt)
 end
 
 -- Nothing more can be said; participants can still read everything.
@@ -185,6 +187,23 @@ end
 local function close_after_last_turn(session)
   if session.state == 'open' and session.turn >= session.turns then
     close_session(session, 'max-turns')
+  end
+end
+
+-- Lets a later run ask again, if the turn that has become a dead letter was a question.
+local function note_if_question_failed(id, header)
+  local is_question = string.find(header, ',"r":"', 1, true)
+  if not is_question then return end
+  local message_id = string.sub(header, 7, 28) -- a header begins with {"i":"<id>"
+  redis.call('HSETNX', KEYS[1] .. 'bus:turn-nonces:' .. id, '?' .. message_id, 'failed')
+end
+
+-- Closes a round-robin session if a turn has become a dead letter for the participant who has to
+-- answer it. Nobody else may speak, so the session would wait until it is idle.
+local function close_if_speaker_failed(session, name, entry_id)
+  if not session or session.state ~= 'open' then return end
+  if session.next == name and session.prompt .. '-0' == entry_id then
+    close_session(session, 'speaker-failed')
   end
 end
 

@@ -311,6 +311,7 @@ def test_listeners_in_a_loop_may_use_a_reserve(bus: BusShard) -> None:
     bus.set_capacity("t.x", 1)
 
     assert [reply.full for reply in bus.publish("t.x", 1, 2, mode="loop")] == [False, False]
+    assert bus.publish("t.x", 3, mode="loop")[0].full
     assert bus.publish("t.x", 3)[0].full
 
 

@@ -49,7 +49,7 @@ class ItemParent:
                 check_budget(budget, f"Item {item!r}")
 
     def for_child(self, template: TaskTemplate) -> TaskTemplate:
-        """Returns a template that names this parent and its budgets. Raises InvalidOption."""
+        """Returns a template that names this parent and its budgets. Raises InvalidInput."""
         tenant = self._claim.spec.tenant
         # Items are data that any agent may edit, so they must not reach another tenant's memory.
         if tenant and template.spec.tenant != tenant:
@@ -58,7 +58,7 @@ class ItemParent:
                 f"cannot have the tenant {template.spec.tenant!r}: leave out that option.",
                 option="tenant",
             )
-        return template.for_child_of(self._claim.id, self._claim.spec)
+        return template.for_child_of(self._claim.id, self._claim.spec).nested_in(self._claim.spec)
 
     async def new_child_id(self, start: str) -> str:
         """Returns the id of a new child. `start` tells it from those for other items and runs."""

@@ -85,7 +85,7 @@ class SessionView(JSONFields):
     closed_ms: int
     """0 while it is open."""
     close_reason: str
-    """Why it was closed: a given reason, or empty, idle, deadline, max-turns, max-bytes."""
+    """A given reason, or empty, idle, deadline, max-turns, max-bytes or speaker-failed."""
     order: str
     """free, or round-robin: the participants speak in turn."""
     next_speaker: str

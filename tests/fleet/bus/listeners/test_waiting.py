@@ -189,14 +189,17 @@ def test_a_task_can_wait_for_room_in_its_own_queue(client: Client) -> None:
 
 
 @pytest.mark.parametrize(
-    ("start", "full", "group", "handled"),
-    [("line.first", "line.second", "ada.second", 5), ("tree.node", "tree.node", "ada.branch", 13)],
+    ("start", "full", "capacity", "group", "handled"),
+    [
+        ("line.first", "line.second", 1, "ada.second", 5),
+        ("tree.node", "tree.node", 7, "ada.branch", 13),
+    ],
 )
 def test_a_listener_does_not_block_those_who_make_room(
-    client: Client, start: str, full: str, group: str, handled: int
+    client: Client, *, start: str, full: str, capacity: int, group: str, handled: int
 ) -> None:
     """Neither with its slot, nor with the room that its own message takes."""
-    client.bus.set_channel_capacity(full, max_entries=1, max_bytes=100_000)
+    client.bus.set_channel_capacity(full, max_entries=capacity, max_bytes=100_000)
 
     client.bus.publish(start, 2)
 

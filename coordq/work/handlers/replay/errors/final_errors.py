@@ -18,6 +18,7 @@ FINAL_CODES: Final = (
     "blob-lost",
     "blocking-wait",
     "budget-exceeded",
+    "depth-limit-exceeded",
     "hop-limit-exceeded",
     "inside-step",
     "invalid-limit",

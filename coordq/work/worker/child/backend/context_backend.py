@@ -301,6 +301,8 @@ class ContextBackend:
         shard = None if child.after else shard_of(request.id)
         task_id = child_id(claim.id, child.key, shard)
         template = request.template.for_child_of(claim.id, claim.spec)
+        if not child.detached:
+            template = template.nested_in(claim.spec)
         return request._replace(id=task_id, template=template), delay_s
 
     async def _joins_flow(self, add_child: Call[Any]) -> bool:
