@@ -5,16 +5,18 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  plan      its name
 ARGV[2]  item      its id
-ARGV[3]  replaces  "" or the id of the item's run, which is replaced if it has ended
+ARGV[3]  replaces  ids, separated by spaces: the item's run is replaced if it is one and has ended
 ARGV[4]  entry     the new run, see plan_runs/lib/plan_runs
-ARGV[5]  spawn     "", or the request of tasks/lib/spawn if a running task starts the item
-ARGV[6]  on_full   as in tasks/enqueue
-ARGV[7...] groups  as in tasks/enqueue, with one task without a unique key
+ARGV[5]  order_version  of the plan, from before the caller found the item ready; "" for none
+ARGV[6]  spawn     "", or the request of tasks/lib/spawn if a running task starts the item
+ARGV[7]  on_full   as in tasks/enqueue
+ARGV[8...] groups  as in tasks/enqueue, with one task without a unique key
 
 Returns  {"started", id}  the item has this run, perhaps from a call whose reply was lost: nothing
                           was changed
          {"no-plan"}      the plan was deleted
          {"no-item"}      this incarnation of the item was removed
+         {"reordered"}    the item may no longer be ready: nothing was changed
          an error CANNOTORDER <why>: see limits/lib/ordered_keys, nothing was changed
          else as tasks/enqueue or tasks/spawn
 ]]
@@ -27,6 +29,8 @@ Returns  {"started", id}  the item has this run, perhaps from a call whose reply
 local refused = refuse_start(ARG.plan, ARG.item, ARG.replaces, ARG.entry)
   or read_only_error(ARG.on_full)
 if refused then return refused end
+local order_version = redis.call('HGET', KEYS[1] .. 'plan:' .. ARG.plan, 'order_version') or ''
+if order_version ~= ARG.order_version then return { 'reordered' } end
 local groups = read_groups(ARGV, ARG_INDEX.groups)
 
 local function create_run()

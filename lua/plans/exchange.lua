@@ -10,6 +10,7 @@ ARGV[4]  after      the position up to which the caller has read
 ARGV[5]  known      the last position of which the caller has heard
 ARGV[6]  delta      "" to read only
 ARGV[7]  edits      how many edits the delta has
+ARGV[8]  reorders   1 if the delta reopens an item or changes its `after`, else 0
 
 Returns  {status, id, generation, snapshot, its bytes, sealed: 0 | 1, last position, position read,
          {delta, ...}}
@@ -109,6 +110,7 @@ local refused = read_only_error()
 if refused then return refused end
 local has_read_all = position == last
 last = store_delta(ARG.delta)
+if ARG.reorders == '1' then redis.pcall('HINCRBY', plan.key, 'order_version', 1) end
 note_plan_change(ARG.name)
 if has_read_all then position = last end
 return reply('stored', page, position)

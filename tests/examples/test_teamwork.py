@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+import runpy
 import signal
 from pathlib import Path
 
 import pytest
 
 from coordq import Client
+from coordq.errors import TaskFailed
 from tests.fixtures.processes import NewSpawner
 from tests.pages import DOCS
 from tests.waiting import wait_until
@@ -56,3 +58,66 @@ def test_the_release_survives_kills_a_new_topology_and_a_new_item(
     (decision,) = client.memory.search_consensus("login")
     assert [vote.agent for vote in decision.dissent] == ["rex"]
     wait_until(lambda: len(client.memory.search(tags=["report"])) == 4)
+
+
+REWORK = DOCS / "examples/agents/rework.py"
+KILL_ONCE = """
+
+def kill_once(place):
+    import os, pathlib
+    with open("calls", "a") as calls:
+        print(place, file=calls)
+    if pathlib.Path("calls").read_text().split().count(place) == 1:
+        os.kill(os.getpid(), 9)
+
+
+async def send_back_and_die(*args):
+    await send_back(*args)
+    kill_once("edit")
+"""
+
+
+def start_rework(new_spawner: NewSpawner, client: Client, program: Path, text: str) -> None:
+    """Makes the plan of the guide, and starts a worker for a changed copy of the program."""
+    program.write_text(text)
+    runpy.run_path(str(REWORK))["make_plan"](client, "notes")
+    new_spawner(f'[groups.editors]\ntargets = ["{program.name}"]\n')
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ('"send back", send_back,', '"send back", send_back_and_die,'),
+        ("    return None", '    kill_once("step")'),
+        ("await asyncio.sleep(1)", 'feedback and kill_once("rewrite")'),
+    ],
+    ids=["between the edit and the end of its step", "after that step", "in the second draft"],
+)
+def test_the_rework_survives_a_kill(
+    new_spawner: NewSpawner, client: Client, tmp_path: Path, old: str, new: str
+) -> None:
+    """The draft is reopened once, and the second draft is shipped."""
+    text = REWORK.read_text().replace(old, new) + KILL_ONCE
+    start_rework(new_spawner, client, tmp_path / REWORK.name, text)
+
+    handle = client.plans.run("notes")
+    runs = handle.result(120)
+
+    assert client.tasks.result(runs["ship"]) == "Shipped after review-2: Notes with an example"
+    assert len((tmp_path / "calls").read_text().split()) == 2
+    names = [client.tasks.get(run).name for run in client.tasks.children(handle.id).values()]
+    assert sorted(names) == ["review", "review", "ship", "write", "write"]
+
+
+@pytest.mark.integration
+def test_a_draft_that_is_always_rejected_is_not_shipped(
+    new_spawner: NewSpawner, client: Client, tmp_path: Path
+) -> None:
+    """The plan fails after the last round."""
+    text = REWORK.read_text().replace("Notes with an example", "Other notes")
+    start_rework(new_spawner, client, tmp_path / REWORK.name, text)
+
+    with pytest.raises(TaskFailed, match="rejected 3 times"):
+        client.plans.run("notes").result(120)
+    assert client.plans.get("notes")["ship"].run is None

@@ -96,7 +96,9 @@ def create(cursor: PlanCursor, plan_id: str, options: PlanOptions) -> Call[PlanO
     return _call("plans/create", cursor, lambda reply: PlanOptions(*reply), *args)
 
 
-def exchange(cursor: PlanCursor, delta: bytes = b"", edits: int = 0) -> Call[DeltaPage]:
+def exchange(
+    cursor: PlanCursor, delta: bytes = b"", edits: int = 0, *, reorders: bool = False
+) -> Call[DeltaPage]:
     """Appends a delta, if one is given, and reads on from the cursor."""
 
     def read(reply: list[Any]) -> DeltaPage:
@@ -124,6 +126,7 @@ def exchange(cursor: PlanCursor, delta: bytes = b"", edits: int = 0) -> Call[Del
         "known": cursor.last,
         "delta": delta,
         "edits": edits,
+        "reorders": int(reorders),
     }
     return named_call("plans/exchange", cursor.shard, args, read)
 

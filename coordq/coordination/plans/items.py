@@ -137,6 +137,9 @@ class PlanItem(StateHandle):
     def update(self, **values: Any) -> None:
         """Changes attributes in one edit, which others see whole or not at all.
 
+        `status="todo"` reopens an item that has been started: once its run has ended, the item can
+        run again with its current arguments. Dependents that have not started wait for the new run.
+
         Args:
             **values: None restores the default of an attribute. `description` replaces the whole
                 text: of concurrent replacements one is kept and the others are conflicts, so use
@@ -146,7 +149,7 @@ class PlanItem(StateHandle):
                 `reads` is given again.
 
         Raises:
-            Conflict: It would change what runs, by whom or after what, while that is under way.
+            Conflict: The item has been started, and its run would ignore the change.
             InvalidInput: A value is not valid (`invalid-plan-edit`).
             NotFound: The plan has no such item (`plan-item-not-found`).
             PayloadTooLarge: The edit is larger than 256 KiB.

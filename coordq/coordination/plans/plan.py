@@ -8,6 +8,7 @@ import random
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
+from dataclasses import replace
 from datetime import datetime
 from textwrap import shorten
 from types import EllipsisType
@@ -33,14 +34,16 @@ from coordq.coordination.plans.replication.replicator import ChangeBuffer, Repli
 from coordq.coordination.plans.runs.claim_tasks import claim_args, claim_options
 from coordq.coordination.plans.runs.forecast import forecast_item
 from coordq.coordination.plans.runs.item_tasks import options_of
+from coordq.coordination.plans.runs.item_updates import next_start
 from coordq.coordination.plans.runs.model import (
     CLAIM_TASK,
     ENDED_STATUSES,
     FREE_STATUSES,
     ItemRun,
     ItemStart,
+    PlanReorderedError,
 )
-from coordq.coordination.plans.runs.readiness import find_obstacle, not_claimable
+from coordq.coordination.plans.runs.readiness import Blockers, find_obstacle, not_claimable
 from coordq.coordination.plans.runs.runner import ItemRuns
 from coordq.engine.api_base import AsyncAPIBase
 from coordq.engine.async_concurrency import result_of
@@ -127,6 +130,8 @@ class AsyncPlan(PlanView, AsyncAPIBase):
         Raises:
             CoordqError: The errors of `sync`.
         """
+        await self._call(self._replicator.catch_up)
+        await self._call(self._replicator.follower.follow)  # finds the edits that runs have missed
         await self._call(self._replicator.report_all)
         return await storage.read_conflicts(self._engine, self._replicator.exchange.cursor)
 
@@ -220,13 +225,15 @@ class AsyncPlan(PlanView, AsyncAPIBase):
             CoordqError: The errors of `sync` and `client.tasks.enqueue`. After any error it is
                 safe to repeat the call.
         """
-        fields, run, start = await self._prepare_start(item, again=again)
-        if run and not start.replaces:
-            return AsyncTaskHandle(self._client.tasks, EnqueueResult(run.id, created=False))
-        self._check_ready(start.item, None, again=again)
-        result = await self._start_item(fields, options, start)
-        await self._started_run(start.item, result)
-        return AsyncTaskHandle(self._client.tasks, result)
+        while True:
+            fields, run, start = await self._prepare_start(item, again=again)
+            if run:
+                return AsyncTaskHandle(self._client.tasks, EnqueueResult(run.id, created=False))
+            self._check_ready(start.item, None, again=again)
+            with suppress(PlanReorderedError):
+                result = await self._start_item(fields, options, start)
+                await self._started_run(start.item, result)
+                return AsyncTaskHandle(self._client.tasks, result)
 
     async def claim(
         self,
@@ -358,16 +365,19 @@ class AsyncPlan(PlanView, AsyncAPIBase):
     async def _claim_item(
         self, item: str | PlanItem, me: Claimant, *, again: bool
     ) -> AsyncClaimedTask | None:
-        fields, run, start = await self._prepare_start(item, again=again)
-        name = start.item
-        if run and not (run.is_claim or start.replaces):
-            raise not_claimable(name)
-        self._check_ready(name, me, again=again)
-        if run is None or start.replaces:
-            options = claim_options(fields, self._shards)
-            args = claim_args(fields, self.name)
-            request = self._runs.task_request(CLAIM_TASK, args, options)
-            run = await self._started_run(name, await self._runs.start_task(start, request))
+        name = item_id(item)
+        run = None
+        while run is None:
+            fields, run, start = await self._prepare_start(item, again=again)
+            if run and not run.is_claim:
+                raise not_claimable(name)
+            self._check_ready(name, me, again=again)
+            if run is None:
+                options = claim_options(fields, self._shards)
+                args = claim_args(fields, self.name)
+                request = self._runs.task_request(CLAIM_TASK, args, options)
+                with suppress(PlanReorderedError):
+                    run = await self._started_run(name, await self._runs.start_task(start, request))
         held = await self._runs.claim(run, me.name, me.lease_ms) if run.is_claim else None
         with suppress(CoordqError):  # the caller may have the claim, and the item follows later
             await self._follow([name])
@@ -376,19 +386,27 @@ class AsyncPlan(PlanView, AsyncAPIBase):
     async def _prepare_start(
         self, item: str | PlanItem, *, again: bool
     ) -> tuple[dict[str, Any], ItemRun | None, ItemStart]:
-        """Syncs, and returns an item's `to_dict()`, its run, and the `ItemStart` for a new run."""
+        """Syncs, and returns an item's `to_dict()`, the run that it keeps, and a new start."""
         if type(again) is not bool:
             raise InvalidOption(f"again={again!r} must be True or False.", option="again")
         while True:
             added_by = self._added_by(item)
+            self._replicator.check_online()
+            if self.unsent:  # or these edits would outdate the version
+                await self._call(self._replicator.sync)
+            order_version = await self._runs.order_version()
             await self._call(self._replicator.sync)
             name = self[item].id
-            run = (await self._follow([name, *self[item].after])).get(name)
+            earlier = {*self[item].after, *Blockers(self).of(name)}
+            run = (await self._follow([name, *earlier])).get(name)
             with self._replica.lock:
                 # Only an incarnation that was here before the sync is sure to be in Redis.
                 if sent := added_by & self._added_by(name):
-                    replaces = run.id if run and again and run.status in ENDED_STATUSES else ""
-                    return self[name].to_dict(), run, ItemStart(name, min(sent), replaces)
+                    state = self._replica.generation.item(name)
+                    start = next_start(state, min(sent), order_version)
+                    if run and again and run.status in ENDED_STATUSES:
+                        return self[name].to_dict(), None, replace(start, replaces=run.id)
+                    return self[name].to_dict(), run, start
 
     def _added_by(self, item: str | PlanItem) -> AbstractSet[str]:
         with self._replica.lock:
@@ -454,7 +472,7 @@ class AsyncPlan(PlanView, AsyncAPIBase):
 
         This also happens when a plan is opened, and every second while any replica is open. The
         status is queued, running, blocked, done, failed or cancelled; progress moves in steps of 5.
-        The run overwrites manual edits of what it sets, until `detach`.
+        The run overwrites manual edits of the progress, until `detach`.
 
         Raises:
             RedisUnreachable: Redis cannot be reached.

@@ -20,7 +20,7 @@ from coordq.coordination.plans.progress import (
 from coordq.coordination.plans.replication import storage
 from coordq.coordination.plans.replication.stored_plan import first_cursor, new_replica
 from coordq.coordination.plans.runs.forecast import forecast_item, with_task
-from coordq.coordination.plans.runs.item_updates import copy_run, has_item
+from coordq.coordination.plans.runs.item_updates import copy_run, is_followed, late_edits
 from coordq.coordination.plans.runs.model import ENDED_STATUSES, ItemRun
 from coordq.coordination.plans.runs.runner import ItemRuns
 from coordq.engine import keys
@@ -84,9 +84,12 @@ async def read_copy(engine: AsyncEngine, name: str) -> AsyncPlanCopy:
     def merge() -> AsyncPlanCopy:
         replica = new_replica("reader", stored.snapshot, options.window_ms)
         replica.merge(stored.deltas)
-        own = {item: run for item, run in runs.items() if has_item(replica, run)}
-        for item, run in own.items():
+        for item, run in runs.items():
+            # A run that the item does not name yet may be newer than the edits that were loaded.
+            if replica.generation.item(item).value("run") == run.id:
+                replica.add_late_edits(late_edits(replica, run))
             copy_run(replica, item, run)
+        own = {item: run for item, run in runs.items() if is_followed(replica, run)}
         replica.read_only = "it is a copy; use `client.plans.open` to edit the plan"
         return AsyncPlanCopy(engine, replica, stored.cursor, own)
 

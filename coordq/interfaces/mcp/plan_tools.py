@@ -18,7 +18,7 @@ from coordq.coordination.plans.crdt.replica import Replica
 from coordq.coordination.plans.items import STATUSES
 from coordq.coordination.plans.plan_view import PlanView
 from coordq.coordination.plans.runs.model import ENDED_STATUSES, FREE_STATUSES
-from coordq.coordination.plans.runs.readiness import find_obstacle, waits_for
+from coordq.coordination.plans.runs.readiness import find_obstacle, waiting_items
 from coordq.errors import Conflict, CoordqError, InvalidInput, NotFound
 from coordq.interfaces.masking import item_task_name, mask_edits, mask_item_arguments
 from coordq.interfaces.mcp.context import ToolContext
@@ -53,9 +53,11 @@ async def plan_show(
     if not plan:
         return {"plans": [summary.name for summary in await ctx.client.plans.list()]}
     copy = await ctx.client.plans.get(plan)
+    waiting = waiting_items(copy)
     if item:
         return without_empty(
             **await _masked_fields(ctx, copy[item]),
+            waits_for=waiting.get(item),
             outcome=await _outcome(ctx, copy[item]),
         )
     items = copy.items()
@@ -67,7 +69,10 @@ async def plan_show(
         next_offset=end if len(chosen) > end else None,
         conflicts=[_fields(one, _CONFLICT_FIELDS) for one in conflicts[-CONFLICTS_SHOWN:]],
     )
-    answer["items"] = [_fields(entry, _SUMMARY_FIELDS) for entry in chosen[offset:end]]
+    answer["items"] = [
+        _fields(entry, _SUMMARY_FIELDS) | without_empty(waits_for=waiting.get(entry.id))
+        for entry in chosen[offset:end]
+    ]
     return answer
 
 
@@ -138,14 +143,13 @@ async def _edit_and_start(
     async with replica:
         _check_after(replica, items)
         await check_edit(ctx.policy, replica, items)
-        statuses = _new_statuses_of_started_items(replica, items)
-        replica.update(items)
-        for name, status in statuses.items():
-            await replica.detach(name)  # or the run would overwrite the status
-            fresh = {"assignee": None, "progress": 0} if status == "todo" else {}
-            if replica[name].is_assigned:
-                fresh.pop("assignee", None)
-            replica[name].update(status=status, **fresh)
+        try:
+            replica.update(items)
+        except Conflict as error:
+            if "id" not in error.facts:
+                raise
+            hint = "With these tools, a task ends with task_finish, task_fail or task_cancel."
+            raise Conflict(f"{error.message} {hint}") from error
         await replica.sync()
         started = {}
         refused = {}
@@ -192,27 +196,6 @@ def _check_after(plan: PlanView, items: Mapping[str, Mapping[str, Any] | None]) 
                 )
 
 
-def _new_statuses_of_started_items(plan: AsyncPlan, items: Mapping[str, Any]) -> dict[str, str]:
-    """Returns the new statuses of items that have a run.
-
-    Raises Conflict if such a run has not ended.
-    """
-    statuses = {}
-    for name, fields in items.items():
-        item = plan.get(name)
-        if not item or not item.run or not fields:
-            continue
-        if fields.get("status", item.status) == item.status:
-            continue
-        if item.status not in ENDED_STATUSES:
-            raise Conflict(
-                f"Item {name!r} is {item.status}, and gets its status from task {item.run}. End "
-                "that with task_finish, task_fail or task_cancel. Nothing was changed."
-            )
-        statuses[name] = fields["status"]
-    return statuses
-
-
 async def claim_item(
     ctx: ToolContext, me: AgentView, plan: str, item: str, *, lease: float, wait: float
 ) -> tuple[AsyncClaimedTask | None, Answer]:
@@ -238,7 +221,8 @@ async def claim_item(
             outcomes = {entry.id: await _outcome(ctx, entry) for entry in earlier}
             return task, without_empty(item=fields, earlier_items=outcomes)
         left = [entry.id for entry in replica if entry.status not in {"done", "cancelled"}]
-        left.sort(key=lambda name: bool(waits_for(replica, name)))  # the causes first
+        waiting = waiting_items(replica)
+        left.sort(key=lambda name: name in waiting)  # the causes first
         shown = [item] if item else left[:REASONS_SHOWN]
         return None, without_empty(
             note="No item is free for you now." if left else "No item is left to do.",

@@ -44,6 +44,7 @@ _BREAKER_EVENTS: Final = {"open": "opened", "half-open": "half-open", "closed": 
 _CONFLICTS: Final = (
     "concurrent-write",
     "not-repeated",
+    "late-edit",
     "stale-read",
     "dependency-cycle",
     "similar",

@@ -1,7 +1,7 @@
 --[[
 plan_runs/lib/plan_runs: which task, its run, was started for an item of a plan.
 
-  HASH plan-runs:<plan>    item:<item> -> "<id> <name> <estimate_ms> <incarnation>"
+  HASH plan-runs:<plan>    item:<item> -> "<id> <name> <estimate_ms> <work> <incarnation>"
                            <id>        -> "" until it has ended, see store_plan_outcome of
                                        tasks/lib/finalize_task
                            cost:<id>   -> the units that it has spent, see plan_runs/lib/run_cost
@@ -11,7 +11,7 @@ plan_runs/lib/plan_runs: which task, its run, was started for an item of a plan.
     was removed; expires
 
 An incarnation is the id of an edit that added the item. It tells the item from an earlier or later
-one with its id.
+one with its id. <work> has hashes of the fields with which the item was started.
 
 A run is on the shard of its plan, so one script makes both it and its entry. Entries live as long
 as the plan: they prevent a second start and give the outcome after the run's own record has
@@ -42,12 +42,12 @@ local function removed_key(item, entry)
 end
 
 -- Returns the reply to a start that must not make a run, or nil. An item that has a run only gets
--- another if that has ended, and `replaces` is its id.
+-- another if that has ended, and `replaces` has its id.
 local function refuse_start(plan, item, replaces, entry)
   if redis.call('EXISTS', KEYS[1] .. 'plan:' .. plan) == 0 then return { 'no-plan' } end
   if redis.call('EXISTS', removed_key(item, entry)) == 1 then return { 'no-item' } end
   local id = run_of(plan, item)
-  if id and (replaces == '' or id ~= replaces or is_unfinished(id)) then
+  if id and (replaces == '' or not string.find(replaces, id, 1, true) or is_unfinished(id)) then
     return { 'started', id }
   end
   -- a key of another type fails here, before anything is written

@@ -145,14 +145,15 @@ def test_an_item_waits_for_the_run_before_it_whatever_an_edit_says(fleet: PlanFl
     """After a failover, replicas restore "done" for a run that has to be repeated."""
     plan = fleet.open("ada")
     plan.update({"first": {"task": "unserved"}, "next": {"task": "build", "after": ["first"]}})
-    plan.start("first")
+    run = plan.start("first")
     handle = fleet.client.plans.run("p")
 
     with InProcessWorker(fleet.client, agent):
         wait_until(lambda: handle.get().progress)
         for _ in range(500):
-            plan["first"].update(status="running")
-            plan["first"].update(status="done")
+            with plan._replica.acting_as(f"task:{run.id}"):  # an agent's edit would be rejected
+                plan["first"].update(status="running")
+                plan["first"].update(status="done")
             plan.sync()
         assert fleet.client.tasks.children(handle.id) == {}
 

@@ -36,13 +36,16 @@ async def pay(ctx: Context, name: str) -> None:
 
 @agent.task(max_attempts=1)
 async def work(ctx: Context, name: str) -> str | None:
-    """An item. By its name, it may wait for a signal or add another one."""
+    """An item. By its name, it may wait for a signal or edit the plan."""
     if name.startswith("held"):
         await ctx.wait_signal("go")
     await ctx.step("pay", pay, ctx, name)
     if name == "adds":
         async with await ctx.client.plans.open("release", me="worker") as plan:
             plan.add("added", **item("added"))
+    if name == "review" and worked.count(name) < 3:
+        async with await ctx.client.plans.open("release", me="worker") as plan:
+            plan.update({"draft": {"status": "todo"}, "review": {"status": "todo"}})
     return ctx.tenant
 
 
@@ -396,3 +399,16 @@ def test_a_worker_without_loro_leaves_the_plan_to_others(
         wait_until(lambda: "coordq[plans]" in client.tasks.why(handle.id))
 
     assert handle.result(WITHOUT_POLLING_S)
+
+
+def test_a_review_sends_the_draft_and_itself_back(client: Client) -> None:
+    """It does so twice, just before its end. The draft is reopened after the plan's end too."""
+    edit(client, draft=item("draft"), review=item("review", "draft"), ship=item("ship", "review"))
+
+    client.plans.run("release").result(WITHOUT_POLLING_S)
+    assert worked == ["draft", "review"] * 3 + ["ship"]
+
+    worked.clear()
+    edit(client, draft=item("again", status="todo"), mail=item("mail", "ship", priority="high"))
+    client.plans.run("release").result(WITHOUT_POLLING_S)
+    assert worked == ["again", "mail"]

@@ -210,10 +210,15 @@ def test_following_makes_few_edits_and_no_conflicts(client: Client, plan: Plan) 
 def test_the_task_decides_until_the_item_is_detached(client: Client, plan: Plan) -> None:
     """An edit that arrives late cannot leave a finished item running for ever."""
     plan.add("a", task="build")
+    plan.sync()
+    late = client.plans.open("release", me="cy")
+    late.go_offline()
     end(client, plan.start("a").id, "succeeded")
     assert followed(plan)[0] == followed(plan)[0] == "done"
-    plan["a"].update(status="running")
-    plan.sync()
+    for _ in range(20):  # so that its status wins the merge
+        late.counter("ticks").add()
+    late["a"].update(status="running")
+    late.close()
     assert followed(plan)[0] == "done"
 
     assert (plan.detach("a"), plan.detach("a")) == (True, False)

@@ -11,7 +11,13 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from coordq.coordination.plans.crdt.edits import both_from_tasks, hash_of, shortened, to_json
+from coordq.coordination.plans.crdt.edits import (
+    SUPERSEDED,
+    both_from_tasks,
+    hash_of,
+    shortened,
+    to_json,
+)
 from coordq.coordination.plans.crdt.generation import PlanGeneration
 from coordq.coordination.plans.crdt.item_state import IN_SNAPSHOT, AppliedWrite
 from coordq.coordination.plans.model import PlanConflict
@@ -102,7 +108,7 @@ class LostWrites:
         for new in (write for item in items for write in self._unchecked.pop(item)):
             if new.write.action == "conflict":
                 self._note(new, new)  # `rebase.py` has put both sides into this write
-            elif not new.write.field.startswith("reads."):
+            elif not new.write.field.startswith(("reads.", SUPERSEDED)):
                 self._check_write(new)
 
     def _check_write(self, new: AppliedWrite) -> None:
@@ -163,6 +169,11 @@ class LostWrites:
             return
         if kept.write.removes_item and lost.by.startswith("task:"):
             return  # nobody has lost anything but a copy of the state of a task
+        is_cleared = "unset" in {lost.write.action, kept.write.action}
+        if lost.write.field in {"status", "run", "progress"} or is_cleared:
+            state = self._generation.item(lost.write.item)
+            if state.status_after(lost.run or kept_by.removeprefix("task:")):
+                return  # a reopening takes effect whichever write is kept
         key = _key(lost)
         if key not in self._pairs:
             self._new.append(key)

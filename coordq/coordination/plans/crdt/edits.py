@@ -23,6 +23,8 @@ DEPTH_MAX: Final = 32
 AMOUNT_MAX: Final = 2**53
 TIME_MAX_MS: Final = 2**47
 SHARED_KINDS: Final = ("register", "map", "set", "counter")
+SUPERSEDED: Final = "superseded."
+"""With the id of a run, the field for the status that replaces its outcome; see `rework.py`."""
 _SHOWN_MAX: Final = 4096
 
 to_json: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), sort_keys=True).encode
@@ -212,6 +214,8 @@ def _broken_rule(write: FieldWrite) -> str | None:
         wanted = "text"
     elif action == "conflict":
         valid = has_shape(value, {"kept": object, "lost": object, "kept_by": str})
+    elif field.startswith(SUPERSEDED):
+        valid = action == "unset" or (action == "set" and _is_name(value))
     else:
         known = field in FIELD_RULES or field == "exists"
         valid = action in {"set", "unset"} and (known or field.startswith(("fields.", "reads.")))

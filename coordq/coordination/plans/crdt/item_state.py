@@ -22,6 +22,7 @@ from coordq.base.json_fields import read_json
 from coordq.base.untrusted_data import check_shape
 from coordq.coordination.plans.crdt.dependencies import DependencySet
 from coordq.coordination.plans.crdt.edits import (
+    SUPERSEDED,
     FieldWrite,
     check_origin,
     check_write,
@@ -31,6 +32,7 @@ from coordq.coordination.plans.crdt.edits import (
 )
 from coordq.coordination.plans.crdt.loro_document import EditPosition
 from coordq.coordination.plans.model import PlanChange
+from coordq.coordination.plans.runs.model import ENDED_STATUSES
 
 HISTORY_KEPT: Final = 20
 """The latest changes of an item that survive a trim, beside the last write of each field."""
@@ -48,6 +50,11 @@ class AppliedWrite(NamedTuple):
     edit: str
     by: str
     at_ms: int
+
+    @property
+    def run(self) -> str:
+        """The id of the run whose state the write copies; "" for a write of an agent."""
+        return self.by.removeprefix("task:") if self.by.startswith("task:") else ""
 
     def change(self) -> PlanChange:
         """The write as users see it."""
@@ -118,7 +125,20 @@ class ItemState:
             total = self.counters.get(field, 0)
             return int(total) if total.denominator == 1 else float(total)
         current = self.current(field)
+        if field == "status" and current and current.write.value in ENDED_STATUSES:
+            # A late copy of an outcome must not make a reopened item look done, even briefly.
+            return self.status_after(current.run) or current.write.value
         return deepcopy(current.write.value if current else default)
+
+    def status_after(self, run: str) -> str | None:
+        """The status with which an agent has superseded a run, or None."""
+        current = self.current(SUPERSEDED + run)
+        return current.write.value if current else None
+
+    def is_from_run(self, field: str) -> bool:
+        """Whether the value of a field was copied from a run."""
+        current = self.current(field)
+        return bool(current and current.run)
 
     @property
     def is_assigned(self) -> bool:

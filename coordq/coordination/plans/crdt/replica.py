@@ -37,13 +37,13 @@ from coordq.coordination.plans.crdt.rebase import (
     precondition,
     repeated,
 )
+from coordq.coordination.plans.crdt.rework import reorders_items, rework_writes
 from coordq.coordination.plans.crdt.snapshot import PlanSnapshot, read_snapshot
 from coordq.coordination.plans.model import PlanChange, PlanConflict
 from coordq.coordination.plans.plan_view import PlanView
 from coordq.coordination.plans.similar_titles import SimilarTitles
 from coordq.errors import (
     ClientClosed,
-    Conflict,
     InvalidInput,
     PayloadTooLarge,
     Refused,
@@ -67,6 +67,8 @@ class OutgoingDelta(NamedTuple):
     data: bytes
     upto: int
     edits: int
+    reorders: bool = True
+    """Whether the delta may make an item wait that was ready before."""
 
 
 def _copied(conflict: PlanConflict) -> PlanConflict:
@@ -119,6 +121,7 @@ class Replica:
         self._conflicts: deque[PlanConflict] = deque(maxlen=RECENT_MAX)
         self._reported: dict[str, None] = {}
         """The ids of the conflicts that were reported, the most recently seen one last."""
+        self._late_edits: dict[tuple[str, str], PlanConflict] = {}
         self._titles: SimilarTitles | None = None
         self._titles_due: set[str] = set()
         self._use(self._new_generation(read_snapshot(snapshot)))
@@ -222,6 +225,8 @@ class Replica:
             writes = [write for state, write in checked if self._is_change(state, write)]
             if not writes:
                 return
+            if not self.me.startswith("task:"):
+                writes = [*writes, *rework_writes(states, writes)]
             number = self.last_number + 1
             text = PlanEdit(self.writer, number, self.me, self._now_ms(), writes).text()
             if (size := len(text.encode())) > EDIT_BYTES_MAX:
@@ -239,14 +244,15 @@ class Replica:
                 self.on_edit()
 
     def _is_change(self, state: ItemState, write: FieldWrite) -> bool:
-        """Whether a write changes anything. Raises Conflict if it comes too late for a run."""
+        """Whether a write changes anything."""
         if not state.exists:
             return True
         if self.me.startswith("task:"):
             return not state.has(write)
+        if write.field == "status":  # the stored value may be the outcome of a superseded run
+            return bool(write.value != state.value("status"))
         if state.has(write):  # choosing the agent that happened to run it last is a change
             return write.field == "assignee" and bool(write.value) and not state.is_assigned
-        _check_not_started(state, write.field.partition(".")[0])
         return True
 
     def _commit(self, edit: PlanEdit, text: str) -> None:
@@ -294,7 +300,8 @@ class Replica:
             until = {text_peer: end for own in batch for text_peer, end in own.first_texts.items()}
             until[peer] = batch[-1].counters[1]
             data = self.generation.delta({peer: batch[0].counters[0]}, until)
-            return OutgoingDelta(data, batch[-1].serial, len(batch))
+            reorders = any(reorders_items(own.edit) for own in batch)
+            return OutgoingDelta(data, batch[-1].serial, len(batch), reorders)
 
     def _mark_sent(self, edits: Iterable[OwnEdit]) -> None:
         for own in edits:
@@ -440,6 +447,12 @@ class Replica:
                 self._conflicts.append(conflict)
             self._reported[conflict.id] = self._reported.pop(conflict.id, None)
 
+    def add_late_edits(self, conflicts: Sequence[PlanConflict]) -> None:
+        """Records the edits that runs have missed, which the edits alone do not reveal."""
+        with self.lock:
+            self._late_edits |= {(late.item, late.field): late for late in conflicts}
+            self._report(conflicts)
+
     def conflicts(self) -> list[PlanConflict]:
         """The lost writes, then the stale reads, cycles and similar titles that there are now."""
         with self.lock:
@@ -449,7 +462,8 @@ class Replica:
             waiting = {name for name, line in lines.items() if b'["after",' in line}
             waiting |= {applied.write.item for applied in log if applied.write.field == "after"}
             cycles = dependency_cycles(self.generation, waiting)
-            conflicts = (*self._lost.all(), *self.stale_reads(), *cycles, *self._similar_titles())
+            lost = (*self._lost.all(), *self._late_edits.values())
+            conflicts = (*lost, *self.stale_reads(), *cycles, *self._similar_titles())
             return [_copied(conflict) for conflict in conflicts]
 
     def stale_reads(self) -> list[PlanConflict]:
@@ -482,18 +496,3 @@ class Replica:
         page = [due.pop() for _ in range(min(limit or len(due), len(due)))]
         self._titles.refresh(map(self.generation.item, page))
         return [] if due else self._titles.hints()
-
-
-def _check_not_started(state: ItemState, field: str) -> None:
-    """Raises Conflict if an item has an unfinished run, which has taken this field already."""
-    if not state.current("run") or state.value("status") not in {"queued", "running", "blocked"}:
-        return
-    taken = {"task", "args", "options"}
-    if state.current("task"):  # each claim looks at these anew
-        taken |= {"assignee", "role", "capabilities", "after"}
-    if field in taken:
-        raise Conflict(
-            f"Item {state.name!r} has been started, so its {field} cannot change. Cancel its run, "
-            "refresh the plan, make the change, and start or claim it with again=True.",
-            item=state.name,
-        )

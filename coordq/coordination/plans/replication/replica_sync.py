@@ -71,7 +71,8 @@ class ReplicaSync:
         if self.cursor.is_sealed:
             page = await self._engine.run(calls.exchange(self.cursor))
         elif batch := self.replica.outgoing():
-            page = await self._engine.run(calls.exchange(self.cursor, batch.data, batch.edits))
+            call = calls.exchange(self.cursor, batch.data, batch.edits, reorders=batch.reorders)
+            page = await self._engine.run(call)
             if page.status == "stored":
                 self.replica.acknowledge(batch.upto)
                 self._stream_bytes += len(batch.data)
@@ -106,7 +107,8 @@ class ReplicaSync:
             of_others: Also stores the rest, in case their writers have died.
         """
         for conflict in self.replica.take_conflicts(own_items=not of_others):
-            if self.me in (conflict.kept_by, conflict.lost_by):
+            # The author of a late edit may have closed the plan without hearing of the run.
+            if self.me in (conflict.kept_by, conflict.lost_by) or conflict.kind == "late-edit":
                 self._own_conflicts[conflict.id] = conflict
             else:
                 self._other_conflicts[conflict.id] = conflict

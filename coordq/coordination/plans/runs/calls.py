@@ -8,7 +8,13 @@ from typing import Any, Final, NamedTuple
 
 from coordq.base.ids import is_id, shard_of
 from coordq.base.untrusted_data import read_each, read_ms
-from coordq.coordination.plans.runs.model import ItemRun, ItemStart, LastDriver, RunStatus
+from coordq.coordination.plans.runs.model import (
+    ItemRun,
+    ItemStart,
+    LastDriver,
+    PlanReorderedError,
+    RunStatus,
+)
 from coordq.coordination.plans.shared_values import item_not_found
 from coordq.engine.call import Call
 from coordq.engine.codes import FLAG, STATE
@@ -37,15 +43,16 @@ class _RunEntry(NamedTuple):
     id: str
     name: str
     estimate_ms: int
+    work: tuple[str, ...]
     incarnation: str
 
     def encode(self) -> str:
-        return f"{self.id} {self.name} {self.estimate_ms} {self.incarnation}"
+        return " ".join((self.id, self.name, str(self.estimate_ms), *self.work, self.incarnation))
 
     @classmethod
     def decode(cls, stored: bytes) -> _RunEntry:
-        run_id, name, estimate_ms, incarnation = stored.decode().split(" ")
-        return cls(run_id, name, read_ms(estimate_ms), incarnation)
+        run_id, name, estimate_ms, *work, incarnation = stored.decode().split(" ")
+        return cls(run_id, name, read_ms(estimate_ms), tuple(work), incarnation)
 
 
 class _RunState(NamedTuple):
@@ -67,19 +74,21 @@ def start_task(
         enqueue: Its first argument is the request of a spawn, or "" if the task has no parent.
     """
     spec = request.template.spec
-    entry = _RunEntry(request.id, spec.name, spec.estimate_ms, start.incarnation)
+    entry = _RunEntry(request.id, spec.name, spec.estimate_ms, start.work, start.incarnation)
 
     def read(reply: Any) -> EnqueueResult:
         if reply[0] == b"no-plan":
             raise _plan_deleted(plan)
         if reply[0] == b"no-item":
             raise item_not_found(start.item)
+        if reply[0] == b"reordered":
+            raise PlanReorderedError
         if reply[0] == b"started":
             run_id = reply[1].decode(errors="replace")
             return EnqueueResult(run_id, created=run_id == request.id)
         return enqueue.read(reply)
 
-    args = (plan, start.item, start.replaces, entry.encode(), *enqueue.args)
+    args = (plan, start.item, start.replaces, entry.encode(), start.order_version, *enqueue.args)
     return Call("plan_runs/start_task", shard_of(request.id), args, read)
 
 
@@ -113,6 +122,7 @@ def _read_run(shard: int, item: bytes, *row: bytes) -> ItemRun:
         name=entry.name,
         estimate_ms=entry.estimate_ms,
         incarnation=entry.incarnation,
+        work=entry.work,
         status=state.status,
         worker=state.worker,
         since_ms=state.since_ms,

@@ -21,8 +21,8 @@ from coordq.base.blocking_waits import waiting
 from coordq.base.ids import created_ms, is_id
 from coordq.coordination.plans.runs import calls
 from coordq.coordination.plans.runs.driver_handover import DriverHandover
-from coordq.coordination.plans.runs.item_updates import is_ended_by_hand
-from coordq.coordination.plans.runs.model import ItemRun, ItemStart
+from coordq.coordination.plans.runs.item_updates import is_ended_by_hand, next_start
+from coordq.coordination.plans.runs.model import ItemRun, ItemStart, PlanReorderedError
 from coordq.coordination.plans.runs.outlook import PlanOutlook, classify_items
 from coordq.errors import (
     Conflict,
@@ -100,10 +100,11 @@ class _PlanDriver:
         while clock.monotonic() < self._ends_at:
             if not (self._refused or self._without_room):  # any change since may have resolved them
                 changes = await self._count_changes()
+            order_version = await self._runs.order_version()
             await self._plan.refresh()
             await self._plan.sync()  # afterwards, for the items that a task has added at its end
             await self._free_lost_items()
-            outlook = await self._start_ready()
+            outlook = await self._start_ready(order_version)
             if outlook is None or await self._repeat_unsuccessful(outlook):
                 continue
             self._ctx._report_progress(outlook.progress())
@@ -179,17 +180,18 @@ class _PlanDriver:
         await self._plan.start(run.item, again=True, **_WITHOUT_WAITING)
         return True
 
-    async def _start_ready(self) -> PlanOutlook | None:
+    async def _start_ready(self, order_version: bytes) -> PlanOutlook | None:
         """Starts a page of the ready items. Returns the outlook only if there were none."""
         plan = self._plan
         with plan._replica.lock:
             outlook = classify_items(plan, self._refused)
             ready = [name for name in outlook.ready if name not in self._without_room]
             ready.sort(key=lambda name: PRIORITIES.index(plan[name].priority))
-            starts = [
-                (plan[name].to_dict(), ItemStart(name, min(plan._added_by(name))))
-                for name in ready[:STARTS_PER_ROUND]
-            ]
+            starts = []
+            for name in ready[:STARTS_PER_ROUND]:
+                state = plan._replica.generation.item(name)
+                start = next_start(state, min(state.added_by), order_version)
+                starts.append((plan[name].to_dict(), start))
             predecessors = {start.item: set(plan[start.item].after) for _, start in starts}
         all_predecessors = set[str]().union(*predecessors.values())
         unfinished = await self._find_unfinished(all_predecessors)
@@ -199,6 +201,8 @@ class _PlanDriver:
             try:
                 with suppress_errors("plan-item-not-found"):
                     await self._start(fields, start)
+            except PlanReorderedError:
+                break
             except QueueFull:
                 self._without_room.add(start.item)
             except InvalidInput as error:
@@ -278,4 +282,4 @@ class _PlanDriver:
         with suppress(NotFound):
             error = (await client.tasks.get(run_id, load_blobs=False)).error or {}
             return str(error.get("message"))
-        return "its record is gone, so only again=True repeats it"
+        return "its record is gone, so only again=True or the status todo repeats it"

@@ -11,7 +11,14 @@ from collections.abc import Collection
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from coordq.coordination.plans.runs.item_updates import copy_run, fields_to_change, has_item
+from coordq.coordination.plans.runs.item_updates import (
+    copy_run,
+    fields_to_change,
+    has_item,
+    is_followed,
+    is_superseded,
+    late_edits,
+)
 from coordq.coordination.plans.runs.model import FOLLOWED_FIELDS, ItemRun
 from coordq.coordination.plans.runs.runner import READ_MAX, ItemRuns
 from coordq.engine.call import chunks
@@ -91,14 +98,20 @@ class RunFollower:
                 item not in plan or fields_to_change(self._replica, item, runs.get(item))
                 for item in items
             )
-        if differs or not all(map(self._has_item, runs.values())):
+        has_late_edits = any(late_edits(self._replica, run) for run in runs.values())
+        if differs or has_late_edits or not all(map(self._has_item, runs.values())):
             await self._replicator.catch_up()  # another replica may have made the edit
             for run in runs.values():
+                if run.status == "queued" and is_superseded(self._replica, run):
+                    await self.runs.cancel_claim(run)  # no worker would ever end a free claim
                 # An item is sent before its start, so one that is missing now was removed.
                 if not (self._has_item(run) or self._replica.is_removal_unsent(run.item)):
                     with suppress(RedisFull):
                         await self.runs.forget(run)
+            known_runs = runs  # the replica now has all edits from before their starts
             runs = await self.runs.get(items)
+            for run in known_runs.values():
+                self._replica.add_late_edits(late_edits(self._replica, run))
             for item in items:
                 # Only the task that runs the plan can tell whether such an item is needed again.
                 if item in runs or not await self._lost_run_that_finished(item):
@@ -108,7 +121,7 @@ class RunFollower:
             item for item in items if item not in runs or (item in own and own[item].is_final)
         }
         self._started -= {item for item in items if item not in runs and item not in plan}
-        return own
+        return {item: run for item, run in own.items() if is_followed(self._replica, run)}
 
     async def reopen_lost(self, items: Collection[str]) -> None:
         """Lets those items be done again whose runs are lost, with their results and messages."""

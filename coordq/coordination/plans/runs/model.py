@@ -2,14 +2,26 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final, Literal
 
 from coordq.work.tasks.progress import Progress
 
 RunStatus = Literal["queued", "running", "blocked", "done", "failed", "cancelled"]
 
-FOLLOWED_FIELDS: Final = frozenset({"exists", "run", "status", "progress", "assignee"})
+START_FIELDS: Final = (
+    "task",
+    "args",
+    "options",
+    "after",
+    "assignee",
+    "role",
+    "capabilities",
+    "priority",
+    "status",
+)
+"""The fields that decide a start, in the order of the hashes that are stored with its run."""
+FOLLOWED_FIELDS: Final = frozenset({"exists", "run", "progress", *START_FIELDS})
 ENDED_STATUSES: Final = ("done", "failed", "cancelled")
 FREE_STATUSES: Final = ("todo", "queued")
 """The statuses of an item that nobody has begun, or that was given back."""
@@ -26,7 +38,16 @@ class ItemStart:
     item: str
     incarnation: str
     replaces: str = ""
-    """The id of its last run, which is replaced if it has ended."""
+    """Ids, separated by spaces. The item's run is replaced if it is among them and has ended."""
+    # The id of a child task is derived from the repr, and must be the same in a repeated start.
+    work: tuple[str, ...] = field(default=(), repr=False)
+    """The hashes of the item's START_FIELDS."""
+    order_version: bytes = field(default=b"", repr=False)
+    """From `ItemRuns.order_version`, read before the sync after which the item was ready."""
+
+
+class PlanReorderedError(Exception):
+    """A start was rejected because of a new edit. The caller syncs, and decides again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +84,8 @@ class ItemRun:
     cost: float = 0
     """The units that the task had reported when it last stopped."""
     was_cancelled_with_parent: bool = False
+    work: tuple[str, ...] = ()
+    """As in `ItemStart`."""
 
     @property
     def is_claim(self) -> bool:

@@ -8,6 +8,7 @@ from typing import Final
 
 from coordq.base.wording import join_names
 from coordq.coordination.plans.plan_view import PlanView
+from coordq.coordination.plans.runs.readiness import Blockers
 from coordq.work.tasks.progress import Progress, make_progress
 
 NAMED_MAX: Final = 5
@@ -29,7 +30,7 @@ class PlanOutlook:
     failed: dict[str, str | None] = field(default_factory=dict)
     """With the ids of their runs, which may also have been cancelled."""
     waiting: dict[str, list[str]] = field(default_factory=dict)
-    """With the items in their `after` that are not done."""
+    """With the items that they wait for."""
     statuses: dict[str, str] = field(default_factory=dict)
 
     @property
@@ -76,6 +77,7 @@ def classify_items(plan: PlanView, refused: Mapping[str, str]) -> PlanOutlook:
     items = plan.items()
     statuses = {item.id: item.status for item in items}
     outlook = PlanOutlook(statuses=statuses)
+    blockers = Blockers(plan)
     for item in items:
         status, run = statuses[item.id], item.run
         if status == "done":
@@ -86,7 +88,7 @@ def classify_items(plan: PlanView, refused: Mapping[str, str]) -> PlanOutlook:
             outlook.failed[item.id] = run
         elif run is not None:
             outlook.active[item.id] = run
-        elif undone := [other for other in item.after if statuses.get(other) != "done"]:
+        elif undone := blockers.of(item.id):
             outlook.waiting[item.id] = undone
         elif status == "todo" and item.task is not None:
             outlook.ready.append(item.id)

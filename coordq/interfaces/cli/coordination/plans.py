@@ -45,9 +45,11 @@ def plan_list(cli: GlobalOptions) -> None:
 @click.argument("item", required=False)
 def plan_show(cli: GlobalOptions, *, name: str, item: str | None) -> None:
     """Show the items, progress and milestones of a plan, or all fields of one item."""
+    from coordq.coordination.plans.runs.readiness import describe_items, waiting_items
     from coordq.interfaces.masking import mask_item
 
     plan = cli.client.plans.get(name)
+    waiting = waiting_items(plan)
     if item is not None:
         if item not in plan:
             hint = did_you_mean(item, plan.ids()) or "."
@@ -56,17 +58,19 @@ def plan_show(cli: GlobalOptions, *, name: str, item: str | None) -> None:
                 code="plan-item-not-found",
                 item=item,
             )
-        cli.print_fields(mask_item(cli.client, plan[item].to_dict()), views.item_fields)
+        shown = mask_item(cli.client, plan[item].to_dict())
+        cli.print_fields({**shown, "waits_for": waiting.get(item, [])}, views.item_fields)
         return
     progress = plan.progress()
     conflicts = len(plan.conflicts())
     if cli.json:
         facts = {"name": name, "digest": plan.digest(), "progress": progress}
         items = {key: mask_item(cli.client, fields) for key, fields in plan.to_dict().items()}
-        print_json({**facts, "conflicts": conflicts, "items": items})
+        print_json({**facts, "conflicts": conflicts, "items": items, "waits_for": waiting})
         return
     print_text(*views.progress_lines(name, progress), "")
-    print_table(views.ITEM_COLUMNS, plan, empty="It has no items.")
+    blockers = {key: describe_items(plan, others) for key, others in waiting.items()}
+    print_table(views.item_columns(blockers), plan, empty="It has no items.")
     if conflicts:
         print_text("", f"{pluralize(conflicts, 'conflict')}: see `coordq plan conflicts {name}`")
 
@@ -104,7 +108,8 @@ def plan_conflicts(cli: GlobalOptions, *, name: str) -> None:
 def plan_run(cli: GlobalOptions, *, name: str, again: bool, wait: bool, **options: Any) -> None:
     """Have the workers run a plan, and print the id of the task that does so.
 
-    Each item with a task starts when those in its `after` are done.
+    Each item with a task starts when those in its `after` are done. An item that was set back
+    to todo runs again.
     """
     handle = cli.client.plans.run(name, again=again, **given_options(options))
     if not wait:

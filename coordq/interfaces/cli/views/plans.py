@@ -71,6 +71,13 @@ def _field_text(field: str, value: Any) -> str:
     return _text(value)
 
 
+def item_columns(blockers: Mapping[str, str]) -> Columns[PlanItem]:
+    """Returns the columns for items, with one for their blockers if any item waits."""
+    if not blockers:
+        return ITEM_COLUMNS
+    return (*ITEM_COLUMNS, Column("Waits for", lambda item: _text(blockers.get(item.id))))
+
+
 def item_fields(item: Mapping[str, Any]) -> Fields:
     """Returns the fields of an item that are not empty."""
     return [(name, _field_text(name, value)) for name, value in item.items() if value]

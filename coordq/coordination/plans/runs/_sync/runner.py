@@ -74,6 +74,11 @@ class ItemRuns:
         template = replace(template, spec_line=spec_line)
         return TaskRequest(new_id(self.shard), template, dump_args(name, args))
 
+    def order_version(self) -> bytes:
+        """Returns a value that changes when an item is reopened or gets another `after`."""
+        key = plan_keys.plan(self._root, self.plan)
+        return self._engine.execute(self.shard, "HGET", key, "order_version") or b""
+
     def start_task(self, start: ItemStart, request: TaskRequest) -> EnqueueResult:
         """Enqueues a task unless the item has a run. Raises what enqueueing raises."""
         is_claim = request.template.spec.name == CLAIM_TASK  # it must outlive its first claimant
@@ -165,7 +170,7 @@ class ItemRuns:
         """Cancels the run of a claimed item, because nobody would end it once the item is gone."""
         if run.is_claim and run.status not in ENDED_STATUSES:
             with suppress(TaskNotFound):
-                reason = f"item {run.item} of plan {self.plan} was removed or detached"
+                reason = f"item {run.item} of plan {self.plan} was removed, reopened or detached"
                 self._engine.run(cancel_first_page(run.id, reason=reason))
 
     def started_after(self, cursor: float) -> tuple[list[str], float]:
