@@ -222,6 +222,7 @@ LUA_KEYS = {
     "plan-conflict-ids:<name>": (
         "The conflicts that were reported since the last trim: SET, capped."
     ),
+    "plan-deleted-tasks:<plan_id>": "The runs of a deleted plan, until they are freed: SET.",
     "plan-deleted:<plan_id>": (
         "Marks a plan as deleted, so that no replica restores it: STRING, expires."
     ),
@@ -231,7 +232,10 @@ LUA_KEYS = {
     "plan-old-conflict-ids:<name>": (
         "The conflicts that were reported in the generation before: SET."
     ),
+    "plan-tasks:<name>": "All runs of a plan, including replaced and detached ones: SET.",
     "plans": "The names of the shard's plans: ZSET, in the order of the alphabet.",
+    "plans:deleted": "The ids of deleted plans whose results are still being freed: SET.",
+    "plans:finished": "The plans that were run to success: ZSET, score = when they may expire.",
     "probed:<visit>": (
         "Marks a task as visited by a search for cycles across shards: STRING, expires."
     ),

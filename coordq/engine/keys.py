@@ -213,6 +213,11 @@ def needed_by(root: str, task_id: str) -> str:
     return f"{root}needed-by:{task_id}"
 
 
+def plan_drivers(root: str, name: str) -> str:
+    """The tasks that have run a plan and may still need it: SET, see lua/plans/lib/expiry.lua."""
+    return f"{root}plan-drivers:{name}"
+
+
 def history(root: str, hour: int | str) -> str:
     """Counts of outcomes for each minute of an hour: STRING, expires, see tasks/lib/queue."""
     return f"{root}history:{hour}"

@@ -23,6 +23,9 @@ if driver and driver ~= ARG.id and driver ~= ARG.replaces then return { driver, 
 if driver ~= ARG.id then
   redis.call('HSET', key, 'driver', ARG.id)
   redis.call('HSET', key, 'driver_tenant', ARG.tenant, 'driver_has_budget', ARG.has_budget)
+  -- The plan stays until this run has succeeded, see plans/lib/expiry.
+  redis.call('HDEL', key, 'finished_at')
+  redis.call('SADD', KEYS[1] .. 'plan-drivers:' .. ARG.plan, ARG.id)
 end
 if tonumber(ARG.seen) == changes then redis.call('HSET', key, 'sleeper', ARG.id) end
 return { ARG.id, changes }

@@ -7,19 +7,20 @@ ARGV[1]  name       the plan
 ARGV[2]  id         the id of a new one; "" creates none
 ARGV[3]  trim_after edits after which it is trimmed, also for one that exists; 0 changes nothing
 ARGV[4]  window_ms  of a new one: concurrent writes further apart are not reported; 0 reports all
+ARGV[5]  retention_ms  see plans/lib/expiry, also for a plan that exists; 0 changes nothing
 
-Returns  {trim_after, window_ms}, as they are stored; 0 for the default
+Returns  {trim_after, window_ms, retention_ms}, as they are stored; 0 for the default
 
 A plan that was deleted is not created again with the same id.
 ]]
 --- @once
 --- @include lib/layout
---- @include plans/lib/plan
+--- @include plans/lib/expiry
 --- @include lib/read_only
 local plan = load_plan(ARG.name)
 if not plan.id then
   if ARG.id == '' or redis.call('EXISTS', KEYS[1] .. 'plan-deleted:' .. ARG.id) == 1 then
-    return { 0, 0 }
+    return { 0, 0, 0 }
   end
   local refused = read_only_error()
   if refused then return refused end
@@ -38,4 +39,16 @@ if ARG.trim_after ~= '0' and ARG.trim_after ~= plan.trim_after then
   plan.trim_after = ARG.trim_after
   redis.call('HSET', plan.key, 'trim_after', plan.trim_after)
 end
-return { plan_number(plan, 'trim_after'), plan_number(plan, 'window') }
+-- A finished plan must open on a full Redis, which allows this first write and then all later ones.
+if plan.finished_at then redis.call('PERSIST', plan.key) end
+if ARG.retention_ms ~= '0' and ARG.retention_ms ~= plan.retention then
+  plan.retention = ARG.retention_ms
+  redis.call('HSET', plan.key, 'retention', plan.retention)
+end
+-- The caller may be about to edit the plan, which must not expire in between.
+if plan.finished_at then start_retention(ARG.name, plan) end
+return {
+  plan_number(plan, 'trim_after'),
+  plan_number(plan, 'window'),
+  plan_number(plan, 'retention'),
+}

@@ -6,8 +6,11 @@ KEYS[1]  root       prefix of every key of the shard
 ARGV[1]  name       the plan
 ARGV[2]  id         its id as the caller has read it, so that a newer plan of that name stays;
                     "" if it had none, which deletes the keys that are left of it
+ARGV[3]  finished_at  "", or what plans/take_expired has returned: a plan that was used since stays
 
 Returns  nothing
+
+The caller goes on with plans/free_results.
 
 Its id is remembered for 90 days, so that a replica can tell a deleted plan from one that Redis has
 lost.
@@ -17,6 +20,7 @@ lost.
 local plan = load_plan(ARG.name)
 local REMEMBERED_S = 90 * 86400
 if (plan.id or '') ~= ARG.id then return nil end
+if ARG.finished_at ~= '' and ARG.finished_at ~= plan.finished_at then return nil end
 -- This must work on a full Redis, which allows this first write and then all later ones.
 redis.call('PERSIST', plan.key)
 note_plan_change(ARG.name)
@@ -30,6 +34,7 @@ for _, kind in ipairs({
   'conflicts',
   'conflict-ids',
   'old-conflict-ids',
+  'drivers',
   'runs',
   'starts',
   'refreshed',
@@ -37,6 +42,15 @@ for _, kind in ipairs({
   redis.call('UNLINK', KEYS[1] .. 'plan-' .. kind .. ':' .. ARG.name)
 end
 redis.call('ZREM', KEYS[1] .. 'plans', ARG.name)
+redis.call('ZREM', KEYS[1] .. 'plans:finished', ARG.name)
+-- The runs move out of the way, since a new plan may take the name before all results are freed.
+local runs = KEYS[1] .. 'plan-tasks:' .. ARG.name
+if redis.call('TYPE', runs).ok == 'set' then
+  redis.call('RENAME', runs, KEYS[1] .. 'plan-deleted-tasks:' .. ARG.id)
+  redis.call('SADD', KEYS[1] .. 'plans:deleted', ARG.id)
+else
+  redis.call('UNLINK', runs)
+end
 if ARG.id ~= '' then
   redis.call('SET', KEYS[1] .. 'plan-deleted:' .. ARG.id, '1', 'EX', REMEMBERED_S)
 end

@@ -10,6 +10,7 @@ ARGV[4]  after      the position up to which the caller has read
 ARGV[5]  known      the last position of which the caller has heard
 ARGV[6]  delta      "" to read only
 ARGV[7]  edits      how many edits the delta has
+ARGV[8]  follows    1 if the delta only copies the states of runs, which does not keep the plan; else 0
 
 Returns  {status, id, generation, snapshot, its bytes, sealed: 0 | 1, last position, position read,
          {delta, ...}}
@@ -110,5 +111,6 @@ if refused then return refused end
 local has_read_all = position == last
 last = store_delta(ARG.delta)
 note_plan_change(ARG.name)
+if plan.finished_at and ARG.follows == '0' then redis.call('HDEL', plan.key, 'finished_at') end
 if has_read_all then position = last end
 return reply('stored', page, position)

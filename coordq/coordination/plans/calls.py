@@ -43,6 +43,7 @@ class PlanOptions:
 
     trim_after: int = 0
     window_ms: int = 0
+    retention_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,11 +93,13 @@ def _ignore(_reply: object) -> None:
 
 def create(cursor: PlanCursor, plan_id: str, options: PlanOptions) -> Call[PlanOptions]:
     """Creates the plan unless it exists, or the id is "". The result is the options that it has."""
-    args = (plan_id, options.trim_after, options.window_ms)
+    args = (plan_id, options.trim_after, options.window_ms, options.retention_ms)
     return _call("plans/create", cursor, lambda reply: PlanOptions(*reply), *args)
 
 
-def exchange(cursor: PlanCursor, delta: bytes = b"", edits: int = 0) -> Call[DeltaPage]:
+def exchange(
+    cursor: PlanCursor, delta: bytes = b"", edits: int = 0, *, only_follows_tasks: bool = False
+) -> Call[DeltaPage]:
     """Appends a delta, if one is given, and reads on from the cursor."""
 
     def read(reply: list[Any]) -> DeltaPage:
@@ -124,6 +127,7 @@ def exchange(cursor: PlanCursor, delta: bytes = b"", edits: int = 0) -> Call[Del
         "known": cursor.last,
         "delta": delta,
         "edits": edits,
+        "follows": int(only_follows_tasks),
     }
     return named_call("plans/exchange", cursor.shard, args, read)
 
@@ -178,7 +182,7 @@ def compare_digest(cursor: PlanCursor, digest: str, by: str) -> Call[bool]:
 
 def delete(cursor: PlanCursor) -> Call[None]:
     """Deletes the plan if it has the cursor's id."""
-    return _call("plans/delete", cursor, _ignore, cursor.id)
+    return _call("plans/delete", cursor, _ignore, cursor.id, "")
 
 
 def list_page(shard: int, after: str) -> Call[list[PlanInfo]]:

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from coordq.base.names import check_name, invalid_name
+from coordq.engine.call import Call
 from coordq.errors import (
     InvalidArguments,
     InvalidInput,
@@ -138,3 +139,8 @@ def _names(option: str, kind: str, names: object) -> tuple[str, ...]:
             f"{option}={names!r:.60} is not a list of up to {NAMES_MAX} names.", option=option
         )
     return tuple(dict.fromkeys(check_name(kind, name) for name in names))
+
+
+def free_plan_results(shard: int) -> Call[bool]:
+    """Frees a page of the results of deleted plans. The result is whether more are left."""
+    return Call("plans/free_results", shard, (PLAN_ITEM_KEPT_S,), bool)

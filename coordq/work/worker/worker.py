@@ -41,7 +41,7 @@ from coordq.work.tasks.blobs.stores import has_store, open_store
 from coordq.work.tasks.builtin_names import RESERVED
 from coordq.work.tasks.calls.code_versions import add_deploy
 from coordq.work.tasks.events.model import add_event
-from coordq.work.worker import agent_counters, flow_cleanup, reload, remote_commands
+from coordq.work.worker import agent_counters, flow_cleanup, plan_cleanup, reload, remote_commands
 from coordq.work.worker.burst import Burst
 from coordq.work.worker.child.reporting.time_accounting import trimmed
 from coordq.work.worker.child_pool import ChildPool, SpawnChild
@@ -225,6 +225,7 @@ class Worker:
         if has_store(self._engine.address):
             self._loops.keep_running(self._sweep_blobs)
         self._loops.keep_running(partial(flow_cleanup.run, self._engine))
+        self._loops.keep_running(partial(plan_cleanup.run, self._engine))
         self._gossip.publish(self._gossip_status)
         self._loops.start(self._registrar.run())
         self._loops.start(self._schedules.run())

@@ -14,6 +14,7 @@ from coordq.coordination.memory.tiers import calls as tiers
 from coordq.coordination.memory.work_history.recorder_settings import forget_summary
 from coordq.coordination.plans import calls as plan_calls
 from coordq.coordination.plans.runs.calls import count_changes
+from coordq.coordination.plans.runs.calls import finish as finish_plan
 from coordq.engine.call import Call
 from coordq.engine.durability import skip_replica_wait
 from coordq.fleet.agents.calls import reserve_name
@@ -36,6 +37,7 @@ from coordq.testing import InProcessWorker
 from coordq.work.tasks.calls import question_cycle
 from coordq.work.tasks.queues.stats import read_queues
 from coordq.work.tasks.tenants.calls import remove_unused_tenants
+from coordq.work.worker import plan_cleanup
 from coordq.work.worker.remote_commands import reply_to_command
 
 ROUNDS_MAX = 10
@@ -307,7 +309,9 @@ async def plans(run: ScenarioRun) -> None:
         await plan.refresh()
         await plan.detach("task")
     lead, *_ = await run.claim(f"{run.name}/0.0:a")
-    await run.call(count_changes(0, run.name, lead.id, wake_after=0))
+    changes = await run.call(count_changes(0, run.name, lead.id, wake_after=0))
+    await run.call(finish_plan(0, run.name, lead.id, changes))
+    await plan_cleanup.delete_expired(run.client.engine, 0)
     await run.client.tasks.cancel_many(queue=run.name, force=True)
     cursor = plan_calls.PlanCursor(run.name, 0)
     cursor = (await run.call(plan_calls.exchange(cursor))).cursor

@@ -25,9 +25,11 @@ from coordq.engine._sync.api_base import APIBase
 from coordq.engine.sync_concurrency import result_of, run_in_thread
 from coordq.engine.sync_engine import Engine
 from coordq.errors import InvalidInput, InvalidOption
+from coordq.work.claims.model import free_plan_results
 from coordq.work.tasks import arguments
 from coordq.work.tasks._sync.api import TaskHandle
 from coordq.work.tasks.builtin_names import PLAN
+from coordq.work.tasks.option_values import to_seconds
 from coordq.work.tasks.options import current_tenant
 from coordq.work.tasks.typed_options import TaskOptionsDict
 
@@ -59,6 +61,7 @@ class PlansAPI(APIBase):
         create: bool = True,
         trim_after: int | None = None,
         conflict_window: Duration | None = None,
+        retention: Duration | None = None,
     ) -> Plan:
         """Returns a new replica of a plan. It syncs in the background until it is closed.
 
@@ -70,6 +73,8 @@ class PlansAPI(APIBase):
                 slowly.
             conflict_window: Concurrent writes to a field are reported only if they were made within
                 so many seconds. By default all are. It is fixed when the plan is created.
+            retention: How long the plan and its results stay after it was run to success, up to
+                ten years. It is stored with the plan; a new plan has three days.
 
         Raises:
             InvalidInput: A name is not valid (`invalid-name`).
@@ -81,7 +86,9 @@ class PlansAPI(APIBase):
             raise InvalidOption(f"create={create!r} must be True or False.", option="create")
         edits = 0 if trim_after is None else whole("trim_after", trim_after, 10, 100_000)
         window_s = arguments.timeout("conflict_window", conflict_window)
-        options = PlanOptions(edits, 0 if window_s is None else max(1, math.ceil(window_s * 1000)))
+        window_ms = 0 if window_s is None else max(1, math.ceil(window_s * 1000))
+        retention_s = 0 if retention is None else to_seconds("retention", retention, zero=False)
+        options = PlanOptions(edits, window_ms, math.ceil(retention_s * 1000))
         plans = self._open_plans.get()
         opening = plans.thread.submit(lambda: plans.open(name, me, options, create=create))
         return Plan(self._client, plans, result_of(opening))
@@ -106,6 +113,9 @@ class PlansAPI(APIBase):
 
         That includes items which are added meanwhile. Items without a task are left to agents that
         claim them. In a task, call `ctx.run_plan` instead.
+
+        After a success, the plan expires with its results unless it is edited again. See
+        `retention` in `open`.
 
         Args:
             again: Also starts, once more, the items whose runs have failed or were cancelled.
@@ -137,6 +147,9 @@ class PlansAPI(APIBase):
         last = handover.last_driver()
         has_budget = options.get("budget") is not None
         handover.check_may_follow(last, str(tenant), has_budget=has_budget)
+        # A finished plan must not expire while its new run waits for a worker.
+        key = plan_keys.plan(keys.root(self._namespace, cursor.shard), name)
+        self._engine.execute(cursor.shard, "HDEL", key, "finished_at")
         handle: TaskHandle[Any] = self._client.tasks.enqueue(
             PLAN, {"plan": name, "again": bool(again)}, **options
         )
@@ -147,9 +160,10 @@ class PlansAPI(APIBase):
         return storage.list_plans(self._engine)
 
     def delete(self, name: str) -> bool:
-        """Deletes a plan with its history and conflicts; returns whether it existed.
+        """Deletes a plan with its history, conflicts and results; returns whether it existed.
 
-        Its open replicas raise NotFound (plan-not-found) once they hear of it.
+        A result stays while an unfinished task needs it, or if its task has its own `result_ttl`.
+        Open replicas raise NotFound (plan-not-found) once they hear of it.
 
         Raises:
             InvalidInput: A name is not valid (`invalid-name`).
@@ -160,6 +174,8 @@ class PlansAPI(APIBase):
         self._engine.run(
             calls.delete(replace(cursor, id=(plan_id or b"").decode(errors="replace")))
         )
+        while self._engine.run(free_plan_results(cursor.shard)):
+            pass
         return plan_id is not None
 
     def close(self) -> None:

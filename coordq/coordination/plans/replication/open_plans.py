@@ -40,7 +40,7 @@ class OpenPlans:
         engine = self._engine
         cursor = first_cursor(name, engine.shards)
         new_replica(me)  # with a bad name or without the extra, nothing is created
-        if create or wanted.trim_after:
+        if create or wanted.trim_after or wanted.retention_ms:
             options = await engine.run(calls.create(cursor, new_id() if create else "", wanted))
         else:
             options = await storage.read_options(engine, cursor)

@@ -71,7 +71,9 @@ class ReplicaSync:
         if self.cursor.is_sealed:
             page = await self._engine.run(calls.exchange(self.cursor))
         elif batch := self.replica.outgoing():
-            page = await self._engine.run(calls.exchange(self.cursor, batch.data, batch.edits))
+            follows = self.replica.only_follows_tasks
+            call = calls.exchange(self.cursor, batch.data, batch.edits, only_follows_tasks=follows)
+            page = await self._engine.run(call)
             if page.status == "stored":
                 self.replica.acknowledge(batch.upto)
                 self._stream_bytes += len(batch.data)
@@ -155,7 +157,7 @@ class ReplicaSync:
         """Returns the error for a use after the plan was deleted."""
         name = self.cursor.name
         return NotFound(
-            f"Plan {name!r} was deleted. Open it again to start anew.",
+            f"Plan {name!r} was deleted or has expired. Open it again to start anew.",
             code="plan-not-found",
             name=name,
         )
@@ -164,7 +166,7 @@ class ReplicaSync:
         """Acts on a reply of plans/exchange: merges its deltas, or reloads the plan."""
         if page.status == "deleted":
             self.is_deleted = True
-            self.replica.read_only = "it was deleted"
+            self.replica.read_only = "it was deleted or has expired"
             raise self.deleted_error()
         if page.status == "missing":
             await self._engine.run(calls.create(self.cursor, self.cursor.id, self._options))

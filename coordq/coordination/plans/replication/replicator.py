@@ -185,7 +185,7 @@ class Replicator:
         try:
             await self._wait_for_own_trim()
             await self._tasks.close()
-            if self.exchange.has_unsent and not (self.is_closed or self.exchange.is_deleted):
+            if self.exchange.has_unsent and not self.is_closed:
                 self.is_online = True
                 await self.sync()
         except CoordqError:

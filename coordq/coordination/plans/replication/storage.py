@@ -51,7 +51,7 @@ async def load(engine: AsyncEngine, cursor: PlanCursor) -> StoredPlan:
 async def read_options(engine: AsyncEngine, cursor: PlanCursor) -> PlanOptions:
     """Reads the options without a script, so that a Redis user who may not write can do it."""
     key = plan_keys.plan(keys.root(engine.namespace, cursor.shard), cursor.name)
-    stored = await engine.execute(cursor.shard, "HMGET", key, "trim_after", "window")
+    stored = await engine.execute(cursor.shard, "HMGET", key, "trim_after", "window", "retention")
     return PlanOptions(*map(count_or_zero, stored))
 
 

@@ -168,6 +168,11 @@ def count_changes(
     return Call("plan_runs/drive", shard, args, partial(_read_changes, plan, driver_id))
 
 
+def finish(shard: int, plan: str, driver_id: str, changes: int) -> Call[bool]:
+    """Starts the retention period of a plan. The result is False if the plan has changed since."""
+    return Call("plan_runs/finish", shard, (plan, driver_id, changes), bool)
+
+
 def _read_changes(plan: str, expected_driver: str, reply: Any) -> int:
     if not reply:
         raise _plan_deleted(plan)

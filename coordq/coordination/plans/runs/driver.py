@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import clock, inline
 from coordq.base.blocking_waits import waiting
-from coordq.base.ids import created_ms, is_id
+from coordq.base.ids import created_ms, is_id, shard_of
 from coordq.coordination.plans.runs import calls
 from coordq.coordination.plans.runs.driver_handover import DriverHandover
 from coordq.coordination.plans.runs.item_updates import is_ended_by_hand
@@ -39,6 +39,7 @@ from coordq.errors import (
 from coordq.work.handlers.replay.errors.final_errors import mark_final
 from coordq.work.tasks.control_exceptions import Snooze
 from coordq.work.tasks.option_table import PRIORITIES
+from coordq.work.worker.plan_cleanup import forget_finished_drivers
 
 if TYPE_CHECKING:
     from coordq.coordination.plans.plan import AsyncPlan
@@ -110,7 +111,9 @@ class _PlanDriver:
             if outlook.can_go_on or self._without_room:
                 await self._wait_for_change(changes)
             elif await self._count_changes() == changes:
-                return await self._conclude(outlook)
+                runs = await self._conclude(outlook)
+                if await self._start_retention(list(runs.values()), changes):
+                    return runs
             self._refused.clear()
             self._without_room.clear()
         raise Snooze(0)
@@ -263,6 +266,20 @@ class _PlanDriver:
         )
         # With this class, a higher budget retries it together with the items that it has stopped.
         raise mark_final(TaskFailed(message, id=self._ctx.task_id, retry_order=to_retry))
+
+    async def _start_retention(self, run_ids: list[str], changes: int) -> bool:
+        """Lets the plan expire. Returns False if the plan has changed meanwhile."""
+        engine = self._plan._engine
+        runs = self._runs
+        claim = self._ctx._claim
+        backend = self._ctx._backend
+        if claim.spec.parent and backend is not None:
+            # The parent may read any result later, even of an item that another task has started.
+            valid_ids = [run for run in run_ids if is_id(run) and shard_of(run) == runs.shard]
+            await backend.keep_tasks(claim, valid_ids)
+        # A plan that is run every day never expires, and would collect drivers.
+        await forget_finished_drivers(engine, runs.shard, runs.plan)
+        return await engine.run(calls.finish(runs.shard, runs.plan, claim.id, changes))
 
     async def _describe_failure(self, outlook: PlanOutlook, item: str) -> str:
         if item in self._refused:

@@ -50,7 +50,7 @@ def load(engine: Engine, cursor: PlanCursor) -> StoredPlan:
 def read_options(engine: Engine, cursor: PlanCursor) -> PlanOptions:
     """Reads the options without a script, so that a Redis user who may not write can do it."""
     key = plan_keys.plan(keys.root(engine.namespace, cursor.shard), cursor.name)
-    stored = engine.execute(cursor.shard, "HMGET", key, "trim_after", "window")
+    stored = engine.execute(cursor.shard, "HMGET", key, "trim_after", "window", "retention")
     return PlanOptions(*map(count_or_zero, stored))
 
 

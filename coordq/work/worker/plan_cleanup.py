@@ -1,0 +1,73 @@
+"""Deletes expired plans with their results. See lua/plans/lib/expiry.lua.
+
+Every worker does this, even without the extra `plans`, since a fleet need not have a supervisor.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import Any, Final
+
+from coordq.base.ids import is_id, shard_of
+from coordq.engine import keys
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import Call
+from coordq.engine.codes import NEEDED_AS, STATES
+from coordq.errors import CoordqError
+
+EVERY_S: Final = 60.0
+
+_log = logging.getLogger("coordq.worker")
+
+
+async def run(engine: AsyncEngine) -> None:
+    """Deletes expired plans once a minute, until cancelled."""
+    while True:
+        await asyncio.sleep(EVERY_S)
+        for shard in range(engine.shards):
+            try:
+                await delete_expired(engine, shard)
+            except CoordqError as error:  # the heartbeat reports an outage of Redis
+                _log.debug("expired plans are deleted later: %s", error)
+
+
+async def delete_expired(engine: AsyncEngine, shard: int) -> None:
+    """Deletes the expired plans that no job needs, and completes interrupted deletions."""
+    from coordq.work.claims.model import free_plan_results  # not needed for a worker to start
+
+    until_ms = b""
+    while True:
+        next_page = Call("plans/take_expired", shard, (until_ms,), list[Any])
+        until_ms, expired = await engine.run(next_page)
+        for name, plan_id, finished_at in expired:
+            if await forget_finished_drivers(engine, shard, name.decode(errors="replace")):
+                await engine.run(Call("plans/delete", shard, (name, plan_id, finished_at), bool))
+        while await engine.run(free_plan_results(shard)):
+            pass
+        if not until_ms:
+            return
+
+
+async def forget_finished_drivers(engine: AsyncEngine, shard: int, plan: str) -> bool:
+    """Forgets drivers until it finds one that needs the plan. Returns whether none is left."""
+    key = keys.plan_drivers(keys.root(engine.namespace, shard), plan)
+    while driver_id := await engine.execute(shard, "SRANDMEMBER", key):
+        if await _needs_plan(engine, driver_id.decode(errors="replace")):
+            return False
+        await engine.execute(shard, "SREM", key, driver_id)
+    return True
+
+
+async def _needs_plan(engine: AsyncEngine, driver_id: str) -> bool:
+    """Returns whether a driver is unfinished, or a task that has waited for it can run again."""
+    if not is_id(driver_id):
+        return False
+    shard = shard_of(driver_id)
+    root = keys.root(engine.namespace, shard)
+    state = await engine.execute(shard, "GETRANGE", keys.task(root, driver_id), 0, 0)
+    if state and state in STATES.UNFINISHED.encode():
+        return True
+    # Items that only spend the driver's budget do not count, or they would keep their own plan.
+    holders = keys.needed_by(root, driver_id)
+    return bool(await engine.execute(shard, "ZCOUNT", holders, NEEDED_AS.CHILD, NEEDED_AS.OTHER))

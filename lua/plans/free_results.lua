@@ -1,0 +1,50 @@
+--[[
+plans/free_results: frees a page of the results of deleted plans.
+
+KEYS[1]  root       prefix of every key of the shard
+
+ARGV[1]  item_ttl_s the result TTL that plans give their items; a task with another one keeps it
+
+Returns  1: call again | 0: nothing is left
+
+SET plans:deleted has the ids of these plans, and SET plan-deleted-tasks:<plan_id> their runs.
+tasks/lib/retention keeps a result for as long as another task needs it.
+]]
+--- @include lib/work
+--- @include tasks/lib/finalize_task
+--- @include tasks/lib/replace_spec
+local index = KEYS[1] .. 'plans:deleted'
+local plan_id = redis.call('SRANDMEMBER', index)
+if not plan_id then return 0 end
+-- This must work on a full Redis, which allows this first write and then all later ones.
+redis.call('PERSIST', index)
+
+local function free_result(task)
+  spend_work(#task.text / WORK.BYTES_PER_UNIT)
+  if option(task, OPTION.RESULT_TTL) ~= ARG.item_ttl_s then return end
+  if task.state == STATE.SUCCEEDED or task.state == STATE.CANCELLED then
+    return get_retention().delete(task.id)
+  end
+  -- An unfinished task or a dead letter stays, and its result gets the TTL of an ordinary task.
+  -- The zeros keep the length of the record, which its queue has counted.
+  local ORDINARY_TTL_S = '600'
+  local ttl_s = string.rep('0', #ARG.item_ttl_s - #ORDINARY_TTL_S) .. ORDINARY_TTL_S
+  task.options = with_word(task.options, OPTION.RESULT_TTL, ttl_s)
+  replace_spec(task, spec_of(task))
+  redis.call('SET', KEYS[1] .. 't:' .. task.id, task.text)
+end
+
+local runs = KEYS[1] .. 'plan-deleted-tasks:' .. plan_id
+while work_left > 0 do
+  local id = redis.call('SPOP', runs)
+  if not id then
+    redis.call('SREM', index, plan_id)
+    break
+  end
+  local task = load_record(id)
+  if task then free_result(task) end
+  propagate_completions()
+  spend_work(WORK.PER_TRANSITION)
+end
+flush_changes()
+return redis.call('EXISTS', index)
