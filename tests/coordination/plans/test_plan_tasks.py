@@ -171,6 +171,7 @@ def test_each_script_has_one_effect_after_a_lost_reply(
         run_calls.detach(0, plan.name, "a", request.id, removed=True),
         run_calls.get_runs(0, plan.name, ["a", "b"]),
         run_calls.count_changes(0, plan.name, lead.id, wake_after=0),
+        run_calls.finish(0, plan.name, lead.id, 0),
     ]
     replies = []
     for call in calls:
@@ -180,7 +181,7 @@ def test_each_script_has_one_effect_after_a_lost_reply(
     assert {call.script for call in calls} == {
         one for one in scripts.names() if "plan_runs/" in one
     }
-    assert (proxy.dropped, replies[0].created, replies[1].created) == (5, True, True)
+    assert (proxy.dropped, replies[0].created, replies[1].created) == (6, True, True)
     assert (list(client.tasks.children(lead.id).values()), replies[4]) == (
         [child.id],
         0,
