@@ -11,6 +11,7 @@ ARGV[5]  known      the last position of which the caller has heard
 ARGV[6]  delta      "" to read only
 ARGV[7]  edits      how many edits the delta has
 ARGV[8]  reorders   1 if the delta reopens an item or changes its `after`, else 0
+ARGV[9]  follows    1 if the delta only copies the states of runs, which does not keep the plan; else 0
 
 Returns  {status, id, generation, snapshot, its bytes, sealed: 0 | 1, last position, position read,
          {delta, ...}}
@@ -112,5 +113,6 @@ local has_read_all = position == last
 last = store_delta(ARG.delta)
 if ARG.reorders == '1' then redis.pcall('HINCRBY', plan.key, 'order_version', 1) end
 note_plan_change(ARG.name)
+if plan.finished_at and ARG.follows == '0' then redis.call('HDEL', plan.key, 'finished_at') end
 if has_read_all then position = last end
 return reply('stored', page, position)
