@@ -168,6 +168,11 @@ def space(root: str, queue: str) -> str:
     return f"{root}space:{queue}"
 
 
+def crashes(root: str) -> str:
+    """Processes that have crashed lately: ZSET on shard 0, capped, score in milliseconds."""
+    return f"{root}crashes"
+
+
 def workers(root: str) -> str:
     """Workers and their last heartbeats: ZSET, score in milliseconds."""
     return f"{root}workers"

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
+from coordq.base.clock import redis_now_ms
 from coordq.errors import TaskNotFound, UnrecognizedData
 from coordq.work.tasks.builtin_names import PLAN, run_suffix
+from coordq.work.tasks.history.calls import look_up_task
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
@@ -35,6 +37,49 @@ def read_summary_and_errors(
     if summary is None:
         return None, masked
     return replace(summary, errors=tuple(masked)), masked
+
+
+class TaskTimes(NamedTuple):
+    """How long a task has taken."""
+
+    elapsed_ms: int
+    """From its first start to its end, or until now."""
+    running_ms: int
+    """The part of that time during which a worker held the task."""
+
+
+def times_of_ended_task(summary: TaskSummary) -> TaskTimes | None:
+    """Returns the times of a task that has ended; None if it never ran."""
+    if not summary.started_ms:
+        return None
+    # The last error of a task that did not succeed repeats the duration of its last attempt.
+    earlier = summary.errors if summary.state == "succeeded" else summary.errors[:-1]
+    running_ms = _failed_attempts_ms(earlier) + summary.duration_ms
+    return TaskTimes(summary.ended_ms - summary.started_ms, running_ms)
+
+
+def read_times_so_far(client: Client, task: Task) -> TaskTimes | None:
+    """Returns the times of an unfinished task; None if it has not started, or has ended."""
+    if task.state.ended:
+        return None
+    runs = client.engine.run(look_up_task(task.id))
+    now_ms = max(redis_now_ms(), task.since_ms)
+    started_ms = runs.started_ms
+    running_ms = _failed_attempts_ms(runs.errors) + runs.duration_ms
+    if task.state == "running":
+        started_ms = started_ms or task.since_ms
+        running_ms += now_ms - task.since_ms
+    return TaskTimes(now_ms - started_ms, running_ms) if started_ms else None
+
+
+def _failed_attempts_ms(errors: Sequence[AttemptFailure]) -> int:
+    # An interrupted attempt continues, so its time is part of a later duration.
+    return sum(error.duration_ms for error in errors if error.reason != "interrupted")
+
+
+def count_restarts(client: Client, task_id: str) -> int:
+    """Returns how often a task had to start again because its worker crashed or was stopped."""
+    return sum(error.is_restart for error in client.history.errors(task_id))
 
 
 def with_plan_items(client: Client, children: Mapping[str, str]) -> dict[str, str]:

@@ -12,6 +12,7 @@ ARGV[2...] events  each:
 Returns  how many events were written
 ]]
 --- @once
+--- @include lib/crashes
 --- @include lib/epoch
 --- @include lib/leader_event
 -- A full Redis allows this first write, and then all others: events matter most when Redis is full.
@@ -23,6 +24,11 @@ local written = 0
 for i = ARG_INDEX.events, #ARGV, 3 do
   local kind, subject, detail = unpack(ARGV, i, i + 2)
   add_leader_event(epoch, kind, subject, detail)
+  if kind == 'worker-dead' then record_crash(subject) end
+  -- A worker that returns, or that answers by gossip, has not crashed after all.
+  if kind == 'worker-rejoined' or kind == 'worker-cut-off' then
+    redis.pcall('ZREM', KEYS[1] .. 'crashes', subject)
+  end
   written = written + 1
 end
 return written

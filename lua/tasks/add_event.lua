@@ -6,10 +6,12 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  subject   what it is about, such as a worker's name
 ARGV[2]  event     its kind
 ARGV[3]  detail    free text of one line
+ARGV[4]  is_crash  "1" if the subject is a process that has crashed, otherwise ""
 
 Returns  the entry's stream id
 ]]
 --- @once
+--- @include lib/crashes
 --- @include lib/event
 -- A full Redis allows this first write, and then all later ones. The stream is capped.
 redis.call('PERSIST', KEYS[1] .. 'lease')
@@ -24,4 +26,5 @@ local position = redis.call(
   ARG.event .. ' - - ' .. ARG.detail .. '\n' .. ARG.subject
 )
 redis.pcall('HINCRBY', KEYS[1] .. 'counters', 'event ' .. ARG.event, 1)
+if ARG.is_crash == '1' then record_crash(ARG.subject) end
 return position

@@ -24,7 +24,7 @@ from coordq.interfaces.checks import (
 )
 from coordq.interfaces.checks.inspection import Inspection
 from tests.fixtures.commands import Shell
-from tests.interfaces.test_cli_explanations import add_worker, warnings
+from tests.interfaces.test_cli_explanations import add_worker
 from tests.replicas import SentinelGroup
 from tests.servers import Server
 
@@ -113,15 +113,17 @@ def test_replica_is_a_finding(sentinel_group: SentinelGroup, namespace: str) -> 
     assert checks(Shell(sentinel_group.url, namespace))["replicas"]["replicas"] == 1
 
 
-def test_ready_tasks_without_workers_are_a_warning(shell: Shell, client: Client) -> None:
-    """Paused queues with tasks are a warning, too."""
+def test_ready_tasks_without_workers_are_an_error(shell: Shell, client: Client) -> None:
+    """Paused queues with tasks are only a warning."""
     client.tasks.enqueue("echo", {})
     client.tasks.enqueue("echo", {}, queue="mail")
     client.queues.pause("mail")
 
-    says = warnings(shell, "queues")
-    assert "no worker runs tasks of default" in says
-    assert "mail is paused with 1 ready" in says
+    result = shell("doctor")
+
+    assert result.exit_code == 1
+    assert "bad  queues\tno worker runs tasks of default" in result.stdout
+    assert "warn queues\tthe queue mail is paused with 1 ready" in result.stdout
 
 
 def test_expired_claims_are_counted(shell: Shell, client: Client) -> None:

@@ -136,9 +136,9 @@ class RedisGateway:
 
     # -- writing -------------------------------------------------------------------------------
 
-    def record_event(self, subject: str, kind: str, detail: str) -> None:
+    def record_event(self, subject: str, kind: str, detail: str, *, is_crash: bool = False) -> None:
         """Records an event, as soon as Redis answers."""
-        call = add_event(0, subject, kind, detail)
+        call = add_event(0, subject, kind, detail, is_crash=is_crash)
         self.background.start(call_until_answered(self._engine, call, log=_log))
 
     async def release_worker_claims(self, worker: str, *, reason: str) -> int:

@@ -203,15 +203,18 @@ class WorkerGroup:
     async def _release_claims(self, process: ManagedProcess, exit_text: str, code: int) -> None:
         """Releases the claims of a process that has exited: nothing of it can run any more."""
         where = f"group {self.name}, pid {process.pid}: {exit_text}"
+        blameless = code == 0 or process.killed
         amount = 0
         if self.spec.is_worker and await self._find_name(process):
-            blameless = code == 0 or process.killed
             reason = "shutdown" if blameless else "crash"
             amount = await self._redis.release_worker_claims(process.worker, reason=reason)
         if not process.draining:
             noun = "task" if amount == 1 else "tasks"
             tasks = f"; {amount} {noun} given back" if amount else ""
-            self._redis.record_event(process.shown, "process-exited", where + tasks)
+            is_crash = self.spec.is_worker and not blameless
+            self._redis.record_event(
+                process.shown, "process-exited", where + tasks, is_crash=is_crash
+            )
 
     async def _find_name(self, process: ManagedProcess) -> bool:
         """Looks for a process in the registry of workers.
@@ -408,6 +411,13 @@ class WorkerGroup:
         is_asleep = self.scales_now and not self.wanted
         return [agent.name for agent in self.agents or ()] if is_asleep else []
 
+    def _queues_on_demand(self) -> list[str]:
+        """Returns its queues, if it may scale to zero and can start a worker for their tasks."""
+        rule = self.spec.scaling_rule
+        if rule is None or rule.min_workers or self.drained or self.given_up:
+            return []
+        return sorted(self.queues)
+
     def status(self) -> dict[str, Any]:
         """Returns its part of the fleet's status."""
         rule = self.spec.scaling_rule
@@ -432,6 +442,7 @@ class WorkerGroup:
             "max": rule.max_workers if rule else None,
             "workers": workers,
             "agents_on_demand": self._agents_on_demand(),
+            "queues_on_demand": self._queues_on_demand(),
             "restarts": self.restarts,
             "last_exit": self.last_exit or None,
         }

@@ -5,28 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
-from coordq.base.untrusted_data import has_shape
 from coordq.base.wording import join_names, pluralize
-from coordq.fleet.supervisor.spawner_registry import list_spawners
 from coordq.fleet.topology.validate import find_problems
 from coordq.interfaces.checks.finding import CheckFinding, Grade, finding
 from coordq.interfaces.text_format import one_line
 
 if TYPE_CHECKING:
-    from coordq._sync.client import Client
     from coordq.fleet.agents.ping import AgentPing
     from coordq.interfaces.checks.inspection import Inspection
 
 _FORGET: Final = "If one will not return, run `coordq agent unregister --forget NAME`"
-
-
-def _agents_on_demand(client: Client) -> set[str]:
-    """Returns the agents of groups that have scaled to zero, and start when there is work."""
-    names: set[str] = set()
-    for spawner in client.engine.run(list_spawners()):
-        if has_shape(spawner, {"groups": [{"agents_on_demand": [str]}]}):
-            names.update(name for group in spawner["groups"] for name in group["agents_on_demand"])
-    return names
 
 
 def check_registry(inspection: Inspection) -> Iterator[CheckFinding]:
@@ -35,7 +23,7 @@ def check_registry(inspection: Inspection) -> Iterator[CheckFinding]:
     offline = {
         agent.name for agent in inspection.read(client.agents.list) if agent.state == "offline"
     }
-    if names := sorted(offline - inspection.read(_agents_on_demand, client)):
+    if names := sorted(offline - inspection.on_demand("agents")):
         message = f"offline: {join_names(names)}. {_FORGET}"
         found = finding("registry", "info", one_line(message), offline=names)
         found = found.with_title(pluralize(len(names), "offline agent"))
@@ -50,7 +38,7 @@ def check_topology(inspection: Inspection) -> Iterator[CheckFinding]:
         yield finding("topology", "ok", "none is set, so every agent may send to every other")
         return
     known = {agent.name for agent in inspection.read(client.agents.list)}
-    known |= inspection.read(_agents_on_demand, client)
+    known |= inspection.on_demand("agents")
     grade: Grade = "bad"
     if problems := find_problems(topology):
         message = f"it is not valid: {problems[0].message}"
@@ -78,7 +66,7 @@ def check_answers(inspection: Inspection) -> Iterator[CheckFinding]:
     """Checks that all registered agents answer a ping, and that there are enough of them."""
     client = inspection.client
     pings = client.fleet.ping(inspection.timeout_s)
-    on_demand = _agents_on_demand(client) - {ping.name for ping in pings if _answers(ping)}
+    on_demand = inspection.on_demand("agents") - {ping.name for ping in pings if _answers(ping)}
     pings = tuple(ping for ping in pings if ping.name not in on_demand)
     yield _check_silent(pings)
     yield _check_size(pings, on_demand, inspection.agents_min)

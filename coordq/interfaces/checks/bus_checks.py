@@ -51,8 +51,8 @@ def check_consumers(inspection: Inspection) -> Iterator[CheckFinding]:
     }
     if unread:
         message = f"without a consumer, {describe_lags(unread)}.{deletion_hint(unread)}"
-        # It is no fault, because their agents may be down or scaled to zero.
-        found = finding("consumers", "info", one_line(message), lags=unread)
+        # It is no error yet, because the messages are kept until the agent is back.
+        found = finding("consumers", "warn", one_line(message), lags=unread)
         found = found.with_title("Messages that nobody reads")
         yield found.with_link("See the groups", "/agents", view="topics")
 

@@ -48,6 +48,7 @@ CHECKS: Final = (
     FleetCheck("clock", "setup", server_checks.check_clock),
     FleetCheck("schema", "setup", server_checks.check_schema),
     FleetCheck("data-loss", "state", durability_checks.check_data_losses),
+    FleetCheck("heartbeats", "state", fleet_checks.check_lost_workers),
     FleetCheck("claims", "state", queue_checks.check_claims),
     FleetCheck("workers", "state", fleet_checks.check_workers),
     FleetCheck("supervisors", "state", fleet_checks.check_supervisors),

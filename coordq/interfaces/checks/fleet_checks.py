@@ -7,24 +7,28 @@ from typing import TYPE_CHECKING, Final
 
 from coordq.base.durations import format_duration
 from coordq.base.wording import join_names, pluralize
+from coordq.engine import keys
+from coordq.engine.call import chunks
 from coordq.interfaces.checks.finding import CheckFinding, Grade, finding
 from coordq.interfaces.text_format import one_line
 
 if TYPE_CHECKING:
     from coordq.fleet.supervisor.calls import Leader, SupervisorInfo
+    from coordq.fleet.supervisor.membership.partition import Partition
+    from coordq.fleet.supervisor.membership.status import FleetStatus
     from coordq.interfaces.checks.inspection import Inspection
 
 SKEW_MS: Final = 1000.0
+RECENT_MS: Final = 15 * 60_000
+"""For how long a crash is reported."""
 
 
 def check_workers(inspection: Inspection) -> Iterator[CheckFinding]:
-    """Reports workers that run, are stalled, miss heartbeats, or ended without notice."""
-    from coordq.engine import keys
-
+    """Reports workers that run, are stalled, or ended without notice."""
     client = inspection.client
     key = keys.workers(keys.root(client.namespace, 0))
     known = {name.decode() for name in client.engine.execute(0, "ZRANGE", key, 0, -1)}
-    workers = inspection.stats.workers
+    workers = inspection.live_workers
     alive = {worker.name for worker in workers}
     gone = sorted(known - alive)
     message = f"{pluralize(len(alive), 'worker')} running"
@@ -42,18 +46,84 @@ def check_workers(inspection: Inspection) -> Iterator[CheckFinding]:
     found = finding("workers", grade, message, alive=len(alive), gone=gone)
     yield found.with_title(title).with_link("See the workers", "/workers") if stalled else found
 
-    members = inspection.read(client.fleet.status).workers
-    if silent := [member.name for member in members if member.health != "healthy"]:
+
+def check_lost_workers(inspection: Inspection) -> Iterator[CheckFinding]:
+    """Reports partitions, recent crashes, and the missing heartbeats that these do not explain."""
+    fleet = inspection.fleet
+    cut_off: set[str] = set()
+    for partition in fleet.partitions:
+        if partition.missing:
+            cut_off |= partition.missing
+            yield _describe_partition(partition, fleet)
+
+    crashes = {name: ms for name, ms in _recent_crashes(inspection).items() if name not in cut_off}
+    if crashes:
+        yield _describe_crashes(crashes, fleet.now_ms)
+
+    unhealthy = {worker.name for worker in fleet.workers if worker.health != "healthy"}
+    if silent := sorted(unhealthy - cut_off - crashes.keys()):
         message = f"heartbeats are missing from {join_names(silent)}. See `coordq fleet status`"
         found = finding("heartbeats", "warn", one_line(message), workers=silent)
         found = found.with_title(f"{pluralize(len(silent), 'worker')} with missing heartbeats")
         yield found.with_link("See the workers", "/workers")
 
 
+def _describe_partition(partition: Partition, fleet: FleetStatus) -> CheckFinding:
+    zone = partition.zone
+    missing = sorted(partition.missing)
+    message = (
+        f"the zone {zone} was cut off {_ago(partition.since_ms, fleet.now_ms)}, "
+        f"with {pluralize(len(missing), 'worker')} still missing: {join_names(missing)}. "
+        "Check the zone's network and machines. "
+        "If a worker will not return, run `coordq fleet forget NAME`"
+    )
+    # Workers that were killed together look like a partition even after they have been replaced.
+    is_zone_working = "healthy" in fleet.zones.get(zone, {})
+    grade: Grade = "warn" if is_zone_working else "bad"
+    found = finding("partition", grade, one_line(message), zone=zone, workers=missing)
+    found = found.with_title(f"Partition: the zone {zone} is cut off")
+    return found.with_link("See the zone", "/workers", zone=zone)
+
+
+def _recent_crashes(inspection: Inspection) -> dict[str, float]:
+    """Returns when processes crashed, in milliseconds, by their names."""
+    client = inspection.client
+    fleet = inspection.fleet
+    root = keys.root(client.namespace, 0)
+
+    def read_times(key: str) -> dict[str, float]:
+        # A worker that has started since the status was read must not look as if it had vanished.
+        period = (fleet.now_ms - RECENT_MS, f"({fleet.now_ms}")
+        reply = client.engine.execute(0, "ZRANGEBYSCORE", key, *period, "WITHSCORES")
+        return {name.decode(errors="replace"): float(ms) for name, ms in chunks(reply, 2)}
+
+    # Without a supervisor, the last heartbeat of a worker is the only trace of its crash.
+    not_dead = {worker.name for worker in fleet.workers if worker.health != "dead"}
+    last_beats = read_times(keys.workers(root))
+    vanished = {name: ms for name, ms in last_beats.items() if name not in not_dead}
+    return read_times(keys.crashes(root)) | vanished
+
+
+def _describe_crashes(crashes: dict[str, float], now_ms: int) -> CheckFinding:
+    names = sorted(crashes, key=lambda name: -crashes[name])
+    with_times = [f"{name} ({_ago(crashes[name], now_ms)})" for name in names]
+    processes = pluralize(len(names), "worker process")
+    message = (
+        f"{processes} crashed in the last {RECENT_MS // 60_000} minutes: "
+        f"{join_names(with_times)}. Look for the cause in the logs"
+    )
+    found = finding("crashes", "warn", one_line(message), processes=names)
+    return found.with_title("Recent crashes").with_link("See the workers", "/workers")
+
+
+def _ago(then_ms: float, now_ms: int) -> str:
+    whole_seconds_ms = max(1000, round(now_ms - then_ms, -3))
+    return f"{format_duration(whole_seconds_ms)} ago"
+
+
 def check_supervisors(inspection: Inspection) -> Iterator[CheckFinding]:
     """Reports the leader and the supervisors on standby, their settings and their clocks."""
-    client = inspection.client
-    status = inspection.read(client.fleet.status)
+    status = inspection.fleet
     leader = status.leader
     store = status.consensus or ""
     yield from _check_election(store, status.supervisors)
@@ -144,8 +214,7 @@ def _check_clocks(supervisors: tuple[SupervisorInfo, ...]) -> Iterator[CheckFind
 
 def check_read_only(inspection: Inspection) -> Iterator[CheckFinding]:
     """Reports whether the fleet is read-only."""
-    client = inspection.client
-    mode = inspection.read(client.fleet.status).read_only
+    mode = inspection.fleet.read_only
     if mode is None:
         yield finding("read-only", "ok", "no: tasks can be enqueued and started", read_only=False)
         return

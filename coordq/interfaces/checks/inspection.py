@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
+
+from coordq.base.untrusted_data import has_shape
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
-    from coordq.work.tasks.queues.calls import NamespaceStats
+    from coordq.fleet.supervisor.membership.status import FleetStatus
+    from coordq.work.tasks.queues.calls import NamespaceStats, WorkerView
 
 T = TypeVar("T")
 
@@ -37,5 +40,25 @@ class Inspection:
 
     @property
     def stats(self) -> NamespaceStats:
-        """The queues and the live workers."""
+        """The queues and the registered workers."""
         return self.read(self.client.stats)
+
+    @property
+    def fleet(self) -> FleetStatus:
+        """The leader, the health of the workers, and the groups of `coordq fleet up`."""
+        return self.read(self.client.fleet.status)
+
+    @property
+    def live_workers(self) -> list[WorkerView]:
+        """The workers without those that are dead or cut off, which stay registered for a while."""
+        lost = {worker.name for worker in self.fleet.workers if not worker.health.reachable}
+        return [worker for worker in self.stats.workers if worker.name not in lost]
+
+    def on_demand(self, kind: Literal["agents", "queues"]) -> set[str]:
+        """Returns the agents or queues for which `coordq fleet up` scales a group from zero."""
+        key = f"{kind}_on_demand"
+        names: set[str] = set()
+        for spawner in self.fleet.groups:
+            if has_shape(spawner, {"groups": [{key: [str]}]}):
+                names.update(name for group in spawner["groups"] for name in group[key])
+        return names

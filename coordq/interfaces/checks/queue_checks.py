@@ -63,7 +63,11 @@ def _waiting(inspection: Inspection) -> Iterator[CheckFinding]:
     ]
     ready.sort(key=_waited_ms, reverse=True)
     unserved = _unserved_names(inspection, ready)
-    waiting = [queue for queue in ready if queue.name in unserved or _waited_ms(queue) > SLOW_MS]
+    # A group that scales from zero is about to start a worker for its queues.
+    abandoned = unserved - inspection.on_demand("queues")
+    waiting = [queue for queue in ready if queue.name in abandoned or _waited_ms(queue) > SLOW_MS]
+    # An error must be among the queues that are shown.
+    waiting.sort(key=lambda queue: queue.name not in abandoned)
     for queue in waiting[:SHOWN_MAX]:
         tasks = pluralize(queue.ready, "ready task")
         age = format_duration(max(1000, round(_waited_ms(queue), -3)))
@@ -71,9 +75,11 @@ def _waiting(inspection: Inspection) -> Iterator[CheckFinding]:
         if queue.name in unserved:
             message = f"no worker runs tasks of {queue.name}, which has {tasks}"
         message += f"; the oldest has been ready for {age}"
-        if not inspection.stats.workers:
+        grade: Grade = "warn"
+        if queue.name in abandoned and not inspection.live_workers:
+            grade = "bad"
             message += ". No worker is alive: start one with `coordq worker`"
-        found = finding("queues", "warn", message, queues=[queue.name])
+        found = finding("queues", grade, message, queues=[queue.name])
         found = found.with_title(f"Tasks wait in the queue {queue.name}")
         yield found.with_link("Find out why", "/tasks", queue=queue.name, state="ready")
     if others := [queue.name for queue in waiting[SHOWN_MAX:]]:
@@ -88,7 +94,7 @@ def _waited_ms(queue: Queue) -> int:
 
 def _unserved_names(inspection: Inspection, queues: list[Queue]) -> set[str]:
     """Returns the queues from which neither a worker nor a client takes tasks."""
-    workers = inspection.stats.workers
+    workers = inspection.live_workers
     names = {queue.name for queue in queues}
     names -= {name for worker in workers for name in worker.info.get("queues", [])}
     if names:

@@ -85,8 +85,12 @@ def _unserved(inspection: Inspection) -> Iterator[CheckFinding]:
     )
     scheduled = client.tasks.list(state="scheduled", limit=SCHEDULED_MAX) if stats.workers else []
     claimants = inspection.read(active_claimants, client.engine)
+    served = {name for worker in stats.workers for name in worker.info.get("queues", [])}
+    scaled_to_zero = inspection.on_demand("queues") - served
     seen: set[tuple[str, str]] = set()
     for task in chain(ready, scheduled):
+        if task.queue in scaled_to_zero:
+            continue
         kind = (task.queue, task.spec.route)
         why = "" if kind in seen else _why_unserved(client, *kind, stats.workers, claimants)
         if why:

@@ -33,6 +33,7 @@ from coordq.work.process.redis_outages import call_until_answered
 from coordq.work.tasks.calls.finish import finish
 from coordq.work.tasks.calls.heartbeat import release
 from coordq.work.tasks.calls.queries import get_task
+from coordq.work.tasks.events.model import add_event
 from coordq.work.worker import agent_counters
 from coordq.work.worker.blocked_timeouts import timeout_outcome
 from coordq.work.worker.child_process import ChildPhase, ChildProcess, describe_exit
@@ -293,6 +294,7 @@ class ChildPool:
             _log.warning("child %d (pid %d) %s: releasing %s", child.index, child.pid, how, tasks)
             self._background.start(self._release_late_grants(child))
             await self._release(child, claims, suspects)
+            self._report_crash(child, how)
         if child.slots_report:
             self._reserve_slots(child.index)
         if child.load_error:
@@ -301,6 +303,12 @@ class ChildPool:
         never_loaded = child.load_error and not self.ever_served
         if not child.replaced and not self.closing and not never_loaded:
             self._restarts.start(self._restart(child))
+
+    def _report_crash(self, child: ChildProcess, how: str) -> None:
+        """Records the death of a child, unless it was killed for a timeout or a shutdown."""
+        if child.blamed is None:
+            event = add_event(0, child.name, "child-crashed", how, is_crash=True)
+            self._background.start(self.call_until_answered(event))
 
     async def _end_timed_out(self, child: ChildProcess, *, ran_alone: bool) -> set[str]:
         """Stores the timeouts for which a child was killed. Returns the claims that have ended."""

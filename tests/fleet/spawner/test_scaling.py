@@ -149,6 +149,20 @@ def test_a_question_wakes_a_group_that_has_never_run(
     assert events(client, "group-scaled")[0][2] == "0 -> 1: load 1, of which 1 waiting"
 
 
+def test_tasks_that_wait_for_a_group_at_zero_are_no_error(
+    new_spawner: NewSpawner, client: Client, shell: Shell, tmp_path: Path
+) -> None:
+    """Tasks of another queue are an error. The group stays at zero, as it lacks their handler."""
+    (tmp_path / "billing.py").write_text(LISTENER.format(answer="450"))
+    spawner = new_spawner(AT_ZERO.format(file=tmp_path / "billing.py", cooldown="1h"))
+    wait_until(lambda: spawner.group()["agents_on_demand"])
+
+    client.tasks.enqueue("unknown")
+    assert "bad  queues" not in shell("doctor").stdout
+    client.tasks.enqueue("unknown", queue="other")
+    assert "bad  queues\tno worker runs tasks of other" in shell("doctor").stdout
+
+
 @pytest.mark.long
 def test_a_group_at_zero_passes_the_check_unless_it_cannot_wake(
     new_spawner: NewSpawner, client: Client, shell: Shell, tmp_path: Path

@@ -14,8 +14,10 @@ import pytest
 from coordq import Agent, Backoff, Client, Context
 from coordq.base.process_table import signal_session
 from coordq.testing import run_burst
+from tests.fixtures.commands import Shell
 from tests.fixtures.processes import NewSpawner
 from tests.fleet.spawner.spawner_process import GROUP, SpawnerProcess, events
+from tests.interfaces.test_cli_doctor_fleet import checks
 from tests.servers import Server
 from tests.waiting import wait_until
 from tests.work.shard_client import ShardClient
@@ -69,7 +71,7 @@ def test_workers_run_with_the_settings_of_their_group(
 @pytest.mark.long
 @pytest.mark.parametrize("killed", ["tree", "parent"])
 def test_killed_worker_is_replaced_and_its_tasks_run_again(
-    new_spawner: NewSpawner, client: Client, gate: Path, killed: str
+    new_spawner: NewSpawner, shell: Shell, client: Client, gate: Path, killed: str
 ) -> None:
     """The tasks do not wait for the end of their lease, because the exit proves the crash."""
     spawner = new_spawner(GROUP)
@@ -88,6 +90,7 @@ def test_killed_worker_is_replaced_and_its_tasks_run_again(
     assert not alive(started(gate)[0][0]), "no process of the old worker is left"
     wait_until(lambda: events(client, "process-exited"))
     ((_, subject, detail),) = events(client, "process-exited")
+    assert subject in checks(shell)["crashes"]["processes"]
     assert f".{pid}-" in subject
     assert "was killed by SIGKILL" in detail
     wait_until(lambda: spawner.group()["restarts"] == 1)

@@ -79,8 +79,12 @@ def test_all_three_report_the_same_faults(client: Client, shell: Shell) -> None:
 
     faults = agreed_faults(client, shell)
 
-    assert {name for name, grade in faults.items() if grade == "bad"} == {"read-only", "topology"}
-    assert {"dead-letters", "messages", "queues", "tasks", "schedules", "breakers"} < faults.keys()
+    assert {name for name, grade in faults.items() if grade == "bad"} == {
+        "read-only",
+        "topology",
+        "queues",
+    }
+    assert {"dead-letters", "messages", "tasks", "schedules", "breakers"} < faults.keys()
 
 
 @pytest.mark.parametrize(

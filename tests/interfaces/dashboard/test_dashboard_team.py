@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import subprocess
 import sys
 
@@ -15,6 +16,7 @@ from tests.coordination.verdicts.running_judges import new_group
 from tests.interfaces.dashboard.browsing import NewTab, Tab, expect
 from tests.interfaces.dashboard.conftest import NewDashboard
 from tests.interfaces.dashboard.dashboard_process import DashboardProcess
+from tests.interfaces.dashboard.test_dashboard_page_contents import load
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration
@@ -43,6 +45,49 @@ def test_the_page_follows_a_plan_that_nobody_has_open(client: Client, tab: Tab) 
     expect(tab.rows("Entries of the memory")).to_contain_text("2 for, 1 against")
     expect(tab.page.get_by_role("list", name="Votes")).to_contain_text("against cy Old clients")
     tab.check_accessibility()
+
+
+def test_the_pages_of_a_job_whose_worker_was_restarted(client: Client, tab: Tab) -> None:
+    """The plan and its run show queued items, reports, restarts, spending and both times."""
+    agent = Agent("writer")
+    may_finish = False
+
+    @agent.task
+    async def write(ctx: Context, api_key: str) -> None:
+        await ctx.step("pay", ctx.spend, 300)
+        ctx.progress(1, 2, message=f"Asking the model with {api_key}")
+        if not may_finish:
+            await asyncio.Event().wait()
+
+    @agent.task(budget=1000)
+    async def lead(ctx: Context) -> None:
+        await ctx.run_plan("book")
+
+    with client.plans.open("book", me="ada") as plan:
+        plan.add("draft", task="write", args={"api_key": "very-secret-key"})
+    queued = tab.page.get_by_role("region", name="Queued")
+    running = tab.page.get_by_role("region", name="In progress")
+    tab.open("/plans/show?name=book")
+
+    with InProcessWorker(client, agent, drain_timeout=0):
+        job = client.tasks.enqueue("lead")
+        expect(running).to_contain_text("Asking the model with")
+        assert "very-secret-key" not in tab.content.inner_text()
+        expect(tab.page.locator("#spending dd")).to_have_text("300 of 1,000 units")
+
+    expect(queued).to_contain_text("restart")
+    expect(running.get_by_role("article")).to_have_count(0)
+    tab.open(f"/tasks/show?id={job.id}")
+    expect(tab.rows("Steps and spawned tasks").filter(has_text="draft")).to_contain_text("restart")
+    expect(tab.content.locator("dt")).to_contain_text(["Elapsed time", "Running time"])
+    so_far = load(client, "/tasks/show", id=job.id)["times"]
+
+    may_finish = True
+    with InProcessWorker(client, agent):
+        job.result(timeout=60)
+
+    times = load(client, "/tasks/show", id=job.id)["times"]
+    assert 0 < so_far.running_ms <= times.running_ms < times.elapsed_ms
 
 
 def test_a_plan_of_any_shape_has_a_usable_page(client: Client, tab: Tab) -> None:
@@ -83,7 +128,7 @@ def test_spending_counts_the_tasks_of_all_items(
     content = dashboard.content("/plans/show?name=book", dashboard.cookie())
 
     assert "<dd>900 units" in content
-    assert "300 of 1,000 units" in content
+    assert "of 1,000 units" not in content, "the spending of a budget would be a second figure"
 
 
 @pytest.mark.parametrize("shards", [1, 4])

@@ -26,6 +26,7 @@ STYLES: Final = {
     "lease-expired": "bold red",
     "stale-outcome": "bold red",
     "worker-stalled": "bold red",
+    "child-crashed": "bold red",
     "leader-elected": "bold green",
     "leader-resigned": "yellow",
     "worker-joined": "green",

@@ -34,6 +34,8 @@ def _overview(visit: Visit) -> Context:
     searched = visit.cache.latest("checks", search, wait_s=SEARCH_WAIT_S)
     return {
         "stats": inspection.stats,
+        "fleet": inspection.fleet,
+        "live_workers": len(inspection.live_workers),
         "attention": _by_title(findings + (searched or [])),
         "is_searching": searched is None,
         "memory": _fullest(findings, "memory"),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
@@ -12,18 +11,17 @@ from coordq.coordination.plans.runs.model import ENDED_STATUSES, FREE_STATUSES, 
 from coordq.errors import InvalidFlow, TaskNotFound, UnrecognizedData
 from coordq.interfaces.dashboard.page import Context, Visit
 from coordq.interfaces.dashboard.pictures import draw_plan
-from coordq.interfaces.masking import mask_edits
+from coordq.interfaces.masking import TaskMask, mask_edits
+from coordq.interfaces.task_history import count_restarts
 from coordq.work.flows.render.graph import Graph, RenderEdge, RenderNode
 
 if TYPE_CHECKING:
     from coordq._sync.client import Client
     from coordq.work.tasks.calls.budgets import Budget
 
-COLUMNS: Final = ("todo", "active", "blocked", "done")
+COLUMNS: Final = ("todo", "queued", "active", "blocked", "done")
 COLUMN_OF: Final = {name: name for name in COLUMNS} | {"failed": "blocked", "cancelled": "done"}
 """The column for each status. A plan may have statuses of its own, which count as active."""
-BUDGET_RUNS: Final = 5
-"""The budgets of so many of the latest runs are shown. Usually all runs share one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,9 +61,14 @@ def load_board(visit: Visit) -> Context:
         card = cards[item_id]
         if params["agent"] in {"", card.agent} and visit.matches(item_id, card.item.title):
             columns[COLUMN_OF.get(card.item.status, "active")].append(card)
+    pages = {name: visit.slice(column, name) for name, column in columns.items()}
+    # Reports and restarts cost a call for each item, so they are read only for the visible cards.
+    shown = [card for page in pages.values() for card in page.rows]
     return plan | {
+        "reports": {card.item.id: _read_report(visit.client, card) for card in shown},
+        "restarts": {card.item.id: _count_restarts(visit.client, card) for card in shown},
         "group": group,
-        "columns": {name: visit.slice(column, name) for name, column in columns.items()},
+        "columns": pages,
         "agents": visit.slice(plan["agents"], "agents"),
         "milestones": visit.slice(plan["progress"].milestones, "milestones"),
         "conflicts": visit.slice(plan["conflicts"], "conflicts"),
@@ -83,7 +86,7 @@ def _read_plan(client: Client, name: str) -> Context:
         "agents": _work_by_agent(cards),
         "absent": _find_absent_assignees(client, cards),
         "cost": sum(card.cost for card in cards),
-        "budgets": _read_budgets(client, runs.values()),
+        "budget": _read_shared_budget(client, runs.values()),
         "conflicts": mask_edits(plan.conflicts())[::-1],
     }
 
@@ -132,11 +135,41 @@ def _find_absent_assignees(client: Client, cards: Sequence[_ItemCard]) -> list[s
     return sorted(awaited - online)
 
 
-def _read_budgets(client: Client, runs: Collection[ItemRun]) -> list[Budget]:
-    """Reads the budgets of the latest tasks among runs, which are in the order of their starts."""
-    tasks = [run for run in runs if run.has_record and not run.is_claim]
-    budgets: dict[str, Budget] = {}
-    for run in tasks[-BUDGET_RUNS:]:
-        with suppress(TaskNotFound, UnrecognizedData):
-            budgets |= {budget.task_id: budget for budget in client.tasks.budgets(run.id)}
-    return list(budgets.values())
+def _read_shared_budget(client: Client, runs: Collection[ItemRun]) -> Budget | None:
+    """Returns the nearest budget that covers both the first and the latest task of the plan.
+
+    Unlike the costs of the items, a budget includes attempts that are running or have crashed.
+    """
+    task_ids = [run.id for run in runs if run.has_record and not run.is_claim]
+    if not task_ids:
+        return None
+    try:
+        of_first = client.tasks.budgets(task_ids[0])
+        of_latest = client.tasks.budgets(task_ids[-1])
+    except (TaskNotFound, UnrecognizedData):
+        return None
+    owners = {budget.task_id for budget in of_first} - set(task_ids)
+    shared = [budget for budget in of_latest if budget.task_id in owners]
+    return min(shared, key=lambda budget: budget.spent, default=None)
+
+
+def _read_report(client: Client, card: _ItemCard) -> str:
+    """Returns the text of the last progress report of an unfinished item, without secrets."""
+    run = card.run
+    if run is None or run.progress is None or run.status in ENDED_STATUSES:
+        return ""
+    text = " · ".join(filter(None, (run.progress.message, *run.progress.blockers)))
+    if not text:
+        return ""
+    try:
+        task = client.tasks.get(run.id, load_blobs=False)
+    except (TaskNotFound, UnrecognizedData):
+        return ""
+    return str(TaskMask(client, task).value(text))
+
+
+def _count_restarts(client: Client, card: _ItemCard) -> int:
+    # Without the record of the task, the whole history would have to be searched.
+    if card.run is None or not card.run.has_record:
+        return 0
+    return count_restarts(client, card.run.id)

@@ -22,9 +22,12 @@ from coordq.interfaces.dashboard.pages.filters import (
 from coordq.interfaces.masking import TaskMask
 from coordq.interfaces.task_history import (
     child_label,
+    count_restarts,
     find_summary,
     history_start_ms,
     read_summary_and_errors,
+    read_times_so_far,
+    times_of_ended_task,
     with_plan_items,
 )
 from coordq.interfaces.text_format import json_text
@@ -54,6 +57,7 @@ class _Span:
     """Of a spawned task, even if that has expired."""
     plan: str = ""
     """The plan that the spawned task runs."""
+    restarts: int = 0
 
 
 def _tasks(visit: Visit) -> Context:
@@ -94,7 +98,7 @@ def _task(visit: Visit) -> Context:
         with suppress(FlowNotFound):
             return {"flow": client.flows.get(task_id, nodes=False)}
         if summary := find_summary(client, task_id):
-            return {"expired": summary}
+            return {"expired": summary, "times": times_of_ended_task(summary)}
         raise
     is_waiting = task.held or (not task.state.ended and task.state != "running")
     mask = TaskMask(client, task)
@@ -109,6 +113,7 @@ def _task(visit: Visit) -> Context:
         "verdict": visit.attempt(_verdict, visit, task, mask),
         "plan": _plan_of(task),
         "summary": summary,
+        "times": times_of_ended_task(summary) if summary else read_times_so_far(client, task),
         "errors": [error for error in errors if not error.step],  # the timeline has the others
         "why": client.tasks.why(task.id) if needs_reason else "",
         "requests": client.tasks.approvals(task.id) if may_ask else [],
@@ -176,9 +181,9 @@ def _child(visit: Visit, key: str, task_id: str) -> _Span:
     start_ms = min(starts, default=0)
     end_ms = child.since_ms if child.state.ended else redis_now_ms()
     took_ms = max(0, end_ms - start_ms) if starts else 0
-    return _Span(
-        key, start_ms, took_ms, sum(step.cost for step in steps), task=child, task_id=task_id
-    )
+    cost = sum(step.cost for step in steps)
+    restarts = count_restarts(visit.client, task_id)
+    return _Span(key, start_ms, took_ms, cost, task=child, task_id=task_id, restarts=restarts)
 
 
 def _cover_items(row: _Span, rows: list[_Span]) -> _Span:

@@ -38,6 +38,7 @@ EVENTS = {
     ),
     "stale-outcome": "An outcome was refused, because its worker no longer held the task.",
     "worker-stalled": "The event loop of a worker is blocked.",
+    "child-crashed": "A child process of a worker died. The detail says how it exited.",
     "waiting": "A task was enqueued, and waits for the tasks that it depends on.",
     "unblocked": "The tasks that a task depends on have ended.",
     "skipped": "A condition, or the way in which its parents ended, excluded a task.",
@@ -166,7 +167,14 @@ def _read_entry(shard: int, entry: Any) -> Iterator[Event]:
         yield Event(entry_id, shard, subject, kind, version, fence, queue, name, detail)
 
 
-def add_event(shard: int, subject: str, kind: str, detail: str = "") -> Call[str]:
-    """Writes an event that belongs to no change of a task."""
+def add_event(
+    shard: int, subject: str, kind: str, detail: str = "", *, is_crash: bool = False
+) -> Call[str]:
+    """Writes an event that belongs to no change of a task.
+
+    Args:
+        is_crash: Whether the subject is a process that `coordq doctor` should report as crashed.
+    """
     line = " ".join(detail.splitlines())
-    return Call("tasks/add_event", shard, (subject, kind, line), lambda reply: reply.decode())
+    args = (subject, kind, line, "1" if is_crash else "")
+    return Call("tasks/add_event", shard, args, lambda reply: reply.decode())

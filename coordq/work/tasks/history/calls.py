@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from coordq.base.ids import Id, shard_of
-from coordq.base.untrusted_data import READ_ERRORS, log_unreadable
+from coordq.base.untrusted_data import READ_ERRORS, log_unreadable, read_ms
 from coordq.engine.call import Argument, Call, paged
 from coordq.work.tasks.calls.queries import check_task_id
 from coordq.work.tasks.history.model import (
@@ -25,6 +25,10 @@ class HistoryLookup(NamedTuple):
     summary: TaskSummary | None = None
     """None if it has not ended, or the history does not reach back to it."""
     errors: tuple[AttemptFailure, ...] = ()
+    started_ms: int = 0
+    """When an unfinished task first ran; 0 until its first run has stopped."""
+    duration_ms: int = 0
+    """How long the earlier runs of an unfinished task's current attempt took."""
 
 
 def look_up_task(task_id: Id) -> Call[HistoryLookup]:
@@ -37,7 +41,11 @@ def look_up_task(task_id: Id) -> Call[HistoryLookup]:
             if line:
                 summary = read_summary(checked_id, line)
                 return HistoryLookup(summary, summary.errors)
-            return HistoryLookup(None, read_earlier_errors(earlier_runs or b""))
+            if not earlier_runs:
+                return HistoryLookup()
+            started, duration, _rest = earlier_runs.split(b" ", 2)
+            errors = read_earlier_errors(earlier_runs)
+            return HistoryLookup(None, errors, read_ms(started), read_ms(duration))
         except READ_ERRORS as error:
             log_unreadable("the history of task", checked_id, error)
             return HistoryLookup()

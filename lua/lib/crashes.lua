@@ -1,0 +1,16 @@
+--[[
+lib/crashes: remembers which processes have crashed lately, for `coordq doctor` and the dashboard.
+
+The ZSET crashes has the time of each crash by the name of the process. The stream of events cannot
+answer this question, because a busy fleet overwrites that stream within seconds.
+]]
+--- @include lib/clock
+local CRASHES_KEPT = 1000
+local CRASHES_KEPT_MS = 3600000
+
+local function record_crash(name)
+  local key = KEYS[1] .. 'crashes'
+  redis.pcall('ZADD', key, now, name)
+  redis.pcall('ZREMRANGEBYRANK', key, 0, -CRASHES_KEPT - 1)
+  redis.pcall('PEXPIRE', key, CRASHES_KEPT_MS)
+end
