@@ -32,10 +32,13 @@ def _overview(visit: Visit) -> Context:
     findings = run_checks(inspection, "state")
     search = partial(run_checks, inspection, "search")
     searched = visit.cache.latest("checks", search, wait_s=SEARCH_WAIT_S)
+    # If the status of the fleet is damaged, the page must still show the checks that say so.
+    fleet = visit.attempt(lambda: inspection.fleet)
+    workers = inspection.stats.workers if isinstance(fleet, Exception) else inspection.live_workers
     return {
         "stats": inspection.stats,
-        "fleet": inspection.fleet,
-        "live_workers": len(inspection.live_workers),
+        "fleet": fleet,
+        "live_workers": len(workers),
         "attention": _by_title(findings + (searched or [])),
         "is_searching": searched is None,
         "memory": _fullest(findings, "memory"),
