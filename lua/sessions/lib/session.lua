@@ -160,7 +160,14 @@ end
 local function pass_turn(session, name, prompt)
   if session.order ~= 'round-robin' or session.next ~= name then return end
   session.next = next_speaker(session, name)
-  redis.call('HSET', KEYS[1] .. 'bus:session:' .. session.id, 'next', session.next, 'prompt', prompt)
+  redis.call(
+    'HSET',
+    KEYS[1] .. 'bus:session:' .. session.id,
+    'next',
+    session.next,
+    'prompt',
+    prompt
+  )
 end
 
 -- Nothing more can be said; participants can still read everything.
