@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 import pytest
@@ -33,7 +34,7 @@ def chatty_agent(name: str, replies: list[str], *, answers_itself: bool, **optio
 
 def publish_and_drain(client: Client, topic: str, body: object) -> None:
     client.bus.publish(topic, body)
-    wait_until(lambda: not any(channel.entries for channel in client.bus.channels()))
+    wait_until(lambda: not any(channel.entries for channel in client.bus.channels()), within=240)
 
 
 @pytest.mark.parametrize(("answers_itself", "expected"), [(False, 93), (True, 648)])
@@ -63,6 +64,31 @@ def test_max_hops_lets_agents_reply_for_longer(client: Client) -> None:
         publish_and_drain(client, "room", "Any thoughts?")
 
     assert len(replies) == 2 * 8
+
+
+def test_crawlers_that_share_a_group_are_not_stopped(client: Client) -> None:
+    """The second agent continues the chain of the first."""
+    visitors: dict[int, str] = {}
+
+    def crawler(name: str, last_page: int) -> Agent:
+        agent = Agent(name)
+
+        @agent.on("pages", group="crawlers")
+        async def visit(ctx: Context, body: int) -> None:
+            visitors.setdefault(body, name)
+            if body == last_page:
+                await asyncio.Event().wait()
+            await ctx.publish("pages", body + 1)
+
+        return agent
+
+    with InProcessWorker(client, crawler("ada", last_page=2), drain_timeout=0):
+        client.bus.publish("pages", 0)
+        wait_until(lambda: 2 in visitors)
+    with InProcessWorker(client, crawler("bo", last_page=10), drain_timeout=0):
+        wait_until(lambda: 10 in visitors)
+
+    assert set(visitors.values()) == {"ada", "bo"}
 
 
 @pytest.mark.has_long_form

@@ -74,8 +74,9 @@ class AsyncPlansAPI(AsyncAPIBase):
                 slowly.
             conflict_window: Concurrent writes to a field are reported only if they were made within
                 so many seconds. By default all are. It is fixed when the plan is created.
-            retention: How long the plan and its results stay after it was run to success, up to
-                ten years. It is stored with the plan; a new plan has three days.
+            retention: How long the plan stays after it was run to success, up to ten years. It is
+                stored with the plan; a new plan has three days. Results expire with the plan or
+                after 90 days, whichever is first, unless their tasks have a `result_ttl`.
 
         Raises:
             InvalidInput: A name is not valid (`invalid-name`).

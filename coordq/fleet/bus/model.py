@@ -93,7 +93,7 @@ class Message(NamedTuple):
     via: str = ""
     """The last channels of those messages, each once, separated by spaces."""
     repliers: str = ""
-    """The agents of the last five consecutive replies on its topic, separated by spaces."""
+    """`agent/group` for the last five consecutive replies on its topic, separated by spaces."""
     other_readings: str = ""
     """Other readings of fields that were typed as key=value, see `tasks/ambiguous_values.py`."""
     trace_headers: str = ""

@@ -133,7 +133,7 @@ def _template(fields: dict[str, Any], to: str) -> EnvelopeTemplate:
     if claim and "hops" not in fields:
         fields = dict(fields)
         max_hops = pop_max_hops(fields)
-        fields |= next_hop(claim.message, to, max_hops, claim.listener.agent.name)
+        fields |= next_hop(claim.message, to, max_hops, claim.listener)
     try:
         return new_template(**fields)
     except TypeError as error:

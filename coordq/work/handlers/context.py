@@ -1184,7 +1184,8 @@ class Context(Generic[ClientT]):
         if not self._tasks:
             envelope |= self._origin()
         if self.message is not None:
-            envelope |= next_hop(self.message, to, max_hops, self.agent)
+            listener = getattr(self._claim, "listener", None)
+            envelope |= next_hop(self.message, to, max_hops, listener)
         return {option: value for option, value in envelope.items() if value} | options
 
     def _origin(self) -> dict[str, str]:

@@ -29,14 +29,16 @@ def pop_max_hops(options: dict[str, Any]) -> int | None:
     return None if max_hops is None else whole("max_hops", max_hops, *MAX_HOPS_RANGE)
 
 
-def next_hop(message: Any, to: str, max_hops: int | None = None, agent: str = "") -> dict[str, Any]:
+def next_hop(
+    message: Any, to: str, max_hops: int | None = None, listener: Any = None
+) -> dict[str, Any]:
     """Returns the envelope fields that count the hops of a message that a listener sends.
 
     Args:
         message: The message that the listener handles.
         to: The channel of the new message.
         max_hops: Replaces both MAX_HOPS and MAX_REPLIES.
-        agent: The agent of the listener.
+        listener: Needed only if the new message may go to a topic.
 
     Raises:
         CoordqError: A limit is reached (`hop-limit-exceeded`).
@@ -52,8 +54,8 @@ def next_hop(message: Any, to: str, max_hops: int | None = None, agent: str = ""
     while len(via := " ".join(channels)) > VIA_MAX:
         del channels[0]
     fields = {"hops": message.hops + 1, "via": via}
-    if to == message.channel and not to.startswith(CHANNEL.MAILBOX):
-        repliers = [*message.repliers.split(), agent]
+    if listener and to == message.channel and not to.startswith(CHANNEL.MAILBOX):
+        repliers = [*message.repliers.split(), f"{listener.agent.name}/{listener.group}"]
         if max_hops is None:
             _check_replies(repliers, to)
         fields["repliers"] = " ".join(repliers[-MAX_REPLIES:])
@@ -61,8 +63,10 @@ def next_hop(message: Any, to: str, max_hops: int | None = None, agent: str = ""
 
 
 def _check_replies(repliers: list[str], topic: str) -> None:
-    agents = sorted(set(repliers))
-    feeds_itself = len(agents) == 1  # as a crawler does
+    agents = sorted({replier.partition("/")[0] for replier in repliers})
+    groups = {replier.partition("/")[2] for replier in repliers}
+    # Crawlers that share a group get each message only once, so they count as one listener.
+    feeds_itself = len(agents) == 1 or len(groups) == 1
     if len(repliers) > MAX_REPLIES and not feeds_itself:
         raise CoordqError(
             f"The agents {', '.join(agents)} keep replying to each other on the topic {topic!r}, "

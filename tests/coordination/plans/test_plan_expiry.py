@@ -318,3 +318,35 @@ def test_finished_jobs_leave_little_behind(new_server: Callable[..., Any]) -> No
 
         assert measure(client, "after") - before < peak / 100
         assert names(client) == set()
+
+
+async def reopen_first_part(ctx: Context) -> None:
+    """Sends the first item back."""
+    async with await ctx.client.plans.open("job", me="lead") as plan:
+        plan["part-0"].update(status="todo")
+
+
+@agent.task(max_attempts=1)
+async def reworking_job(ctx: Context) -> list[str]:
+    """Runs its plan again after each of two rejections, and returns the runs of its item."""
+    runs = [(await ctx.run_plan("job"))["part-0"]]
+    ctx.progress(1, 2)
+    await ctx.wait_signal("go")
+    for _ in range(2):
+        await ctx.step("reopen", reopen_first_part, ctx)
+        runs.append((await ctx.run_plan("job"))["part-0"])
+    await ctx.wait_for(runs)
+    return runs
+
+
+def test_a_job_sends_work_back_after_the_retention_period(client: Client) -> None:
+    """The job keeps its plan and the results of all rounds."""
+    make_plan(client, "job", retention="1ms")
+    job = client.tasks.enqueue("reworking_job")
+    wait_until(lambda: client.tasks.get(job.id).progress, within=WAIT_S)
+    wait_for_cleanup(client)
+
+    client.tasks.signal("go", ttl="1h")
+
+    runs = job.result(timeout=WAIT_S)
+    assert len(set(runs)) == 3

@@ -331,11 +331,12 @@ class Plan(PlanView, APIBase):
     def _pop_claimable(self, items: list[PlanItem], me: Claimant) -> PlanItem | None:
         """Removes items up to the first that `me` may claim, and returns that one."""
         with self._replica.lock:
+            blockers = Blockers(self)
             while items:
                 item = items.pop(0)
                 # Each try syncs, so the replica knows what others have taken meanwhile.
                 is_free = item in self and item.status in FREE_STATUSES
-                if is_free and not find_obstacle(self, item.id, me):
+                if is_free and not find_obstacle(self, item.id, me, blockers=blockers):
                     return item
         return None
 

@@ -75,13 +75,19 @@ def describe_items(plan: PlanView, items: Iterable[str]) -> str:
 
 
 def find_obstacle(
-    plan: PlanView, name: str, me: Claimant | AgentView | None, *, again: bool = False
+    plan: PlanView,
+    name: str,
+    me: Claimant | AgentView | None,
+    *,
+    again: bool = False,
+    blockers: Blockers | None = None,
 ) -> CoordqError | None:
     """Returns the error that prevents a claim or a start of an item, or None.
 
     Args:
         me: The agent that claims. None asks about a start.
         again: Whether an item that has ended may be done once more.
+        blockers: Lets the checks of many items share one search for reopened items.
     """
     item = plan[name]
     if me and item.task is not None:
@@ -89,7 +95,7 @@ def find_obstacle(
     if item.status in ENDED_STATUSES and not again:
         text = f"has the status {item.status}: pass again=True to do it once more"
         return Conflict(f"Item {name!r} {text}.", item=name, state=item.status)
-    if waiting := Blockers(plan).of(name):
+    if waiting := (blockers or Blockers(plan)).of(name):
         named = describe_items(plan, waiting)
         text = f"comes after {shorten(named, 200)}: wait for that, or change its `after`"
         return Conflict(f"Item {name!r} {text}.", item=name, after=waiting)
