@@ -30,9 +30,10 @@ async def send_back(ctx: coordq.Context, name: str, number: int, feedback: str) 
     async with await ctx.client.plans.open(name, me="reviewer") as plan:
         if next_review in plan:  # the worker died after the edit, before the step was stored
             return
+        new_args = {**plan["draft"].args, "feedback": feedback}
         plan.update(
             {
-                "draft": {"status": "todo", "args": {"feedback": feedback}},
+                "draft": {"status": "todo", "args": new_args},
                 next_review: review_item(name, number + 1),
                 "ship": {"args": {"name": name, "review": next_review}, "after": [next_review]},
             }

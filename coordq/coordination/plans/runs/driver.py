@@ -265,7 +265,9 @@ class _PlanDriver:
         message = (
             f"Plan {self._plan.name!r} cannot go on: of its items, {len(outlook.done)} are done, "
             f"{len(outlook.failed)} have failed, and {len(outlook.waiting)} can never start. "
-            f"{' '.join(problems)} Mend the causes, and then retry these tasks in this order: "
+            f"{' '.join(problems)} If you change an item, run the plan with again=True, since a "
+            "retry keeps the old arguments and steps. Otherwise fix the causes, and then "
+            "retry these tasks in this order: "
             f"`coordq retry {' '.join(to_retry)}`."
         )
         # With this class, a higher budget retries it together with the items that it has stopped.
