@@ -21,7 +21,7 @@ from coordq.work.tasks.option_table import NOT_IN_FLOWS, OPTIONS, STORED, TaskOp
 ROOT: Final = Path(__file__).resolve().parents[1]
 TYPED_OPTIONS: Final = ROOT / "coordq/work/tasks/typed_options.py"
 PLAIN_SPEC: Final = ROOT / "lua/tasks/lib/plain_spec.lua"
-OTHER_PLAIN_LETTERS: Final = (OPTION.MAX_CRASHES, OPTION.UNDECLARED)
+OTHER_PLAIN_LETTERS: Final = (OPTION.MAX_CRASHES, OPTION.MESSAGE_CHAIN, OPTION.UNDECLARED)
 """The words that the short paths accept too, although they are no options of a call."""
 
 TYPED_TEMPLATE: Final = '''\

@@ -266,6 +266,8 @@ class OPTION:
     """The ids of up to 100 of its parents, if it has no flow."""
     SPAWNED_BY: Final = "S"
     """The task that spawned it."""
+    MESSAGE_CHAIN: Final = "v"
+    """The messages that led to it: `<channel>,<hops>,<via>,<repliers>`, each percent-encoded."""
     DEPTH: Final = "n"
     """How many ancestors it has, up to the nearest detached one."""
     CALLBACK: Final = "E"

@@ -91,6 +91,37 @@ def test_crawlers_that_share_a_group_are_not_stopped(client: Client) -> None:
     assert set(visitors.values()) == {"ada", "bo"}
 
 
+@pytest.mark.quick
+def test_replies_are_counted_through_the_tasks_that_listeners_enqueue(client: Client) -> None:
+    """The guides recommend a task for each paid model call."""
+    helpers = Agent("helpers")
+
+    @helpers.task
+    async def think(ctx: Context, name: str) -> None:
+        await ctx.spawn("speak", {"name": name})
+
+    @helpers.task
+    async def speak(ctx: Context, name: str) -> None:
+        await ctx.publish("room", name)
+
+    def member(name: str) -> Agent:
+        agent = Agent(name)
+
+        @agent.on("room")
+        async def hear(body: str) -> None:
+            if body != name:
+                await think.delay_async(name)
+
+        return agent
+
+    with InProcessWorker(client, helpers, member("ada"), member("bo")):
+        client.bus.publish("room", "ada")
+        (failed,) = wait_until(lambda: client.tasks.list(state="failed"))
+
+    assert "ada, bo keep replying" in str(client.tasks.get(failed.id).error)
+    assert client.queues.get("default").enqueued == 2 * 6
+
+
 @pytest.mark.has_long_form
 def test_a_listener_fans_out_beyond_the_capacity_of_its_own_topic(client: Client) -> None:
     """It waits for room, while other calls of the same listener make room."""

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 from uuid import uuid4
 
-from coordq.base.blocking_waits import current_claims, current_message_claim
+from coordq.base.blocking_waits import current_claims
 from coordq.base.content_hash import NonceOwner
 from coordq.base.ids import child_id, is_id, new_id
 from coordq.base.names import check_choice
@@ -20,6 +20,7 @@ from coordq.fleet.bus.channel import check_channel, shard_of_channel
 from coordq.fleet.bus.model import EnvelopeTemplate, OutgoingMessage, new_template
 from coordq.work.handlers.hop_limit import next_hop, pop_max_hops
 from coordq.work.tasks import arguments
+from coordq.work.tasks.spec import MessageChain
 
 TIMEOUT_S: Final = 30.0
 """How long a publisher waits for room by default."""
@@ -92,7 +93,7 @@ def new_messages(
     """Builds the messages for `(channel, body)` or `(channel, body, envelope)` items."""
     # Items without an envelope of their own share one, which is encoded only once. In a listener
     # they cannot, since the count of replies depends on the channel.
-    can_share = "id" not in envelope and not current_message_claim()
+    can_share = "id" not in envelope and not MessageChain.of(current_claims.get())
     shared_template = _template(envelope, "") if can_share else None
     shard_by_channel: dict[Any, int] = {}
     messages = []
@@ -128,12 +129,13 @@ def _check_channel(channel: object) -> str:
 
 
 def _template(fields: dict[str, Any], to: str) -> EnvelopeTemplate:
-    """Encodes an envelope. In a listener it counts one more hop, with whichever client."""
-    claim = current_message_claim() if current_claims.get() else None
-    if claim and "hops" not in fields:
+    """Encodes an envelope. After a message it counts one more hop, with whichever client."""
+    claims = current_claims.get()
+    if claims and "hops" not in fields:
         fields = dict(fields)
         max_hops = pop_max_hops(fields)
-        fields |= next_hop(claim.message, to, max_hops, claim.listener)
+        if chain := MessageChain.of(claims):
+            fields |= next_hop(chain, to, max_hops)
     try:
         return new_template(**fields)
     except TypeError as error:

@@ -74,7 +74,7 @@ from coordq.work.tasks.option_table import INSTEAD_OF, NAMES
 from coordq.work.tasks.option_values import to_unix_ms
 from coordq.work.tasks.progress import Progress, make_progress
 from coordq.work.tasks.secret_arguments import current_secrets
-from coordq.work.tasks.spec import MAX_ATTEMPTS
+from coordq.work.tasks.spec import MAX_ATTEMPTS, MessageChain
 from coordq.work.tasks.stored_waits import CONDITIONS_MAX, PROPOSAL_MAX
 
 if TYPE_CHECKING:
@@ -1183,9 +1183,8 @@ class Context(Generic[ClientT]):
         envelope = {"sender": self.agent}
         if not self._tasks:
             envelope |= self._origin()
-        if self.message is not None:
-            listener = getattr(self._claim, "listener", None)
-            envelope |= next_hop(self.message, to, max_hops, listener)
+            if chain := MessageChain.of([self._claim]):
+                envelope |= next_hop(chain, to, max_hops)
         return {option: value for option, value in envelope.items() if value} | options
 
     def _origin(self) -> dict[str, str]:

@@ -29,16 +29,13 @@ def pop_max_hops(options: dict[str, Any]) -> int | None:
     return None if max_hops is None else whole("max_hops", max_hops, *MAX_HOPS_RANGE)
 
 
-def next_hop(
-    message: Any, to: str, max_hops: int | None = None, listener: Any = None
-) -> dict[str, Any]:
-    """Returns the envelope fields that count the hops of a message that a listener sends.
+def next_hop(message: Any, to: str, max_hops: int | None = None) -> dict[str, Any]:
+    """Returns the envelope fields that count the hops of a message that a handler sends.
 
     Args:
-        message: The message that the listener handles.
+        message: The `MessageChain` of the sender, or in a session the turn that it handles.
         to: The channel of the new message.
         max_hops: Replaces both MAX_HOPS and MAX_REPLIES.
-        listener: Needed only if the new message may go to a topic.
 
     Raises:
         CoordqError: A limit is reached (`hop-limit-exceeded`).
@@ -54,8 +51,8 @@ def next_hop(
     while len(via := " ".join(channels)) > VIA_MAX:
         del channels[0]
     fields = {"hops": message.hops + 1, "via": via}
-    if listener and to == message.channel and not to.startswith(CHANNEL.MAILBOX):
-        repliers = [*message.repliers.split(), f"{listener.agent.name}/{listener.group}"]
+    if to == message.channel and not to.startswith(CHANNEL.MAILBOX):
+        repliers = message.repliers.split()
         if max_hops is None:
             _check_replies(repliers, to)
         fields["repliers"] = " ".join(repliers[-MAX_REPLIES:])
@@ -71,6 +68,6 @@ def _check_replies(repliers: list[str], topic: str) -> None:
         raise CoordqError(
             f"The agents {', '.join(agents)} keep replying to each other on the topic {topic!r}, "
             f"which is stopped after {MAX_REPLIES} replies in a row. Use a session for a "
-            "conversation, or pass a larger max_hops=.",
+            "conversation, or pass a larger max_hops= with each reply.",
             code="hop-limit-exceeded",
         )

@@ -39,7 +39,7 @@ from coordq.work.tasks.option_table import (
     TaskOptions,
 )
 from coordq.work.tasks.option_values import DURATION_MAX_S, to_seconds, to_unix_ms, write_headers
-from coordq.work.tasks.spec import TaskSpec, write_backoff, write_spec
+from coordq.work.tasks.spec import MessageChain, TaskSpec, write_backoff, write_spec
 
 DEBOUNCE_DELAYS_MAX: Final = 10
 """A debounced task waits at most so many delays, unless `unique_for` says how long."""
@@ -346,6 +346,14 @@ class TaskTemplate:
             )
         line = f"{self.spec_line} {OPTION.DEPTH}={depth}"
         return replace(self, spec=replace(self.spec, depth=depth), spec_line=line)
+
+    def after_messages(self, chain: MessageChain | None) -> TaskTemplate:
+        """Returns the template for a task whose messages continue this chain."""
+        if chain is None or self.spec.message_chain:
+            return self
+        spec = replace(self.spec, message_chain=chain.encode())
+        line = f"{self.spec_line} {OPTION.MESSAGE_CHAIN}={spec.message_chain}"
+        return replace(self, spec=spec, spec_line=line)
 
     def under_budgets(self, owners: tuple[str, ...]) -> TaskTemplate:
         """Returns the template for a task that a handler with these budgets enqueues.

@@ -10,9 +10,10 @@ options to its line. `TaskSpec` has no field for some of them, such as `OPTION.C
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import quote, unquote
 
 from coordq.base.ids import is_id
@@ -99,6 +100,8 @@ class TaskSpec:
     """After so many crashes of its worker it is a dead letter; 0: MAX_CRASHES."""
     parent: str = ""
     """The id of the task that spawned it."""
+    message_chain: str = ""
+    """If a listener has caused it: the encoded hops, from which its own messages count on."""
     depth: int = 0
     """1 for a child, 2 for a grandchild, and so on. A detached child starts again at 0."""
     given_options: tuple[str, ...] | None = None
@@ -132,6 +135,35 @@ class TaskSpec:
         """The ready list of its queue in which it waits for a worker."""
         line = f"{PRIORITIES.index(self.priority)}{self.route}"
         return f"{line}~{self.tenant}" if self.tenant else line
+
+
+class MessageChain(NamedTuple):
+    """The messages that have led to a handler. The fields are those of the last `Message`."""
+
+    channel: str
+    hops: int
+    via: str
+    repliers: str
+    """It also includes the listener of that message."""
+
+    @classmethod
+    def of(cls, claims: Sequence[Any]) -> MessageChain | None:
+        """Returns the chain of a listener, or of a task that a listener has caused."""
+        for claim in claims:
+            if message := getattr(claim, "message", None):
+                listener = getattr(claim, "listener", None)  # a test's fake claim has none
+                replier = f"{listener.agent.name}/{listener.group}" if listener else ""
+                repliers = f"{message.repliers} {replier}"
+                return cls(message.channel, message.hops, message.via, repliers)
+        # The tasks of a batch belong to different chains.
+        if len(claims) != 1 or not claims[0].spec.message_chain:
+            return None
+        channel, hops, via, repliers = map(unquote, claims[0].spec.message_chain.split(","))
+        return cls(channel, int(hops), via, repliers)
+
+    def encode(self) -> str:
+        """Returns the value for `TaskSpec.message_chain`."""
+        return ",".join(quote(str(part)) for part in self)
 
 
 def requirement(role: str, capabilities: tuple[str, ...], assignee: str = "") -> str:
@@ -180,6 +212,7 @@ def write_spec(spec: TaskSpec) -> str:
         OPTION.WAITS_FOR: quote(spec.waits_for, safe=":"),
         OPTION.DEPENDS_ON: ",".join(spec.depends_on),
         OPTION.SPAWNED_BY: spec.parent,
+        OPTION.MESSAGE_CHAIN: spec.message_chain,
         OPTION.DEPTH: str(spec.depth or ""),
         OPTION.PLAN_RUNS: ",".join(spec.plan_runs),
         OPTION.MAPPED_ROUTE: spec.mapped_route,
@@ -248,6 +281,7 @@ def _parse(line: bytes) -> TaskSpec:
         waits_for=unquote(options.get(OPTION.WAITS_FOR, "")),
         depends_on=tuple(filter(None, options.get(OPTION.DEPENDS_ON, "").split(","))),
         parent=options.get(OPTION.SPAWNED_BY, ""),
+        message_chain=options.get(OPTION.MESSAGE_CHAIN, ""),
         depth=int(options.get(OPTION.DEPTH, 0)),
         plan_runs=tuple(filter(None, options.get(OPTION.PLAN_RUNS, "").split(","))),
         mapped_route=options.get(OPTION.MAPPED_ROUTE, ""),

@@ -27,6 +27,7 @@ from coordq.work.tasks.options import (
 )
 from coordq.work.tasks.payload import dump_args
 from coordq.work.tasks.shards.placement import check_given_id, shard_of_task
+from coordq.work.tasks.spec import MessageChain
 
 Item = (
     tuple[str, Mapping[str, Any] | None] | tuple[str, Mapping[str, Any] | None, Mapping[str, Any]]
@@ -105,14 +106,16 @@ class TaskBuilder:
         return TaskRequest(task_id, template, text, mailbox)
 
     def _inherit(self, template: TaskTemplate) -> TaskTemplate:
-        """Adds the caller's trace and budgets. Tasks of a bulk get one object, to form a group."""
+        """Adds the caller's trace, budgets and hops. Tasks of a bulk share the object."""
         budgets = current_budgets(self._namespace) if self._namespace else ()
-        inherited = tracing.current_context(), budgets
+        chain = MessageChain.of(current_claims.get())
+        inherited = tracing.current_context(), budgets, chain
         if not any(inherited):
             return template
         last_template, last_inherited, result = self._last_inherited
         if last_template is not template or last_inherited != inherited or result is None:
             result = replace(template, spec_line=template.line_with_trace()).under_budgets(budgets)
+            result = result.after_messages(chain)
             self._last_inherited = template, inherited, result
         return result
 

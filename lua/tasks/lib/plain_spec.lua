@@ -13,6 +13,7 @@ local function read_plain_spec(spec)
     .. OPTION.HEADERS
     .. OPTION.MAX_ATTEMPTS
     .. OPTION.MAX_CRASHES
+    .. OPTION.MESSAGE_CHAIN
     .. OPTION.PRIORITY
     .. OPTION.REQUIREMENT
     .. OPTION.RESULT_TTL

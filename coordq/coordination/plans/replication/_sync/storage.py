@@ -29,7 +29,8 @@ def load(engine: Engine, cursor: PlanCursor) -> StoredPlan:
         cursor = page.cursor
         if page.status in ("deleted", "missing"):
             raise NotFound(
-                f"There is no plan {cursor.name!r}. `client.plans.open` creates it.",
+                f"There is no plan {cursor.name!r}. It may have expired or been deleted. "
+                "`client.plans.open` creates a new one.",
                 code="plan-not-found",
                 name=cursor.name,
             )
