@@ -34,6 +34,8 @@ class LENGTH:
     """The start of an id that changes about once a second."""
     UNIQUE_DIGEST: Final = 22
     """The digest of a unique key."""
+    TURN_MAX: Final = 8
+    """The tasks that a claim takes from one ready list before it looks for a better list."""
     HISTORY_PAGE: Final = 16_384
     """A page of the history is closed when it has so many bytes."""
     SPARE_ARGUMENTS_MIN: Final = 256

@@ -55,12 +55,11 @@ local function delete_ready_lists(name)
 end
 
 local function is_unused(name)
-  local DEFAULT_SETTINGS = '0 0 0 0 0'
   local key = KEYS[1] .. 'queue:' .. name
   local fields = redis.pcall('HMGET', key, 'settings', 'unused', 'failed')
   if fields.err then return false end
   local settings, unused, failed = unpack(fields)
-  if settings and settings ~= DEFAULT_SETTINGS then return false end
+  if settings then return false end
   local sum = sum_if_empty(key)
   if not sum or redis.call('EXISTS', KEYS[1] .. 'weights:' .. name) == 1 then return false end
   if redis.call('SISMEMBER', KEYS[1] .. 'queues', name) == 0 then return true end

@@ -47,7 +47,12 @@ local function write_settings(before)
   }
   local is_unfair = new_value(ARG.fair, before.unfair and 0 or 1) == '0'
   if is_unfair then values[#values + 1] = '1' end
-  redis.call('HSET', key, 'settings', table.concat(values, ' '))
+  local text = table.concat(values, ' ')
+  if text == '0 0 0 0 0' then
+    redis.call('HDEL', key, 'settings') -- so that tasks/lib/plain_enqueue applies again
+  else
+    redis.call('HSET', key, 'settings', text)
+  end
   redis.call('SADD', KEYS[1] .. 'queues', queue)
   local has_new_bounds = is_first_page and (ARG.high ~= '' or ARG.max_bytes ~= '')
   if has_new_bounds and ARG.shards ~= '1' then

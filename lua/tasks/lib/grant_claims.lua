@@ -388,14 +388,13 @@ end
 
 -- Takes tasks from the best lists of a queue, until the choice is full or the queue has no more.
 local function take_from_queue(choice, queue, served, preference)
-  local TURN_MAX = 8 -- after so many tasks, another list may be the best
   local checks_per_task = limits_exist and 3 or 1
   local lookups_per_turn = limits_exist and 64 or 16
   while not is_choice_full(choice) and not get_queue_settings(queue).paused do
     local list, has_other_lists, lookups = best_list(queue, served, preference)
     if not list then return end
     local amount = choice.want - #choice.tasks
-    if has_other_lists then amount = math.min(amount, TURN_MAX) end
+    if has_other_lists then amount = math.min(amount, LENGTH.TURN_MAX) end
     if string.sub(list, -1) == '~' then
       -- Take no more than can be checked, because it is costly to give tenants their turns back.
       amount = math.min(amount, math.ceil(checks_left / checks_per_task))

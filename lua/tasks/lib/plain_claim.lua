@@ -1,5 +1,5 @@
 --[[
-tasks/lib/plain_claim: claims new plain tasks, if all that the claimant could take are in one list.
+tasks/lib/plain_claim: claims new plain tasks, if they all come from one ready list.
 
 This is the short path of tasks/claim and tasks/finish, see "Plain tasks" in lua/README.md. A
 `request` has the arguments of tasks/claim by name. tasks/lib/record describes the text of a record.
@@ -11,25 +11,25 @@ This is the short path of tasks/claim and tasks/finish, see "Plain tasks" in lua
 --- @include tasks/lib/plain_spec
 --- @include lib/clock
 --- @include tasks/lib/queue
--- Returns the only list that the claimant may take from, and its queue; false if there is none, nil
--- if there may be more.
-local function find_only_list(queues, served)
+-- Returns the best list that the claimant may take from, its queue, and whether there may be other
+-- lists for the claimant. The list is nil if there is none, or if the general path has to find it.
+local function find_best_list(queues, served)
   local LISTS_MAX = 8
-  local only = false
-  local only_queue
+  local best, best_queue
   for queue in string.gmatch(queues, '[^ ]+') do
     local lists = redis.call('ZRANGE', KEYS[1] .. 'ready-index:' .. queue, '0', '7')
-    if #lists == LISTS_MAX then return nil end
     for _, list in ipairs(lists) do
-      if string.sub(list, -1) == '~' then return nil end -- tenants take turns in this list
-      if string.find(served, ' ' .. string.sub(list, 2) .. ' ', 1, true) then
-        if only then return nil end
-        only = list
-        only_queue = queue
+      local has_tenants = string.sub(list, -1) == '~'
+      local is_served = string.find(served, ' ' .. string.sub(list, 2) .. ' ', 1, true)
+      if has_tenants or (best and is_served) then return best, best_queue, true end
+      if is_served then
+        best = list
+        best_queue = queue
       end
     end
+    if #lists == LISTS_MAX then return best, best_queue, true end
   end
-  return only, only_queue
+  return best, best_queue, false
 end
 
 -- Whether a limit applies to all tasks of a list, see limits/lib/limit_state.
@@ -113,12 +113,13 @@ end
 
 -- Claims the first tasks of a list. Returns {id, record, ...}, for how long the task in the middle
 -- was ready, and whether the list has more; or nil, and then nothing has changed.
-local function grant_plain(queue, list, request, peers)
+local function grant_plain(queue, list, request, peers, has_other_lists)
   local key = KEYS[1] .. 'ready:' .. queue .. ':' .. list
   -- This reads one entry more than is wanted, which gives the list its new rank.
   local ids = redis.call('LRANGE', key, '0', request.want)
   local next_entry = table.remove(ids, tonumber(request.want) + 1)
-  if #ids == 0 then return nil end
+  local needs_other_lists = has_other_lists and #ids < tonumber(request.want)
+  if #ids == 0 or needs_other_lists then return nil end
   -- The general path decides how many tasks are left to idle peers.
   if peers and #ids > peers.least and peers.count_idle() > 0 then return nil end
   redis.call('ZCARD', KEYS[1] .. 'lease') -- a key of another type fails here, before any write
@@ -146,8 +147,8 @@ local function grant_plain(queue, list, request, peers)
 end
 
 -- Returns whether the short path can answer a request. If so, it also returns when the next member
--- of ZSET due is due, and the list to take from with its queue, if there is one.
-local function check_plain_claim(request)
+-- of ZSET due is due, and the results of find_best_list.
+local function check_plain_claim(request, wakes_others)
   local QUEUES_LENGTH_MAX = 200
   if #request.queues > QUEUES_LENGTH_MAX then return false end
   local root = KEYS[1]
@@ -171,25 +172,27 @@ local function check_plain_claim(request)
   local is_repeated = get_last_grant(request.claimant, request.nonce)
   if is_repeated then return false end
 
-  local list, queue = find_only_list(request.queues, request.served)
-  if list == nil then return false end
-  if list == false then return true, next_due end
+  local list, queue, has_other_lists = find_best_list(request.queues, request.served)
+  -- Only the general path lets lists take turns within one claim, and wakes workers for all lists.
+  local is_one_turn = list and tonumber(request.want) <= LENGTH.TURN_MAX
+  if has_other_lists and (wakes_others or not is_one_turn) then return false end
+  if not list then return true, next_due end
   if get_queue_settings(queue).paused then return false end
   if has_only_limits and has_limit(queue, list) then return false end
-  return true, next_due, list, queue
+  return true, next_due, list, queue, has_other_lists
 end
 
 -- Returns the reply of tasks/claim; or nil, and then nothing has changed. With `wakes_others`, it
 -- wakes another worker if the list has more. The caller writes counters and events.
 local function claim_plain(request, wakes_others)
-  local is_plain, next_due, list, queue = check_plain_claim(request)
+  local is_plain, next_due, list, queue, has_other_lists = check_plain_claim(request, wakes_others)
   if not is_plain then return nil end
   local peers = find_peers(request.claimant, request.served)
   local granted = {}
   local waited_ms = -1
   if list then
     local has_more
-    granted, waited_ms, has_more = grant_plain(queue, list, request, peers)
+    granted, waited_ms, has_more = grant_plain(queue, list, request, peers, has_other_lists)
     if not granted then return nil end
     if wakes_others and has_more then wake_workers(queue, list, 1, true) end
   end

@@ -32,6 +32,7 @@ SWITCHES = {
     "tasks/claim": ("= claim_plain(claim_request, true)", "= nil"),
     "tasks/finish": ("= finish_plain(ARGV, 8, ARGV[7])", "= nil"),
 }
+SERVED = ("job", "second", "third")
 GENERAL_PATH_BEGINS = "-- The general path."
 OPTIONS: list[dict[str, Any]] = [
     *[{}] * 12,
@@ -70,8 +71,18 @@ READERS: dict[bytes, list[Any]] = {
 
 enqueues = st.tuples(st.just("enqueue"), st.sampled_from(OPTIONS), st.sampled_from([1, 1, 3, 70]))
 wants = st.sampled_from([1, 2, 10, 100])
-claims = st.tuples(st.just("claim"), wants, st.sampled_from(["default", "other default"]))
-finishes = st.tuples(st.just("finish"), st.sampled_from(OUTCOMES), wants, st.sampled_from([0, 2]))
+queue_orders = st.sampled_from(["default", "other default", "default other"])
+claims = st.tuples(st.just("claim"), wants, queue_orders)
+refills = st.sampled_from([0, 1, 2, 8, 9])
+finishes = st.tuples(st.just("finish"), st.sampled_from(OUTCOMES), wants, refills, queue_orders)
+lists = st.fixed_dictionaries(
+    {
+        "name": st.sampled_from([*SERVED, "unserved"]),
+        "priority": st.sampled_from(["high", "normal", "low"]),
+        "queue": st.sampled_from(["default", "other"]),
+    }
+)
+backlogs = st.lists(st.tuples(st.just("enqueue"), lists, st.sampled_from([1, 3, 20])), max_size=16)
 others = st.one_of(
     st.tuples(st.sampled_from(["repeat", "cancel", "toggle_read_only"])),
     st.tuples(st.just("configure"), st.sampled_from(SETTINGS)),
@@ -162,15 +173,16 @@ class BothPaths:
         self._run(enqueue.enqueue_many(requests, on_full="wait"))
 
     def claim(self, want: int, queues: str = "default") -> None:
-        call = claim.claim(0, claim_request(want, queues=queues, served=("job", "second")))
+        call = claim.claim(0, claim_request(want, queues=queues, served=SERVED))
         self._held += call.read(self._run(call)).claims
 
-    def finish(self, last: tuple[str, bytes], amount: int, want: int) -> None:
+    def finish(self, last: tuple[str, bytes], amount: int, want: int, queues: str = "default") -> None:
         """Ends some claims. All but the last one succeed."""
         held, self._held = self._held[:amount], self._held[amount:]
         outcomes = [TaskOutcome("succeeded", one.id, one.fence, b"null") for one in held[:-1]]
         outcomes += [TaskOutcome(last[0], one.id, one.fence, last[1], 1000) for one in held[-1:]]
-        call = finish.finish(0, outcomes, claim_request(want) if want else None)
+        refill = claim_request(want, queues=queues, served=SERVED) if want else None
+        call = finish.finish(0, outcomes, refill)
         self._held += call.read(self._run(call)).claimed.claims
 
     def repeat(self) -> None:
@@ -190,6 +202,13 @@ class BothPaths:
             self.redis.hdel(f"{root}queue:default", "settings")
             if text:
                 self.redis.hset(f"{root}queue:default", "settings", text)
+
+    def pause_and_resume(self) -> None:
+        sha = self._load("tasks/set_queue_options", short=True)
+        for paused in ("1", "0"):
+            unchanged = [""] * 5
+            for root in self._roots:
+                self.redis.evalsha(sha, 1, root, "default", paused, *unchanged, 1, "", f"n{paused}")
 
     def limit(self, name: str) -> None:
         for root in self._roots:
@@ -222,9 +241,9 @@ def test_both_paths_leave_the_same_data(connection: redis.Redis) -> None:
         phases=[Phase.generate],  # ids and times differ when an example is repeated
         suppress_health_check=list(HealthCheck),
     )
-    @given(steps)
-    def check(chosen: list[tuple[Any, ...]]) -> None:
-        both.play(*chosen)
+    @given(st.one_of(st.just([]), backlogs), steps)
+    def check(backlog: list[tuple[Any, ...]], chosen: list[tuple[Any, ...]]) -> None:
+        both.play(*backlog, *chosen)
         both.delete_keys()
 
     check()
@@ -238,6 +257,40 @@ def test_a_plain_task_takes_the_short_path_in_each_call(connection: redis.Redis)
     assert both.short_calls == dict.fromkeys(SWITCHES, 1)
     both.play(("enqueue", OPTIONS[14], 70), ("claim", 66), ("finish", OUTCOMES[0], 66, 9))
     assert both.short_calls == {"tasks/enqueue": 1, "tasks/claim": 2, "tasks/finish": 2}
+
+
+MIXED_BACKLOG = [
+    ("enqueue", {"name": name, "priority": priority, "queue": queue}, 16)
+    for queue in ("default", "other")
+    for priority in ("low", "normal", "high")
+    for name in SERVED
+]
+
+
+def test_a_refill_from_a_mixed_backlog_takes_the_short_path(connection: redis.Redis) -> None:
+    """An application usually has several task names, priorities and queues."""
+    both = BothPaths(connection)
+
+    both.play(*MIXED_BACKLOG, *[("finish", OUTCOMES[0], 8, 8, "other default")] * 36)
+
+    assert both.short_calls["tasks/finish"] == 36
+
+
+def test_a_refill_that_overlooks_the_other_lists_is_found(connection: redis.Redis) -> None:
+    """The third refill needs tasks from two lists."""
+    both = BothPaths(connection, ("or needs_other_lists", ""))
+
+    with pytest.raises(AssertionError):
+        both.play(*MIXED_BACKLOG, *[("finish", OUTCOMES[0], 7, 7)] * 3)
+
+
+def test_a_resumed_queue_uses_the_short_path_again(connection: redis.Redis) -> None:
+    """Its settings are the defaults again."""
+    both = BothPaths(connection)
+
+    both.play(("pause_and_resume",), *ONE_LIFE)
+
+    assert [both.short_calls[name] for name in SWITCHES] == [1, 1, 1]
 
 
 @pytest.mark.parametrize(
