@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from benchmarks.cluster import cluster
+from benchmarks.cluster import cluster, measure_agents
 from coordq import connect
 from coordq.base.ids import new_id
 from coordq.engine import keys
@@ -23,3 +23,12 @@ def test_every_shard_has_a_primary_of_its_own(server_binary: object) -> None:
 
         for shard, node in enumerate(nodes):
             assert node.raw.command("EXISTS", keys.queue(keys.root("main", shard), "default")) == 1
+
+
+def test_streaming_agents_can_be_measured(server_binary: object) -> None:
+    """The benchmark itself checks that every chunk arrives."""
+    assert server_binary
+
+    figures = measure_agents(2, agents=8)
+
+    assert figures["agents, 2 primaries: CPU of the least busy primary per run, ms"] > 0

@@ -130,3 +130,18 @@ async def research(ctx: Context, seed: int, port: int, calls: int, limits: list[
         estimate = prompt * sizes.uniform(0.9, 1.1) + ANSWER_TOKENS_MAX
         step = ctx.step.options(limits=limits, cost=estimate)
         await step("ask", _call_provider, ctx, port, prompt, sizes.randint(1, ANSWER_TOKENS_MAX))
+
+
+async def _paid_model(ctx: Context, seconds: float, chunks: int) -> str:
+    await _model(ctx, seconds, chunks)
+    ctx.spend(ANSWER_TOKENS_MAX / 2)
+    return "x" * 1_000
+
+
+@agent.task
+async def chat(ctx: Context, turns: int, seconds: float, chunks: int) -> None:
+    """In each turn, streams an answer under the limit `provider`, and then calls a tool."""
+    limited_step = ctx.step.options(limits=["provider"], cost=ANSWER_TOKENS_MAX)
+    for _ in range(turns):
+        await limited_step("model", _paid_model, ctx, seconds, chunks)
+        await ctx.step("tool", _think)
