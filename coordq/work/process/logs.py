@@ -16,13 +16,13 @@ import reprlib
 import select
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, Literal, TextIO
 
-from coordq.base import tracing
+from coordq.base import clock, tracing
 from coordq.base.blocking_waits import current_claims
 from coordq.base.masking import mask_texts
 from coordq.base.terminal import continued_lines, printable, printable_json, write_lines
@@ -41,6 +41,8 @@ _WORKER_LOGGERS: Final = frozenset({"coordq", "coordq.worker", TASK_LOGGER})
 """These name their task themselves: a shared background task inherits the context of any one."""
 _TRACEBACK_HEADING: Final = "\nTraceback (most recent call last):\n"
 _PYTHONS_BASIC_CONFIG: Final = logging.basicConfig
+_PYTHONS_CALL_HANDLERS: Final = logging.Logger.callHandlers
+_SAMPLE_TASK_RECORD: Final = logging.makeLogRecord({"name": TASK_LOGGER, "levelno": logging.INFO})
 
 _listeners_pid = os.getpid()
 """The process in which the threads of the application's `QueueListener`s run."""
@@ -113,10 +115,10 @@ class _MaskingRecordFactory:
     """Masks records when they are made, so that the application's own handlers get them masked."""
 
     def __init__(self, make_record: Callable[..., logging.LogRecord]) -> None:
-        self._make_record = make_record
+        self.make_record = make_record
 
     def __call__(self, *args: Any, **options: Any) -> logging.LogRecord:
-        record = self._make_record(*args, **options)
+        record = self.make_record(*args, **options)
         mask_record(record)
         return record
 
@@ -149,11 +151,14 @@ class TextFormatter(logging.Formatter):
         super().__init__()
         self._process = f"{role} {who} " if who else ""
 
+    def _line_start(self, time_s: float) -> str:
+        return f"{_local_time(int(time_s))} {self._process}"
+
     def format(self, record: logging.LogRecord) -> str:
-        moment = _local_time(int(record.created))
+        start = self._line_start(record.created)
         source = "" if record.name.startswith("coordq") else f"[{record.name}] "
         level = _LEVELS.get(record.levelname, "")
-        text = f"{moment} {self._process}{source}{level}{_task_prefix(record)}{record.getMessage()}"
+        text = f"{start}{source}{level}{_task_prefix(record)}{record.getMessage()}"
         if text.isprintable() and not _has_stack(record):
             return text
         # RQ writes the traceback of a failed job into the message
@@ -271,17 +276,25 @@ class _DefaultHandler(_StderrHandler):
 
     def handle_together(self, records: Sequence[logging.LogRecord]) -> None:
         """Handles one-line records that have the same logger and level, with few writes."""
-        if not _is_left_to_default(records[0]):
-            return
+        if _is_left_to_default(records[0]):
+            self._write(self.format(record) for record in records if self.filter(record))
+
+    def write_messages(self, messages: Iterable[str]) -> None:
+        """Writes the same text as for records of `TASK_LOGGER` with the level INFO."""
+        assert isinstance(self.formatter, TextFormatter)
+        start = self.formatter._line_start(clock.now_ms() / 1000)  # noqa: SLF001 - of this module
+        self._write(start + message for message in messages)
+
+    def _write(self, formatted: Iterable[str]) -> None:
         self.acquire()
         try:
-            lines = [self.format(record) for record in records if self.filter(record)]
+            lines = list(formatted)
             longest = max(map(len, lines), default=0) + len("\n")
             per_write = max(1, select.PIPE_BUF // longest)  # or it could mix with another process's
             for start in range(0, len(lines), per_write):
                 write_lines(lines[start : start + per_write], self._stream or sys.stderr)
         except Exception:  # noqa: BLE001 - as in every logging handler
-            self.handleError(records[0])
+            self.handleError(_SAMPLE_TASK_RECORD)
         finally:
             self.release()
 
@@ -307,6 +320,23 @@ def log_together(logger: logging.Logger, records: Sequence[logging.LogRecord]) -
         _batch.reset(token)
     for handler, collected in batch.items():
         handler.handle_together(collected)
+
+
+def only_text_handler(logger: logging.Logger) -> _DefaultHandler | None:
+    """Returns the default text handler if no other code would see the records of `TASK_LOGGER`.
+
+    The caller can then do without records, which cost a fifth as much as an empty task.
+    """
+    factory = logging.getLogRecordFactory()
+    is_observed = (
+        getattr(factory, "make_record", factory) is not logging.LogRecord
+        or logging.Logger.callHandlers is not _PYTHONS_CALL_HANDLERS  # as with Sentry
+        or logger.filters not in ([], [add_trace_fields])
+    )
+    match list(_handlers_of(_SAMPLE_TASK_RECORD)):
+        case [_DefaultHandler(filters=[]) as handler] if not is_observed:
+            return handler if type(handler.formatter) is TextFormatter else None
+    return None
 
 
 def _is_left_to_default(record: logging.LogRecord) -> bool:

@@ -176,7 +176,9 @@ class BothPaths:
         call = claim.claim(0, claim_request(want, queues=queues, served=SERVED))
         self._held += call.read(self._run(call)).claims
 
-    def finish(self, last: tuple[str, bytes], amount: int, want: int, queues: str = "default") -> None:
+    def finish(
+        self, last: tuple[str, bytes], amount: int, want: int, queues: str = "default"
+    ) -> None:
         """Ends some claims. All but the last one succeed."""
         held, self._held = self._held[:amount], self._held[amount:]
         outcomes = [TaskOutcome("succeeded", one.id, one.fence, b"null") for one in held[:-1]]

@@ -308,3 +308,36 @@ def test_each_task_of_a_backlog_has_one_line(
 
     logged = re.findall(r"task (\w+) \(quick\) succeeded in \S+$", worker.log(), re.MULTILINE)
     assert sorted(logged) == sorted(ids)
+
+
+MARK_RECORDS = """
+def mark(record):
+    record.msg = f"{record.msg} (seen)"
+    return record
+"""
+
+
+@pytest.mark.parametrize(
+    "set_up",
+    [
+        "logging.getLogger('coordq.task').addFilter(mark)",
+        "logging.getLogger().handlers[0].addFilter(mark)",
+        "logging.setLogRecordFactory(lambda *args: mark(logging.LogRecord(*args)))",
+        (
+            "call = logging.Logger.callHandlers\n"
+            "logging.Logger.callHandlers = lambda logger, record: call(logger, mark(record))"
+        ),
+    ],
+    ids=["filter of the logger", "filter of the handler", "record factory", "as Sentry does"],
+)
+def test_the_application_sees_the_record_of_each_task(
+    new_worker: NewWorker, client: Client, tmp_path: Path, set_up: str
+) -> None:
+    """The worker leaves out the records only if nothing but its own handler would get them."""
+    client.tasks.enqueue("quick")
+
+    worker = new_worker(targets=targets(tmp_path, QUICK_AGENT + MARK_RECORDS + set_up))
+    worker.wait_for("succeeded in")
+    worker.stop()
+
+    assert re.search(r"succeeded in .* \(seen\)", worker.log())

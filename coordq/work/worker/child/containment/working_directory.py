@@ -11,7 +11,11 @@ import logging
 import os
 from typing import Final
 
+from coordq.base import clock
 from coordq.base.wording import warn_once
+
+CHECK_EVERY_S: Final = 1.0
+"""How often a busy worker checks. Each check passes the GIL to other threads, which is slow."""
 
 _log: Final = logging.getLogger("coordq.worker")
 
@@ -23,11 +27,16 @@ class WorkingDirectory:
     """Where the application was imported, which may itself change to a relative path."""
     after_boot = ""
     """Where tasks run."""
+    _next_check = 0.0
 
     def check(self, *, is_idle: bool) -> None:
         """Warns if the directory has changed, and changes back if no handler is running."""
+        now = clock.monotonic()
+        if not is_idle and now < self._next_check:
+            return
+        self._next_check = now + CHECK_EVERY_S
         with contextlib.suppress(OSError):  # a handler may have deleted its temporary directory
-            if os.getcwd() == self.after_boot:  # noqa: PTH109 - it is called after each task
+            if os.getcwd() == self.after_boot:  # noqa: PTH109 - a Path would be slower
                 return
         warn_once(
             _log,

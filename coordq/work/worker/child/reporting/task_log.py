@@ -11,7 +11,7 @@ from coordq.base import tracing
 from coordq.base.durations import format_duration
 from coordq.base.wording import format_decimal
 from coordq.engine.codes import END_NOTICE
-from coordq.work.process.logs import TASK_LOGGER, claim_fields, log_together
+from coordq.work.process.logs import TASK_LOGGER, claim_fields, log_together, only_text_handler
 from coordq.work.tasks.calls.finish import TaskOutcome
 from coordq.work.worker.child.claiming.consumer_rules import EndedRun
 from coordq.work.worker.child.claiming.slots import ActiveClaim
@@ -21,6 +21,7 @@ _VERBS: Final = {
     "cancelled": "was cancelled after",
     "interrupted": "was interrupted after",
 }
+_MESSAGE: Final = "task %s (%s) %s %s%s"
 _duration: Final = lru_cache(format_duration)
 
 
@@ -35,38 +36,52 @@ class TaskLog:
         """Logs the outcomes that Redis has stored, so that no task is logged as ended twice."""
         if not self._logger.isEnabledFor(logging.INFO):
             return
-        records = [
-            self._record(active, outcome)
+        ended = [
+            (active, outcome)
             for (active, outcome), status in zip(batch, statuses, strict=True)
             if (outcome.kind in _VERBS or outcome.is_interrupted) and status != "stale"
             if active.claim.spec.name != END_NOTICE.NAME
         ]
-        log_together(self._logger, records)
+        handler = only_text_handler(self._logger)
+        may_have_traces = any(active.claim.spec.headers for active, _ in ended)
+        if handler is None or may_have_traces:
+            log_together(self._logger, [self._record(*run) for run in ended])
+        else:
+            handler.write_messages(_MESSAGE % _words(*run) for run in ended)
 
     def _record(self, active: ActiveClaim, outcome: TaskOutcome) -> logging.LogRecord:
         claim = active.claim
-        state = "interrupted" if outcome.is_interrupted else outcome.kind
-        duration_ms = round(active.took_s * 1000)
         fields: dict[str, Any] = {
             **claim_fields(claim),
             "queue": claim.queue,
-            "state": state,
-            "duration_ms": duration_ms,
+            "state": _state_of(outcome),
+            "duration_ms": round(active.took_s * 1000),
             "release": self._release,
         }
-        remarks = f" on attempt {claim.attempt}" if claim.attempt > 1 else ""
         if claim.spec.tenant:
             fields["tenant"] = claim.spec.tenant
         if outcome.units:
             fields["cost"] = outcome.units
-            remarks += f", and its last run cost {format_decimal(outcome.units)}"
         if claim.spec.headers and (traceparent := tracing.context_of(claim).get("traceparent")):
             fields["trace_id"] = traceparent.split("-")[1]
         logger = self._logger
-        message = "task %s (%s) %s %s%s"
-        words = (claim.id, claim.name, _VERBS[state], _duration(duration_ms), remarks)
+        words = _words(active, outcome)
         # `logger.info` would search the stack for its caller, and refuse fields that the
         # application's records have already.
-        record = logger.makeRecord(logger.name, logging.INFO, __file__, 0, message, words, None)
+        record = logger.makeRecord(logger.name, logging.INFO, __file__, 0, _MESSAGE, words, None)
         vars(record).update(fields)
         return record
+
+
+def _state_of(outcome: TaskOutcome) -> str:
+    return "interrupted" if outcome.is_interrupted else outcome.kind
+
+
+def _words(active: ActiveClaim, outcome: TaskOutcome) -> tuple[str, ...]:
+    """Returns the values for the placeholders of `_MESSAGE`."""
+    claim = active.claim
+    remarks = f" on attempt {claim.attempt}" if claim.attempt > 1 else ""
+    if outcome.units:
+        remarks += f", and its last run cost {format_decimal(outcome.units)}"
+    duration = _duration(round(active.took_s * 1000))
+    return claim.id, claim.name, _VERBS[_state_of(outcome)], duration, remarks
