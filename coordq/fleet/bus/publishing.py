@@ -91,8 +91,8 @@ def new_messages(
     shards: int, items: Iterable[Item], envelope: dict[str, Any]
 ) -> list[OutgoingMessage]:
     """Builds the messages for `(channel, body)` or `(channel, body, envelope)` items."""
-    # Items without an envelope of their own share one, which is encoded only once. In a listener
-    # they cannot, since the count of replies depends on the channel.
+    # Items without an envelope of their own share one, which is encoded only once. In a chain of
+    # messages they cannot, since the count of replies depends on the channel.
     can_share = "id" not in envelope and not MessageChain.of(current_claims.get())
     shared_template = _template(envelope, "") if can_share else None
     shard_by_channel: dict[Any, int] = {}
@@ -129,7 +129,7 @@ def _check_channel(channel: object) -> str:
 
 
 def _template(fields: dict[str, Any], to: str) -> EnvelopeTemplate:
-    """Encodes an envelope. After a message it counts one more hop, with whichever client."""
+    """Encodes an envelope, with one more hop if a message has led to the calling handler."""
     claims = current_claims.get()
     if claims and "hops" not in fields:
         fields = dict(fields)

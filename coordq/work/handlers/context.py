@@ -1181,7 +1181,9 @@ class Context(Generic[ClientT]):
         self._checkpoints()
         self._raise_if_suspended()
         envelope = {"sender": self.agent}
-        if not self._tasks:
+        if self._tasks:
+            options["hops"] = 0  # a batch starts a new chain, even if it has only one task
+        else:
             envelope |= self._origin()
             if chain := MessageChain.of([self._claim]):
                 envelope |= next_hop(chain, to, max_hops)
