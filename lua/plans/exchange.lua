@@ -88,6 +88,13 @@ local function store_delta(delta)
   return position
 end
 
+-- Tells the plan's driver of the new delta, and cancels the plan's expiry.
+local function note_edit()
+  if ARG.reorders == '1' then redis.pcall('HINCRBY', plan.key, 'order_version', 1) end
+  note_plan_change(ARG.name)
+  if plan.finished_at and ARG.follows == '0' then redis.call('HDEL', plan.key, 'finished_at') end
+end
+
 local function reply(status, page, position)
   return {
     status,
@@ -111,8 +118,6 @@ local refused = read_only_error()
 if refused then return refused end
 local has_read_all = position == last
 last = store_delta(ARG.delta)
-if ARG.reorders == '1' then redis.pcall('HINCRBY', plan.key, 'order_version', 1) end
-note_plan_change(ARG.name)
-if plan.finished_at and ARG.follows == '0' then redis.call('HDEL', plan.key, 'finished_at') end
+note_edit()
 if has_read_all then position = last end
 return reply('stored', page, position)

@@ -148,7 +148,7 @@ end
 
 -- Returns whether the short path can answer a request. If so, it also returns when the next member
 -- of ZSET due is due, and the results of find_best_list.
-local function check_plain_claim(request, wakes_others)
+local function check_plain_claim(request)
   local QUEUES_LENGTH_MAX = 200
   if #request.queues > QUEUES_LENGTH_MAX then return false end
   local root = KEYS[1]
@@ -173,10 +173,7 @@ local function check_plain_claim(request, wakes_others)
   if is_repeated then return false end
 
   local list, queue, has_other_lists = find_best_list(request.queues, request.served)
-  -- Only the general path lets lists take turns within one claim, and wakes workers for all lists.
-  local is_one_turn = list and tonumber(request.want) <= LENGTH.TURN_MAX
-  if has_other_lists and (wakes_others or not is_one_turn) then return false end
-  if not list then return true, next_due end
+  if not list then return not has_other_lists, next_due end
   if get_queue_settings(queue).paused then return false end
   if has_only_limits and has_limit(queue, list) then return false end
   return true, next_due, list, queue, has_other_lists
@@ -185,8 +182,11 @@ end
 -- Returns the reply of tasks/claim; or nil, and then nothing has changed. With `wakes_others`, it
 -- wakes another worker if the list has more. The caller writes counters and events.
 local function claim_plain(request, wakes_others)
-  local is_plain, next_due, list, queue, has_other_lists = check_plain_claim(request, wakes_others)
+  local is_plain, next_due, list, queue, has_other_lists = check_plain_claim(request)
   if not is_plain then return nil end
+  -- Only the general path lets lists take turns within one claim, and wakes workers for all lists.
+  local is_one_turn = tonumber(request.want) <= LENGTH.TURN_MAX
+  if has_other_lists and (wakes_others or not is_one_turn) then return nil end
   local peers = find_peers(request.claimant, request.served)
   local granted = {}
   local waited_ms = -1
