@@ -611,7 +611,7 @@ def missing_extra(need: str, extra: str) -> MissingExtra:
     return MissingExtra(f"{need}: pip install 'coordq[{extra}]'.")
 
 
-_CHAIN_PART: Final = 500
+_KEPT_CHARACTERS: Final = 500
 """The characters that are kept at each end of the message for a long chain of failed children."""
 
 
@@ -623,9 +623,9 @@ def ending_error(task_id: str, state: str, error: dict[str, Any], *, name: str =
     if state == "cancelled":
         return TaskCancelled(f"{task} was cancelled: {message}.", id=task_id)
     kind = str(reason).removesuffix(f": {message}")  # a rejection has its message in the reason
-    if reason == TaskFailed.code and len(message) > 2 * _CHAIN_PART:
+    if reason == TaskFailed.code and len(message) > 2 * _KEPT_CHARACTERS:
         # Each parent adds to the front, which would push the cause out of the stored message.
-        message = f"{message[:_CHAIN_PART]} ... {message[-_CHAIN_PART:]}"
+        message = f"{message[:_KEPT_CHARACTERS]} ... {message[-_KEPT_CHARACTERS:]}"
     text = f"{task} is a dead letter ({kind}): {error.get('type', 'error')}: {message}"
     return TaskFailed(text, id=task_id, reason=reason, error=error)
 

@@ -347,7 +347,7 @@ class TaskTemplate:
         line = f"{self.spec_line} {OPTION.DEPTH}={depth}"
         return replace(self, spec=replace(self.spec, depth=depth), spec_line=line)
 
-    def after_messages(self, chain: MessageChain | None) -> TaskTemplate:
+    def with_message_chain(self, chain: MessageChain | None) -> TaskTemplate:
         """Returns the template for a task whose messages continue this chain."""
         if chain is None or self.spec.message_chain:
             return self

@@ -101,7 +101,7 @@ class TaskSpec:
     parent: str = ""
     """The id of the task that spawned it."""
     message_chain: str = ""
-    """If a listener has caused it: the encoded hops, from which its own messages count on."""
+    """The encoded chain of messages that led to the task. Its messages continue that hop count."""
     depth: int = 0
     """1 for a child, 2 for a grandchild, and so on. A detached child starts again at 0."""
     given_options: tuple[str, ...] | None = None
@@ -144,7 +144,7 @@ class MessageChain(NamedTuple):
     hops: int
     via: str
     repliers: str
-    """It also includes the listener of that message."""
+    """The earlier repliers, followed by the listener that has received the last message."""
 
     @classmethod
     def of(cls, claims: Sequence[Any]) -> MessageChain | None:

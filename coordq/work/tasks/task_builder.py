@@ -115,7 +115,7 @@ class TaskBuilder:
         last_template, last_inherited, result = self._last_inherited
         if last_template is not template or last_inherited != inherited or result is None:
             result = replace(template, spec_line=template.line_with_trace()).under_budgets(budgets)
-            result = result.after_messages(chain)
+            result = result.with_message_chain(chain)
             self._last_inherited = template, inherited, result
         return result
 

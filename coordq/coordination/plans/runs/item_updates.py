@@ -104,13 +104,13 @@ def fields_to_change(replica: Replica, item: str, run: ItemRun | None) -> dict[s
     if is_followed(replica, run):
         wanted = run.item_fields(is_assigned=current.is_assigned)
     else:
-        wanted = _fields_after(replica.generation.item(item), run)
+        wanted = _fields_after_superseded_run(replica.generation.item(item), run)
     if current.is_assigned and is_superseded(replica, run):
         wanted.pop("assignee", None)  # the agent was chosen for the next run
     return {name: value for name, value in wanted.items() if getattr(current, name) != value}
 
 
-def _fields_after(state: ItemState, run: ItemRun) -> dict[str, Any]:
+def _fields_after_superseded_run(state: ItemState, run: ItemRun) -> dict[str, Any]:
     """Returns the values that replace the copies of a superseded run's state."""
     status = state.status_after(run.id)
     fields: dict[str, Any] = {"run": None, "status": status}

@@ -85,7 +85,7 @@ class ItemRun:
     """The units that the task had reported when it last stopped."""
     was_cancelled_with_parent: bool = False
     work: tuple[str, ...] = ()
-    """As in `ItemStart`."""
+    """The hashes of the item's START_FIELDS when this run was started."""
 
     @property
     def is_claim(self) -> bool:

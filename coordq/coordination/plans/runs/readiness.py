@@ -25,7 +25,7 @@ class Blockers:
         self._reopened: dict[str, set[str]] = {}
 
     def of(self, item: str) -> list[str]:
-        """Returns the items in `after` that are not done, and reopened items before the others."""
+        """Returns the unfinished direct dependencies and the reopened indirect dependencies."""
         blockers: set[str] = set()
         with self._replica.lock:
             states = self._replica.generation.item

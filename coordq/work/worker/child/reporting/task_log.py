@@ -47,7 +47,7 @@ class TaskLog:
         if handler is None or may_have_traces:
             log_together(self._logger, [self._record(*run) for run in ended])
         else:
-            handler.write_messages(_MESSAGE % _words(*run) for run in ended)
+            handler.write_messages(_MESSAGE % _message_args(*run) for run in ended)
 
     def _record(self, active: ActiveClaim, outcome: TaskOutcome) -> logging.LogRecord:
         claim = active.claim
@@ -65,10 +65,10 @@ class TaskLog:
         if claim.spec.headers and (traceparent := tracing.context_of(claim).get("traceparent")):
             fields["trace_id"] = traceparent.split("-")[1]
         logger = self._logger
-        words = _words(active, outcome)
+        args = _message_args(active, outcome)
         # `logger.info` would search the stack for its caller, and refuse fields that the
         # application's records have already.
-        record = logger.makeRecord(logger.name, logging.INFO, __file__, 0, _MESSAGE, words, None)
+        record = logger.makeRecord(logger.name, logging.INFO, __file__, 0, _MESSAGE, args, None)
         vars(record).update(fields)
         return record
 
@@ -77,7 +77,7 @@ def _state_of(outcome: TaskOutcome) -> str:
     return "interrupted" if outcome.is_interrupted else outcome.kind
 
 
-def _words(active: ActiveClaim, outcome: TaskOutcome) -> tuple[str, ...]:
+def _message_args(active: ActiveClaim, outcome: TaskOutcome) -> tuple[str, ...]:
     """Returns the values for the placeholders of `_MESSAGE`."""
     claim = active.claim
     remarks = f" on attempt {claim.attempt}" if claim.attempt > 1 else ""
