@@ -292,7 +292,7 @@ class SharedConnection(AsyncShardConnection[AsyncEngine, PipelinedConnection]):
         if free_calls is not None:
             await self.take_turn(free_calls)
 
-    def _needs_exclusive(self, operation: str) -> bool:
+    def _needs_own_connection(self, operation: str) -> bool:
         can_share = self._engine.can_share and not self._pool.is_closed
         return not can_share or self._engine.durability.will_wait(operation)
 
@@ -300,7 +300,7 @@ class SharedConnection(AsyncShardConnection[AsyncEngine, PipelinedConnection]):
         return await self._engine.connect(self.shard, self._deadline)
 
     async def _connect(self, operation: str, block_s: float, /) -> PipelinedConnection:
-        if block_s or self._needs_exclusive(operation):
+        if block_s or self._needs_own_connection(operation):
             if own := await self._pool.borrow(self._open):
                 self._is_sharing = False
                 return own
@@ -392,7 +392,7 @@ class DedicatedConnection(SharedConnection):
 
     __slots__ = ()
 
-    def _needs_exclusive(self, operation: str) -> bool:
+    def _needs_own_connection(self, operation: str) -> bool:
         return True
 
     async def _keep(self, connection: PipelinedConnection) -> None:

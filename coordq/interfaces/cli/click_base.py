@@ -192,12 +192,12 @@ class CLIGroup(click.Group):
         name = args[0]
         names = self.list_commands(ctx)
         if not name.startswith("-") and name not in names and not ctx.resilient_parsing:
-            meant = self._suggest(ctx, name)
+            meant = self._suggest_command(ctx, name)
             suggestion = f"; did you mean {meant!r}?" if meant else did_you_mean(name, names)
             raise click.UsageError(f"There is no command {name!r}{suggestion or '.'}", ctx)
         return super().resolve_command(ctx, args)
 
-    def _suggest(self, ctx: click.Context, name: str) -> str | None:
+    def _suggest_command(self, ctx: click.Context, name: str) -> str | None:
         """Returns the command that the user probably meant: a synonym, or one in a subgroup."""
         if ctx.parent is None and name in _CELERY_EQUIVALENTS:
             return _CELERY_EQUIVALENTS[name]

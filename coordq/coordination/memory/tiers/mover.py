@@ -184,7 +184,7 @@ class TierMover:
         cold = self._cold
         limits = self._cold.limits
         now_ms, room = await self._time_and_room(sized)
-        leaving = self._to_demote(_in_tier(sized, "warm"), now_ms, room)
+        leaving = self._entries_to_demote(_in_tier(sized, "warm"), now_ms, room)
         still_here = [entry for entry, _ in sized if entry.tier == "cold"]
         if not leaving and not still_here:
             return
@@ -217,7 +217,7 @@ class TierMover:
             return status.now_ms, None
         return status.now_ms, retention.warm_room(sized, status.used_bytes, status.limit_bytes)
 
-    def _to_demote(self, sized: Sized, now_ms: int, room: int | None) -> list[MemoryEntry]:
+    def _entries_to_demote(self, sized: Sized, now_ms: int, room: int | None) -> list[MemoryEntry]:
         """Returns the entries to move from the warm tier to the cold tier.
 
         An entry moves if its `strength` is below WARM_STRENGTH, or if the warm tier has no room for
@@ -300,7 +300,7 @@ class TierMover:
             cold_entries = [entry for entry in entries if entry.tier == "cold"]
             with_texts = await self._with_texts(store, cold_entries)
             warm += [(stored.entry, _size(stored)) for stored in with_texts]
-            staying_cold = {entry.id for entry in self._to_demote(warm, now_ms, room)}
+            staying_cold = {entry.id for entry in self._entries_to_demote(warm, now_ms, room)}
             if store is not None:
                 await self._copy(store, with_texts)
             for stored in with_texts:

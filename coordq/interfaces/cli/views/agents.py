@@ -23,12 +23,12 @@ if TYPE_CHECKING:
 STATE_STYLES: Final = {"hosted": "green", "external": "green", "offline": "yellow"}
 
 
-def _names(names: Iterable[str]) -> str:
+def _join_names(names: Iterable[str]) -> str:
     return one_line(", ".join(names)) or "-"
 
 
-def _silent(ping: AgentPing) -> Cell:
-    return Cell(_names(ping.silent), "bold red" if ping.silent else "")
+def _no_reply_cell(ping: AgentPing) -> Cell:
+    return Cell(_join_names(ping.silent), "bold red" if ping.silent else "")
 
 
 def _recent_rate(stats: AgentStats) -> str:
@@ -41,11 +41,11 @@ PING_COLUMNS: Final[Columns[AgentPing]] = (
     Column("Replies", lambda ping: ping.replies, right=True),
     Column("Fastest", lambda ping: duration_text(ping.best_ms), right=True),
     Column("Slowest", lambda ping: duration_text(ping.worst_ms), right=True),
-    Column("No reply from", _silent, truncate=True),
+    Column("No reply from", _no_reply_cell, truncate=True),
 )
 STATS_COLUMNS: Final[Columns[AgentStats]] = (
     Column("Agent", lambda stats: one_line("(others)" if stats.name == "*" else stats.name)),
-    Column("Role", lambda stats: _names(stats.roles), drop=1),
+    Column("Role", lambda stats: _join_names(stats.roles), drop=1),
     Column("Workers", lambda stats: stats.workers, right=True),
     Column("Running", lambda stats: stats.running, right=True),
     Column("Succeeded", lambda stats: stats.succeeded, right=True),
@@ -76,8 +76,8 @@ AGENT_COLUMNS: Final[Columns[AgentView]] = (
     Column("Role", lambda view: one_line(view.role) or "-", drop=2),
     Column("State", _state),
     Column("Load", lambda view: _load(view) or "-", right=True),
-    Column("Zone", lambda view: _names(view.zones), drop=3),
-    Column("Capabilities", lambda view: _names(sorted(view.capabilities)), truncate=True),
+    Column("Zone", lambda view: _join_names(view.zones), drop=3),
+    Column("Capabilities", lambda view: _join_names(sorted(view.capabilities)), truncate=True),
 )
 
 

@@ -59,7 +59,7 @@ def _description(flow: FlowView) -> str:
     return one_line(str(flow.about.get("description", "")))
 
 
-def _failed(flow: FlowView) -> Cell:
+def _failed_count_cell(flow: FlowView) -> Cell:
     return Cell(f"{flow.failed:,}", "red" if flow.failed > flow.handled else "")
 
 
@@ -68,7 +68,7 @@ FLOW_COLUMNS: Final[Columns[FlowView]] = (
     Column("State", lambda flow: state_cell(flow.state)),
     Column("Name", lambda flow: flow.name, drop=1),
     Column("Ended", lambda flow: f"{flow.total - flow.left:,}/{flow.total:,}", right=True),
-    Column("Failed", _failed, right=True, drop=4),
+    Column("Failed", _failed_count_cell, right=True, drop=4),
     Column("Skipped", lambda flow: flow.skipped, right=True, drop=6),
     Column("Created", lambda flow: format_time(flow.created_ms), drop=5),
     Column("Duration", _duration, right=True, drop=3),

@@ -164,7 +164,7 @@ def _state(voter: VoterStatus) -> Cell:
     return Cell(state, "green" if voter.state == "voting" else "yellow")
 
 
-def _round_trip(voter: VoterStatus) -> str:
+def _round_trip_text(voter: VoterStatus) -> str:
     return "-" if voter.round_trip_ms is None else f"{voter.round_trip_ms:.1f} ms"
 
 
@@ -173,5 +173,5 @@ _COLUMNS: Final[Columns[VoterStatus]] = (
     Column("state", _state),
     Column("id", lambda voter: voter.id or "-", drop=2),
     Column("version", lambda voter: voter.version or "-", drop=1),
-    Column("round trip", _round_trip, right=True),
+    Column("round trip", _round_trip_text, right=True),
 )

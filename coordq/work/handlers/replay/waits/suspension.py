@@ -102,7 +102,7 @@ _NAMES_MAX: Final = 3
 _log: Final = logging.getLogger("coordq.worker")
 
 
-class _Action(Enum):
+class _WaitAction(Enum):
     """What to do next when a handler has waits without an outcome."""
 
     SUSPEND = auto()
@@ -264,7 +264,7 @@ class Suspension:
             raise self._refuse(call, _AFTER_CONTINUE)
         if isinstance(decision, str):
             raise self._refuse(call, decision)
-        if decision is _Action.OPEN_SIGNALS:
+        if decision is _WaitAction.OPEN_SIGNALS:
             wait = self._answer_check()
             wait.interrupted = ""
             wait_s = 0.0
@@ -339,7 +339,7 @@ class Suspension:
         self._steps_since_check = 0
         return True
 
-    async def _wait_until_idle(self, call: WaitCall) -> _Action | str:  # noqa: C901 - one loop, with its exits
+    async def _wait_until_idle(self, call: WaitCall) -> _WaitAction | str:  # noqa: C901 - one loop, with its exits
         """Waits until the handler has nothing to do besides its waits.
 
         Returns:
@@ -366,15 +366,15 @@ class Suspension:
             busy_s = clock.monotonic() - busy_since
             decision = self._choose_action(handler, is_overdue=busy_s > BUSY_MAX_S)
             self._holds_resource = handler.holds_resource
-            if decision is _Action.KEEP_POLLING:
+            if decision is _WaitAction.KEEP_POLLING:
                 if busy_s > POLL_S and self._mark_new_signal_waits(handler):
-                    return _Action.OPEN_SIGNALS
+                    return _WaitAction.OPEN_SIGNALS
                 await asyncio.sleep(POLL_S)
             elif isinstance(decision, str) or not await self._store_background_work(handler):
                 names = sorted({work.function for work in handler.other_work})
                 self._interrupted = join_names(names, _NAMES_MAX)
                 return decision
-        return _Action.SUSPEND
+        return _WaitAction.SUSPEND
 
     async def _races_running_step(self, call: WaitCall) -> bool:
         """Returns whether a wait races against a running step, as in `asyncio.wait`.
@@ -386,7 +386,7 @@ class Suspension:
         has_steps = call.scope.running or (limits is not None and limits.has_waiting)
         return bool(has_steps) and (await self._activity(call)).races_work
 
-    def _choose_action(self, handler: Activity, *, is_overdue: bool) -> _Action | str:
+    def _choose_action(self, handler: Activity, *, is_overdue: bool) -> _WaitAction | str:
         """Returns SUSPEND, KEEP_POLLING, or the reason for rejecting the waits.
 
         Args:
@@ -400,14 +400,14 @@ class Suspension:
         # Do not reject the wait at once. The parallel sleep may be a short pause in other work,
         # rather than a timeout for the wait.
         if handler.races_timer:
-            return _RACE if is_overdue else _Action.KEEP_POLLING
+            return _RACE if is_overdue else _WaitAction.KEEP_POLLING
         if handler.is_busy and not handler.awaits_wait:
             are_losers = all(map(self._run.waits.was_overtaken, self._blocked))
-            return _IN_BACKGROUND if is_overdue and not are_losers else _Action.KEEP_POLLING
+            return _IN_BACKGROUND if is_overdue and not are_losers else _WaitAction.KEEP_POLLING
         may_call_context = handler.is_busy or not all(map(self._is_known_work, handler.other_work))
         if may_call_context and not is_overdue:
-            return _Action.KEEP_POLLING
-        return _TIMER if handler.has_timeout else _Action.SUSPEND
+            return _WaitAction.KEEP_POLLING
+        return _TIMER if handler.has_timeout else _WaitAction.SUSPEND
 
     def _mark_new_signal_waits(self, handler: Activity) -> bool:
         """Returns whether the run must suspend briefly to register new signal waits in Redis.
