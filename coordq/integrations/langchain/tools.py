@@ -115,10 +115,16 @@ async def run_tool(ctx: Any, request: Any, handler: Any) -> Any:
     """Runs a tool call of an agent or ToolNode as a step, unless the tool is not durable."""
     config, context = request.runtime.config, request.runtime.context
     call_tool = partial(handler, request)
+    conversation = messages_of(request.state)
     if not is_durable(getattr(request.tool, "metadata", None)):
-        with allowing_changes(context, _settings_of(config)):
-            return await call_tool()
-    step = _ToolStep(request.tool_call, call_tool, config, context, messages_of(request.state))
+        try:
+            with allowing_changes(context, _settings_of(config)):
+                return await call_tool()
+        except GraphInterrupt:
+            # This tool may safely run again, but other tools in the same node may not.
+            current_run().check_tool_can_interrupt(request.tool_call, conversation)
+            raise
+    step = _ToolStep(request.tool_call, call_tool, config, context, conversation)
     outcome = await step.run(ctx)
     # Call `interrupt` until it raises, which pauses the graph with the tool's new question. It does
     # not raise at once if the tool asked earlier questions, but returns one old answer per call.

@@ -444,6 +444,26 @@ def test_each_call_in_a_tool_node_is_a_step(start: Start) -> None:
     assert sorted(paid) == ["model", "model", "pay -2", "pay -2", "pay 1", "replay"]
 
 
+def test_an_interrupt_outside_a_step_cannot_restart_other_calls(
+    client: Client, start: Start
+) -> None:
+    """LangGraph would run the whole ToolNode again, including tools that have already paid."""
+
+    @tool
+    def ask(n: int) -> str:
+        """Has no side effect."""
+        return str(interrupt("sure?"))
+
+    ask.metadata = {"durable": False}
+
+    with pytest.raises(TaskFailed, match="beside other calls"):
+        start(react_graph(ask, 1, 2)).result(60)
+
+    alone = start(react_graph(ask, 1))
+    approve(client, alone, "yes")
+    assert alone.result(60)[-1] == "<yes>"
+
+
 def test_a_wrapped_tool_in_a_tool_node_is_one_step(client: Client, start: Start) -> None:
     """An application may use the same tools in both kinds of node."""
     handle = start(react_graph(CoordqMiddleware().wrap_tool(pay), 1))
