@@ -340,7 +340,7 @@ def cancel(
 ) -> Call[PageResult]:
     """Cancels one page of a flow's tasks. Repeat the call while its result has `more` set.
 
-    The call raises FlowNotFound, or Refused (`flow-ended`).
+    The call raises FlowNotFound, Refused (`flow-ended`), or Conflict during a retry.
     """
 
     def read(reply: Any) -> PageResult:
@@ -349,6 +349,9 @@ def cancel(
                 return PageResult(more=True, offset=int(reply[1]))
             case b"done":
                 return PageResult(more=False, left=int(reply[1]))
+            case b"ended" if reply[1] == b"retrying":
+                problem = f"Flow {flow_id} is restarting its tasks. Cancel it again in a moment."
+                raise Conflict(problem, id=flow_id, state="retrying")
             case b"ended":
                 state = reply[1].decode()
                 raise Refused(

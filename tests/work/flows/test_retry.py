@@ -140,6 +140,21 @@ def test_the_next_retry_completes_an_interrupted_one(flows: FlowClient) -> None:
         continue_retry(flows, submitted, nonce="late")
 
 
+def test_cancelling_during_a_retry_does_not_say_that_the_flow_has_ended(
+    flows: FlowClient, shard: ShardClient
+) -> None:
+    """Callers ignore `flow-ended`, and this flow is about to run."""
+    submitted, _ = failed_join(flows)
+    continue_retry(flows, submitted, 2)
+
+    with pytest.raises(Conflict, match="Cancel it again"):
+        shard.run(calls.cancel(submitted.id))
+
+    assert not continue_retry(flows, submitted)
+    shard.run(calls.cancel(submitted.id))
+    assert flows.outcome(submitted) == "cancelled"
+
+
 @pytest.mark.parametrize("pages", range(1, 6))
 def test_a_retry_goes_on_without_its_caller(flows: FlowClient, pages: int) -> None:
     """The caller dies between any two pages; the flow must not stay half retried."""

@@ -353,6 +353,7 @@ class FlowsAPI(APIBase):
         Raises:
             FlowNotFound: There is no such flow, or it has expired.
             Refused: The flow has ended (`flow-ended`).
+            Conflict: A retry is still restarting the flow's tasks.
         """
         reason = check_is_text("reason", reason)
         flow_id = check_id(flow_id)

@@ -155,11 +155,13 @@ class TaskPoller(ProgressPoller[Task]):
         for chunk in by_shard(ids, TASKS_PER_CALL):
             shard = shard_of(chunk[0])
             root = keys.root(self._namespace, shard)
-            names = (key(root, task_id) for task_id in chunk for key in (keys.task, keys.progress))
-            texts = self._engine.execute(shard, "MGET", *names)
-            records = dict(zip(chunk, texts[::2], strict=True))
-            whole = (blobs.with_outcomes(self._engine, records)).values()
-            snapshots.update(zip(chunk, map(_task, chunk, whole, texts[1::2]), strict=True))
+            record_keys = [keys.task(root, task_id) for task_id in chunk]
+            progress_keys = [keys.progress(root, task_id) for task_id in chunk]
+            values = self._engine.execute(shard, "MGET", *record_keys, *progress_keys)
+            stored = dict(zip(chunk, values[: len(chunk)], strict=True))
+            records = blobs.with_outcomes(self._engine, stored)
+            for task_id, progress in zip(chunk, values[len(chunk) :], strict=True):
+                snapshots[task_id] = _task(task_id, records[task_id], progress)
         return snapshots
 
     def _loaded(self, snapshot: Task) -> Task:
