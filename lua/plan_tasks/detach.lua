@@ -5,12 +5,11 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  plan      the plan name
 ARGV[2]  item      the item ID
-ARGV[3]  task_id   the task that the caller saw; a newer task is not detached
-ARGV[4]  removed   "1" if the item was removed from the plan, else ""
+ARGV[3]  task_id   the ID of the task to unlink. If the item now has another task, nothing happens
+ARGV[4]  removed   "1" if the item was removed from the plan, or "" if it is still in the plan
 
-Returns  1
-         an error STOPPED <who and why>: the fleet is read-only and `removed` is "", so
-           nothing was changed
+Returns  1, whether or not a task was unlinked. If the fleet is read-only and `removed` is "", the
+         script changes nothing and fails with the error STOPPED <who and why>.
 ]]
 --- @include lib/reserve
 --- @include lib/read_only

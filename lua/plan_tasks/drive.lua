@@ -7,18 +7,20 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  plan      the plan name
 ARGV[2]  id        the driver's task ID
-ARGV[3]  seen      the `changes` of an earlier reply, or "". If the plan has not changed since, its
-                   next change wakes the driver
-ARGV[4]  replaces  "" or an earlier driver, which the caller knows to have ended
+ARGV[3]  seen      to request a wake-up, the change counter from an earlier reply, otherwise "". If
+                   the counter still has this value, the plan's next change wakes the driver
+ARGV[4]  replaces  the ID of an earlier driver that has ended and may be replaced, or "" for none
 ARGV[5]  tenant    the new driver's tenant, or ""
 ARGV[6]  has_budget  1 if the new driver has a budget, else 0
 
-Returns  {driver, changes}  see plan_tasks/lib/plan_changed; if `driver` is another task,
-                            nothing was changed
-         {}                 there is no such plan
+Returns  {driver, changes}  the current driver's task ID and the plan's change counter (see
+                            plan_tasks/lib/plan_changed). If `driver` is not `id`, another task is
+                            running the plan, and nothing was changed
+         {}                 the plan does not exist
 ]]
 local key = KEYS[1] .. 'plan:' .. ARG.plan
--- A full Redis allows PERSIST, and after that first write it allows all of the script's writes.
+-- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
+-- only if its first write needs memory, and PERSIST needs none.
 redis.call('PERSIST', key)
 local plan_id, driver, changes = unpack(redis.call('HMGET', key, 'id', 'driver', 'changes'))
 if not plan_id then return {} end

@@ -6,7 +6,7 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  plan      the plan name
 ARGV[2...] items   at most 100 item IDs
 
-Returns  {{item, entry, outcome, status, progress, due_ms, cost}, ...}  for each started item
+Returns  a list with {item, entry, outcome, status, progress, due_ms, cost} for each started item
          entry     the task's ID, name and other details, see plan_tasks/lib/item_tasks
          outcome   the outcome that was stored with the plan when the task ended
          status    the first bytes of the task's record

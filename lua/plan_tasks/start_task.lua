@@ -1,26 +1,26 @@
 --[[
-plan_tasks/start_task: creates the task of an item of a plan, unless the item was started.
+plan_tasks/start_task: creates the task for a plan item, unless the item already has a task.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  plan      the plan name
 ARGV[2]  item      the item ID
 ARGV[3]  replaces  space-separated IDs of tasks that may be replaced if they have ended
-ARGV[4]  entry     the new task, see plan_tasks/lib/item_tasks
-ARGV[5]  order_version  the plan's field of that name (or ""), as the caller read it before it found
-                        the item ready; see plans/lib/plan
-ARGV[6]  own_ttl   "1" if the user chose the result TTL, so the result is not deleted with the plan
-ARGV[7]  spawn     "", or the request of tasks/lib/spawn if a running task starts the item
-ARGV[8]  on_full   as in tasks/enqueue
-ARGV[9...] groups  as in tasks/enqueue, with one task without a unique key
+ARGV[4]  entry     the new task's ID and details, in the format of plan_tasks/lib/item_tasks
+ARGV[5]  order_version  the plan's `order_version` field ("" if unset), read before the caller
+                        decided that the item is ready. It reveals later changes to dependencies
+ARGV[6]  own_ttl   "1" if the user chose the result TTL, or "" to delete the result with the plan
+ARGV[7]  spawn     a spawn request (see tasks/lib/spawn) if the caller is a running task, else ""
+ARGV[8]  on_full   what to do if the queue is full, as in tasks/enqueue
+ARGV[9...] groups  the task to create, in the format of tasks/enqueue. It must have no unique key
 
-Returns  {"started", id}  the item has this task, perhaps from a call whose reply was lost: nothing
-                          was changed
+Returns  the reply of tasks/enqueue or tasks/spawn, or one of these if nothing was changed:
+         {"started", id}  the item already has the task `id`
          {"no-plan"}      the plan was deleted
          {"no-item"}      the item was removed after the caller read it
-         {"reordered"}    the item may no longer be ready: nothing was changed
-         an error CANNOTORDER <why>: see limits/lib/ordered_keys, nothing was changed
-         else as tasks/enqueue or tasks/spawn
+         {"reordered"}    `order_version` has changed, so the item may no longer be ready
+         the error CANNOTORDER <why>, if a limit cannot guarantee to run the task in order (see
+         limits/lib/ordered_keys)
 ]]
 --- @once
 --- @include lib/reserve

@@ -5,8 +5,8 @@ KEYS[1]  root       prefix of every key of the shard
 
 ARGV[1]  name       the plan name
 ARGV[2]  id         the plan ID
-ARGV[3]  base       the id of the snapshot that the caller has; nothing is stored if the plan has a
-                    newer snapshot
+ARGV[3]  base       the ID of the snapshot on which the caller's copy of the plan is based; nothing
+                    is stored if the plan has a newer snapshot
 ARGV[4...] conflicts  at most 100 pairs of a conflict ID's hash and the conflict's JSON
 
 Returns  nothing

@@ -7,7 +7,7 @@ KEYS[1]  root       prefix of every key of the shard
 
 ARGV[1]  name       the plan name
 ARGV[2]  id         the plan ID
-ARGV[3]  base       the id of the snapshot that the caller has
+ARGV[3]  base       the ID of the snapshot on which the caller's copy of the plan is based
 ARGV[4]  snapshot   the id of the new snapshot
 
 Returns  1 if the caller should write the snapshot; 0 if another client is doing or has done so

@@ -6,11 +6,11 @@ KEYS[1]  root       prefix of every key of the shard
 ARGV[1]  name       the plan name
 ARGV[2]  position   the stream ID up to which the caller has read. The caller must have no unsent
                     edits
-ARGV[3]  digest     the digest of the caller's state
-ARGV[4]  by         the caller's name
+ARGV[3]  digest     a hash of the caller's copy of the plan
+ARGV[4]  by         the caller's name, for the event
 
-Returns  1 if the digest differs from the first one reported at this position
-         0 if it matches, is the first, or the plan has changed since
+Returns  1 if the digest differs from the first digest that was reported for this position
+         0 if it matches, if it is the first digest, or if the stream has newer edits
 
 The first difference at a position emits the event plan-diverged.
 ]]

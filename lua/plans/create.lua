@@ -1,17 +1,17 @@
 --[[
-plans/create: creates a plan unless it exists.
+plans/create: creates a plan, or updates its settings if it already exists.
 
 KEYS[1]  root       prefix of every key of the shard
 
 ARGV[1]  name       the plan name
-ARGV[2]  id         the ID for a new plan; "" only updates an existing plan
-ARGV[3]  trim_after how many edits may accumulate before they are compacted into a snapshot; 0 keeps
-                    the stored value
+ARGV[2]  id         the ID to use if the plan is created. Pass "" to never create the plan
+ARGV[3]  trim_after how many edits may accumulate before they are compacted into a snapshot. Pass 0
+                    to leave the setting unchanged
 ARGV[4]  window_ms  concurrent writes are reported as a conflict only if they were made within this
                     time of each other; 0 reports them all. Ignored for an existing plan
-ARGV[5]  retention_ms  the retention period (see plans/lib/expiry); 0 keeps the stored value
+ARGV[5]  retention_ms  how long a finished plan is kept. Pass 0 to leave the setting unchanged
 
-Returns  {trim_after, window_ms, retention_ms}, as they are stored; 0 for the default
+Returns  the stored settings, {trim_after, window_ms, retention_ms}, where 0 means the default
 
 A plan that was deleted is not created again with the same id.
 ]]

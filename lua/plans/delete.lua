@@ -4,15 +4,16 @@ plans/delete: deletes a plan and all of its keys.
 KEYS[1]  root       prefix of every key of the shard
 
 ARGV[1]  name       the plan name
-ARGV[2]  id         the plan ID that the caller has read, so that a newer plan of that name is kept;
-                    "" deletes the leftover keys of a plan that has no ID
-ARGV[3]  finished_at  "", or the time from plans/take_expired; a plan used since then is kept
+ARGV[2]  id         the expected plan ID, which protects a newer plan with the same name. Pass "" to
+                    delete the leftover keys of a plan that has no ID
+ARGV[3]  finished_at  for an expired plan, the time that plans/take_expired returned, otherwise "".
+                      If the stored time differs, the plan was used again and is not deleted
 
 Returns  nothing
 
 The caller must then call plans/free_results.
 
-The plan ID is remembered for 90 days, so that a replica can tell a deleted plan from one that Redis
+The plan ID is remembered for 90 days, so that a client can tell a deleted plan from one that Redis
 has lost.
 ]]
 --- @include plans/lib/plan
@@ -21,7 +22,8 @@ local plan = load_plan(ARG.name)
 local REMEMBERED_S = 90 * 86400
 if (plan.id or '') ~= ARG.id then return nil end
 if ARG.finished_at ~= '' and ARG.finished_at ~= plan.finished_at then return nil end
--- A full Redis allows PERSIST, and after that first write it allows all of the script's writes.
+-- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
+-- only if its first write needs memory, and PERSIST needs none.
 redis.call('PERSIST', plan.key)
 note_plan_change(ARG.name)
 local snapshot_key = KEYS[1] .. 'plan-snapshot:' .. (plan.snapshot or '')

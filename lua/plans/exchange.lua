@@ -1,5 +1,5 @@
 --[[
-plans/exchange: appends a replica's delta, and returns a page of the deltas that it has not read.
+plans/exchange: stores a client's new edits to a plan, and returns the edits that it has not read.
 
 A replica is a client's copy of the plan, and a delta is a batch of its edits. plans/lib/plan
 explains positions, snapshots and sealed streams.
@@ -8,21 +8,25 @@ KEYS[1]  root       prefix of every key of the shard
 
 ARGV[1]  name       the plan name
 ARGV[2]  id         the plan ID, or "" if the caller does not know it yet
-ARGV[3]  base       the id of the snapshot that the caller has
+ARGV[3]  base       the ID of the snapshot on which the caller's copy of the plan is based
 ARGV[4]  after      the position up to which the caller has read
-ARGV[5]  known      the newest position that the caller knows to exist
+ARGV[5]  known      the newest position that the caller has seen, used to detect data loss
 ARGV[6]  delta      the delta to append, or "" to only read
 ARGV[7]  edits      how many edits the delta has
 ARGV[8]  reorders   1 if the delta reopens an item or changes its dependencies (`after`), else 0
-ARGV[9]  follows    1 if the delta only copies task states, so the plan may still expire; else 0
+ARGV[9]  follows    1 if the delta only updates items to match the states of their tasks, or 0 for a
+                    real edit, which cancels the plan's expiry
 
-Returns  {status, id, generation, snapshot, its bytes, sealed: 0 | 1, last position, position read,
-         {delta, ...}}
+Returns  {"deleted"} or {"missing"} if the plan does not exist. Otherwise:
+         {status, id, generation, snapshot, size, sealed, last, read, {delta, ...}}
+         The values from `id` to `sealed` (1 or 0) are fields of the plan. `last` is the stream's
+         newest position, and `read` is the position at which the returned page of deltas ends.
+         `status` is one of:
          "stored"   the delta is in the stream
-         "read"     there was no delta, or the stream is sealed
-         "trimmed"  the plan has another snapshot; the page is the first of the stream
-         "lost"     Redis has lost the entry `known`; the page is the first of the stream
-         {"deleted"} or {"missing"} if there is no such plan
+         "read"     nothing was stored, because `delta` is empty or the stream is sealed
+         "trimmed"  the plan's snapshot is no longer `base`
+         "lost"     Redis has lost the entry at `known`
+         In the last two cases, nothing is stored, and the page begins at the start of the stream.
 
 A retried call finds its own delta in the page and stores nothing. If the delta lies beyond the
 page, the call stores a duplicate, which replicas ignore.
@@ -40,7 +44,8 @@ if plan.id ~= ARG.id then
   if redis.call('EXISTS', KEYS[1] .. 'plan-deleted:' .. ARG.id) == 1 then return { 'deleted' } end
   if not plan.id then return { 'missing' } end
 end
--- Must match START in coordq/coordination/plans/calls.py.
+-- The position before the stream's first entry. Must match START in
+-- coordq/coordination/plans/calls.py.
 local START = '0-0'
 local last = last_position(plan)
 

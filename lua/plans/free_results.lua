@@ -1,13 +1,13 @@
 --[[
-plans/free_results: frees a page of the results of deleted plans.
+plans/free_results: deletes one batch of the task results that belong to deleted plans.
 
 KEYS[1]  root       prefix of every key of the shard
 
 ARGV[1]  item_ttl_s the default result TTL of plan items; tasks with another TTL are skipped
 
-Returns  1: call again | 0: nothing is left
+Returns  1 if the caller should call again, or 0 if no results are left
 
-SET plans:deleted has the ids of these plans, and SET plan-deleted-tasks:<plan_id> their tasks.
+SET plans:deleted lists the deleted plans, and SET plan-deleted-tasks:<plan_id> lists their tasks.
 tasks/lib/retention keeps a result for as long as another task needs it.
 ]]
 --- @include lib/work
@@ -16,7 +16,8 @@ tasks/lib/retention keeps a result for as long as another task needs it.
 local index = KEYS[1] .. 'plans:deleted'
 local plan_id = redis.call('SRANDMEMBER', index)
 if not plan_id then return 0 end
--- A full Redis allows PERSIST, and after that first write it allows all of the script's writes.
+-- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
+-- only if its first write needs memory, and PERSIST needs none.
 redis.call('PERSIST', index)
 
 local function free_result(task)

@@ -1,13 +1,14 @@
 --[[
-plans/list: returns a page of the shard's plans, by name.
+plans/list: returns one page of the shard's plans, sorted by name.
 
 KEYS[1]  root       prefix of every key of the shard
 
-ARGV[1]  after      the last name of the previous page; "" at first
+ARGV[1]  after      the last name on the previous page, or "" for the first page
 ARGV[2]  limit      the page size, from 1 to 200
 
-Returns  {{name, deltas, {created, updated, generation, size, bytes, conflicts}}, ...}, see
-         plans/lib/plan
+Returns  a list with one row for each plan:
+         {name, deltas, {created, updated, generation, size, bytes, conflicts}}
+         `deltas` is the length of the plan's stream of edits. plans/lib/plan explains the rest.
 ]]
 local rows = {}
 local from = ARG.after == '' and '-' or '(' .. ARG.after

@@ -1,18 +1,19 @@
 --[[
-plans/record_snapshot: tracks the plan snapshots that are saved in the agents' memory; shard 0 only.
+plans/record_snapshot: limits how many plan snapshots are kept in the agents' memory.
 
 Each snapshot is one memory entry. The script registers a new snapshot, and returns the old
-snapshots that exceed the limits below.
+snapshots that exceed the limits below. Call it on shard 0.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  row       "<entry> <plan> <bytes>" of the new snapshot; "" for none
+ARGV[1]  row       the new snapshot as "<memory entry> <plan> <bytes>", or "" to add none
 ARGV[2]  per_plan  how many snapshots of one plan are kept
 ARGV[3]  kept_max  how many snapshots are kept in total
 ARGV[4]  room      the maximum total size of all snapshots, in bytes
 ARGV[5...] forgotten  rows whose memory entries the caller has deleted
 
-Returns  {row, ...}  at most 100; the caller deletes their memory entries, and calls again
+Returns  a list of up to 100 rows that exceed the limits. The caller deletes their memory entries,
+         and then calls again with these rows as `forgotten`.
 
 A row stays until its entry is reported as deleted. So if a caller dies, the next caller completes
 its work. The newest snapshot is always kept, and each plan's newest snapshot is removed last.

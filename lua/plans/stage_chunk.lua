@@ -5,12 +5,12 @@ KEYS[1]  root       prefix of every key of the shard
 
 ARGV[1]  name       the plan name
 ARGV[2]  id         the plan ID
-ARGV[3]  base       the id of the snapshot that the caller has
+ARGV[3]  base       the ID of the snapshot on which the caller's copy of the plan is based
 ARGV[4]  snapshot   the id of the new snapshot
 ARGV[5]  number     the chunk's index, from 0
 ARGV[6]  chunk      the data, at most 256 KiB
 
-Returns  1 on success; 0 if the plan was deleted, or has got a newer snapshot than `base`
+Returns  1 on success; 0 if the plan was deleted, or already has a newer snapshot than `base`
 
 The chunks expire a minute after the last upload, unless plans/finish_trim makes the snapshot
 current.

@@ -3,12 +3,14 @@ plans/take_expired: returns a page of the plans whose retention period is over.
 
 KEYS[1]  root       prefix of every key of the shard
 
-ARGV[1]  until_ms   "" at first, then the value from the last reply, so that no plan is repeated
+ARGV[1]  until_ms   the cutoff time. Pass "" (now) for the first page, and then the value from the
+                    previous reply. A fixed cutoff ensures that no plan is returned twice
 
-Returns  {until_ms, {{name, id, finished_at}, ...}}  until_ms is "" after the last page
+Returns  {until_ms, plans}, where `plans` lists {name, id, finished_at} for each expired plan.
+         `until_ms` is "" after the last page.
 
-This script does not delete the plans. The caller may not delete a plan either, if a task still
-needs the plan or the caller dies. Each returned plan is therefore scheduled for another check.
+This script does not delete the plans. The caller normally does, but it might die first, or find
+that a task still needs the plan. Each returned plan is therefore scheduled for another check.
 ]]
 --- @include lib/read_only
 --- @include plans/lib/expiry

@@ -4,23 +4,24 @@ rq/claim: takes the next job from RQ's queues, creates a task for the job and cl
 KEYS[1]  root      prefix of every key of the shard; the scripts in rq/ also use RQ's keys, so they
                    need one server
 
-ARGV[1]  claimant  as in tasks/claim
+ARGV[1]  claimant  the name of the claiming worker
 ARGV[2]  id        the new task's ID, which also serves as the nonce (see tasks/claim)
-ARGV[3]  lease_ms  as in tasks/claim
+ARGV[3]  lease_ms  the duration of the lease
 ARGV[4]  jobs      prefix of RQ's job keys
 ARGV[5]  suspended RQ's key that `rq suspend` sets
-ARGV[6...] queues  in order of preference, each:
+ARGV[6...] queues  the queues in order of preference, with four arguments for each:
          spec        the spec line of its tasks
          name        its name in RQ
          list        the key of its list of job IDs
          started     the key of its started registry
 
-Returns  {{id, record} or {}, suspended, empty, dropped, not_lists}
-         suspended  1 while RQ is suspended
-         empty      the lists that are empty, on which the caller may block
-         dropped    the ids that were removed because their job has expired or was deleted, at most
-                    100
-         not_lists  the keys that should be lists, and hold another type
+Returns  {claimed, suspended, empty, dropped, not_lists}
+         claimed    the claimed task as {id, record}, or {} if there is none
+         suspended  1 if RQ is suspended, else 0
+         empty      the keys of the empty job lists, on which the caller may block
+         dropped    up to 100 job IDs that were discarded, because the job has expired or was
+                    deleted
+         not_lists  the keys of job lists that have the wrong Redis type
 
 In each queue, tasks that lost their worker come first. A job that leaves RQ's list enters RQ's
 started registry at once, as <job id>:<task id>, so RQ always knows where it is. Its hash gets the

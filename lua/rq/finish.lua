@@ -3,14 +3,14 @@ rq/finish: ends the coordq task of an RQ job, after RQ has stored the job's outc
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  member    "id|fence": the claim
-ARGV[2]  default   the outcome to use if none was stored; "" keeps the claim in that case
-ARGV[3]  release   the worker's release; "-" if it is not known
+ARGV[1]  member    the claim, as "<task ID>|<fencing token>"
+ARGV[2]  default   the outcome to use if none was stored. Pass "" to leave the task running instead
+ARGV[3]  release   the version of the worker's code, or "-" if it is unknown
 ARGV[4]  name      the name under which the history lists the job
 
-Returns  the state in which the task has ended (s, f or c)
-         "open"   there is no outcome yet
-         "stale"  the claim was lost
+Returns  the task's final state: "s" (succeeded), "f" (failed) or "c" (cancelled), or one of:
+         "open"   there is no outcome yet, so nothing was changed
+         "stale"  the caller no longer holds the claim
 
 An outcome is a state's letter, followed by JSON as in tasks/finish. RQ's transaction for a job's
 result or failure also sets STRING rq-outcome:<id>. After a crash, the next worker to claim the task
@@ -25,6 +25,7 @@ local task = load_record(id)
 local key = KEYS[1] .. 'rq-outcome:' .. id
 if not task or task.fence ~= fence then return 'stale' end
 if has_ended(task) then return task.state end
+-- Unlike GET, MGET treats a key of the wrong type as missing instead of failing.
 local state, body =
   string.match(redis.call('MGET', key)[1] or ARG.default, '^([' .. STATES.ENDED .. '])([^\n]+)$')
 if not state then return 'open' end

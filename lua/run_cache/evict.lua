@@ -1,14 +1,16 @@
 --[[
-run_cache/evict: records that a cached run has ended, so that any worker may replay its task.
+run_cache/evict: records that a worker no longer keeps a task's waiting handler in memory.
+
+The task was reserved for that worker. From now on, any worker may claim and replay it.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  member    "id|fence": the claim that ended when the run was cached
+ARGV[1]  member    the claim under which the handler began to wait, as "<task ID>|<fencing token>"
 ARGV[2]  has_clean_up  1 if the handler has reached clean-up steps, see tasks/lib/clean_up_run
 ARGV[3]  cancelled_wait  the id of a wait that the handler has cancelled while it was cached, or ""
 ARGV[4...] entries  the journal entries that record this cancellation
 
-Returns  1
+Returns  1 on success
 
 If the handler has cancelled a wait, the task is resumed. If the awaited event has already resumed
 the task, the cancellation is ignored and `entries` are not stored.

@@ -1,14 +1,16 @@
 --[[
-run_cache/read_answer: tells a cached run what has happened to its journal while it waited.
+run_cache/read_answer: returns the journal entry that was added while a cached handler waited.
+
+A worker that has kept the handler in memory uses this entry to continue without a replay.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  member    "id|fence": the claim that ended when the run was cached
+ARGV[1]  member    the claim under which the handler began to wait, as "<task ID>|<fencing token>"
 
-Returns  {entry, has_open_waits}  entry: the one new journal entry, or "" if there is none
-                                  has_open_waits: 1 if some of the task's parallel waits are open
-         {}                       a replay is needed, because there are several new entries, writes
-                                  were lost, or the reservation is gone
+Returns  {entry, has_open_waits}. `entry` is the new journal entry, or "" if there is none.
+         `has_open_waits` is 1 if some of the task's parallel waits are still open, else 0.
+         {} if a replay is needed, because there are several new entries, writes were lost, or the
+         task is no longer reserved for the caller.
 
 See run_cache/lib/reservation.
 ]]

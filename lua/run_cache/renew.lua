@@ -1,13 +1,14 @@
 --[[
-run_cache/renew: renews the reservations of a process's cached runs, and lists the runs to evict.
+run_cache/renew: keeps tasks reserved for the process that has their waiting handlers in memory.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1...] members  "id|fence" of at most 100 claims whose runs are cached
+ARGV[1...] members  up to 100 claims whose handlers are in memory, each as "<task ID>|<fencing
+                    token>"
 
-Returns  {member, ...}  the runs to evict. A run is evicted if its task has ended or is no longer
-                        reserved. It is also evicted if the task has waited too long for a slot of
-                        this process, while another process could run it
+Returns  the members that the caller must evict from its run cache. A member is listed if its task
+         has ended or is no longer reserved. It is also listed if another process has tried to claim
+         the task, and the caller has not resumed the task within 500 ms.
 
 See run_cache/lib/reservation.
 ]]

@@ -1,13 +1,13 @@
 --[[
-schedules/declare: records which schedules a worker declares, and returns those of all live workers.
+schedules/declare: registers the schedules in a worker's code, and lists all declared schedules.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  worker    the worker's name; "" for a caller that only reads
-ARGV[2]  names     the schedules of this shard that the worker declares, separated by spaces; "" for
-                   none
+ARGV[1]  worker    the worker's name, or "" to read without registering anything
+ARGV[2]  names     the space-separated names of the worker's schedules on this shard (may be empty)
 ARGV[3]  digest    a hash of `names`
-ARGV[4]  started   the value returned by an earlier call; 0 if the worker has just loaded its code
+ARGV[4]  started   the `started` value from the previous reply, or 0 if the worker has just loaded
+                   its code
 
 Returns  {started, revision, workers, {{names, worker, started}, ...}}
          started   when the worker first declared these schedules, in milliseconds

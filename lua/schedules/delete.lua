@@ -1,13 +1,14 @@
 --[[
-schedules/delete: deletes a schedule; the tasks that it has enqueued stay.
+schedules/delete: deletes a schedule, but not the tasks that it has already enqueued.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  name      the schedule name; the key is deleted even if it holds foreign data
-ARGV[2]  version   delete the schedule only if it has this version; "" for any version
-ARGV[3]  revision  if `version` is given, the revision from schedules/declare must match too
+ARGV[1]  name      the schedule name. Its key is deleted even if it holds no valid schedule
+ARGV[2]  version   the version that the schedule must have, or "" to delete it unconditionally
+ARGV[3]  revision  the revision that schedules/declare returned. If `version` is given and the
+                   revision has changed since, the schedule is not deleted
 
-Returns  1 when it was deleted, else 0
+Returns  1 if the schedule was deleted, else 0
 
 A schedule that is defined in code is recreated when a worker declares it again. For example, a
 rollback may remove a schedule that the next deploy brings back. A paused schedule must come back

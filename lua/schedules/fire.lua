@@ -1,28 +1,32 @@
 --[[
 schedules/fire: enqueues the task for one due occurrence of a schedule, or skips it.
 
+An occurrence is one of the times at which a schedule should run. A user can also trigger a manual
+run, which belongs to no occurrence.
+
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  epoch     the leader's epoch; "" if the caller is not the leader
+ARGV[1]  epoch     the leader's epoch, or "" if the caller is not the leader
 ARGV[2]  name      the schedule
 ARGV[3]  version   the schedule's version, as the caller read it
 ARGV[4]  due_ms    the occurrence that is due, as the caller read it; "" for a manual run
-ARGV[5]  occurrence_ms  the occurrence to run: due_ms, or later if some were missed; 0 if manual
-ARGV[6]  next_ms   the following occurrence, or inf; "" for a manual run
+ARGV[5]  occurrence_ms  the occurrence to run, or 0 for a manual run. It equals `due_ms` unless
+                        missed occurrences are being skipped
+ARGV[6]  next_ms   the following occurrence, "inf" if there is none, or "" for a manual run
 ARGV[7]  words     the occurrence as a formatted time, for events
 ARGV[8]  missed    how many missed occurrences are skipped
-ARGV[9]  overlap   if an earlier run has not ended: skip | queue | cancel-oldest
-ARGV[10] policy    which missed occurrences run: skip | one | all
-ARGV[11] on_full   wait (the occurrence stays due) | reject (it is skipped) | force; see
-                   tasks/lib/admission for reject-now
-ARGV[12...] groups the task, as one group of tasks/enqueue; nothing when all occurrences are skipped
+ARGV[9]  overlap   what to do if an earlier run has not ended: "skip", "queue" or "cancel-oldest"
+ARGV[10] policy    how many missed occurrences to catch up on: "skip" (none), "one" or "all"
+ARGV[11] on_full   what to do if the queue is full: "wait" leaves the occurrence due, "reject" skips
+                   it, and "force" enqueues anyway. For "reject-now", see tasks/lib/admission
+ARGV[12...] groups the task in the format of tasks/enqueue. Omit it to only skip missed occurrences
 
-Returns  {"fired", id}       even if an earlier call enqueued the task
+Returns  {"fired", id}       this call or an earlier call enqueued the task `id`
          {"skipped", why}    nothing was enqueued, and the schedule continues with the next
                              occurrence
-         {"waiting", id}     the occurrence stays due, because that run has not ended; only under
-                             the policy all
-         {"full", queue, depth, high, bytes, max_bytes}  nothing was changed
+         {"waiting", id}     the occurrence stays due, because the earlier task `id` has not ended.
+                             This happens only if `policy` is "all"
+         {"full", queue, depth, high, bytes, max_bytes}  the queue is full, so nothing was changed
          {"changed"}         the version or the due occurrence no longer matches, and nothing was
                              changed. This keeps an occurrence from running twice, even with two
                              leaders
@@ -32,7 +36,7 @@ Returns  {"fired", id}       even if an earlier call enqueued the task
          STOPPED <who and why>  the fleet is read-only, see lib/read_only
          CANNOTORDER <why>      only for a manual run, see limits/lib/ordered_keys
 
-An occurrence whose task can never fit into its queue is skipped, even with wait.
+An occurrence whose task can never fit into its queue is skipped, even if `on_full` is "wait".
 A manual run ignores pauses and earlier runs.
 
 coordq/work/schedules/calls.py parses a schedule's stored runs by position.

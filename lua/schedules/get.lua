@@ -3,15 +3,17 @@ schedules/get: returns one schedule, the due schedules, or all schedules, soones
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  which     due | all | one
+ARGV[1]  which     "due", "all" or "one"
 ARGV[2]  name      the schedule name for `one`, otherwise ""
 ARGV[3]  offset    how many schedules to skip
 ARGV[4]  limit     the maximum number of schedules to return
 
-Returns  {now_ms, next_ms, {name, due_ms, fields, states}, ...}
-         next_ms   the earliest future occurrence of any schedule; inf if there is none
-         fields    the fields of the schedule's HASH; "" if the key holds something else
-         states    only for `one`: the present STATE of each stored run, or - if its record is gone
+Returns  {now_ms, next_ms, row, ...}, with a row {name, due_ms, fields, states} for each schedule
+         next_ms   the earliest future occurrence of any schedule, or "inf" if there is none
+         due_ms    this schedule's next occurrence
+         fields    the contents of the schedule's HASH, or "" if the key has the wrong type
+         states    one STATE letter for each of the schedule's recent tasks, with "-" for a task
+                   that no longer exists. It is empty unless `which` is "one"
 ]]
 --- @include lib/clock
 --- @include tasks/lib/record

@@ -9,14 +9,14 @@ ARGV[3]  what      its definition: JSON, see coordq/work/schedules/model.py
 ARGV[4]  anchor    the time from which intervals are counted, in milliseconds since 1970
 ARGV[5]  next      the first occurrence, milliseconds since 1970, or inf if the schedule is paused
                    or has ended
-ARGV[6]  paused    1 or 0
+ARGV[6]  paused    1 if the schedule is paused, else 0
 ARGV[7]  seen_next the next occurrence as the caller read it, or inf
-ARGV[8]  kept      "<now_ms> <occurrence_ms> ...": the due occurrences that have not fired; "" for
-                   none
+ARGV[8]  kept      the occurrences that are due but have not fired yet, as "<now_ms> <occurrence_ms>
+                   ...", or "" if there are none
 
-Returns  {"ok", version}       even if an earlier call made the change
-         {"changed", version}  the schedule has since been changed, fired or deleted (version 0).
-                               Nothing was changed
+Returns  {"ok", version}       this call or an earlier call made the change
+         {"changed", version}  nothing was written, because the schedule has been changed, fired or
+                               deleted since the caller read it. A deleted schedule has version 0
 
 ZSET schedules scores each name by its next occurrence. HASH schedule:<name> stores the arguments
 `what`, `anchor`, `paused` and `kept`, and these fields:
@@ -56,7 +56,7 @@ end
 -- Recomputing the next occurrence after a clock jump must work when Redis is out of memory. Redis
 -- allows this no-op write, and never rejects a script's later writes.
 if what == ARG.what then redis.call('PERSIST', key) end
--- versions are never reused, not even by a later schedule of the same name
+-- Base the version on the clock, so that a deleted and recreated schedule never reuses a version.
 version = math.max(seen + 1, now_us)
 redis.call('ZADD', KEYS[1] .. 'schedules', ARG.next, name)
 redis.call(

@@ -1,5 +1,5 @@
 --[[
-schedules/take_turn: lets one worker at a time watch the schedules of a shard.
+schedules/take_turn: chooses one worker at a time to check a shard for due schedules.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -7,7 +7,8 @@ ARGV[1]  worker    the worker's name
 ARGV[2]  turn_ms   how long the turn lasts unless this worker calls again
 
 Returns  {has_turn, workers}
-         has_turn  1, or 0 if another worker has the turn or the shard has no schedules
+         has_turn  1 if the caller was chosen. It is 0 if another worker has the turn, or if the
+                   shard has no schedules
          workers   the number of registered workers, so that they can poll less often in a large
                    fleet
 
@@ -17,6 +18,7 @@ believe that they have the turn, since schedules/fire lets each occurrence fire 
 local workers = redis.call('ZCARD', KEYS[1] .. 'workers')
 if redis.call('EXISTS', KEYS[1] .. 'schedules') == 0 then return { 0, workers } end
 local turn_key = KEYS[1] .. 'schedules-turn'
+-- Unlike GET, MGET treats a key of the wrong type as missing instead of failing.
 local holder = redis.call('MGET', turn_key)[1]
 if holder and holder ~= ARG.worker then return { 0, workers } end
 -- Take or renew the turn. Ignore an out-of-memory error, which would make the worker log a warning

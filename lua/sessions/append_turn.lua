@@ -1,5 +1,5 @@
 --[[
-sessions/append_turn: adds a turn of a participant to a session.
+sessions/append_turn: adds a participant's message to a session.
 
 A turn is one message in the session's transcript.
 
@@ -12,24 +12,24 @@ ARGV[2]  nonce     deduplicates the turn. Pass a new value for each turn, and th
                    content does not count as speaking again
 ARGV[3]  speaker   the speaking agent's name
 ARGV[4]  to        the recipients: "" for all other participants, or " <name> <name> "
-ARGV[5]  expects   the number that the last turn must have; -1 for any
+ARGV[5]  expects   the expected number of the latest turn, or -1 to skip this check
 ARGV[6]  message   the message ID
-ARGV[7]  asker     for an answer, the requester as in bus/reply, and otherwise "". An answer is
-                   delivered only to the requester
+ARGV[7]  asker     if the turn answers a question, the client that asked (see bus/reply), otherwise
+                   "". An answer is delivered only to that client
 ARGV[8]  request   for an answer, the message ID of the question
-ARGV[9]  delivery  the nonce of the earlier parts of the answer, as in bus/reply; "" for none
+ARGV[9]  delivery  the nonce of the earlier parts of the answer, as in bus/reply, or "" for none
 ARGV[10] header    the encoded message envelope
-ARGV[11] body      JSON
+ARGV[11] body      the message body, as JSON
 
 Returns  {status, detail, message}
          "ok"         followed by the turn's number and message ID. A retry gets the same values as
                       the first call
          "unknown"    there is no such session
-         "closed"     the detail says why
-         "stranger"   the speaker does not participate
-         "absent"     the detail is a name in `to` that does not participate
-         "conflict"   the detail is the number of the last turn
-         "not-yours"  the detail says whose turn it is
+         "closed"     the session is closed, and `detail` is the reason
+         "stranger"   the speaker is not a participant
+         "absent"     the recipient named in `detail` is not a participant
+         "conflict"   the latest turn is number `detail`, which differs from `expects`
+         "not-yours"  the session is round-robin, and the agent named in `detail` must speak next
 
 The session is closed when it reaches its turn limit, or when a turn would exceed its byte limit.
 ]]

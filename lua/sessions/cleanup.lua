@@ -3,10 +3,11 @@ sessions/cleanup: closes timed-out sessions, and deletes closed sessions after t
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  epoch     the leader's epoch; "" if the caller is not the leader
+ARGV[1]  epoch     the leader's epoch, or "" if the caller is not the leader
 ARGV[2]  limit     how many sessions to check, 1 to 500
 
-Returns  {closed, deleted, more}: how many of each, and 1 when there may be more
+Returns  {closed, deleted, more}. The first two values count the sessions that were closed and
+         deleted. `more` is 1 if the caller should call again, else 0.
 ]]
 -- This no-op write is allowed at maxmemory, and makes Redis accept the script's later writes.
 -- The script must run on a full Redis, because it helps to free memory.

@@ -1,12 +1,12 @@
 --[[
-sessions/close: closes a session. Participants can read it to its end, and it is kept for a while.
+sessions/close: closes a session, whose transcript stays readable for its retention period.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  session   the session ID
 ARGV[2]  why       a human-readable reason
 
-Returns  "ok", even if the session was already closed | "unknown"
+Returns  "ok" if the session is now closed or already was, or "unknown" if it does not exist
 ]]
 --- @once
 --- @include lib/reserve

@@ -4,16 +4,17 @@ sessions/get: returns a session and a page of its turns.
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  session   the session ID
-ARGV[2]  after     turns after this one; 0 for all
-ARGV[3]  limit     how many turns at most, 0 to 1,000
-ARGV[4]  cursor    see lib/pages; later pages have only turns
+ARGV[2]  after     the number of the last turn that the caller has read, or 0 to read from the start
+ARGV[3]  limit     the maximum number of turns to return, from 0 to 1,000
+ARGV[4]  cursor    "" for the first page, and then the cursor from the previous reply
 
-Returns  {cursor, turns, fields, participants, positions}; {""} when there is no such session
-         fields    {name, value, ...} of HASH bus:session:<id>
-         participants  {name, "<state> <at> <nth> <role>", ...}
-         positions {name, turn, pending, ...}: for each participant, the last turn that was
-                   delivered to it, and how many turns it has not acknowledged
-         turns     {{id, {field, value, ...}}, ...}
+Returns  {cursor, turns, fields, participants, positions} for the first page, {cursor, turns} for
+         later pages, or {""} if the session does not exist
+         turns         the transcript's entries, as XRANGE returns them
+         fields        the contents of HASH bus:session:<id> (see sessions/lib/session)
+         participants  the contents of HASH bus:participants:<id>
+         positions     three values for each participant: its name, the last turn delivered to it,
+                       and the number of turns that it has not acknowledged
 
 A session that has timed out is closed first.
 ]]

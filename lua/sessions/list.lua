@@ -3,11 +3,12 @@ sessions/list: returns a page of the shard's sessions, most recently changed fir
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  name      only the open sessions of this participant; "" for all
-ARGV[2]  offset    how many to skip
-ARGV[3]  limit     1 to 500
+ARGV[1]  name      an agent's name to list only its open sessions, or "" to list all sessions
+ARGV[2]  offset    how many sessions to skip
+ARGV[3]  limit     the page size, from 1 to 500
 
-Returns  {{id, changed_ms, {field, value, ...}, participants}, ...}: participants is a count
+Returns  a list with {id, changed_ms, fields, participant_count} for each session. `fields` is the
+         contents of the session's HASH (see sessions/lib/session).
 
 A session that has timed out is reported as closed, even if it has not been closed yet.
 ]]

@@ -5,15 +5,15 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  session   the session ID
 ARGV[2]  by        the agent that opens the session, or ""
-ARGV[3]  about     its subject: JSON
-ARGV[4]  order     free | round-robin: each speaks in turn
+ARGV[3]  about     the session's subject, as JSON
+ARGV[4]  order     "free" if anyone may speak at any time, or "round-robin" to take turns
 ARGV[5]  turns     the maximum number of turns
 ARGV[6]  most      the maximum total bytes of all turns
 ARGV[7]  people    the maximum number of participants
 ARGV[8]  idle_ms   the session closes after this long without a turn
 ARGV[9]  ttl_ms    how long the closed session is kept
-ARGV[10] until_ms  the time from now until the session's deadline; 0 for no deadline
-ARGV[11...] participants  each: name, role ("" for none)
+ARGV[10] until_ms  the time from now until the session's deadline, or 0 for no deadline
+ARGV[11...] participants  two arguments for each participant: its name, and its role or ""
 
 Returns  {status, name}
          "ok"       success; any other status means that nothing was changed

@@ -4,21 +4,22 @@ sessions/update_participants: adds a participant to a session, invites one, or r
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  session   the session ID
-ARGV[2]  verb      the new state, see PARTICIPANT
+ARGV[2]  verb      the agent's new state: "j" (joined), "i" (invited) or "l" (left)
 ARGV[3]  name      the agent's name
-ARGV[4]  role      the agent's role in the session; "" for none
-ARGV[5]  from      when joining: 1 to read all turns before, 0 only those from now on
+ARGV[4]  role      the agent's role in the session, or "" for none
+ARGV[5]  from      1 if a joining agent should also receive the earlier turns, or 0 for new turns
+                   only
 
 Returns  {status, detail}
-         "ok"        the detail is the number of the last turn
+         "ok"        the agent has the new state, and `detail` is the number of the latest turn
          "unknown"   there is no such session
-         "closed"    the detail says why
+         "closed"    the session is closed, and `detail` is the reason
          "nobody"    the joining agent has no mailbox
          "busy"      the joining agent participates in a thousand sessions already
          "crowded"   the session has its maximum number of participants
          "stranger"  the leaving agent does not participate
 
-The other participants are notified by turns of kind joined and left. When the last participant has
+The other participants are notified by a "joined" or "left" turn. When the last participant has
 left, or the turn limit is reached, the session is closed.
 ]]
 --- @once

@@ -1,10 +1,13 @@
 --[[
-shards/apply_outbox: applies the entries of another shard's outbox, each once.
+shards/apply_outbox: carries out the changes that another shard has requested through its outbox.
+
+A script cannot write to other shards, so it queues such changes in an outbox. The caller reads them
+with shards/read_outbox and passes them here. Entries that were already applied are skipped.
 
 KEYS[1]  root       prefix of every key of the shard
 
-ARGV[1]  source     the other shard
-ARGV[2...] entries  as shards/read_outbox returned them there
+ARGV[1]  source     the number of the shard that sent the entries
+ARGV[2...] entries  the entries, exactly as shards/read_outbox returned them
 
 Returns  {applied, {problem, ...}}
          applied   the last entry's sequence number, to pass to shards/read_outbox
@@ -121,7 +124,8 @@ function handlers.published(id, message_id)
   get_retention().review(id)
 end
 
--- The next three handlers are for a task that has continued as new, see journal/lib/continue.
+-- The next three handlers clean up after a task that has restarted with new arguments
+-- (continue-as-new). See journal/lib/continue.
 function handlers.continued(holder)
   redis.call('UNLINK', KEYS[1] .. 'spawned:' .. holder)
 end
@@ -158,8 +162,9 @@ handlers['item-cost'] = function(...)
   add_item_cost(...)
 end
 
--- The next handler applies an outbox entry about a limit. The other entries about limits are
--- handled in limits/lib/shared_limits and limits/lib/step_limits.
+-- Cancels a task that has lost its permit to another task, under a limit's cancel-oldest or
+-- cancel-newest policy. The handlers for other outbox entries about limits are in
+-- limits/lib/shared_limits and limits/lib/step_limits.
 
 handlers['give-way'] = function(id, limiter)
   local task = load_record(id)
@@ -185,7 +190,8 @@ end
 local numbers = KEYS[1] .. 'outbox-numbers'
 local problems = {}
 local number = '0'
--- This no-op write lets the script keep writing when Redis is at maxmemory.
+-- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
+-- only if its first write needs memory, and PERSIST needs none.
 redis.call('PERSIST', numbers)
 local last = tonumber(redis.call('HGET', numbers, ARG.source) or 0) or 0
 -- Treat the last applied sequence number as 0 if it is impossibly high, and therefore corrupt. With

@@ -11,9 +11,10 @@ ARGV[3]  version   identifies one rebalancing. For "freeze", it must be higher t
 ARGV[4]  tasks     the number of tasks to grant
 ARGV[5]  bytes     the number of bytes to grant
 
-Returns  {version, tasks, bytes, high, low, max_bytes}  this shard's backlog, and the bounds of
-         the whole queue
-         {}        another caller is rebalancing; nothing was changed
+Returns  {version, tasks, bytes, high, low, max_bytes}. `version` is the share's version before this
+         call. `tasks` and `bytes` measure this shard's backlog. The last three values are the size
+         limits of the whole queue (see tasks/lib/queue).
+         {} if another caller is rebalancing, in which case nothing was changed.
 
 To rebalance the shares, a client freezes all shards, and then divides the free capacity among them.
 If another client freezes the shards meanwhile, the first client's remaining grants are rejected. So
@@ -36,6 +37,7 @@ bytes = math.max(0, bytes)
 if action == 'freeze' then
   local is_locked = share.locked_until > now and share.locked_until <= now + LOCK_MS
   if is_locked or version <= share.version then return {} end
+  -- Only shard 0, whose key prefix ends with ".0}:", is locked against other callers.
   set_share(name, version, tasks, bytes, string.sub(KEYS[1], -4) == '.0}:' and now + LOCK_MS or 0)
 elseif action == 'grant' then
   if version ~= share.version then return {} end

@@ -3,10 +3,11 @@ shards/claim_permitted: claims the tasks that shard 0 has permitted, and lets th
 
 KEYS[1]  root         prefix of every key of the shard
 
-ARGV[1]  claimant     as in tasks/claim
-ARGV[2]  nonce        as in tasks/claim
-ARGV[3]  lease_ms     as in tasks/claim
-ARGV[4...] decisions  from shards/grant_permits; "<id> <ticket> wait -" when shard 0 did not answer
+ARGV[1]  claimant     the name of the claiming worker
+ARGV[2]  nonce        a unique ID for this call, which must stay the same in a retry
+ARGV[3]  lease_ms     the duration of each lease
+ARGV[4...] decisions  the reply of shards/grant_permits. If shard 0 did not answer, pass "<id>
+                      <ticket> wait -" for each request
 
 Returns  the same reply as tasks/claim, but never with permit requests
 
@@ -56,7 +57,8 @@ end
 local reply = find_previous_grant(ARG.claimant, ARG.nonce)
 local waited_ms
 if not reply then
-  -- This no-op write lets the script keep writing when Redis is at maxmemory.
+  -- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
+  -- only if its first write needs memory, and PERSIST needs none.
   redis.call('PERSIST', KEYS[1] .. 'lease')
   local tasks = {}
   for at = ARG_INDEX.decisions, #ARGV do

@@ -5,10 +5,11 @@ The tasks that may start are counted against their limits.
 
 KEYS[1]  root        prefix of every key of the shard
 
-ARGV[1...] requests  as tasks/claim or tasks/finish returned them; see limits/lib/shared_limits
+ARGV[1...] requests  the permit requests that tasks/claim or tasks/finish returned on the other
+                     shard (see limits/lib/shared_limits)
 
-Returns  {decision, ...}  one "<id> <ticket> <answer>" per request, for shards/claim_permitted. The
-                          ticket identifies the request. The answer is one of:
+Returns  a list with one decision per request, to be passed to shards/claim_permitted. A decision is
+         "<id> <ticket> <answer>". The ticket identifies the request. The answer is one of:
          "ok <flags>"          the task may start with these FLAGs; a retry gets the same answer
          "wait <limiter>"      the limiter has no room, and will tell the task when to ask again
          "skipped <limiter>"   the limit's skip policy cancels the task
@@ -30,7 +31,8 @@ local function decide(task)
   return get_admission().admit_remote(task)
 end
 
--- This no-op write lets the script keep writing when Redis is at maxmemory.
+-- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
+-- only if its first write needs memory, and PERSIST needs none.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 promote() -- Fire due timers first, so that waiting tasks go before new requests.
 local decisions = {}

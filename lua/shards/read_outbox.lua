@@ -3,10 +3,10 @@ shards/read_outbox: deletes the entries that another shard has applied, and retu
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  target    the other shard
-ARGV[2]  applied   what shards/apply_outbox returned there; 0 to begin
+ARGV[1]  target    the number of the shard to which the entries are addressed
+ARGV[2]  applied   the sequence number that shards/apply_outbox returned, or 0 in the first call
 
-Returns  {entry, ...}  up to 50 entries; see shards/lib/outbox
+Returns  a list of up to 50 outbox entries, in the format of shards/lib/outbox
 
 Repeat the call until the reply is empty. Until a call has found the outbox empty, new entries wake
 no worker. If the caller stopped early, those entries would be left waiting.

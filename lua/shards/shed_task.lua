@@ -1,14 +1,14 @@
 --[[
-shards/shed_task: sheds one task of a full queue to make room for a more urgent task.
+shards/shed_task: makes room for an urgent task in a full queue by dropping a less urgent task.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  queue     the queue name
 ARGV[2]  list      the ready list of the more urgent task, as in tasks/enqueue
 
-Returns  1   a task was shed
-         0   no task here is less urgent
-         -1  only stale entries were removed; call again
+Returns  1   a task was dropped
+         0   this shard has no less urgent task
+         -1  the script found only stale entries in the ready lists, so the caller should call again
 ]]
 --- @once
 --- @include tasks/lib/ready_lists

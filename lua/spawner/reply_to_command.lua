@@ -1,10 +1,10 @@
 --[[
-spawner/reply_to_command: sends a spawner's answer to a command to the client that waits for it.
+spawner/reply_to_command: sends a spawner's answer to the client that sent it a command.
 
 KEYS[1]  root      prefix of every key of shard 0
 
 ARGV[1]  command   the command's ID
-ARGV[2]  answer    JSON
+ARGV[2]  answer    the answer, as JSON
 ARGV[3]  ttl_ms    how long the answer is kept for the client
 
 Returns  how many answers are waiting to be read

@@ -6,7 +6,7 @@ KEYS[1]  root      prefix of every key of shard 0
 ARGV[1]  name      the fleet's name
 ARGV[2]  instance  the instance ID that the spawner registered
 
-Returns  1 when the caller had the name, else 0
+Returns  1 if the spawner was removed, or 0 if the name was not registered to this instance
 ]]
 local key = KEYS[1] .. 'spawner:' .. ARG.name
 local current = redis.call('GET', key)

@@ -1,7 +1,7 @@
 --[[
-supervisor/acquire_leadership: takes the leader's lease if it is free, or renews it; shard 0 only.
+supervisor/acquire_leadership: takes the leader's lease if it is free, or renews it.
 
-KEYS[1]  root      prefix of every key of the shard
+KEYS[1]  root      prefix of every key of the shard. Call this script only on shard 0
 
 ARGV[1]  name      the supervisor's unique name
 ARGV[2]  lease_ms  the length of the leader's lease
@@ -14,7 +14,8 @@ Returns  {leads, name, epoch, left_ms, since_ms, settings}
          leads     1 if the caller is the leader, 0 if another supervisor (`name`) is
          left_ms   the time remaining on the leader's lease
          since_ms  when the leader was elected, in milliseconds since 1970
-         an error WRONGSTORE <url>: that consensus store elects the leaders
+         The script fails with WRONGSTORE <url> if the fleet elects its leader in the consensus
+         store at that URL, and not in Redis.
 
 A new epoch is max(last + 1, floor + 1, now in microseconds), so it grows even if a failover lost
 the last epoch. If the winner retries after a lost reply, it gets the same epoch again. A leader

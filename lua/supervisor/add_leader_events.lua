@@ -1,10 +1,10 @@
 --[[
-supervisor/add_leader_events: writes events of the leader, such as "suspect" or "repaired".
+supervisor/add_leader_events: records events that the leader reports, such as "worker-dead".
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  epoch     the leader's epoch, or "" for another caller, such as a fleet spawner
-ARGV[2...] events  each:
+ARGV[2...] events  three arguments for each event:
          kind      the event type
          subject   what the event is about: a name without spaces and commas
          detail    a single-line explanation

@@ -10,7 +10,8 @@ ARGV[3]  id        the consensus store's ID
 ARGV[4]  url       the consensus store's URL, without a password
 ARGV[5]  lease_ms  for how long the caller counts as the leader unless it calls again
 ARGV[6]  name      the supervisor's name
-ARGV[7]  on_minority  the leader's setting, see supervisor/report_majority
+ARGV[7]  on_minority  what the shard should do if the consensus store has no reachable majority (see
+                      supervisor/report_majority)
 ARGV[8]  settings  the leader's settings as JSON on shard 0, and "" on other shards
 
 Returns  1 on success

@@ -1,19 +1,19 @@
 --[[
-supervisor/copy_overrides: copies a page of agents' overrides from the store; shard 0 only.
+supervisor/copy_overrides: copies a page of agent overrides from the consensus store to Redis.
 
 An override is an operator's change to an agent's profile. If the fleet has a consensus store, that
 store holds the overrides, and Redis has a copy.
 
-KEYS[1]  root      prefix of every key of the shard
+KEYS[1]  root      prefix of every key of the shard. Call this script only on shard 0
 
 ARGV[1]  copy      the version of the settings, as given to supervisor/copy_settings
 ARGV[2]  last      1 for the last page, otherwise 0
-ARGV[3]  who       who last changed an override: one word
-ARGV[4...] agents  up to 100, each:
+ARGV[3]  who       the name of whoever last changed an override, without spaces
+ARGV[4...] agents  up to 100 agents, with two arguments for each:
          name      the agent's name
-         override  JSON on one line; {} for none
+         override  the override as one line of JSON, or {} to remove it
 
-Returns  1, or 0 without any change if another copy has started in the meantime
+Returns  1 on success, or 0 if nothing was written because another version is now being copied
 
 HASH agent-overrides also keeps the overrides of unknown agents, which apply once they register.
 ]]

@@ -1,23 +1,24 @@
 --[[
-supervisor/copy_settings: copies fleet size and topology from the consensus store; shard 0 only.
+supervisor/copy_settings: copies the fleet size and topology from the consensus store to Redis.
 
-KEYS[1]  root      prefix of every key of the shard
+KEYS[1]  root      prefix of every key of the shard. Call this script only on shard 0
 
 ARGV[1]  id        the consensus store's ID
-ARGV[2]  adopted   the shard's `unbound` time (see supervisor/lib/election_mode), as saved with the
-                   store's settings. If the shard has a later time, these settings are outdated
+ARGV[2]  adopted   when an operator last detached the shard from a consensus store, as far as these
+                   settings know. If the shard's `unbound` field has a later time, the settings are
+                   outdated (see supervisor/lib/election_mode)
 ARGV[3]  copy      the version of the settings in the store
-ARGV[4]  size      how many workers there should be; 0 for no setting
+ARGV[4]  size      the expected number of workers, or 0 if none is set
 ARGV[5]  version   the topology's version, or 0 if none was ever set
 ARGV[6]  at_ms     when the topology was set, in milliseconds since 1970
-ARGV[7]  text      the topology, JSON; "" for none
+ARGV[7]  text      the topology as JSON, or "" if there is none
 ARGV[8]  who       who set the topology, on one line
 ARGV[9]  why       a single-line explanation
 ARGV[10] summary   the topology in a few words, for the event
 
 Returns  1 on success; the caller continues with supervisor/copy_overrides
          0 if Redis has newer settings; nothing was changed
-         an error WRONGSTORE
+         the error WRONGSTORE if the shard uses another consensus store
 ]]
 --- @include supervisor/lib/election_mode
 --- @include topology/lib/topology

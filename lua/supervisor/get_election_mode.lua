@@ -3,9 +3,10 @@ supervisor/get_election_mode: returns the consensus store that elects the leader
 
 KEYS[1]  root      prefix of every key of the shard
 
-Returns  {id, url, has_majority, unbound_us, copying, copied, now_ms}; see
-         supervisor/lib/election_mode
-         id, url   identify the store; both are "" if the leader is elected by a lease in Redis
+Returns  {id, url, has_majority, unbound_us, copying, copied, now_ms}
+         `id` and `url` identify the store, and are "" if the leader is elected in Redis.
+         `has_majority` is 1 if a majority of the store's members was recently reachable, else 0.
+         The next three values are fields that supervisor/lib/election_mode describes.
 ]]
 --- @include lib/clock
 --- @include supervisor/lib/election_mode

@@ -1,11 +1,13 @@
 --[[
-supervisor/get_leader: returns the leader and the other supervisors; shard 0 only.
+supervisor/get_leader: returns the leader and the other supervisors.
 
-KEYS[1]  root      prefix of every key of the shard
+KEYS[1]  root      prefix of every key of the shard. Call this script only on shard 0
 
-Returns  {{name, epoch, left_ms, since_ms, settings}, {supervisor, last_seen_ms, info, ...}, now_ms}
-         The first element is {} if there is no leader. last_seen_ms is the time of a supervisor's
-         last call. Supervisors that have been silent for four lease periods are omitted.
+Returns  {leader, supervisors, now_ms}
+         leader       {name, epoch, left_ms, since_ms, settings}, or {} if there is no leader.
+                      `left_ms` is the remaining lease, and `since_ms` is the time of the election
+         supervisors  three values for each supervisor: its name, the time of its last call, and its
+                      JSON info. Supervisors that were silent for four lease periods are omitted
 ]]
 --- @include supervisor/lib/leader
 local leader = get_leader()
@@ -22,6 +24,7 @@ end
 local candidates = {}
 local supervisors = redis.call('ZRANGE', KEYS[1] .. 'supervisors', 0, -1, 'WITHSCORES')
 for i = 1, #supervisors, 2 do
+  -- Unlike GET, MGET treats a key of the wrong type as missing instead of failing.
   local info = redis.call('MGET', KEYS[1] .. 'supervisor:' .. supervisors[i])[1]
   if info then
     candidates[#candidates + 1] = supervisors[i]

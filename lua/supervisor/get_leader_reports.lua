@@ -1,11 +1,11 @@
 --[[
-supervisor/get_leader_reports: returns the last reports of the leader's services; shard 0 only.
+supervisor/get_leader_reports: returns the latest status reports of the leader's services.
 
-KEYS[1]  root      prefix of every key of the shard
+KEYS[1]  root      prefix of every key of the shard. Call this script only on shard 0
 
 ARGV[1...] services  the names of the services
 
-Returns  {facts, ...}  one JSON string for each service, false where there is none
+Returns  a list with each service's report as JSON, or nil for a service that has no report
 ]]
 local keys = {}
 for i, service in ipairs(ARGV) do

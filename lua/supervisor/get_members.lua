@@ -1,17 +1,18 @@
 --[[
-supervisor/get_members: returns all that is known about the fleet's workers; shard 0 only.
+supervisor/get_members: returns one page of information about the fleet's workers.
 
-KEYS[1]  root      prefix of every key of the shard
+KEYS[1]  root      prefix of every key of the shard. Call this script only on shard 0
 
-ARGV[1]  cursor    see supervisor/lib/scan_fleet
+ARGV[1]  cursor    "" for the first page, and then the cursor from the previous reply
 
-Returns  {cursor, now, {worker, heartbeat_ms, ...}, {worker, info, ...}, {field, value, ...},
-         expect, writable, read_only}
-         info      JSON, as the worker sent it with its heartbeats
-         field, value  all of HASH members
-         expect, writable  set by an operator, see supervisor/set_fleet_policy; 0 if unset
-         read_only who made the fleet read-only, when and why, see supervisor/set_read_only; false
-                   when nobody did
+Returns  {cursor, now_ms, heartbeats, infos, members, expect, writable, read_only}
+         cursor      "" after the last page
+         heartbeats  pairs of a worker's name and the time of its last heartbeat
+         infos       pairs of a worker's name and the JSON that it sent with its heartbeat
+         members     fields and values of HASH members, the leader's list of workers
+         expect, writable  the settings from supervisor/set_fleet_policy, or 0 if unset
+         read_only   who made the fleet read-only, when and why (see supervisor/set_read_only), or
+                     nil if the fleet is writable
 ]]
 --- @include lib/clock
 --- @include supervisor/lib/scan_fleet

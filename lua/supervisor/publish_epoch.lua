@@ -5,7 +5,7 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  epoch     the new leader's epoch
 
-Returns  1; an error DEPOSED when the shard has seen a newer epoch
+Returns  1 on success, or the error DEPOSED if the shard has already seen a newer epoch
 
 Afterwards the shard rejects all writes of earlier leaders.
 ]]

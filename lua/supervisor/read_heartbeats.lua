@@ -1,10 +1,10 @@
 --[[
-supervisor/read_heartbeats: returns the heartbeats of all workers to the leader; shard 0 only.
+supervisor/read_heartbeats: returns the heartbeats of all workers to the leader.
 
-KEYS[1]  root      prefix of every key of the shard
+KEYS[1]  root      prefix of every key of the shard. Call this script only on shard 0
 
 ARGV[1]  epoch     the leader's epoch
-ARGV[2]  seen_ms   `now` of the last call whose reply the caller got, 0 for none
+ARGV[2]  seen_ms   the value of `now` in the last reply that the caller received, or 0 at first
 ARGV[3...] workers  the workers whose info the leader needs
 last     cursor    "" to begin, then what the last call returned
 
@@ -12,10 +12,11 @@ Returns  {cursor, {worker, info, ...}, now, seen, grace_ms, known, {worker, hear
          expect, writable}
          cursor    "" on the last page. Earlier pages contain only infos, so that all heartbeats
                    are read at the same moment
-         seen      when any leader last read heartbeats, as reported in seen_ms; 0 for never
-         grace_ms  above 0 if workers noticed a Redis outage, see tasks/heartbeat
+         seen      the last time at which any leader read the heartbeats, or 0 if none has
+         grace_ms  what remains of the grace period after a Redis outage (see tasks/heartbeat), or 0
+                   if there is none
          known     how many workers the member list has
-         expect, writable  set by an operator, see supervisor/set_fleet_policy; 0 if unset
+         expect, writable  the settings from supervisor/set_fleet_policy, or 0 if unset
 
 The leader uses `seen` to notice periods in which nobody watched the heartbeats. So a read must
 count only if its reply reached the leader, which the leader confirms with `seen_ms` in its next
@@ -29,9 +30,11 @@ redis.call('PERSIST', KEYS[1] .. 'lease')
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 local PAGE = 100
+-- The last argument is the cursor: the index in ARGV of the first worker on this page.
 local from = tonumber(table.remove(ARGV)) or ARG_INDEX.workers
 local infos = {}
 for i = from, math.min(#ARGV, from + PAGE - 1) do
+  -- Unlike GET, MGET treats a key of the wrong type as missing instead of failing.
   local info = redis.call('MGET', KEYS[1] .. 'worker:' .. ARGV[i])[1]
   if info then
     infos[#infos + 1] = ARGV[i]

@@ -4,7 +4,7 @@ supervisor/register_candidate: registers a supervisor that runs for leader in a 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  name      the supervisor's name
-ARGV[2]  lease_ms  the supervisor's lease; it stays listed for four lease periods
+ARGV[2]  lease_ms  the supervisor's lease; it stays registered for four lease periods
 ARGV[3]  info      JSON for status listings on shard 0, and "" on other shards
 
 Returns  {epoch, server, id, url}

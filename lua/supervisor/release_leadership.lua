@@ -1,14 +1,14 @@
 --[[
-supervisor/release_leadership: unregisters a supervisor, and hands over if it leads; shard 0 only.
+supervisor/release_leadership: unregisters a supervisor, and ends its term if it is the leader.
 
-KEYS[1]  root      prefix of every key of the shard
+KEYS[1]  root      prefix of every key of the shard. Call this script only on shard 0
 
 ARGV[1]  name      the supervisor's name
 
 Returns  1 if the supervisor was the leader, otherwise 0
 
 A token in LIST handover wakes one waiting supervisor, which can become the leader at once instead
-of when the lease ends. The leadership of others is not touched.
+of when the lease ends. If another supervisor is the leader, its lease is unaffected.
 ]]
 --- @include supervisor/lib/leader
 local TOKEN_MS = 10000

@@ -1,7 +1,8 @@
 --[[
-supervisor/report_majority: makes a shard read-only while nobody reaches a majority of the voters.
+supervisor/report_majority: makes a shard read-only while the consensus store has no quorum.
 
-The voters are the members of the consensus store that elects the leader.
+Callers report whether they can reach a majority of the store's members (its voters). The shard
+becomes read-only once no caller has reached a majority for a while.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -9,7 +10,7 @@ ARGV[1]  id        the consensus store's ID
 ARGV[2]  reached   1 if the caller has reached a majority, otherwise 0
 ARGV[3]  valid_ms  how long this report stays valid
 ARGV[4]  grace_ms  how long the majority must be unreachable before the shard becomes read-only
-ARGV[5]  who       the caller: one word
+ARGV[5]  who       the caller's name, without spaces
 
 Returns  1 if the shard is read-only for lack of a majority; else 0
 

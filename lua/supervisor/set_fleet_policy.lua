@@ -1,7 +1,7 @@
 --[[
-supervisor/set_fleet_policy: stores an operator's setting for the whole fleet; shard 0 only.
+supervisor/set_fleet_policy: stores an operator's setting for the whole fleet.
 
-KEYS[1]  root      prefix of every key of the shard
+KEYS[1]  root      prefix of every key of the shard. Call this script only on shard 0
 
 ARGV[1]  epoch     the leader's epoch, or "" for an operator
 ARGV[2]  field     "expect" is the expected number of workers. "writable" keeps the leader from

@@ -1,14 +1,14 @@
 --[[
-supervisor/set_leader_report: stores what a service of the leader reports; shard 0 only.
+supervisor/set_leader_report: stores the status report of one of the leader's services.
 
-KEYS[1]  root      prefix of every key of the shard
+KEYS[1]  root      prefix of every key of the shard. Call this script only on shard 0
 
 ARGV[1]  epoch     the leader's epoch
 ARGV[2]  service   the name of the service
-ARGV[3]  facts     JSON
+ARGV[3]  facts     the report, as JSON
 ARGV[4]  ttl_ms    how long the report is kept
 
-Returns  1
+Returns  1 on success
 ]]
 --- @include lib/epoch
 -- This script must work when Redis is out of memory. Redis accepts this first write even then, and

@@ -1,15 +1,16 @@
 --[[
-supervisor/update_members: stores the leader's view of workers in the member list; shard 0 only.
+supervisor/update_members: stores the leader's view of workers in the member list.
 
-KEYS[1]  root      prefix of every key of the shard
+KEYS[1]  root      prefix of every key of the shard. Call this script only on shard 0
 
 ARGV[1]  epoch     the leader's epoch
-ARGV[2]  memory    JSON: the rest of the failure detector's state; "" to keep what is stored
-ARGV[3...] changes  each:
-         verb      add | set | dead | drop
+ARGV[2]  memory    the failure detector's own state as JSON, or "" to keep the stored state
+ARGV[3...] changes  four arguments for each change:
+         verb      "add" adds the worker to the list, "set" updates it, "dead" also declares it
+                   dead, and "drop" removes it
          worker    the worker's name
          last_seen_ms  the worker's last heartbeat that the leader has seen
-         member    JSON, stored in HASH members
+         member    the worker's entry in HASH members, as JSON
 
 Returns  {result, ...}, with one result for each change:
          ok        the change was stored

@@ -1,14 +1,15 @@
 --[[
-supervisor/use_lease_mode: returns a shard to lease mode, unless its consensus store has a leader.
+supervisor/use_lease_mode: switches a shard's leader election from a consensus store back to Redis.
 
-In lease mode, which is the default, supervisors elect their leader with a lease in Redis.
+In lease mode, which is the default, supervisors elect their leader with a lease in Redis. The
+switch is rejected while a leader that the store has elected is still active.
 
 KEYS[1]  root      prefix of every key of the shard
 
 Returns  {changed, leader}
          changed   1 if this call detached the shard from its store; 0 if it had no store, or the
                    store has a leader
-         leader    the name of that leader; else ""
+         leader    the name of the leader that prevented the switch, or ""
 
 Topology, fleet size and overrides stay as they are, and the next store adopts them. The time of the
 switch is recorded, so that a store's older settings are not copied back to Redis later. This is

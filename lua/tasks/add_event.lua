@@ -1,5 +1,5 @@
 --[[
-tasks/add_event: writes an event that is not about a task's transition, such as a stalled worker.
+tasks/add_event: records an event other than a task's state change, such as a stalled worker.
 
 KEYS[1]  root      prefix of every key of the shard
 

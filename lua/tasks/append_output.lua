@@ -3,9 +3,9 @@ tasks/append_output: stores a running task's progress and log lines.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  member    the run's claim, "id|fence"
-ARGV[2]  progress  JSON, or "" for none
-ARGV[3]  nonce     new for every call, the same when a call is repeated after a lost reply
+ARGV[1]  member    the run's claim, as "<task ID>|<fencing token>"
+ARGV[2]  progress  the progress report as JSON, or "" to leave it unchanged
+ARGV[3]  nonce     a unique ID for this call, which must stay the same in a retry
 ARGV[4...] lines   log lines, oldest first, at most 200
 
 Returns  1 if stored, or 0 if the claim is no longer held and nothing was changed

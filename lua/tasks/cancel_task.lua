@@ -7,14 +7,15 @@ ARGV[1]  id        the task ID
 ARGV[2]  reason    the reason, which is stored in the task's record
 ARGV[3]  state     cancel only if the task is in this STATE, or "" for any state. An unfinished task
                    in another state is reported as "missing"
-ARGV[4]  force     "1" to end the task now, even if it is running or has clean-up steps, or ""
+ARGV[4]  force     "1" to end the task now, even if it is running or has clean-up steps. Pass "" to
+                   cancel it gracefully
 
 Returns  {"cancelled"}          the task has now ended
          {"requested", worker}  the task is running; its worker was notified, and is reminded by
                                 each tasks/heartbeat
          {"cleans-up", state}   the task ends after a clean-up run; see tasks/lib/clean_up_run
          {"ended", state}       the task had already ended; nothing was changed
-         {"missing"}
+         {"missing"}            there is no such task
          {"foreign"}            its record was not written by coordq
 
 The first three replies end with "more" if the call may not have reached all descendants and
@@ -23,7 +24,8 @@ dependents. tasks/promote_due and every claim continue that work.
 --- @once
 --- @include tasks/lib/finalize_task
 local id = ARG.id
--- This no-op write lets the script keep writing when Redis is at maxmemory.
+-- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
+-- only if its first write needs memory, and PERSIST needs none.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local task = load_record(id)
 if not task then

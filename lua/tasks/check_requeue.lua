@@ -3,11 +3,12 @@ tasks/check_requeue: tells whether tasks/requeue_tasks would accept tasks. It ch
 
 KEYS[1]  root       prefix of every key of the shard
 
-ARGV[1]  from       as in tasks/requeue_tasks
-ARGV[2]  succeeded  as in tasks/requeue_tasks
+ARGV[1]  from       the states from which tasks may be requeued, as in tasks/requeue_tasks
+ARGV[2]  succeeded  the concatenated IDs of dependencies on other shards that have succeeded
 ARGV[3...] ids      up to 500 task IDs
 
-Returns  {result, ...}  as in tasks/requeue_tasks, except that "ok" is never followed by a flow ID
+Returns  a list with one result per task, as in tasks/requeue_tasks, except that "ok" is never
+         followed by a flow ID
 ]]
 --- @include tasks/lib/requeue_task
 begin_admission('wait')

@@ -3,14 +3,14 @@ tasks/checkpoint: stores a checkpoint of a running task, from which its next att
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  member    the run's claim, "id|fence"
+ARGV[1]  member    the run's claim, as "<task ID>|<fencing token>"
 ARGV[2]  write     the label by which lost and repeated writes are detected; see journal/lib/writes
-ARGV[3]  state     JSON, at most 1 MiB; see tasks/lib/checkpoints
+ARGV[3]  state     the checkpoint as JSON, at most 1 MiB; see tasks/lib/checkpoints
 ARGV[4]  entries   how many journal entries precede the checkpoint, or "" for all
 
-Returns  1   stored, now or by an earlier call
-         0   the claim is no longer held
-         -1  an earlier write of the run is missing
+Returns  1   this call or an earlier call stored the checkpoint
+         0   nothing was stored, because the caller no longer holds the claim
+         -1  nothing was stored, because Redis has lost an earlier write of this run
 
 Each checkpoint replaces the one before. Every later attempt gets it, even after a requeue. It is
 deleted when the task succeeds, or with its record.

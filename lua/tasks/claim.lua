@@ -5,27 +5,27 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  claimant  the caller's name, <worker>/<child process>:<fetcher>. The part before ':' is
                    stored as the task's worker
-ARGV[2]  nonce     new for every call, the same when a call is repeated after a lost reply
+ARGV[2]  nonce     a unique ID for this call, which must stay the same in a retry
 ARGV[3]  want      the maximum number of tasks, 1 to 1000; fewer are granted if they are large or
                    have limits; see tasks/lib/grant_claims
 ARGV[4]  lease_ms  the lease duration, which heartbeats extend
-ARGV[5]  queues    "queue queue ...", in order of preference; keep to 100 queues, 250 routes and
-                   2,000 queue-route pairs
+ARGV[5]  queues    space-separated queue names, in order of preference. One call should cover at
+                   most 100 queues, 250 routes and 2,000 combinations of the two
 ARGV[6]  served    the routes that the caller can run, with a space before and after each. A route
-                   is a task name, plus any "@<requirement>". The first item may instead be #<code
-                   version>; see tasks/lib/reroute. The last may be =<peers>,<load>; see
-                   tasks/lib/idle_peers
+                   is a task name, plus any "@<requirement>". The list may begin with "#<code
+                   version>" (see tasks/lib/reroute). It may end with "=<peers>,<load>", which lets
+                   the script leave tasks to idle workers (see tasks/lib/idle_peers)
 
 Returns  {{id, record, ...}, next_due_ms, more, routes, waited_ms[, {request, ...}]}
-         record       see tasks/lib/record. If the task has a total timeout, an extra last line
-                      gives the remaining milliseconds
+         record       a claimed task's record (see tasks/lib/record). If the task has a total
+                      timeout, an extra last line gives the remaining milliseconds
          next_due_ms  the time until the next timer is due; -1 when nothing is scheduled
          more         1 if more tasks may be available now. -1 if tasks may have been withheld, so
                       the caller should claim again after next_due_ms. Otherwise 0
          routes       the size of SET routes. If it changes, the caller should read that set again;
                       see tasks/lib/routes
-         waited_ms    how long the middle task of the batch had been ready; -1 without tasks, and in
-                      a repeated call
+         waited_ms    how long the middle task of the batch had waited in its queue. It is -1 if no
+                      task was claimed, or if this call is a retry
          request      a permit request for a task whose limits are kept on shard 0; see
                       limits/lib/shared_limits. Each request counts towards `want`
 

@@ -3,13 +3,13 @@ tasks/claim_one: claims one task by its id, if it has not changed since the call
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  claimant  as in tasks/claim
-ARGV[2]  nonce     as in tasks/claim
-ARGV[3]  lease_ms  as in tasks/claim
+ARGV[1]  claimant  the name of the claiming worker or agent, as in tasks/claim
+ARGV[2]  nonce     a unique ID for this call, which must stay the same in a retry
+ARGV[3]  lease_ms  the lease duration, which heartbeats extend
 ARGV[4]  id        the task ID
-ARGV[5]  version   the record version that the caller saw; -1 for any
+ARGV[5]  version   the record version that the task must still have, or -1 to skip this check
 
-Returns  {"ok", id, record}
+Returns  {"ok", id, record}    the task was claimed
          {"conflict", state, version, worker}  the task has changed
          {"limited", limiter}  the limiter has no room, or its state is on another shard
          {"begun"}             a worker has run the task, so outside agents may not claim it
@@ -45,7 +45,8 @@ end
 local refusal = find_refusal(task)
 if refusal then return refusal end
 redis.call('ZCARD', KEYS[1] .. 'lease') -- Fail before any write if this key is not a ZSET.
--- This no-op write lets the script keep writing when Redis is at maxmemory.
+-- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
+-- only if its first write needs memory, and PERSIST needs none.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 if get_limits().any_set() then
   local limiter = get_admission().find_obstacle(task)

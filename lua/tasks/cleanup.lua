@@ -4,17 +4,17 @@ tasks/cleanup: deletes old dead letters, events and index entries, one page per 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  epoch     the leader's epoch, or "" if the caller is not the leader
-ARGV[2]  dead_ms   dead letters older than this are deleted; 0 keeps them all
-ARGV[3]  events_ms events older than this are deleted; 0 keeps them all
-ARGV[4]  cursor    from the previous reply; "" to begin
+ARGV[2]  dead_ms   dead letters older than this are deleted. Pass 0 to keep them all
+ARGV[3]  events_ms events older than this are deleted. Pass 0 to keep them all
+ARGV[4]  cursor    "" for the first page, and then the cursor from the previous reply
 ARGV[5]  limit     the maximum number of dead letters to delete, 1 to 1000
 
 Returns  {dead, events, lists, cursor}
-         dead      dead letters deleted, now or when they are no longer needed; if this equals
-                   `limit`, there may be more
-         events    stream entries deleted
-         lists     empty ready lists removed from the index
-         cursor    for the next call; "" when the end was reached
+         dead      how many dead letters were deleted, or marked for deletion once no task needs
+                   them. If this equals `limit`, there may be more
+         events    how many entries were deleted from the event stream
+         lists     how many empty ready lists were removed from the index
+         cursor    the cursor for the next call, or "" after the last page
 ]]
 --- @include lib/epoch
 --- @include tasks/lib/finalize_task
@@ -22,7 +22,8 @@ Returns  {dead, events, lists, cursor}
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 local limit = tonumber(ARG.limit)
--- This no-op write lets the script keep writing when Redis is at maxmemory.
+-- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
+-- only if its first write needs memory, and PERSIST needs none.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 
 local function delete_old_dead_letters(age_ms)

@@ -3,7 +3,7 @@ tasks/count_tasks: returns the sizes of the shard's task indexes, across all que
 
 KEYS[1]  root      prefix of every key of the shard
 
-Returns  {running, due, dead, ended, held}
+Returns  the counts {running, due, dead, ended, held}
 
 `due` counts timers, not tasks: besides scheduled tasks, ZSET due has timeouts and other DUE
 members. `ended` counts the tasks in the history.

@@ -5,15 +5,16 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1...] ids     up to 500 task IDs
 
-Returns  {deleted, {id, holder, ...}}
-         deleted   the number of deleted tasks; unfinished tasks are skipped
-         holder    describes the unfinished flow or task that still needs the task `id`; see
-                   tasks/lib/retention
+Returns  {deleted, kept}
+         deleted   the number of deleted tasks. Unfinished tasks are skipped
+         kept      two values for each task that cannot be deleted yet: its ID, and a description of
+                   the flow or task that still needs it (see tasks/lib/retention)
 ]]
 --- @once
 --- @include tasks/lib/finalize_task
 --- @include blobs/lib/purge
--- This no-op write lets the script keep writing when Redis is at maxmemory.
+-- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
+-- only if its first write needs memory, and PERSIST needs none.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local deleted = 0
 local kept = {}

@@ -14,7 +14,7 @@ ARGV[3...] writes  batches of chunks, each from one run. Send at most about 70 b
          index     the number of the chunk within its step, from 0. The step's stored chunks with
                    this or a higher index are dropped
          body      the chunk as JSON, or "" to drop chunks without adding one
-         digest    the digest of the body; "" inside steps
+         digest    a hash of the body, or "" for a chunk that a step has emitted
 
 Returns  {status, ...}  one status per write:
          1         stored, now or by an earlier call
@@ -177,8 +177,8 @@ local function save_output(output)
   redis.call('HSET', output.key, unpack(fields))
 end
 
--- Stores one run's batch of chunks, ARGV[first] to ARGV[last]. Returns the batch's status for the
--- reply: 1, 0 or -1.
+-- Stores one run's batch of chunks, ARGV[first] to ARGV[last]. Returns 1 if the batch is stored, 0
+-- if the claim was lost, or -1 if Redis has lost an earlier write of the run.
 local function store_write(member, label, first, last)
   local write = read_write(member, label)
   record_write_spending(write)

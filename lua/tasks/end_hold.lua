@@ -3,9 +3,9 @@ tasks/end_hold: clears a task's held status once a worker's code has matched its
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  member    the claim, "id|fence"
+ARGV[1]  member    the claim, as "<task ID>|<fencing token>"
 
-Returns  1, or 0 if the worker has lost the claim
+Returns  1 on success, or 0 if the worker has lost the claim
 ]]
 --- @include tasks/lib/hold
 --- @include tasks/lib/record

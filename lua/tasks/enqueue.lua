@@ -11,16 +11,18 @@ ARGV[2...] groups  groups of tasks that differ only in ID and arguments. Each gr
          queue       the queue name
          list        the name of the tasks' ready list; see tasks/lib/ready_lists
          delay       the delay in milliseconds, or a start time as @<milliseconds since 1970>
-         expires_ms  queue timeout, 0 = none
-         total_ms    total timeout, 0 = none
+         expires_ms  how long the tasks may wait before they start, or 0 for no limit
+         total_ms    how long each task may take in total, or 0 for no limit
          unique      the unique key's digest, optionally followed by a UNIQUE_MODE; "" for none
-         reply_to    "" or the reply list to notify, see tasks/notify_on_completion
+         reply_to    the list on which the caller waits for the results, or "" for none (see
+                     tasks/notify_on_completion)
          amount      the number of tasks. Each follows as two values: its ID, and its arguments as a
                      JSON object
 
-Returns  {"ok", s1, s2, ...}     the status of each task in order, see ENQUEUED
-         {"full", queue, depth, high, bytes, max_bytes}  nothing was changed
-         an error STOPPED <who and why>: the fleet is read-only, nothing was changed
+Returns  {"ok", status, ...}, with an ENQUEUED code for each task, in order
+         {"full", queue, depth, high, bytes, max_bytes} if a full queue rejected the call. The
+         numbers are the queue's current and maximum size, in tasks and in bytes
+         the error STOPPED <who and why> if the fleet is read-only
 
 Enqueueing is idempotent for each ID, so a call whose reply was lost may simply be made again.
 ]]

@@ -1,11 +1,11 @@
 --[[
-tasks/enqueue_shedding: creates tasks like tasks/enqueue, and sheds less urgent ones for room.
+tasks/enqueue_shedding: enqueues tasks, and drops (sheds) less urgent tasks if the queue is full.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  on_full   "shed", or "shed-now" if the other shards are known to be full too (see
                    tasks/lib/admission). "!" may be appended, as in tasks/enqueue
-ARGV[2...] groups  as in tasks/enqueue
+ARGV[2...] groups  the tasks to create, in the format of tasks/enqueue
 
 Returns  {"ok", s1, s2, ...}  as in tasks/enqueue. ENQUEUED.NO_ROOM may also mean that this call
                               reached its limit of about 15 shed tasks, and should be repeated

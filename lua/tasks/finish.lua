@@ -1,16 +1,17 @@
 --[[
-tasks/finish: stores the outcomes of claims, and claims the next tasks, in one round trip.
+tasks/finish: stores the outcomes of finished runs and claims new tasks, in one round trip.
 
 KEYS[1]  root        prefix of every key of the shard
 
-ARGV[1]  claimant    as in tasks/claim
-ARGV[2]  nonce       as in tasks/claim
-ARGV[3]  want        how many to claim, 0 for none
-ARGV[4]  lease_ms    as in tasks/claim
-ARGV[5]  queues      as in tasks/claim
-ARGV[6]  served      as in tasks/claim
+ARGV[1]  claimant    the name of the claiming worker or agent, as in tasks/claim
+ARGV[2]  nonce       a unique ID for this call, which must stay the same in a retry
+ARGV[3]  want        the maximum number of new tasks to claim, which may be 0
+ARGV[4]  lease_ms    the lease duration, which heartbeats extend
+ARGV[5]  queues      the queues to claim from, as in tasks/claim
+ARGV[6]  served      the routes that the caller can run, as in tasks/claim
 ARGV[7]  release     the release name of the worker's code; "-" if it is not known
-ARGV[8...] outcomes  up to about 256 KiB, counting the tasks' records. Each outcome has:
+ARGV[8...] outcomes  the outcomes to store. Together with their tasks' records, they should not
+                     exceed about 256 KiB. Each outcome has four arguments:
          kind      an OUTCOME, which says how the run ended, or the long form described below
          member    the claim, "id|fence"
          delay_ms  the delay until the next run. For SUSPEND and HOLD, 0 means indefinitely. For
@@ -170,8 +171,9 @@ local function finish()
     if end_if_cancelled(task) then return end
     count_put_back(task, 'the code of its worker did not match its journal')
     local held_for_ms = get_hold().begin(task, ARG.release, delay_ms)
-    -- Add the worker's release name to the error that describes the journal mismatch. When another
-    -- worker tries the task and replaces the error, the release name is then replaced with it.
+    -- Record which release of the code failed to match the journal. The release name is stored
+    -- inside the error, so that the two stay consistent when another worker tries the task and
+    -- replaces the error.
     if string.sub(body, 1, 2) == '{"' and ARG.release ~= '-' then
       body = '{"release":' .. cjson.encode(ARG.release) .. ',' .. string.sub(body, 2)
     end

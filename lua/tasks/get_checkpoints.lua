@@ -1,13 +1,13 @@
 --[[
-tasks/get_checkpoints: returns what tasks have stored in earlier runs.
+tasks/get_checkpoints: returns the checkpoint data that tasks have stored in earlier runs.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  cursor    where to resume reading the first task; 0 to begin
+ARGV[1]  cursor    the HSCAN cursor at which to continue reading the first task, or 0 to start
 ARGV[2...] ids     up to 500 task IDs
 
-Returns  {{field, text, ...}, ...}  the fields of each task's checkpoint hash, or {} if it has none;
-                                    see tasks/lib/checkpoints
+Returns  one list per task, with the fields and values of its checkpoint hash (see
+         tasks/lib/checkpoints). The list is empty if the task has no checkpoint data.
 
 Reading stops when the reply reaches 256 KiB. Each task that was not read completely gets an extra
 field `cursor`, but always includes its fields `wait` and `until`. Call again with those tasks,

@@ -1,15 +1,17 @@
 --[[
-tasks/get_queues: returns the settings and counters of queues, as many as lib/work allows.
+tasks/get_queues: returns the settings and counters of queues.
+
+To keep the call short, the reply may cover only the first few queues, but always at least one.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1...] queues  up to 100 queue names
 
-Returns  {{field, value, ...}, oldest_ready_ms, oldest_id, ...} for as many of the queues as the
-         call has time for, and at least one
-         fields           see tasks/lib/queue; false when the shard does not know the queue
-         oldest_ready_ms  how long the oldest task has been ready, -1 when none is
-         oldest_id        that task's ID; "" if all the examined entries were stale
+Returns  a flat list with three values for each queue:
+         fields           the contents of the queue's HASH (see tasks/lib/queue), or nil if the
+                          shard does not know the queue
+         oldest_ready_ms  how long the oldest ready task has waited, or -1 if no task is ready
+         oldest_id        that task's ID, or "" if it could not be determined
 
 Only a queue's first LISTS_MAX ready lists and its last list are examined. Each task name or tenant
 has its own list, so oldest_ready_ms can be too low in a queue with many names or tenants.
@@ -31,6 +33,7 @@ local function ready_lists(queue)
   if #ranked == LISTS_MAX then table.insert(ranked, 2, call('ZRANGE', key, -1, -1)[1]) end
   for _, list in ipairs(ranked) do
     if #lists > LISTS_MAX then break end
+    -- A name that ends with "~" stands for a group of ready lists, one for each tenant.
     if string.sub(list, -1) == '~' then
       local tenants =
         call('ZRANGE', KEYS[1] .. 'fair:' .. queue .. ':' .. list, 0, LISTS_MAX - #lists)

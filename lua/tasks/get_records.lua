@@ -3,12 +3,13 @@ tasks/get_records: returns the records of tasks, up to about 256 KiB.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  large     1 to get every result, 0 to leave out results of 16 KiB or more, "spec" to leave
-                   out all arguments and outcomes
+ARGV[1]  large     1 to return all results, 0 to omit results of 16 KiB or more, or "spec" to omit
+                   all arguments, results and errors
 ARGV[2...] ids     up to 500 task IDs
 
-Returns  {record, ...}  as many as fit, and at least one; nil for a missing task, and "" if its key
-                        has the wrong Redis type
+Returns  a list of records in the order of `ids`. It ends early at the size limit, but always has at
+         least one item. The item is nil for a missing task, and "" if the task's key has the wrong
+         Redis type.
 ]]
 --- @include tasks/lib/record
 --- @include tasks/lib/outcome

@@ -1,17 +1,18 @@
 --[[
-tasks/get_task: returns all that is known about one task.
+tasks/get_task: returns a task's record, with details such as its place in the queue.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  id        the task ID
-ARGV[2]  args      1 to get arguments that are stored apart from the record, else 0
+ARGV[2]  args      1 to also fetch large arguments, which have their own key, or 0 to omit them
 
 Returns  {record, args, progress, lease_left_ms, due_in_ms, position, queue_fields, expires_in_ms,
           total_left_ms, now_ms, turn, waiting, kept_ms, retention, put_backs, place, unread}
          {record}   the record was not written by coordq
          {}         there is no such task
 
-A value that does not apply is false.
+Values that do not apply to the task are nil. `expires_in_ms` and `total_left_ms` are the times
+until its queue timeout and its total timeout.
 
   record     the task's record. A large error is included in full, but a large result is not; see
              tasks/lib/outcome
@@ -87,6 +88,7 @@ local function limit_status()
   return limiter and { at, unpack(get_limits().describe(limiter)) } or false
 end
 
+-- Returns the reply field `retention`, which shows the tasks that still need this ended task.
 local function retention_status()
   local FLAGS = FLAG.NEEDED_BY_OTHERS
     .. FLAG.PURGED
@@ -95,6 +97,8 @@ local function retention_status()
     .. FLAG.OUTCOME_USED
   if not has_ended(task) or not has_any_flag(task, FLAGS) then return false end
   local key = KEYS[1] .. 'needed-by:' .. id
+  -- Use pcall, so that a key of the wrong type does not keep the task from being inspected. pcall
+  -- then returns an error table, for which `tonumber` and `[1]` give nil, so the defaults apply.
   return {
     task.flags,
     tonumber(redis.pcall('ZCARD', key)) or 0,
@@ -104,6 +108,7 @@ end
 
 local function put_backs()
   if not has_flag(task, FLAG.WAS_PUT_BACK) then return false end
+  -- With pcall, a key of the wrong type reads as an empty hash instead of failing the script.
   local fields = redis.pcall('HMGET', KEYS[1] .. 'put-backs:' .. id, 'count', 'reason')
   return { tonumber(fields[1]) or 0, fields[2] or '' }
 end
@@ -118,6 +123,7 @@ end
 
 local function count_unread()
   if not has_flag(task, FLAG.GOT_OWN_SIGNALS) then return 0 end
+  -- With pcall, a key of the wrong type reads as an empty hash instead of failing the script.
   local count = redis.pcall('HMGET', KEYS[1] .. 'unread-signals:' .. id, 'count')[1]
   return tonumber(count or 0) or 0
 end

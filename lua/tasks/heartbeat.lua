@@ -7,14 +7,15 @@ ARGV[1]  worker    the worker name
 ARGV[2]  lease_ms  the new lease duration, counted from now
 ARGV[3]  info      JSON about the worker, or "" when it has not changed
 ARGV[4]  joins     "1" to register the worker if it is unknown, otherwise ""
-ARGV[5...] claims  up to 1000 claims that the worker holds, each "id|fence"
+ARGV[5...] claims  up to 1000 claims that the worker holds, each as "<task ID>|<fencing token>"
 
 Returns  {known, expires_in_ms, {lost claim, ...}, {cancelled claim, ...}, now_ms}
-         known          1, or 0 if the worker was declared dead and removed. Only a heartbeat with
-                        `joins` registers it again, so a lost reply cannot hide the removal
-         expires_in_ms  the time until the shard's next lease expires, for any worker. Call
-                        tasks/reclaim_expired then, or at once if the time is 0 or negative; false
-                        when nothing is claimed
+         known          1 if the worker is registered, or 0 if it was declared dead and removed.
+                        Only a heartbeat with `joins` registers it again, so the worker learns of
+                        the removal even if a reply is lost
+         expires_in_ms  the time until the next lease of any worker expires on this shard, or nil if
+                        no task is claimed. Call tasks/reclaim_expired after this time, or at once
+                        if it is 0 or negative
          now_ms         Redis's time, which lets the worker send later heartbeats without this
                         script
 
@@ -71,8 +72,11 @@ local function find_cancelled(claims, lost)
   return cancelled
 end
 
--- Writing with PEXPIRE first lets the script keep writing when Redis is at maxmemory.
--- The factor 3, here and below, must match INFO_LEASES in coordq/work/tasks/calls/heartbeat.py.
+-- Extend the worker's registration by three lease periods. That factor, here and below, must match
+-- INFO_LEASES in coordq/work/tasks/calls/heartbeat.py.
+--
+-- Keep PEXPIRE as the first write. Redis accepts it even when out of memory, and then also accepts
+-- the script's later writes.
 local known = redis.call('PEXPIRE', info_key, lease_ms * 3)
 if ARG.info ~= '' and known == 1 then
   redis.call('SET', info_key, ARG.info, 'KEEPTTL')

@@ -3,10 +3,11 @@ tasks/list_approvals: returns a page of the tasks that wait for an approval, ord
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  first     a bound of ZRANGEBYLEX: "-", "[<id>", or "(<id>" to continue after it
-ARGV[2]  last      the upper bound: "+" or "[<id>"
+ARGV[1]  first     the lowest task ID, in ZRANGEBYLEX syntax: "-" for no bound, "[<id>" to start at
+                   an ID, or "(<id>" to start after it
+ARGV[2]  last      the highest task ID as "[<id>", or "+" for no bound
 
-Returns  {after, {id, spec, since_ms, until_ms, wait, request}, ...}
+Returns  {after, row, ...}, with a row {id, spec, since_ms, until_ms, wait, request} for each task
          after     the id after which the next page begins; "" on the last page
          spec      the task's queue, name and options; see tasks/lib/record
          until_ms  when the wait times out; 0 means never
@@ -28,8 +29,8 @@ local ids =
 
 for at, id in ipairs(ids) do
   local task = load_record(id)
-  -- The task need not be suspended. An approval can stay open while another branch of the handler
-  -- runs; see tasks/lib/wait_conditions.
+  -- List the task even if it is not suspended. An approval can stay open while another branch of
+  -- the handler runs; see tasks/lib/wait_conditions.
   if task and not has_ended(task) then
     local wait = redis.pcall('HGET', KEYS[1] .. 'checkpoint:' .. id, 'wait')
     local request = '' -- For a handler, the request ID is part of the `wait` JSON.

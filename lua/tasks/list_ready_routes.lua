@@ -8,12 +8,15 @@ ARGV[1]  claimant  JSON that describes the agent and the tasks that it wants. ZS
 ARGV[2]  limit     the maximum number of ready lists per queue
 ARGV[3...] queues  up to 100 queue names
 
-Returns  {{{list, ...}, ...}, expired, due, outbox, preference}
-         list        each queue's first ready lists, in the order in which tasks/claim reads them
-         expired     1 if a lease has expired: call tasks/reclaim_expired with a limit of 100
-         due         1 if a timer is due: call tasks/promote_due
-         outbox      1 if there are outbox entries for other shards
-         preference  1 if an agent should announce when it is idle; see agents/lib/claim_preference
+Returns  {lists, expired, due, outbox, preference}. The last four values are 1 or 0.
+         lists       for each queue, the names of its first ready lists, in claim order
+         expired     whether a lease has expired. If so, call tasks/reclaim_expired with a limit of
+                     100
+         due         whether a timer is due. If so, call tasks/promote_due
+         outbox      whether changes are waiting to be passed to other shards (see
+                     shards/lib/outbox)
+         preference  whether the agent should announce when it is idle (see
+                     agents/lib/claim_preference)
 
 After a Redis outage, all leases may have expired. The first worker heartbeat then pauses reclaiming
 (see tasks/heartbeat). But an outside agent may reconnect sooner, and would reclaim the tasks of
@@ -36,7 +39,8 @@ local function may_reclaim()
       if redis.call('MGET', key)[1] == expired[i + 1] then
         return KEEP_MS - redis.call('PTTL', key) >= GRACE_MS
       end
-      -- This no-op write lets the script keep writing when Redis is at maxmemory.
+      -- This no-op write lets the script run even when Redis is out of memory. Redis rejects a
+      -- script only if its first write needs memory, and PERSIST needs none.
       redis.call('PERSIST', KEYS[1] .. 'lease')
       redis.call('SET', key, expired[i + 1], 'PX', KEEP_MS)
       return false

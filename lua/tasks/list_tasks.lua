@@ -1,26 +1,29 @@
 --[[
-tasks/list_tasks: finds the tasks of a state that match a filter, up to 40 entries a call.
+tasks/list_tasks: returns one page of the tasks that are in a given state and match the filters.
+
+Each call examines at most 40 index entries, so a page may be empty even though more tasks follow.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  states    one STATE letter. For SUCCEEDED and CANCELLED, use history/list instead. Pass
                    FLAG.HELD to list held tasks, which are dated by when they were first held
-ARGV[2]  position  from an earlier reply for the same states and queue; "" to begin
+ARGV[2]  position  "" for the first page, and then the position from the previous reply. A position
+                   is valid only for the same `states` and `queue`
 ARGV[3]  want      the maximum number of tasks to return
-ARGV[4]  queue     "" for all
-ARGV[5]  name      "" for all
-ARGV[6]  tenant    "" for all
-ARGV[7]  since_ms  only tasks that entered their state at this time or later
-ARGV[8]  until_ms  only tasks that entered their state before this time
-ARGV[9]  errors    1 to include each task's error
-ARGV[10] worker    only tasks that this worker has claimed; "" for all
+ARGV[4]  queue     the queue to search, or "" for all queues
+ARGV[5]  name      the task name to match, or "" for any name
+ARGV[6]  tenant    the tenant to match, or "" for any tenant
+ARGV[7]  since_ms  skip tasks that entered their state before this time
+ARGV[8]  until_ms  skip tasks that entered their state at or after this time
+ARGV[9]  errors    1 to include each task's error, or 0 to omit it
+ARGV[10] worker    the worker that must have claimed the task, or "" for no such filter
 
 Returns  {scanned, position, last_ms, row, ...}
          scanned   how many entries were examined
          position  where to resume; "" at the end
          last_ms   when the last examined task entered its state, or 2^53 if there was none
-         row       "<id> <since_ms> <name>\n<position after it>\n<error: JSON, mostly without its
-                   traceback>"
+         row       one task, as three lines: "<id> <since_ms> <name>", the position after this task,
+                   and its error as JSON (usually without the traceback)
 
 The script walks the indexes that hold the tasks of the state. These are nested: a queue has ready
 lists, which have tenants, which have entries. A position has two fields for each level. The first
@@ -136,7 +139,8 @@ local function visit(id, path, cursor, member, failed_ms)
     task, last_error = read_head(id)
   end
   local at_ms, matches = examine(id, task, failed_ms)
-  -- For held tasks, the cursor is the score in ZSET held, in microseconds.
+  -- Date a held task by when it was first held. Here `cursor` is that time in microseconds, taken
+  -- from the task's score in ZSET held.
   if states == FLAG.HELD then at_ms = math.floor(cursor / 1000) end
   last_ms = failed_ms or at_ms or last_ms
   local position = path .. cursor .. ' ' .. member

@@ -4,15 +4,17 @@ tasks/list_tenants: returns the weights, started tasks and backlogs of tenants, 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  tenant    the tenant to read, or "" for all
-ARGV[2]  due_max   how many members of ZSET due to search for scheduled tasks
+ARGV[2]  due_max   how many timers (members of ZSET due) to examine when counting scheduled tasks
 ARGV[3]  cursor    "" to begin, then the cursor from the previous reply
 
-Returns  {cursor, {tenant, weight, started, backlog, weights, scheduled, ...}}
-         started    tasks started since the tenant was first seen
-         backlog    entries in the tenant's ready lists, including stale entries
-         weights    {queue, weight, ...} for the queues that override the weight
-         scheduled  the number of scheduled tasks, counted by reading their records
-         cursor     "" after the last page. A tenant may appear on several pages, so add up its rows
+Returns  {cursor, rows}. `cursor` is "" after the last page. `rows` is a flat list with six values
+         for each tenant. A tenant may appear on several pages, so add up its counts.
+         tenant     the tenant's name
+         weight     its weight, which decides its share of the turns in a queue
+         started    how many of its tasks have started since the tenant was first seen
+         backlog    the number of entries in its ready lists, including stale entries
+         weights    {queue, weight, ...} for the queues that override its weight
+         scheduled  the number of its scheduled tasks
 ]]
 --- @include tasks/lib/ready_lists
 --- @include tasks/lib/record

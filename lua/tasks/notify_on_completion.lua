@@ -7,7 +7,7 @@ ARGV[1]  reply_to  the name of the caller's reply list, LIST reply-list:<name>, 
                    BLPOP. Pass "" to read the tasks without subscribing
 ARGV[2...] ids     up to 500 task IDs
 
-Returns  {record, ...}  one value per ID, stopping once about 256 KiB have been read
+Returns  a list with one of these values per ID. It ends early once about 256 KiB have been read.
          record    the task has ended, and this is its record
          ""        the task has not ended
          false     the task does not exist
@@ -24,11 +24,13 @@ local bytes_left = LENGTH.PAGE
 -- Adds the caller's reply list to a task's record, so that the caller is notified when the task
 -- ends. Does nothing if the record already names that list, or already names REPLY_LISTS_MAX lists.
 local function add_reply_list(task, key)
+  -- Count the comma-separated names. The second result of gsub is the number of matches.
   local _, amount = string.gsub(task.reply_to .. ',', ',', ',')
   local is_listed = string.find(',' .. task.reply_to .. ',', ',' .. ARG.reply_to .. ',', 1, true)
   if is_listed or amount >= REPLY_LISTS_MAX then return end
   task.reply_to = task.reply_to == '-' and ARG.reply_to or task.reply_to .. ',' .. ARG.reply_to
-  -- This no-op write lets the script keep writing when Redis is at maxmemory.
+  -- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
+  -- only if its first write needs memory, and PERSIST needs none.
   redis.call('PERSIST', key)
   redis.call('SET', key, format_record(task))
 end

@@ -25,7 +25,8 @@ local function has_held_itself(id)
   return held_us >= 1000 * tonumber(ARG.started_ms)
 end
 
--- This no-op write lets the script keep writing when Redis is at maxmemory.
+-- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
+-- only if its first write needs memory, and PERSIST needs none.
 redis.call('PERSIST', key)
 for at = ARG_INDEX.ids, #ARGV do
   if not has_held_itself(ARGV[at]) then redis.call('ZADD', key, now, ARGV[at]) end

@@ -7,7 +7,8 @@ ARGV[1]  epoch     the leader's epoch, or "" for any other caller
 
 Returns  {handled, next_due_ms}
          handled      the number of timers fired, which the work budget (lib/work) limits
-         next_due_ms  the time until the next timer; 0 if one is due, -1 if there is none
+         next_due_ms  the time until the next timer, 0 if a timer is already due, or -1 if there are
+                      no timers
 ]]
 --- @include lib/epoch
 --- @include tasks/lib/finalize_task

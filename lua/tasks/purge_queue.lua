@@ -7,9 +7,9 @@ ARGV[1]  queue     the queue name
 ARGV[2]  limit     the maximum number of tasks per call, 1 to 1000
 ARGV[3]  cursor    "" to begin, then the cursor from the previous reply, which is "" when done
 
-Returns  {cursor, {cancelled}}
-         {"", {cancelled}, 1}  the purge stopped early, because Redis is full and too many on_end
-                               hooks of cancelled tasks have yet to run
+Returns  {cursor, {cancelled}}, where `cancelled` is the number of tasks that this call cancelled.
+         {"", {cancelled}, 1} if the purge stopped early, because Redis is full and too many on_end
+         hooks of cancelled tasks have yet to run.
 
 Running tasks, suspended tasks and tasks that wait for dependencies are not cancelled. Scheduled
 tasks, and tasks that wait for a limit, are found by scanning indexes that all queues share. The
@@ -26,8 +26,10 @@ memory for small tasks. So once a purge has found Redis nearly full, it deletes 
 --- @include tasks/lib/ready_index
 --- @include tasks/lib/finalize_task
 local SCAN_PAGE = 100
-local LOOK_COST = 0.1 -- the cost of examining a task; cancelling a task costs 1
-local LIST_COST = 0.5 -- the cost of reading a ready list or a scan page, even an empty one
+-- The work charged for examining a task. Cancelling a task costs 1, and `limit` is the budget.
+local LOOK_COST = 0.1
+-- The work charged for reading a ready list or a scan page, even an empty one.
+local LIST_COST = 0.5
 -- The purge stops if this many on_end hooks are pending while memory use is above
 -- FILL_LEVEL.RESERVE. That many hook tasks take a few megabytes.
 local WAITING_HOOKS_MAX = 10000
@@ -36,7 +38,8 @@ local name = ARG.queue
 local left = tonumber(ARG.limit) -- the work that this call may still do
 local cancelled = {}
 local has_added_hooks = false
--- This no-op write lets the script keep writing when Redis is at maxmemory.
+-- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
+-- only if its first write needs memory, and PERSIST needs none.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 
 -- Cancels a task after checking its record, since index entries may be stale or from other queues.
@@ -124,9 +127,9 @@ local function free_memory(task, is_short_of_memory)
   release_arguments(task)
   if not is_short_of_memory or has_large_args or option(task, OPTION.FLOW) then return end
   get_retention().delete(task.id)
-  -- If the task never ran (its version is 2), also delete its tombstone to save memory; see
-  -- tasks/lib/mark_gone. Without the tombstone, a retried enqueue recreates the task. That cannot
-  -- cause a second run, because there was no first.
+  -- If the task never ran (its version is 2), save more memory by also deleting the tombstone that
+  -- detects retried enqueues (see tasks/lib/mark_gone). A retried enqueue would then recreate the
+  -- task, but the task would still run only once.
   --- @include tasks/lib/mark_gone
   if task.version == 2 then redis.call('HDEL', gone_marker(task.id)) end
 end

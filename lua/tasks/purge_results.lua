@@ -3,12 +3,12 @@ tasks/purge_results: deletes succeeded and cancelled tasks before they expire, i
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  queue     only tasks of this queue; "" for all
-ARGV[2]  name      only tasks of this name; "" for all
-ARGV[3]  before_ms only tasks that had ended by this time
+ARGV[1]  queue     the queue whose tasks to delete, or "" for all queues
+ARGV[2]  name      the task name to match, or "" for any name
+ARGV[3]  before_ms tasks that ended after this time are kept
 ARGV[4]  cursor    "" to begin, then the cursor from the previous reply, which is "" when done
 
-Returns  {cursor, {deleted}}
+Returns  {cursor, {deleted}}, where `deleted` is the number of tasks that this call deleted
 
 Ended tasks are in no index, so this scans the keys. A task that is still needed is deleted later
 (see tasks/lib/retention), and is not counted. A flow can only be deleted as a whole, so its tasks
@@ -22,7 +22,8 @@ local FLOW_PAGE = 25
 local ENDED_FLOW_STATES = { succeeded = true, cancelled = true, failed = true, swept = true }
 local before_ms = tonumber(ARG.before_ms)
 local deleted = 0
--- This no-op write lets the script keep writing when Redis is at maxmemory.
+-- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
+-- only if its first write needs memory, and PERSIST needs none.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 
 local function is_wanted(task)

@@ -3,16 +3,16 @@ tasks/read_output: returns the new output of tasks, or subscribes to it if there
 
 KEYS[1]  root         prefix of every key of the shard
 
-ARGV[1]  reply_to     a LIST reply-list:<name> that the caller reads with BLPOP, see
-                      tasks/lib/output_readers
-ARGV[2...] positions  up to 100 reader positions, each with these values:
+ARGV[1]  reply_to     the name of the list (reply-list:<name>) on which the caller waits with BLPOP
+                      for new output; see tasks/lib/output_readers
+ARGV[2...] positions  up to 100 tasks to read, with five arguments for each:
          id        the task ID
          position  the number of the last item that was read, see tasks/emit
          state     the `state` from the previous reply, or "" at first
          spawned   the `spawned` from the previous reply, or -1 to ignore child tasks
          run       the `run` field of the last item read, see tasks/emit; "" if it has none
 
-Returns  {page, ...}  one per position, stopping at about 256 KiB
+Returns  a list with one page for each task. The list ends early at about 256 KiB.
          page      {state, spawned, {item, ...}}, or {} if nothing is new. In that case, the task ID
                    is pushed to the reply list at the next change
          state     one of STATES.ENDED: the task has ended, and these are its last items
@@ -33,8 +33,10 @@ local SLICE = 4
 local SLICES_MAX = 64
 local READERS_TTL_MS = 60000
 local bytes_left = LENGTH.PAGE
+-- Check whether the Redis user may write. If the server lacks acl_check_cmd, assume that it may.
 local may_write = not redis.acl_check_cmd or redis.acl_check_cmd('PERSIST', KEYS[1] .. 'lease')
--- This no-op write lets the script keep writing when Redis is at maxmemory.
+-- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
+-- only if its first write needs memory, and PERSIST needs none.
 if may_write then redis.call('PERSIST', KEYS[1] .. 'lease') end
 
 local function read_items(key, position, last)

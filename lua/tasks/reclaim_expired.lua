@@ -4,13 +4,13 @@ tasks/reclaim_expired: releases claims whose lease has expired.
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  epoch     the leader's epoch, or "" for any other caller, such as a worker
-ARGV[2]  limit     the maximum number of claims, 1 to 1000
+ARGV[2]  limit     the maximum number of claims to release, from 1 to 1000
 
 Returns  {reclaimed, grace_ms, expires_in_ms}
          reclaimed      how many claims were released
-         grace_ms       if positive, how long reclaiming is suspended after a Redis outage (see
-                        tasks/heartbeat)
-         expires_in_ms  the time until the next lease expires; false when nothing is claimed
+         grace_ms       how much longer reclaiming is suspended after a Redis outage (see
+                        tasks/heartbeat), or 0 if it is not suspended
+         expires_in_ms  the time until the next lease expires, or nil if no task is claimed
 
 If the worker had stopped sending heartbeats when the lease expired, a crash is counted against the
 task. If the worker was alive, it presumably never got the reply to its claim, so no crash is

@@ -4,14 +4,14 @@ tasks/recount_queue: counts small queues in one call, and corrects wrong counter
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  epoch     the leader's epoch, or "" for any other caller
-ARGV[2]  mode      repair | look, as in tasks/repair_inconsistency
+ARGV[2]  mode      "repair" to correct wrong counters, or "look" to only report them
 ARGV[3...] queues  up to 100 queue names
 
 Returns  {large, problems, handled}
          large     the queues that could not be counted within ENTRIES_MAX entries. Count them with
                    tasks/count_queue_page
-         problems  {queue, problem, ...}, as in tasks/repair_inconsistency
-         handled   how many queues were examined, at least one; call again for the rest
+         problems  pairs of a queue name and a description of a wrong counter
+         handled   how many queues were examined (at least one). Call again for the rest
 
 Each counter is checked by itself: the running tasks of a large queue can be counted even if the
 ready ones cannot.
@@ -23,6 +23,8 @@ local ENTRIES_MAX = 300
 local QUEUES_MAX = 25
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
+-- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
+-- only if its first write needs memory, and PERSIST needs none.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 begin_audit(ARG.epoch, ARG.mode)
 local entries_left = ENTRIES_MAX

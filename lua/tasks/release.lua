@@ -6,10 +6,10 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  reason    "shutdown", or "crash", which counts as a crash for each task
 ARGV[2]  claimants space-separated names, as passed to tasks/claim. The last batch claimed under
                    each name is released too, in case its reply never arrived
-ARGV[3...] claims  the claims to release, each "id|fence"
+ARGV[3...] claims  the claims to release, each as "<task ID>|<fencing token>"
 last     cursor    "" to begin, then the cursor from the previous reply, which is "" when done
 
-Returns  {cursor, {claim, ...}}  the released claims; the others were no longer held
+Returns  {cursor, claims}, where `claims` lists the claims that this call has released
 
 A claim is released only if it is still in ZSET lease. release_claim
 (tasks/lib/release_claim) then puts the task back at the head of its ready list, or ends it if it

@@ -4,10 +4,10 @@ tasks/release_worker_claims: releases every claim of a worker that is known to b
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  worker    the worker name
-ARGV[2]  reason    crash (counts as a crash of each task) | shutdown
+ARGV[2]  reason    "crash" to count a crash against each task, or "shutdown" not to
 ARGV[3]  cursor    "" to begin, then the cursor from the previous reply, which is "" when done
 
-Returns  {cursor, {released}}
+Returns  {cursor, {released}}, where `released` is the number of claims that this call released
 
 A task that is taken from a live worker runs twice. So call this script only when all of the
 worker's processes are known to have ended. Missing heartbeats are not proof of that. Claims that
@@ -23,7 +23,7 @@ local cursor = page[1] == '0' and '' or page[1]
 local released = 0
 for i = 1, #page[2], 2 do
   if work_left <= 0 then
-    cursor = at -- the next call reads this page again
+    cursor = at -- Keep the old cursor, so that the next call finishes this page.
     break
   end
   local member = page[2][i]

@@ -10,9 +10,9 @@ ARGV[3]  unused_ms how long a queue must have been idle
 ARGV[4]  subject   up to 100 space-separated queues that no worker serves. For "markers", pass the
                    cursor instead, or "" to begin
 
-Returns  {cursor, {queue, ...}}
-         queue     a queue that is unused on this shard, or unknown to it
-         cursor    for markers: where to resume; "" at the end
+Returns  {cursor, queues}
+         cursor    for the action "markers", the cursor for the next call, or "" when done
+         queues    the given queues that are unused on this shard, or unknown to it
 
 To detect activity, the script adds up the queue's counts of enqueued and ended tasks. The field
 `unused` of queue:<name> stores "<since_ms> <sum>", and is rewritten whenever the sum has changed.
@@ -26,7 +26,8 @@ would lose part of its totals.
 --- @include lib/work
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
--- This no-op write lets the script keep writing when Redis is at maxmemory.
+-- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
+-- only if its first write needs memory, and PERSIST needs none.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 
 -- Returns the sum of a queue's counts of enqueued and ended tasks, which changes whenever the queue

@@ -4,11 +4,11 @@ tasks/remove_unused_tenants: finds or removes tenants that have started no task 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  epoch     the leader's epoch
-ARGV[2]  action    find | remove
+ARGV[2]  action    "find" to report the unused tenants, or "remove" to also remove them
 ARGV[3]  unused_ms how long a tenant must have gone without starting a task
 ARGV[4...] tenants up to 100 tenants that have neither ready tasks nor a per-queue weight
 
-Returns  {tenant, ...}: the tenants that are unused on this shard, or unknown to it
+Returns  a list of the given tenants that are unused on this shard, or unknown to it
 
 HASH tenants-unused maps each tenant to "<since_ms> <number of started tasks>". Whenever this script
 sees that the number has changed, it resets <since_ms>. That way, starting a task does not have to
@@ -18,7 +18,8 @@ tenant is registered again when one of its tasks starts.
 --- @include lib/epoch
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
--- This no-op write lets the script keep writing when Redis is at maxmemory.
+-- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
+-- only if its first write needs memory, and PERSIST needs none.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 -- Only tenants with this default weight are removed. A weight of 1 that a user has set is stored as
 -- "1.0", so such a tenant is kept.

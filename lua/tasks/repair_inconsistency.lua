@@ -1,5 +1,5 @@
 --[[
-tasks/repair_inconsistency: checks again what an audit suspects, and repairs what is really wrong.
+tasks/repair_inconsistency: verifies the problems that an audit suspects, and repairs them.
 
 KEYS[1]  root        prefix of every key of the shard
 
@@ -32,8 +32,8 @@ ARGV[3...] suspects  up to 1000 pairs of kind and subject. The subject is a task
          park      the tasks that wait for the named limiter are ready, and will be woken
          order     the named ordered limiter lists only unfinished tasks
 
-Returns  {subject, problem, ...}  a description of each confirmed problem. In mode "repair" it
-                                  includes the fix, and is also written as a "repaired" event
+Returns  a flat list with a subject and a description for each confirmed problem. In the mode
+         "repair", the description includes the fix, and is also written as a "repaired" event.
 
 An audit reads page by page while work continues, so its suspicions may be wrong. This script checks
 each suspicion again, atomically.
@@ -50,7 +50,8 @@ each suspicion again, atomically.
 --- @include tasks/lib/repair_task
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
--- This no-op write lets the script make repairs even when Redis is at maxmemory.
+-- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
+-- only if its first write needs memory, and PERSIST needs none.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 begin_audit(ARG.epoch, ARG.mode)
 local repairs = {

@@ -3,10 +3,12 @@ tasks/requeue_tasks: makes ended or scheduled tasks ready again.
 
 KEYS[1]  root       prefix of every key of the shard
 
-ARGV[1]  from       states that may be requeued, as letters of STATE: scheduled or ended
+ARGV[1]  from       the STATE letters of the states from which to requeue, such as "fc" for failed
+                    and cancelled. Only scheduled and ended tasks can be requeued
 ARGV[2]  on_full    "wait" requeues as many tasks as fit, and "force" ignores the queue's capacity
 ARGV[3]  succeeded  the concatenated IDs of dependencies on other shards that have succeeded
-ARGV[4]  changes    JSON: task ID -> changed options, as in "m=3 y="; see tasks/lib/requeue_task
+ARGV[4]  changes    a JSON object that maps task IDs to option changes. For example, "m=3 y=" sets
+                    the maximum attempts to 3 and removes the run timeout (see OPTION)
 ARGV[5...] ids      up to 500 task IDs
 
 Returns  {result, ...}  one of these for each ID:
@@ -49,7 +51,7 @@ local function prepare_journal(task)
 end
 
 local changes = cjson.decode(ARG.changes)
-local continued = {} -- flow ID -> whether the flow restarts immediately
+local continued = {} -- Maps each affected flow's ID to whether that flow restarts immediately.
 
 local function is_only_tried_again(task)
   local is_wanted = string.find(ARG.from, STATE.SCHEDULED, 1, true)

@@ -4,13 +4,13 @@ tasks/resolve_approval: approves or rejects a task that waits for an approval.
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  id        the ID of a task whose handler waits for approval, or of a flow's approval node
-ARGV[2]  decision  approve | reject
+ARGV[2]  decision  "approve" or "reject"
 ARGV[3]  key       which of a handler's approvals is meant: "<key>" or "<key>#<occurrence>"; "" for
                    the first pending approval
 ARGV[4]  by        who made the decision
-ARGV[5]  note      a comment, "" for none
-ARGV[6]  value     JSON that goes with an approval
-ARGV[7]  nonce     new for every call, the same when a call is repeated after a lost reply
+ARGV[5]  note      a comment, or "" for none
+ARGV[6]  value     the JSON value that the wait returns if it is approved
+ARGV[7]  nonce     a unique ID for this call, which must stay the same in a retry
 ARGV[8]  request   the ID of the approval request that the person saw, so that the decision cannot
                    apply to a newer request. "" accepts the current request
 
@@ -18,7 +18,7 @@ Returns  {"ok"}                 the decision was stored. A handler resumes, and 
          {"other", key}         the task waits for a different approval: nothing was changed
          {"several"}            several alternatives of one ctx.wait_first match; pass `key`
          {"state", state}       the task does not wait for an approval: nothing was changed
-         {"missing"}
+         {"missing"}            there is no such task
          {"foreign"}            the task's record was not written by coordq
 ]]
 --- @include lib/event
@@ -60,7 +60,8 @@ local function key_if_not_meant(task, wait)
   return occurrence > 1 and numbered or wait.key
 end
 
--- This no-op write lets the script keep writing when Redis is at maxmemory.
+-- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
+-- only if its first write needs memory, and PERSIST needs none.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local nonce_key = KEYS[1] .. 'answer-nonce:approval:' .. ARG.id .. ':' .. ARG.nonce
 if redis.call('EXISTS', nonce_key) == 1 then return { 'ok' } end

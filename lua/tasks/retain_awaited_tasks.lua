@@ -3,7 +3,7 @@ tasks/retain_awaited_tasks: keeps awaited tasks' records from expiring while a t
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  member    "id|fence": the claim of the task that waits
+ARGV[1]  member    the waiting task's claim, as "<task ID>|<fencing token>"
 ARGV[2...] ids     up to 500 awaited tasks; IDs without a record are skipped
 
 Returns  1 on success, or 0 if the claim is no longer held and nothing was changed
@@ -30,7 +30,8 @@ local function handle_failure(flow, id)
   redis.call('SET', KEYS[1] .. 't:' .. id, format_record(task), 'KEEPTTL')
 end
 
--- This no-op write lets the script keep writing when Redis is at maxmemory.
+-- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
+-- only if its first write needs memory, and PERSIST needs none.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local holder = redis.call('ZSCORE', KEYS[1] .. 'lease', ARG.member)
   and load_record(string.sub(ARG.member, 1, LENGTH.ID))

@@ -1,12 +1,12 @@
 --[[
-tasks/sample_memory: measures the memory of the shard's keys on one page of SCAN.
+tasks/sample_memory: measures the memory use of a sample of the shard's keys.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  position  the SCAN cursor; 0 to begin
+ARGV[1]  position  the SCAN cursor, or 0 for the first page
 
-Returns  {position, keys, {{kind, state, queue, bytes}, ...}}
-         position      for the next call; "0" after the last key
+Returns  {position, keys, rows}, with a row {kind, state, queue, bytes} for each key measured
+         position      the cursor for the next call, or "0" after the last page
          keys          how many of the server's keys were examined
          kind          the key name up to its first colon, without the root
          state, queue  the state and queue of the task that the key belongs to, or ""

@@ -5,14 +5,15 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  name      the signal name
 ARGV[2]  value     the signal's value, as JSON
-ARGV[3]  keep_ms   how long to keep the signal for later waits, or 0; see tasks/lib/signal_queue
-ARGV[4]  nonce     new for every signal; reuse it when `more` is 1, and after a lost reply
+ARGV[3]  keep_ms   how long to store the signal for tasks that start waiting later (see
+                   tasks/lib/signal_queue), or 0 to reach only the tasks that are waiting now
+ARGV[4]  nonce     a unique ID for this signal. Reuse it in a retry, and when `more` is 1
 ARGV[5]  nonce_s   how long the nonce is remembered
 
-Returns  {resumed, more}
-         resumed   how many tasks this call has resumed, up to 40 tasks or about 256 KiB
-         more      1 when others still wait: call again
-         {"full"}  1,000 signals of that name are kept already: nothing was changed
+Returns  {resumed, more}. `resumed` is the number of tasks that this call has resumed (up to 40, or
+         about 256 KiB). `more` is 1 if the caller must call again for further tasks, else 0.
+         {"full"} if the signal was not sent, because 1,000 signals with this name are already
+         stored.
 
 The time of the first call is stored under the nonce. Further calls with that nonce reach only the
 tasks that were already waiting then, so no task gets the signal twice.
@@ -30,7 +31,8 @@ local waiters_key = KEYS[1] .. 'signal-waiters:' .. ARG.name
 local nonce_key = KEYS[1] .. 'answer-nonce:signal:' .. ARG.name .. ':' .. ARG.nonce
 local is_kept = ARG.keep_ms ~= '0'
 
--- This no-op write lets the script keep writing when Redis is at maxmemory.
+-- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
+-- only if its first write needs memory, and PERSIST needs none.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local sent_us = redis.call('GET', nonce_key)
 if not sent_us then

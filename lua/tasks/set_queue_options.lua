@@ -1,20 +1,24 @@
 --[[
 tasks/set_queue_options: changes a queue's settings, which also apply to its existing tasks.
 
+Pass "" for any setting that should keep its current value.
+
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  queue     the queue name
-ARGV[2]  paused    1 or 0; "" keeps the current value, here and below
-ARGV[3]  strict    1 if a higher priority always goes first, or 0 if old tasks may overtake it
-ARGV[4]  high      the number of tasks at which the queue is full, 0 = no limit
+ARGV[2]  paused    1 to pause the queue, or 0 to resume it
+ARGV[3]  strict    1 to always run higher priorities first, or 0 to let a task that has waited long
+                   enough go before tasks of a higher priority
+ARGV[4]  high      the number of tasks at which the queue is full, or 0 for no limit
 ARGV[5]  low       the number of tasks at which blocked producers are woken
-ARGV[6]  max_bytes the size at which the queue is full, 0 = no limit
+ARGV[6]  max_bytes the size at which the queue is full, or 0 for no limit
 ARGV[7]  fair      1 if tenants take turns, or 0 if the oldest task goes first
 ARGV[8]  shards    the number of shards in the namespace
 ARGV[9]  cursor    "" to begin, then the value from the previous reply. The settings are applied
                    only in the first call
 
-Returns  {cursor, {field, value, ...}}  the queue as it is now, once the cursor is ""
+Returns  {cursor, fields}. Call again until `cursor` is "". In that last reply, `fields` is the
+         contents of the queue's HASH (see tasks/lib/queue).
 
 Changing `strict` or `fair` means reordering the queue's ready lists, which may take several calls.
 The field `reorder` of queue:<name> stores the progress, so any later call can finish the job.
@@ -114,7 +118,8 @@ local function wake_all_workers()
 end
 
 local before = get_queue_settings(queue)
--- This no-op write lets the script keep writing when Redis is at maxmemory.
+-- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
+-- only if its first write needs memory, and PERSIST needs none.
 redis.call('PERSIST', key)
 write_settings(before)
 local settings = get_queue_settings(queue, true)

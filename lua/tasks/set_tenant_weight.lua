@@ -4,14 +4,14 @@ tasks/set_tenant_weight: sets or deletes a tenant's weight, for one queue or for
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  tenant    the tenant name
-ARGV[2]  weight    0.001 to 1000, or "" to delete. Deleting a queue's override restores the tenant's
-                   general weight. If `queue` is also "", this deletes the tenant, which starts over
-                   with weight 1
-ARGV[3]  queue     the queue at which to override the general weight; "" sets the general weight
+ARGV[2]  weight    the new weight, from 0.001 to 1000, or "" to delete the weight. With a `queue`,
+                   deleting restores the tenant's general weight there. Without a `queue`, it
+                   deletes the tenant, which starts over with weight 1
+ARGV[3]  queue     the queue to which the weight applies, or "" to set the tenant's general weight
 ARGV[4]  cursor    "" to begin, then the cursor from the previous reply
 
 Returns  {cursor, known}
-         known     1 if this weight was set before, else 0
+         known     1 if a weight was already stored, else 0. It is always 0 after the first page
          cursor    "" after the last page
 
 The new weight also moves the tenant's next turn; see tasks/lib/tenant_fairness. For example,
@@ -31,7 +31,8 @@ local fairness = get_fairness()
 local general_key = KEYS[1] .. 'tenants'
 local state = read_cursor(ARG.cursor)
 local has_tasks = false
--- This no-op write lets the script keep writing when Redis is at maxmemory.
+-- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
+-- only if its first write needs memory, and PERSIST needs none.
 redis.call('PERSIST', general_key)
 local key = only_queue == '' and general_key or KEYS[1] .. 'weights:' .. only_queue
 local old_general = redis.call('HGET', general_key, tenant)

@@ -8,7 +8,8 @@ ARGV[2]  nonce     identifies the call, so that a retry has no further effect
 ARGV[3]  signal    the name of the signal
 ARGV[4]  value     JSON that the wait returns
 ARGV[5]  keep_ms   how long the nonce is remembered
-ARGV[6]  message   the id of the A2A message that carried the signal, for the journal; "" for none
+ARGV[6]  message   the id of the A2A message that carried the signal, for the journal, or "" for
+                   none
 
 Returns  1  the task was resumed, by this call or an earlier one with this nonce
          0  the task does not wait for this signal; nothing was changed
@@ -20,7 +21,8 @@ that waits for the signal, including the tasks of other callers.
 --- @include tasks/lib/make_ready
 --- @include tasks/lib/finalize_task
 local nonce_key = KEYS[1] .. 'answer-nonce:' .. ARG.nonce
--- This no-op write lets the script keep writing when Redis is at maxmemory.
+-- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
+-- only if its first write needs memory, and PERSIST needs none.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 if redis.call('EXISTS', nonce_key) == 1 then return 1 end
 

@@ -9,8 +9,9 @@ ARGV[3]  nonce     identifies the call, so that a retry has no further effect
 ARGV[4]  nonce_ms  how long the nonce is remembered
 ARGV[5]  digest    the digest of the name and value, which detects a nonce that is reused for a
                    different signal
-ARGV[6]  on_full   as in tasks/enqueue
-ARGV[7...] groups  as in tasks/enqueue, with one task that has a unique key and no UNIQUE_MODE
+ARGV[6]  on_full   what to do if the queue is full, as in tasks/enqueue
+ARGV[7...] groups  the task to create if none holds the key, in the format of tasks/enqueue. It must
+                   have a unique key and no UNIQUE_MODE
 
 Returns  what tasks/enqueue returns. The signal is stored if the status is CREATED or DUPLICATE
          {"too-many", id}  task `id` already has 1,000 unread signals

@@ -4,8 +4,8 @@ tasks/spawn: creates the child of a running task, unless an earlier call or run 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  request   identifies the parent and the child; see tasks/lib/spawn
-ARGV[2]  on_full   as in tasks/enqueue and tasks/enqueue_shedding
-ARGV[3...] groups  one group of one task, as in tasks/enqueue
+ARGV[2]  on_full   what to do if the queue is full; see tasks/enqueue and tasks/enqueue_shedding
+ARGV[3...] groups  the child task, in the format of tasks/enqueue
 
 Returns  the same as tasks/enqueue or tasks/enqueue_shedding, or, if nothing was changed:
          {"stale"}          the claim is no longer held
@@ -22,7 +22,8 @@ shard's outbox there (see shards/lib/outbox), and then repeat the call on that s
 --- @include tasks/lib/spawn
 local finish_shedding
 
--- Libraries are included where they are needed: see "What a call costs" in lua/README.md.
+-- Creates the child task. Libraries are included only in the branches that need them, because Redis
+-- spends time defining their functions on every call.
 local function create_task()
   if enqueue_plain(ARGV, ARG_INDEX.groups) then return { 'ok', ENQUEUED.CREATED } end
 

@@ -7,8 +7,8 @@ ARGV[1...] spawns  up to 20 sets of tasks/spawn arguments, in the order of their
                    journal/lib/writes). All children must belong to this shard, and on_full must not
                    be "shed"
 
-Returns  {id, ...}  the children spawned so far, by this call or an earlier one. If some are
-                    missing, pass the first of them to tasks/spawn to learn why it was rejected
+Returns  the IDs of the children that this call or an earlier call has spawned, in order. If the
+         list is too short, pass the next spawn to tasks/spawn to learn why it was rejected.
 
 The script must stop at a rejection, because duplicates are detected by comparing with the latest
 stored serial number. If spawn 3 were rejected and spawn 4 stored, a retry of spawn 3 would look

@@ -5,14 +5,15 @@ A worker runs such tasks one at a time. A crash counts against the task only aft
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  member    the claim, "id|fence"
+ARGV[1]  member    the claim, as "<task ID>|<fencing token>"
 
 Returns  1 on success, or 0 if the claim is no longer held and nothing was changed
 
 See tasks/lib/release_claim.
 ]]
 --- @include tasks/lib/record
--- This no-op write lets the script keep writing when Redis is at maxmemory.
+-- This no-op write lets the script run even when Redis is out of memory. Redis rejects a script
+-- only if its first write needs memory, and PERSIST needs none.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local task = redis.call('ZSCORE', KEYS[1] .. 'lease', ARG.member)
   and load_record(string.sub(ARG.member, 1, LENGTH.ID))

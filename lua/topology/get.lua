@@ -1,9 +1,9 @@
 --[[
-topology/get: returns the current topology, unless the caller has it already; shard 0 only.
+topology/get: returns the current topology, unless the caller has it already.
 
-KEYS[1]  root      prefix of every key of the shard
+KEYS[1]  root      prefix of every key of the shard. Call this script only on shard 0
 
-ARGV[1]  known     the version that the caller has; "" for none
+ARGV[1]  known     the version that the caller has cached, or "" if it has none
 ARGV[2]  known_at  when that version was set, or "" to compare only the version. The time is
                    compared too, because version numbers can repeat after Redis has lost data
 

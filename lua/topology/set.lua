@@ -1,11 +1,12 @@
 --[[
-topology/set: changes the topology of the agents, if it has the expected version; shard 0 only.
+topology/set: changes the topology of the agents, if it has the expected version.
 
-KEYS[1]  root      prefix of every key of the shard
+KEYS[1]  root      prefix of every key of the shard. Call this script only on shard 0
 
 ARGV[1]  epoch     the leader's epoch, or "" for an operator
-ARGV[2]  expect    the version that must be current, 0 for none; "" for any
-ARGV[3]  text      the topology, JSON; "" deletes it
+ARGV[2]  expect    the version that must be current (0 if none was ever set), or "" to skip the
+                   check
+ARGV[3]  text      the new topology as JSON, or "" to delete the topology
 ARGV[4]  who       the author of the change, on one line
 ARGV[5]  why       a single-line explanation
 ARGV[6]  summary   the topology in a few words, for the event

@@ -3,15 +3,15 @@ verdicts/record: adds one decision to the judges' track records, at most once.
 
 KEYS[1]  root      prefix of every key of shard 0
 
-ARGV[1]  group     name of the list of judges
-ARGV[2]  decision  id of the decision
+ARGV[1]  group     the name of the group of judges
+ARGV[2]  decision  the decision's ID
 ARGV[3]  dissent   the dissenting judges' views, as JSON. They are stored for an hour, during which
                    a repeated call has no effect
 ARGV[4]  counts    `<judge> <counter> <amount>` for each counter to increment, joined by spaces
 ARGV[5]  keep_s    the new TTL of the group's track records, in seconds
-ARGV[6]  outcome   decided, no-agreement or abandoned
+ARGV[6]  outcome   how the vote ended: "decided", "no-agreement" or "abandoned"
 
-Returns  1, or 0 if the decision was recorded before
+Returns  1 if the decision was recorded now, or 0 if an earlier call had recorded it
 ]]
 --- @include lib/reserve
 local DISSENT_KEPT_S = 3600
@@ -19,7 +19,7 @@ local dissent_key = KEYS[1] .. 'verdict-dissent:' .. ARG.decision
 if not redis.call('SET', dissent_key, ARG.dissent, 'NX', 'EX', DISSENT_KEPT_S) then return 0 end
 local records = KEYS[1] .. 'judge-records:' .. ARG.group
 if redis.call('TYPE', records).ok ~= 'hash' then
-  redis.call('UNLINK', records) -- Reset damaged records.
+  redis.call('UNLINK', records) -- Delete the key in case it has the wrong type.
 end
 for field, amount in string.gmatch(ARG.counts, '(%S+ %S+) (%d+)') do
   -- Reset a counter that is not an integer.

@@ -1,13 +1,13 @@
 --[[
-work_history/configure: changes one setting of the work history; shard 0 only.
+work_history/configure: changes one setting of the work history.
 
-KEYS[1]  root      prefix of every key of the shard
+KEYS[1]  root      prefix of every key of the shard. Call this script only on shard 0
 
 ARGV[1]  field     "rule:<name>" for a rule that selects events to record, or "head-start" for how
                    long new tasks are reserved for agents with a better track record
-ARGV[2]  value     the value as JSON; "" deletes the field
+ARGV[2]  value     the value as JSON, or "" to delete the setting
 
-Returns  1, or 0 when there are 100 rules already
+Returns  1 on success, or 0 if a new rule was rejected because there are already 100 rules
 
 The setting is stored as "<since_ms> <value>", where since_ms is when it was first set. A rule
 applies only to events from since_ms on. Replacing a rule keeps that time, so that older events that

@@ -1,15 +1,15 @@
 --[[
-work_history/forget: removes the summaries of a task, and leaves a tombstone; shard 0 only.
+work_history/forget: removes the summaries of a task, and leaves a tombstone.
 
 The tombstone hides the task from the results of `memory.past_work`. It also blocks the summary from
 being stored later, in case the leading supervisor has not processed the task's end yet.
 
-KEYS[1]  root      prefix of every key of the shard
+KEYS[1]  root      prefix of every key of the shard. Call this script only on shard 0
 
 ARGV[1]  nonce     a unique ID that makes this call idempotent
 ARGV[2]  id        the task ID
-ARGV[3]  version   the task's version at the outcome to forget; later summaries are kept. "" removes
-                   all of the task's summaries and leaves no tombstone
+ARGV[3]  version   remove only the summaries up to this version of the task, so that the outcome of
+                   a later retry is kept. Pass "" to remove all summaries and leave no tombstone
 
 Returns  1 if a summary was removed or the tombstone is new, else 0
 ]]

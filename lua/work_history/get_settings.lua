@@ -1,12 +1,12 @@
 --[[
-work_history/get_settings: returns the work history's settings and progress; shard 0 only.
+work_history/get_settings: returns the work history's settings and progress.
 
-KEYS[1]  root      prefix of every key of the shard
+KEYS[1]  root      prefix of every key of the shard. Call this script only on shard 0
 
-Returns  {{field, value, ...}, {shard, position, ...}, has_entries, now_ms}
-         field, value  see work_history/configure
-         position      how far the shard's events have been recorded
-         has_entries   1 if the agents' memory contains any entry, otherwise 0
+Returns  {settings, cursors, has_entries, now_ms}
+         settings     pairs of a setting's name and its stored value (see work_history/configure)
+         cursors      pairs of a shard and the position up to which its events are recorded
+         has_entries  1 if the agents' memory contains any entry, otherwise 0
 ]]
 --- @include lib/clock
 return {

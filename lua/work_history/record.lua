@@ -1,20 +1,21 @@
 --[[
-work_history/record: stores events in the work history, and moves the cursor; shard 0 only.
+work_history/record: stores events in the work history, and moves the cursor.
 
 The write is atomic, and happens only if the cursor is still where the caller read it. This ensures
 that no event is recorded twice or skipped.
 
-KEYS[1]  root      prefix of every key of the shard
+KEYS[1]  root      prefix of every key of the shard. Call this script only on shard 0
 
 ARGV[1]  epoch     the leader's epoch
 ARGV[2]  shard     the shard that the events come from, or "plans" for plan snapshots
-ARGV[3]  after     the cursor as the caller has read it; "" if there was none
-ARGV[4]  upto      the position of the last of these events
-ARGV[5]  runs      lines of "<agent> <task> <ms> <outcomes>"
-ARGV[6]  summaries lines of "<agent> <task> <event>[@<tenant>] <ms> <JSON>"; each replaces the older
-                   summary with the same agent, task, event and tenant, unless work_history/forget
-                   has left a tombstone for the new summary
-ARGV[7...] entries  the 13 arguments of memory/add for each entry
+ARGV[3]  after     the cursor's expected value, or "" if no cursor is stored yet
+ARGV[4]  upto      the cursor's new value, which is the position of the last of these events
+ARGV[5]  runs      additions to the agents' track records, as lines of "<agent> <task> <ms>
+                   <outcomes>". <outcomes> has a letter per run: "s" (succeeded) or "f" (failed)
+ARGV[6]  summaries task summaries, as lines of "<agent> <task> <event>[@<tenant>] <ms> <JSON>". Each
+                   replaces the older summary with the same agent, task, event and tenant. A summary
+                   is skipped if work_history/forget has left a tombstone for it
+ARGV[7...] entries  the memory entries to add, each given as the 13 arguments of memory/add
 
 Returns  "ok"      the events were stored; with any other reply, nothing was changed
          "moved"   the stored cursor is no longer `after`

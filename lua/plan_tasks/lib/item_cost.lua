@@ -2,7 +2,7 @@
 plan_tasks/lib/item_cost: adds up the spending of a plan item's task and that task's descendants.
 
 The sum is a field of plan-item-tasks:<plan>, see plan_tasks/lib/item_tasks. A descendant on
-another shard sends its part to the plan's shard, see shards/lib/outbox.
+another shard reports its spending to the plan's shard, see shards/lib/outbox.
 ]]
 --- @include shards/lib/outbox
 local function add_item_cost(plan, task_id, units)

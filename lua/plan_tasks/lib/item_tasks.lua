@@ -6,14 +6,15 @@ HASH plan-item-tasks:<plan> has these fields, where <id> is a task ID:
   <id>             the task's outcome, or "" until it has ended; see store_plan_outcome of
                    tasks/lib/finalize_task
   cost:<id>        the units that the task has spent, see plan_tasks/lib/item_cost
-  detached:<item>  "1" if the item's task was unlinked on purpose, and not lost by Redis
+  detached:<item>  "1" if plan_tasks/detach unlinked the item's task, which shows that the entry is
+                   missing on purpose and was not lost by Redis
 
 ZSET plan-starts:<plan> lists the items in the order in which they were started.
 
 SET plan-tasks:<plan> lists the tasks whose results plans/free_results deletes with the plan.
 
-STRING plan-item-removed:<incarnation>:<item> exists for a while after an item was removed. It
-rejects a start that was already under way.
+STRING plan-item-removed:<incarnation>:<item> exists for a while after an item was removed. It keeps
+a client that has not yet seen the removal from starting the item.
 
 An incarnation is the id of an edit that added the item. It distinguishes the item from earlier
 or later items with the same id. <hashes> are hashes of the item's fields at the time of the start.
@@ -77,7 +78,8 @@ local function remember_task(plan, id)
 end
 
 local function store_item_task(plan, item, entry, now_ms)
-  redis.pcall('HDEL', KEYS[1] .. 'plan:' .. plan, 'finished_at') -- see plans/lib/expiry
+  -- Cancel the plan's expiry; see plans/lib/expiry.
+  redis.pcall('HDEL', KEYS[1] .. 'plan:' .. plan, 'finished_at')
   local old = item_task_of(plan, item)
   local task_id = string.sub(entry, 1, LENGTH.ID)
   redis.call('HSET', item_tasks_key(plan), 'item:' .. item, entry, task_id, '')

@@ -9,7 +9,8 @@ ends. HASH plan:<plan> has these fields for it:
   driver_tenant      that task's tenant, or ""
   driver_has_budget  1 if that task has a budget, else 0
   changes            counts the edits and the item tasks that have ended
-  sleeper            the driver's id again, from just before its snooze until the next change
+  sleeper            the ID of the driver to wake at the next change. It is set just before the
+                     driver snoozes, and deleted when the driver is woken
 ]]
 local function note_plan_change(plan_name)
   local plan_key = KEYS[1] .. 'plan:' .. plan_name

@@ -1,5 +1,5 @@
 --[[
-plans/lib/expiry: decides when a plan that was run to success expires.
+plans/lib/expiry: decides when a successfully finished plan expires.
 
   HASH plan:<name>         `retention` is the retention period in milliseconds, and is missing for
                            the default. `finished_at` is when that period began

@@ -6,9 +6,10 @@ it keeps its priority, and has to pass its limits again. Any other process that 
 task hands it over to the reserving process, see tasks/lib/reroute. Otherwise the task would be
 replayed while the `with` and `finally` blocks of its earlier run are still open.
 
-STRING cached:<id> is "<process> <fence> <length> <last_write>". The last two describe the
-journal when the claim ended. The key expires unless the process renews it. The task has FLAG.CACHED
-until its run is evicted, or until its next claim.
+STRING cached:<id> is "<process> <fence> <length> <last_write>". The last two fields are the
+journal's length and the ID of its last write at the time when the claim ended. The key expires
+unless the process renews it. The task has FLAG.CACHED until its run is evicted, or until its next
+claim.
 
 coordq/work/explain/api.py parses the stored reservation by position.
 ]]

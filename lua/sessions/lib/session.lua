@@ -85,7 +85,7 @@ local function load_session(id)
   return session
 end
 
--- Returns the participants in a state, in any order.
+-- Returns the session's participants that have the given PARTICIPANT state, in no particular order.
 local function participants_of(id, state)
   local participants = {}
   local all = redis.call('HGETALL', KEYS[1] .. 'bus:participants:' .. id)
@@ -153,7 +153,7 @@ local function add_turn(session, speaker, recipients, header, body)
   end
 end
 
--- Adds a system turn of the kind joined, left or closed.
+-- Adds a system message to the transcript. `kind` is "joined", "left" or "closed".
 local function add_notice(session, kind, about, speaker)
   local header = { i = session.id .. '/' .. (session.turn + 1), k = kind }
   add_turn(session, speaker or '', TO_ALL, cjson.encode(header), cjson.encode(about))
@@ -238,7 +238,8 @@ local function close_if_over(session)
   return session
 end
 
--- Returns why an agent cannot join: 'nobody' (no mailbox) or 'busy' (too many sessions), or nil.
+-- Returns nil if an agent may join a session. Otherwise returns 'nobody' if the agent has no
+-- mailbox, or 'busy' if it is in too many sessions.
 local function join_refusal(name)
   local OPEN_MAX = 1000
   if redis.call('HEXISTS', KEYS[1] .. 'bus:groups', CHANNEL.MAILBOX .. name) == 0 then

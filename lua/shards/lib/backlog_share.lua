@@ -9,6 +9,7 @@ local function get_share(name)
   local text = redis.call('HGET', KEYS[1] .. 'queue:' .. name, 'share')
   if not text then return nil end
   local version, tasks, bytes, locked_until = string.match(text, '^(%d+) (%d+) (%d+) (%d+)$')
+  -- Treat a malformed value or an implausibly large version as a share of zero.
   if not version or #version > 14 then
     return { version = 0, tasks = 0, bytes = 0, locked_until = 0 }
   end

@@ -1,10 +1,13 @@
 --[[
-supervisor/lib/leader: lists the supervisors, and reads who leads them; shard 0 only.
+supervisor/lib/leader: registers supervisors, and records which of them is the leader.
+
+All of this library's keys are on shard 0.
 
 STRING leader is "<name> <epoch> <since_ms> <settings>". It expires with the leader's lease.
 
-Two keys outlast the lease. STRING last-leader is "<name>" or "<name> resigned", for the winner of
-the last election. STRING leader-seen is the time at which a leader last took or renewed its lease.
+Two keys outlast the lease. STRING last-leader names the winner of the last election, followed by
+the word "resigned" if that supervisor has stepped down. STRING leader-seen is the time at which a
+leader last took or renewed its lease.
 ]]
 --- @include lib/clock
 --- @include lib/leader_event
@@ -19,6 +22,7 @@ local function get_leader()
   return { name = name, epoch = epoch, since = since, settings = settings }
 end
 
+-- Registers a running supervisor, and removes supervisors that have been silent for an hour.
 local function list_supervisor(name, lease_ms, info)
   redis.call('ZADD', KEYS[1] .. 'supervisors', now, name)
   redis.call('ZREMRANGEBYSCORE', KEYS[1] .. 'supervisors', '-inf', now - FORGOTTEN_MS)
@@ -33,12 +37,15 @@ local function describe_predecessor(name)
   return ' after ' .. predecessor .. (resigned ~= '' and ' resigned' or ' went silent')
 end
 
+-- Records that the fleet has a leader at this moment.
 local function note_leading()
   redis.call('SET', KEYS[1] .. 'leader-seen', string.format('%.0f', now))
 end
 
--- Records an election and its duration. Call it before note_leading, which overwrites leader-seen.
+-- Emits the event leader-elected, and records how long the fleet had no leader. That time is
+-- measured from the key leader-seen, so call this function before note_leading overwrites the key.
 local function announce_leader(name, epoch)
+  -- Unlike GET, MGET treats a key of the wrong type as missing instead of failing.
   local seen = tonumber(redis.call('MGET', KEYS[1] .. 'leader-seen')[1] or now) or now
   local leaderless_ms = string.format('%.0f', math.max(0, now - seen))
   redis.pcall('HINCRBY', KEYS[1] .. 'counters', 'election-ms', leaderless_ms)

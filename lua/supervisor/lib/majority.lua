@@ -1,7 +1,8 @@
 --[[
-supervisor/lib/majority: records that a process can reach both this shard and a voter majority.
+supervisor/lib/majority: records that a majority of the consensus store's members is reachable.
 
-The voters are the members of the consensus store. See supervisor/lib/election_mode.
+If the shard had become read-only for lack of a majority, it becomes writable again. See
+supervisor/report_majority.
 ]]
 --- @include lib/clock
 --- @include lib/leader_event

@@ -16,6 +16,7 @@ local function scan_fleet(cursors)
     if cursors[name] == '0' then cursors[name] = nil end
   end
   for i = 1, #(pages.workers or {}), 2 do
+    -- Unlike GET, MGET treats a key of the wrong type as missing instead of failing.
     local info = redis.call('MGET', KEYS[1] .. 'worker:' .. pages.workers[i])[1]
     local at = #pages.infos
     if info then

@@ -26,7 +26,7 @@ A *candidate* describes tasks with equal options:
   queue        the queue in which they need room
   unique       the digest of their unique key, or ""
   mode         a UNIQUE_MODE, or ""
-  refusal      nil, or the ENQUEUED status by which they break one of the first two rules
+  refusal      the ENQUEUED status to return if they break rule 1 or 2, otherwise nil
   is_enqueue   true if a cancelled task that still holds the unique key is reported as
                ENQUEUED.HOLDER_CANCELLED. Otherwise the status is ENQUEUED.DUPLICATE
   ordered_key  the limiter that runs them in order, or nil; set by prepare_candidate
@@ -37,9 +37,9 @@ the other shards. If they are full too, it calls again with on_full set to rejec
 ]]
 --- @include lib/clock
 --- @include tasks/lib/queue
--- The parameters of begin_admission.
+-- How this call handles a full queue. begin_admission sets these variables.
 local on_full, has_asked_other_shards, make_room
-local room_left -- queue name -> remaining capacity, as returned by room_in
+local room_left -- Maps each queue name to its remaining capacity, as returned by room_in.
 -- When a task does not fit into its queue, its unique key and its ordered limiter are added to this
 -- set. Later tasks in this call with the same key or limiter are rejected too, even if they would
 -- fit, so that they cannot overtake the first task.

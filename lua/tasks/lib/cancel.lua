@@ -24,8 +24,8 @@ end
 -- Cancels an unfinished task, and returns the reply of tasks/cancel_task. With `is_forced`, the
 -- task ends now, without running its clean-up steps. The caller must flush the counters and events.
 local function cancel_task(task, reason, is_forced)
-  -- Never force a running RQ job, because its worker would treat the lost claim as a fault and
-  -- rerun it.
+  -- With `is_forced`, end the task immediately. A running RQ job is an exception, because its
+  -- worker would treat the lost claim as a fault and run the job again.
   if is_forced and not (task.state == STATE.RUNNING and task.name == 'rq.job') then
     if task.state == STATE.RUNNING then
       redis.call('ZREM', KEYS[1] .. 'lease', task.id .. '|' .. task.fence)

@@ -1,5 +1,5 @@
 --[[
-tasks/lib/clean_up_run: runs a task again after a cancel or its total timeout, so that it cleans up.
+tasks/lib/clean_up_run: runs a cancelled or timed-out task once more, so that it can clean up.
 
 A *clean-up run* replays the handler so that it receives the cancellation, and can run the steps in
 its `finally` blocks, for example. A task gets a clean-up run in these cases:
@@ -16,8 +16,8 @@ coordq/work/handlers/replay/errors/cancellation.py.
 
 tasks/lib/finalize_task loads this file on demand, in get_clean_up_run().
 
-coordq/work/worker/child/backend/context_backend.py repeats this library's check, so change both
-together.
+coordq/work/worker/child/backend/context_backend.py also checks whether a clean-up run is needed, so
+change both together.
 ]]
 --- @include lib/clock
 --- @include lib/event
@@ -65,7 +65,7 @@ function clean_up_run.begin(task, flag, reason)
   add_flag(task, flag)
   if task.state == STATE.SUSPENDED then
     -- Save which wait is being interrupted, so that the replay knows how far the handler got. The
-    -- journal cannot tell, because it has no entry for an interrupted wait.
+    -- journal does not show this, because it has no entry for an interrupted wait.
     local wait = redis.pcall('HMGET', KEYS[1] .. 'checkpoint:' .. task.id, 'wait')[1]
     if wait then save_checkpoint(task, 'stopped_wait', wait) end
   end

@@ -19,7 +19,7 @@ existing tasks.
 --- @include tasks/lib/timers
 --- @include lib/clock
 --- @include tasks/lib/queue
--- The results of collect_all.
+-- collect_all fills the following variables with the data to write and the reply to return.
 local new_records, large_args -- keys and values for MSET
 local reply
 -- The tasks that this call has created, or has shed because their queue was full. Maps each task ID
@@ -95,7 +95,8 @@ local function find_gone(groups)
   return gone
 end
 
--- Returns which of the tasks were created by an earlier call whose reply was lost.
+-- Returns the set of task IDs in `groups` that an earlier call has already created. This happens
+-- when a client retries after a lost reply.
 local function find_existing(groups)
   local existing = find_gone(groups)
   for _, group in ipairs(groups) do
@@ -129,8 +130,8 @@ local function add_record(group, id, args)
 end
 
 -- Detects the retry of an enqueue that has a UNIQUE_MODE. Returns the ENQUEUED status of the
--- original call, or nil if this is no retry. An undetected retry could overwrite the arguments of a
--- newer enqueue; see tasks/lib/unique_keys.
+-- original call, or nil if this call is not a retry. An undetected retry could overwrite the
+-- arguments of a newer enqueue; see tasks/lib/unique_keys.
 local function status_of_repeat(group, id)
   local record, receipt =
     unpack(redis.call('MGET', KEYS[1] .. 't:' .. id, KEYS[1] .. 'replaced:' .. id))
@@ -212,9 +213,9 @@ local function collect_all(groups, mode, room_maker, existing)
   return full
 end
 
--- Makes the tasks in `group.ids`, from index `first` on, wait for the earlier tasks of their
--- ordered limiter. This duplicates add_waiting in limits/lib/limit_state, which would be costly to
--- include for each group.
+-- Makes new tasks wait their turn under a limit that runs tasks in order. It applies to `group.ids`
+-- from index `first` on. This duplicates add_waiting in limits/lib/limit_state, which would be
+-- costly to include for each group.
 local function hold_back_from(group, first, subject)
   --- @include limits/lib/comparable_rank
   local is_strict = get_queue_settings(group.queue).strict
@@ -362,8 +363,9 @@ local function undo(groups)
   end
 end
 
--- Creates the tasks, and returns the reply of tasks/enqueue. `mode` is its argument on_full.
--- `room_maker` is nil, or shed_for_room of tasks/lib/shed.
+-- Creates the tasks, and returns the reply for tasks/enqueue. `mode` says what to do if a queue is
+-- full, like that script's `on_full` argument. To drop less urgent tasks from a full queue, pass
+-- shed_for_room (tasks/lib/shed) as `room_maker`.
 local function create_tasks(mode, groups, room_maker)
   for _, group in ipairs(groups) do
     choose_stored_spec(group)

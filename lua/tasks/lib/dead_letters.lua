@@ -8,7 +8,8 @@ index.
 ]]
 --- @include lib/work
 --- @include tasks/lib/record
--- The functions share one table, because schedules/fire is close to Lua's limit of 200 locals.
+-- Keep the functions in one table, so that they use only one local variable. Lua allows 200 locals,
+-- and schedules/fire, which includes this file, is close to that limit.
 local dead_letters = {}
 
 -- Creates the index module on first use, since most calls handle no dead letters.

@@ -1,7 +1,8 @@
 --[[
 tasks/lib/delete_arguments: deletes the arguments of a task that has succeeded or was purged.
 
-Its record then has null as its arguments and FLAG.ARGUMENTS_DELETED, and it cannot run again.
+This frees memory. In the task's record, the arguments become null and FLAG.ARGUMENTS_DELETED is
+set. The task can then never run again.
 ]]
 --- @include tasks/lib/record
 local function has_open_end_notice(task)

@@ -34,6 +34,7 @@ end
 -- is not stored yet. `outcome` is its result or error, as it appears in the record.
 local function add_end_notice(task, outcome)
   local _, name_end = string.find(task.options, END_NOTICE.HEADER, 1, true)
+  -- Read the agent's name from the percent-encoded header, up to the closing quote (%22).
   local quoted_agent = string.match(task.options, '^([%w_.%%-]-)%%22', name_end + 1)
   if not quoted_agent then return end
   local requirement = '+only-for:' .. string.gsub(quoted_agent, '%%3A', ':')
@@ -55,7 +56,8 @@ local function add_end_notice(task, outcome)
   local notice = parse_record(STATE.READY .. '1\n' .. spec .. '\n' .. args)
   notice.id = new_notice_id(task.id)
 
-  -- add_need also writes the record of `notice`.
+  -- Keep the ended task's record until the hooks have run. add_need also stores the record of
+  -- `notice`, so no separate SET is needed.
   add_need(notice, task.id, NEEDED_AS.RECORD_ONLY, task)
   register_route(notice.queue, notice.name .. '@' .. requirement)
   make_ready(notice)

@@ -1,8 +1,8 @@
 --[[
 tasks/lib/expire_result: expires a task's record early if the task returned None.
 
-This removes the same keys as the result TTL would. STRING known-id:<id> and unique keys with a
-duration keep their own expiry.
+This removes the same keys as the result TTL would. The keys that detect duplicate enqueues are not
+affected: STRING known-id:<id>, and unique keys that are held for a fixed time.
 ]]
 --- @include lib/clock
 --- @include shards/lib/outbox

@@ -59,9 +59,10 @@ local function get_task_runs()
   return task_runs_module
 end
 
--- Returns the last line of a task's record, which normally is the result or error itself. A large
--- value is stored in o:<id>, and the line then refers to it; see tasks/lib/outcome. `task.state`
--- must already be the new state.
+-- Prepares a result or error for storage, and returns the string to use as the last line of the
+-- task's record. That is normally the value itself. A large value is written to the key o:<id>
+-- instead, and a reference is returned; see tasks/lib/outcome. `task.state` must already be the new
+-- state.
 local function store_outcome(task, outcome)
   if not outcome or outcome == '' then return nil end
   if #outcome > LENGTH.INLINE_MAX then

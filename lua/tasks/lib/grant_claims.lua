@@ -1,5 +1,5 @@
 --[[
-tasks/lib/grant_claims: gives the next ready tasks to one claimant, each with a lease and a fence.
+tasks/lib/grant_claims: picks the next ready tasks, and gives each a lease and a fencing token.
 
 choose_tasks takes tasks from their ready lists, and grant_claims then starts them. A list whose
 name ends with "~" stands for the lists of several tenants, see tasks/lib/tenant_fairness.
@@ -30,7 +30,8 @@ if each task has both its own tenant and its own limit key.
 -- Must match SUSPECT_CRASHES in coordq/work/worker/child/claiming/suspect_lock.py.
 local SUSPECT_CRASHES = 2
 
--- Returns the text of a record with its arguments in place, if they are stored in p:<id>.
+-- Returns the record `text` with its full arguments. Large arguments are stored in the key p:<id>,
+-- and the record has only the placeholder "@", which this function replaces.
 local function with_large_args(task, text)
   if string.sub(task.text, task.args_start, task.args_start) ~= '@' then return text end
   -- If the arguments are missing, keep the placeholder "@", so that the task cannot run without
@@ -228,12 +229,11 @@ local function take_task(task, entry, choice)
   choice.seen[task.id] = decision ~= 'parked'
 end
 
--- Accounts for one entry that was popped from a tenant's ready list. Each tenant uses up one of
--- this call's `checks_left`. If no task was claimed from the entry, the tenant later gets its turn
--- back.
+-- Does the bookkeeping for one entry that was popped from a tenant's ready list. Tenants take
+-- turns, so if the entry yielded no task, the tenant later gets its turn back.
 --
--- `owner` describes the tenant; see tasks/lib/tenant_fairness. If tenant fairness is off, `owner`
--- is nil and each entry uses up one check.
+-- To keep the call short, each distinct tenant costs one unit of the budget `checks_left`. If
+-- tenant fairness is off, `owner` (the tenant) is nil, and every entry costs one unit.
 local function count_turn(owner, was_used)
   if not owner then return spend_checks(1) end
   if not owner.is_counted then spend_checks(1) end
@@ -242,7 +242,7 @@ local function count_turn(owner, was_used)
 end
 
 -- Moves up to `amount` tasks from a ready list to the batch `choice.tasks`. Returns the number of
--- entries read, or math.huge if `bytes_left` or `checks_left` has run out.
+-- entries read, or math.huge if the claim must stop because it has reached its size or work limit.
 --
 -- `choice.seen` prevents taking a task twice. An ID can be in a list twice, and the record still
 -- says "ready" until grant_claims runs.
@@ -262,6 +262,8 @@ local function take_tasks(queue, list, amount, choice)
       return math.huge
     end
     local id = string.sub(entries[i], 1, LENGTH.ID)
+    -- Check that all characters are valid in an ID. The capture `()` gives the position after the
+    -- last valid character.
     local is_id = string.match(id, '^[0-9a-v]*()') == LENGTH.ID + 1
     local task = text and is_id and parse_record(text)
     local taken_before = #tasks
@@ -279,8 +281,10 @@ end
 
 local served_routes = nil -- The `served` argument of tasks/claim as a set, built on first use.
 local served_count = 0
-local searched = {} -- the last result of search_index, by queue
+local searched = {} -- Caches the last result of search_index for each queue.
 
+-- Returns whether the caller can run the tasks in a ready list. The list's name is a priority digit
+-- and a route, followed by "~" if the tasks have tenants.
 local function serves(served, list)
   return string.find(served, ' ' .. string.sub(list, 2) .. ' ', 1, true)
     or string.sub(list, -1) == '~'
@@ -436,7 +440,7 @@ local function take_from_queue(choice, queue, served, preference)
     local amount = choice.want - #choice.tasks
     if has_other_lists then amount = math.min(amount, LENGTH.TURN_MAX) end
     if string.sub(list, -1) == '~' then
-      -- Pop only as many tasks as this call has tenant and limit checks left for. Any extra tasks
+      -- Pop no more tasks than the remaining work budget (`checks_left`) covers. Any extra tasks
       -- would have to be pushed back, which is slow because each tenant's turn has to be undone.
       amount = math.min(amount, math.ceil(checks_left / checks_per_task))
     end
@@ -536,7 +540,8 @@ local function choose_tasks(queues, served, want, claimant, next_due)
   local is_read_only, has_preference
   is_read_only, has_preference, limits_exist = read_rare_keys(reroute_key, offers_key, cached_key)
   local due_or_never = next_due or math.huge
-  -- The end of read-only mode wakes nobody, so the caller has to ask again every second.
+  -- In read-only mode, grant nothing and tell the caller to claim again within a second. The caller
+  -- has to poll, because no worker is woken when that mode ends.
   if is_read_only then return {}, -1, math.min(due_or_never, now + 1000) end
   local preference = has_preference and get_preference(worker, serves)
 

@@ -46,8 +46,8 @@ function hold.begin(task, release, retry_ms)
     redis.pcall('HSET', put_backs_key, 'held_by', worker .. ' ' .. release, 'retry_ms', 0)
   end
   add_flag(task, FLAG.HELD)
-  -- An earlier worker may have asked for periodic retries because it hit an error. Keep that
-  -- interval, even though this worker asks for no retries.
+  -- If this worker asks for no periodic retries, keep any retry interval that is already stored. An
+  -- earlier worker may have requested that interval because it hit an error.
   if retry_ms == 0 then
     retry_ms = tonumber(redis.pcall('HMGET', put_backs_key, 'retry_ms')[1] or 0) or 0
   end

@@ -32,7 +32,8 @@ end
 local function find_peers(claimant, served)
   local start = string.find(served, ' =', 1, true)
   if not start then return nil end
-  -- How long a process stays listed as idle. Its next claim renews the listing within 24 seconds.
+  -- How long a process stays registered as idle. A live process renews this with its next claim,
+  -- which comes within 24 seconds.
   local LISTED_MS = 30000
   local HEAD_START_MS = 250
   local WAKES_MAX = 32 -- A low cap is enough, because each woken process wakes further processes.
@@ -71,9 +72,10 @@ local function find_peers(claimant, served)
     local ends = now + HEAD_START_MS
     redis.pcall('ZREM', key, process)
     if forget_until(now) ~= 0 then
-      -- A listed process did not claim in time and may be dead, and so may others. Wake WAKES_MAX
-      -- processes at once, and remove the rest from the idle list. A removed process that is alive
-      -- registers again with its next claim.
+      -- An idle process has failed to claim in time, so it may have died, perhaps along with
+      -- others. To avoid trying dead processes one by one, wake WAKES_MAX processes at once and
+      -- unregister the rest. An unregistered process that is alive registers again with its next
+      -- claim.
       redis.pcall('ZREMRANGEBYRANK', key, 0, -WAKES_MAX - 1)
       amount = WAKES_MAX
     end

@@ -3,7 +3,7 @@ tasks/lib/keep_budgets: keeps a budget alive for the enqueued tasks that spend f
 
 A task that a handler enqueues inherits the budgets of the handler's task. A budget is stored with
 the task that owns it, so the owner's record must outlive the new task. This library ensures that
-for enqueued tasks, and tasks/lib/spawn for spawned child tasks.
+for enqueued tasks, and tasks/lib/spawn does the same for spawned child tasks.
 ]]
 -- Keeps the records of budget owners alive for the new tasks `ids`, which spend from those budgets.
 -- Does nothing unless `spec` lists inherited budgets. The new tasks and the owners must already be

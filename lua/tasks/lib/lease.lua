@@ -13,6 +13,7 @@ local function next_fence()
   -- lists.
   local last = redis.pcall('GET', KEYS[1] .. 'fence')
   last = type(last) == 'string' and tonumber(last) or 0
+  -- Ignore a stored token of 2^53 or more, which a Lua number cannot increment exactly.
   return math.max(last < 2 ^ 53 and last + 1 or 0, now_us)
 end
 

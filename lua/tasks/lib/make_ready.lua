@@ -48,7 +48,7 @@ local function task_bytes(task)
 end
 
 -- The next two variables are set on first use, since few calls see a task with OPTION.UNDECLARED.
-local is_declared -- task name -> whether a worker's declared options are stored on this shard
+local is_declared -- Caches, by task name, whether this shard stores a worker's declared options.
 local declare_marked_task
 
 -- Applies options that a worker declared only after the task was enqueued, and writes the record.

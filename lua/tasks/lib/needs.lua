@@ -1,8 +1,10 @@
 --[[
-tasks/lib/needs: records which records a task needs, so that tasks/lib/retention keeps them.
+tasks/lib/needs: tracks which other tasks a task needs, so that their records are not deleted.
 
 A replay looks up the tasks that the handler has spawned or waited for. So a task needs their
-records for as long as it can run again. It also needs the tasks in its OPTION.INHERITED_BUDGETS.
+records for as long as it can run again. It also needs the tasks whose budgets it spends from.
+These references are stored in two keys, which tasks/lib/retention checks before it deletes a
+record:
 
   LIST needs:<id>      the tasks that <id> needs; marked by FLAG.NEEDS_OTHERS
   ZSET needed-by:<id>  the tasks that need <id>, scored with NEEDED_AS; marked by

@@ -1,5 +1,5 @@
 --[[
-tasks/lib/plain_claim: claims new plain tasks, if they all come from one ready list.
+tasks/lib/plain_claim: quickly claims simple, newly enqueued tasks from a single ready list.
 
 This is the fast path for claiming in tasks/claim and tasks/finish. A *plain* task
 uses no limit, tenant, flow, timer or step; see "Plain tasks" in lua/README.md.
@@ -15,7 +15,7 @@ record format.
 --- @include lib/clock
 --- @include tasks/lib/queue
 -- Chooses the ready list to claim from next. Returns three values:
--- - the list; nil if there is none, or if only the full search in tasks/lib/grant_claims can tell
+-- - the list, or nil if this quick search finds none (tasks/lib/grant_claims searches fully)
 -- - the list's queue
 -- - whether other lists may also have tasks for the caller
 local function find_best_list(queues, served)
@@ -77,11 +77,13 @@ local function prepare_plain_grant(queue, ids, worker)
   local first_fence = next_fence()
   local records, members, fences, reply, seen = {}, {}, {}, {}, {}
   local bytes, waited_ms = 0, 0
-  -- If the batch exceeds this size, the fast path gives up and tasks/lib/grant_claims takes over.
+  -- If the batch exceeds this many bytes, the fast path gives up and tasks/lib/grant_claims takes
+  -- over.
   local bytes_left = LENGTH.PAGE
   local head, status_end, common_name, after_fence
   for i, id in ipairs(ids) do
     local text = texts[i]
+    -- The capture `()` gives the position after the last character that is valid in an ID.
     local is_id = #id == LENGTH.ID and string.match(id, '^[0-9a-v]*()') == LENGTH.ID + 1
     if not is_id or not text or seen[id] or bytes_left <= 0 then return nil end
     seen[id] = true
@@ -94,7 +96,8 @@ local function prepare_plain_grant(queue, ids, worker)
       head, status_end, name, reply_to = read_ready_head(text, queue)
       common_name = common_name or name
       if not head or name ~= common_name then return nil end
-      -- The remaining status fields: attempt 1, 0 crashes, since, worker, reply_to and flags.
+      -- Build the rest of the record's first line, after the fencing token: attempt 1, 0 crashes,
+      -- the current time, the worker, the reply list and no flags.
       after_fence = ' 1 0 ' .. now_text .. ' ' .. worker .. ' ' .. reply_to .. ' ' .. FLAG.NONE
     end
 

@@ -14,8 +14,8 @@ local function push_plain(queue, list, name, id)
   -- The list was empty until now. Add it to the queue's index, where claims look for lists, and
   -- wake a worker.
   local created_ms = tonumber(string.sub(id, 1, LENGTH.TIME), 32) or 0
-  -- At the default priority, a list's score is simply the time of its first task; see ready_rank in
-  -- tasks/lib/ready_lists.
+  -- At the default priority, a list's score in the index is the creation time of its first task;
+  -- see ready_rank in tasks/lib/ready_lists.
   local rank = string.format('%d', created_ms)
   local indexed = redis.pcall('ZADD', KEYS[1] .. 'ready-index:' .. queue, rank, list)
   if type(indexed) ~= 'number' then return false end
@@ -80,7 +80,9 @@ local function enqueue_plain(values, first)
   if not name or has_obstacle(spec, queue, name, id) then return false end
   if redis.call('HGET', KEYS[1] .. 'queue:' .. queue, 'settings') then return false end
 
-  local status = STATE.READY .. '1' -- the first line of a record, see tasks/lib/record
+  -- Build the record's first line: the state and version 1. If the task has a reply list, the
+  -- fields before it are filled with their defaults. See tasks/lib/record.
+  local status = STATE.READY .. '1'
   if reply_to ~= '' then status = status .. ' 0 0 0 0 - ' .. reply_to .. ' ' .. FLAG.NONE end
   local stored =
     redis.pcall('SET', KEYS[1] .. 't:' .. id, status .. '\n' .. spec .. '\n' .. args, 'NX')

@@ -44,14 +44,17 @@ end
 -- Parses a record into a group: a table of the values that consecutive, similar tasks share.
 -- Returns nil unless the task is in its first run and qualifies for the fast path.
 local function read_plain_group(text, head_start, release)
-  -- Matches attempt 1, 0 crashes, since, worker, reply_to, no flags, and the spec line.
+  -- This pattern matches a record from after its fencing token up to the "{" of its arguments. It
+  -- requires attempt 1, 0 crashes and no flags ("-"). It captures the whole match, the start time,
+  -- the worker, the reply list and the spec line.
   local HEAD = '^( 1 0 (%d+) ([^ \n]+) ([^ \n]+) %-\n([^\n]+)\n{)'
   local head, since, worker, reply_to, spec = string.match(text, HEAD, head_start)
   if not head then return nil end
   local queue, name, options = read_plain_spec(spec)
   if not queue then return nil end
 
-  -- The default and the minimum must match result_ttl_ms in tasks/lib/retention.
+  -- Keep the result for 10 minutes by default, and for at least 5 seconds. These values must match
+  -- result_ttl_ms in tasks/lib/retention.
   local ttl_ms = '600000'
   local mark_short_lived = nil
   local ttl_s = options ~= '' and string.match(options, ' ' .. OPTION.RESULT_TTL .. '=([^ ]*)')
@@ -130,7 +133,8 @@ local function finish_plain(values, first, release)
   local members, ids, keys, results = read_plain_outcomes(values, first)
   if not members then return nil end
   if #members == 0 then return {} end
-  keys[#keys + 1] = KEYS[1] .. 'short-of-memory' -- read with the records, to save a command
+  -- Read the low-memory flag in the same MGET as the records, to save a command.
+  keys[#keys + 1] = KEYS[1] .. 'short-of-memory'
   local texts = redis.call('MGET', unpack(keys))
   local is_short_of_memory = texts[#keys]
   local groups, head_ends = group_plain_claims(members, texts, release)

@@ -1,5 +1,5 @@
 --[[
-tasks/lib/promote: fires due timers: delayed tasks become ready, timeouts end tasks.
+tasks/lib/promote: fires due timers, such as those that end a task's delay or time it out.
 
 ZSET due is scored in milliseconds. A member is the id of a scheduled task, or a prefix from DUE
 (coordq/engine/codes.py) followed by an id or a limiter. A script that has too much work for one
@@ -164,7 +164,8 @@ local function run_due()
   end
 
   local function handle(member)
-    local kind = string.match(member, '^%l?') -- "" for a bare id, which begins with a digit
+    -- The timer's kind is its first letter. A plain task ID begins with a digit, so its kind is "".
+    local kind = string.match(member, '^%l?')
     local id = string.sub(member, -LENGTH.ID)
     if kind == DUE.RETENTION then return get_retention().review(id) end
     local task = load_record(id)

@@ -158,7 +158,8 @@ local function write_queue_counters(name, changes, increments)
   end
 end
 
--- Writes what change_counter has collected, and wakes producers for whom there is room now.
+-- Writes the buffered counter changes to Redis. If a full queue now has room, also wakes the
+-- producers that are waiting for it.
 local function write_counters()
   local increments = {}
   for name, changes in pairs(counter_changes) do

@@ -5,7 +5,7 @@ A record is one string of three or four lines:
 
   status   <state><version> <fence> <attempt> <crashes> <since_ms> <worker> <reply_to> <flags>
            A new record may have only the first field. See STATE and FLAG; '-' means none.
-  spec     <queue> <name>[ <OPTION>=<value>]...   only tasks/lib/replace_spec changes it
+  spec     <queue> <name>[ <OPTION>=<value>]...   (changed only by tasks/lib/replace_spec)
   args     a JSON object. It is '@' if the arguments are stored in p:<id>, and null if they were
            deleted
   outcome  the result or the last error as JSON, if there is one. It begins with '@' if the value is
@@ -31,9 +31,10 @@ format, update these places too:
 
 coordq/work/tasks/spec.py parses the spec line.
 ]]
--- Returns the fields of a record, or nil if coordq has not written this text.
+-- Parses a task record into a table. Returns nil if the text is not a valid record.
 local function parse_record(text)
-  -- Each pattern item stops at a separator, so no input causes slow backtracking.
+  -- First try the short status line of a new task, such as "q1", and then the full form. Each
+  -- pattern item stops at a separator, so no input causes slow backtracking.
   local state, version, status_end = string.match(text, '^([' .. STATES.ALL .. '])(%d+)()\n')
   local fence = '0'
   local attempt = 0

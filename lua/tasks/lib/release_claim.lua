@@ -1,9 +1,9 @@
 --[[
-tasks/lib/release_claim: ends a claim without an outcome, and makes its task the next to run.
+tasks/lib/release_claim: takes a task from its worker, and returns it to the head of its queue.
 
 No attempt is spent, because the handler did not fail. If the worker crashed, that is counted, and
-after CRASHES_MAX crashes (or OPTION.MAX_CRASHES) the task becomes a dead letter ("poison"): a task
-that kills workers must not kill them all.
+after CRASHES_MAX crashes (or OPTION.MAX_CRASHES) the task becomes a dead letter ("poison"). This
+keeps one task from crashing every worker in turn.
 
 When a whole worker dies, there is no way to tell which of its tasks was the cause. A task that was
 in two crashes is a *suspect*, and a worker runs its suspects one at a time. A claimed suspect has
@@ -36,6 +36,7 @@ local REASON_BY_EVENT = {
 -- Takes a running task away from its worker, and makes it ready again or ends it. The caller must
 -- already have removed the lease. `what` is the event type, a key of REASON_BY_EVENT.
 local function release_claim(task, what, crashed)
+  -- Charge the call's work budget. Tasks with limits or large records take longer to release.
   local transitions = has_any_flag(task, FLAG.HOLDS_PERMITS .. FLAG.PAID_LIMITS) and 3 or 1.5
   spend_work(WORK.PER_TRANSITION * (transitions + #task.text / 16384))
   change_counter(task.queue, 'running', -1)

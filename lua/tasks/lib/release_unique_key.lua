@@ -18,11 +18,14 @@ end
 
 local function remember_last_call(task, digest, was_holder)
   local key = KEYS[1] .. 'last-call:' .. digest
+  -- Detect a new task that a full queue dropped during its enqueue. Such a task never got the key,
+  -- and has version 2 because ending was its only change of state.
   local was_shed_as_it_came = not was_holder and task.version == 2
   if was_shed_as_it_came then supersede_last_call(digest) end
-  -- Record this task as the last one to use the unique key, unless an ID is already stored. Older
-  -- IDs were cleared when this task was enqueued, so a stored ID belongs to a newer task. In that
-  -- case, flag this task so that it cannot be requeued.
+  -- If an older task with the same unique key were requeued, it would run after its replacement. So
+  -- remember this task as the key's latest task. If an ID is already stored, it belongs to a newer
+  -- task, because older IDs were cleared when this task was enqueued. In that case, flag this task
+  -- so that it cannot be requeued.
   if not redis.call('SET', key, task.id, 'NX') then return add_flag(task, FLAG.SUPERSEDED) end
   if task.state ~= STATE.FAILED then -- A dead letter never expires, so its key gets no TTL.
     redis.call('PEXPIRE', key, string.format('%d', result_ttl_ms(task, task.text)))

@@ -10,7 +10,8 @@ local repairing = false
 local audit_epoch = '0'
 local findings = {} -- a flat list of pairs: an ID or name, and a description of its problem
 
--- `epoch` is "" if the caller is not the leader. `mode` is "repair", or "look" for a dry run.
+-- Sets up the audit for this call. `epoch` is the leader's epoch, or "" if the caller is not the
+-- leader. `mode` is "repair" to fix problems, or "look" to only report them.
 local function begin_audit(epoch, mode)
   if epoch ~= '' then audit_epoch = epoch end
   repairing = mode == 'repair'

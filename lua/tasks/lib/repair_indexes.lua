@@ -8,7 +8,8 @@ data may have changed since the audit read it. tasks/repair_inconsistency calls 
 --- @include tasks/lib/finalize_task
 --- @include tasks/lib/ready_index
 --- @include tasks/lib/repair
--- Removes a lease ("<id>|<fence>") whose task is not running under that fence.
+-- Removes a stale lease, given as "<task ID>|<fencing token>". A lease is stale unless its task is
+-- running with that token.
 local function repair_lease(member)
   local id = string.sub(member, 1, LENGTH.ID)
   local task = load_record(id)

@@ -183,8 +183,8 @@ local function has_staged_tasks(flow)
 end
 
 -- Returns whether a flow is being retried, which can take several calls. In the retry's first pass,
--- the flow's state is "retrying". In the second pass, which tells waiting tasks which of their
--- parents have ended, the field `firing` is set instead.
+-- the flow's state is "retrying". The second pass reports the outcomes of ended tasks to their
+-- children, and sets the flow's field `firing` instead.
 local function is_being_retried(flow)
   local state, firing = unpack(redis.pcall('HMGET', KEYS[1] .. 'flow:' .. flow, 'state', 'firing'))
   return state == 'retrying' or firing

@@ -124,8 +124,9 @@ local function replace_task(id, candidate, args)
   adopt_blob(id, args)
   task.version = task.version + 1
   replace_arguments(task, args)
-  -- The task can have ended only if this same call dropped it from a full queue, to make room for a
-  -- more urgent task; see tasks/lib/shed.
+  -- If the task has ended, store the new arguments but leave it ended. This happens only if the
+  -- same call has just dropped the task from a full queue, to make room for a more urgent task; see
+  -- tasks/lib/shed.
   if has_ended(old) then
     local outcome = cjson.encode({ type = 'shed', reason = 'shed', message = 'its queue was full' })
     return redis.call('SET', KEYS[1] .. 't:' .. id, format_record(task, outcome))
@@ -150,7 +151,9 @@ local function replace_task(id, candidate, args)
   count_in_backlog(old, -1, old_bytes)
   if moves and task.state == STATE.READY then
     make_ready(task, false, has_flag(task, FLAG.HAS_PLACE) and get_limits().order().hold_back)
-    wake_workers(task.queue, ready_list_of(task), 1) -- The "replaced" event does not wake workers.
+    -- Wake a worker explicitly. Some idle workers watch the event stream, but a "replaced" event
+    -- does not wake them.
+    wake_workers(task.queue, ready_list_of(task), 1)
   else
     count_in_backlog(task, 1, task_bytes(task))
   end

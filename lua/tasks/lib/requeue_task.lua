@@ -1,5 +1,5 @@
 --[[
-tasks/lib/requeue_task: makes a task ready again, as tasks/requeue_tasks describes.
+tasks/lib/requeue_task: makes an ended or scheduled task ready to run again.
 
 A script first checks with admit_again that the task may be requeued. It then prepares the task's
 journal (see journal/lib/requeue), calls requeue_task, and ends with flush_changes().
@@ -16,7 +16,8 @@ journal (see journal/lib/requeue), calls requeue_task, and ends with flush_chang
 local function is_ahead_of_its_flow(task)
   if not has_flag(task, FLAG.ENDED_WAITING) then return false end
   local state = redis.pcall('HGET', KEYS[1] .. 'flow:' .. option(task, OPTION.FLOW), 'state')
-  -- A CALLBACK code is the first letter of the flow state that triggers the callback.
+  -- Compare the callback's code ("s" or "f") with the first letter of the flow's state ("succeeded"
+  -- or "failed"). If they match, the callback may run.
   return type(state) ~= 'string' or option(task, OPTION.CALLBACK) ~= string.sub(state, 1, 1)
 end
 
@@ -124,7 +125,8 @@ local function requeue_task(task, changes)
   if had_ended then
     dead_letters.unlist(task.id)
     on_task_keys(task.id, 'PERSIST')
-    task.reply_to = '-' -- Waiting clients were already notified when the task ended.
+    -- Clear the reply list, because waiting clients were already notified when the task ended.
+    task.reply_to = '-'
   else
     remove_from_backlog(task)
   end
@@ -160,6 +162,7 @@ local function requeue_task(task, changes)
     .. FLAG.BEGUN_BY_WORKER
     .. FLAG.HAS_PLACE
     .. FLAG.SUPERSEDED
+  -- Clear all flags except those listed above.
   remove_flag(task, '[^' .. KEPT_FLAGS .. ']')
   if not option(task, OPTION.FLOW) then
     local edges_done =
@@ -179,7 +182,8 @@ local function requeue_task(task, changes)
   if had_ended then join_ordered_key(task) end
   redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
   restart_timers(task, 0)
-  redis.pcall('SADD', KEYS[1] .. 'queues', task.queue) -- The queue may have been removed as unused.
+  -- Register the queue again, in case it was removed as unused.
+  redis.pcall('SADD', KEYS[1] .. 'queues', task.queue)
   make_ready(task, false, has_flag(task, FLAG.HAS_PLACE) and get_limits().order().hold_back)
   add_event(task.id, 'requeued', task)
 end

@@ -60,8 +60,8 @@ local function remember_id(task, ttl_ms)
   end
   local since_end_ms = math.max(0, now - tonumber(task.since))
   if since_end_ms + ttl_ms >= REPEAT.WINDOW_MS then return end
-  -- Skip mark_gone for flow nodes and spawned tasks. The mark blocks reuse of an ID, but their flow
-  -- or parent may need to recreate them with the same ID.
+  -- Store no tombstone for flow nodes and spawned tasks. A tombstone blocks reuse of the ID, but
+  -- their flow or parent may need to recreate them with the same ID.
   if option(task, OPTION.FLOW) or option(task, OPTION.SPAWNED_BY) then return end
   --- @include tasks/lib/mark_gone
   mark_gone(task.id, task.fence)
@@ -69,7 +69,8 @@ end
 
 -- Stores the record of a succeeded or cancelled task that nothing needs.
 local function write_expiring_record(task, text, ttl_ms)
-  if ttl_ms >= 1e14 then ttl_ms = 1e14 - 1 end -- larger numbers would be written with an exponent
+  -- Cap the TTL, because Lua would write a larger number with an exponent.
+  if ttl_ms >= 1e14 then ttl_ms = 1e14 - 1 end
   redis.call('SET', KEYS[1] .. 't:' .. task.id, text, 'PX', string.format('%d', ttl_ms))
   if task.options ~= '' then remember_id(task, ttl_ms) end
   local has_returned_none = string.sub(text, -5) == '\nnull'
@@ -141,9 +142,10 @@ local function get_retention()
   local function find_needing_task(id)
     local holders = redis.pcall('ZRANGE', key('needed-by:', id), 0, 4, 'WITHSCORES')
     for at = 1, #holders, 2 do
-      -- Stop at RECORD_ONLY references, which sort last. They come, for example, from descendants
-      -- that spend from this task's budget. A descendant on another shard would always count as
-      -- unfinished below, so this task and that descendant could never be purged.
+      -- Ignore the remaining tasks, which need only this task's record and not its result (they
+      -- sort last). An example is a descendant that spends from this task's budget. If that
+      -- descendant were on another shard, it would always count as unfinished below, and neither
+      -- task could ever be purged.
       if tonumber(holders[at + 1]) == NEEDED_AS.RECORD_ONLY then break end
       local holder_id = holders[at]
       local holder = load_record(holder_id)
@@ -240,7 +242,8 @@ local function get_retention()
     dead_letters.unlist(id)
   end
 
-  -- Starts cancelling a task's children, unless the cancellation of its flow already covers them.
+  -- Starts cancelling a task's children, unless they are already being cancelled along with its
+  -- flow.
   function retention.cancel_children(task)
     local flow = option(task, OPTION.FLOW)
     local amount = redis.pcall('LLEN', key('needs:', task.id))
@@ -349,10 +352,10 @@ local function get_retention()
       if tonumber(needed_as) == NEEDED_AS.OTHER then retention.note_use(id, holder) end
       redis.pcall('ZREM', key('needed-by:', id), holder)
       if is_on_other_shard(id) then
-        -- Both messages make the other shard drop the task's references. "forget" also deletes the
-        -- keys that deduplicate what the task has published there. Keep those keys if the task can
-        -- be rewound, since it may have published a message that the other shard has not reported
-        -- yet.
+        -- Tell the other shard to drop this task's references. The message "forget" also deletes
+        -- that shard's keys for deduplicating the task's published messages, while "release-needs"
+        -- keeps them. Keep them if the task can still be rewound, because a second run must not
+        -- publish duplicates.
         local may_need_keys = has_succeeded and releases_at_once(task) and can_rewind_success(task)
         send_to_shard(id, may_need_keys and 'release-needs' or 'forget', holder)
       else
@@ -405,7 +408,7 @@ local function get_retention()
   local function set_lifetime(task)
     if needed_by(task) then return persist_task(task.id) end
     if has_flag(task, FLAG.PURGED) then return delete_record(task.id, task) end
-    if task.state == STATE.FAILED then return end -- a dead letter does not expire
+    if task.state == STATE.FAILED then return end -- A dead letter does not expire.
     local left_ms = expires_at(task) - now
     if left_ms <= 0 then return delete_record(task.id, task) end
     write_expiring_record(task, format_record(task), left_ms)

@@ -12,7 +12,7 @@ See tasks/enqueue_shedding.
 -- How many more tasks this call may shed (drop from a full queue). Searching for tasks to shed also
 -- subtracts small amounts, so this number limits the call's total work.
 local sheds_left = 20
-local shed_samples = {} -- queue name -> the result of read_sample
+local shed_samples = {} -- Caches each queue's candidates for dropping; see read_sample.
 
 local function shed(task, message)
   sheds_left = sheds_left - 1
@@ -79,8 +79,8 @@ local function read_sample(queue)
   return sample
 end
 
--- Tries to shed one task from `level`, which is read_sample's result for one priority. Returns the
--- bytes freed, or nil if the entry was stale.
+-- Tries to drop one task from a full queue. `level` holds the candidates of one priority, from
+-- read_sample. Returns the bytes freed, or nil if the chosen candidate was no longer ready.
 local function shed_last(queue, level)
   local id = table.remove(level.waiting)
   local list = not id and list_to_shed_from(queue, level.lists[#level.lists])

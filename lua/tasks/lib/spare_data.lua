@@ -16,7 +16,8 @@ An entry may be outdated, so engine/make_room checks the record again.
 --- @include lib/clock
 local SPARE_PERIODS_S = { 600, 3600, 21600, 86400, 259200, 864000, 3456000, 34560000 }
 
--- `kind` is "arguments" or "results".
+-- Returns the key of the stream that lists deletable data for `period_s` seconds. `kind` is
+-- "arguments" or "results".
 local function spare_key(kind, period_s)
   return KEYS[1] .. string.format('spare-%s:%d', kind, period_s)
 end

@@ -35,7 +35,8 @@ If a child's unique key belongs to another shard, the worker makes the same call
 --- @include tasks/lib/needs
 --- @include tasks/lib/output_readers
 --- @include tasks/lib/record
--- Returns the task that runs under the claim `member`, if the claim is still held.
+-- Returns the task that is spawning a child, given its claim ("id|fence"). Returns a false value if
+-- the claim was lost.
 local function find_parent(member)
   local id = string.sub(member, 1, LENGTH.ID)
   if not is_on_other_shard(id) then
@@ -123,9 +124,9 @@ local function complete_child(child, is_attached)
   end
 end
 
--- If a task spawns a child with its own name, the child continues its work, and must skip the
--- stored signals that the parent has received. Any other child starts at the oldest stored signal,
--- because signals are meant for all tasks.
+-- Copies the parent's record of received signals to a child with the same task name. Such a child
+-- continues the parent's work, so it must skip the stored signals that the parent has received. Any
+-- other child starts at the oldest stored signal.
 local function pass_on_signal_positions(parent, child)
   if child.name ~= parent.name or not has_checkpoint(parent) then return end
   local positions = redis.call('HGET', KEYS[1] .. 'checkpoint:' .. parent.id, 'signals')
@@ -156,8 +157,8 @@ local function connect_child(request, parent, child_id, is_created)
     pass_on_signal_positions(parent, child)
   end
   if child then
-    -- Do this even if no new task was created, because the spawn may have replaced the options of
-    -- an existing task with the same unique key.
+    -- Keep the budgets that the child spends from. This is needed even if no new task was created,
+    -- because the spawn may have changed the options of an existing task with the same unique key.
     keep_budget_owners(child)
     note_if_outside_flow(request, parent, child)
   end
@@ -203,7 +204,8 @@ local function announce_remote_child(request, parent, known_id)
   return { 'elsewhere' }
 end
 
--- Returns the reply of tasks/spawn, and the child's id if it exists on this shard now.
+-- Creates a child task, unless an earlier run has already spawned it. Returns the reply for
+-- tasks/spawn, and the child's ID if the child now exists on this shard.
 local function find_or_create_child(request, parent, create)
   local known = redis.call('HGET', request.hash, request.field) or ''
   local known_digest, known_id = string.match(known, '^(%S+) (%S+)$')

@@ -43,6 +43,8 @@ local function supersede_earlier_calls(digest, mode, previous_id)
   supersede_last_call(digest)
   local previous = mark_superseded(previous_id)
   if mode ~= UNIQUE_MODE.KEEP_LAST then return end
+  -- Define the built-in limit "once", with a concurrency of 1 and no rate. See
+  -- limits/lib/limit_state for the format.
   local ONE_AT_ONCE = '0 0 0 '
     .. LIMIT_WINDOW.BUCKET
     .. ' 1 '

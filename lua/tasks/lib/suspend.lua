@@ -107,7 +107,7 @@ local function make_waits()
     return wait.kind == 'approval' or wait.kind == 'time'
   end
 
-  -- Returns a stored wait, or nil when it is invalid.
+  -- Parses the JSON that describes what a task waits for. Returns nil if it is invalid.
   local function read_wait(text)
     local success, wait = pcall(cjson.decode, text)
     spend_work(WORK.PER_TRANSITION * math.floor(#text / 8192))
@@ -132,6 +132,7 @@ local function make_waits()
       return { kind = 'approval', key = '', is_node = true }
     end
     if condition and string.sub(condition, 1, 2) == WAITS_FOR.SIGNAL .. ':' then
+      -- Decode the percent-encoded signal name.
       local name = string.gsub(string.sub(condition, 3), '%%(%x%x)', function(code)
         return string.char(tonumber(code, 16))
       end)
@@ -312,8 +313,8 @@ local function make_waits()
     local only_call = wait.conditions[1]
     if #without_call(wait.conditions, only_call.id) > 0 then only_call = nil end
     -- Find the condition that names the ended task. There is no such condition if a fallback task
-    -- ran in place of the awaited task. In that case, use the handler's pending wait call if there
-    -- is only one.
+    -- ran in place of the awaited task. In that case, if all conditions come from one call in the
+    -- handler, assume that this call's wait was met.
     local met = open_conditions(task, wait, 'tasks', ended_id or '')[1] or only_call
     -- For ctx.wait_first, one ended task is enough, so pass the call's ID to remove its conditions.
     -- ctx.wait_for may still need other tasks to end, so its conditions and deadline are kept.
@@ -335,7 +336,8 @@ local function make_waits()
     add_event(task.id, 'suspended', task, wait.kind .. ' ' .. string.sub(what, 1, 100))
   end
 
-  -- Returns the tasks that have not ended, each once. Tasks on other shards count as unfinished.
+  -- Loads the unfinished tasks among `ids`, without duplicates. Tasks on other shards count as
+  -- unfinished.
   local function unfinished_of(ids)
     local tasks, seen = {}, {}
     for at, text in ipairs(load_texts(ids)) do

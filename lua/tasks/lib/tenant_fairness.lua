@@ -45,9 +45,10 @@ local function make_fairness()
   local WEIGHT_MAX = 1000
   local OWED_MAX = 16
   local fairness = {}
-  local strides = {} -- a cache: queue -> tenant -> stride (1 / weight)
-  local has_weights = {} -- queue -> whether it has its own weights
-  local owed_owners = {} -- the tenants whose turns yielded no task, for return_unused_turns
+  local strides = {} -- Caches each tenant's stride (1 / weight), by queue and tenant.
+  local has_weights = {} -- Caches, for each queue, whether it overrides any tenant weights.
+  -- The tenants whose turns yielded no task. return_unused_turns gives those turns back.
+  local owed_owners = {}
 
   -- Returns the stride, 1 / weight, by which each turn moves a tenant back in line. A missing or
   -- invalid weight counts as 1.

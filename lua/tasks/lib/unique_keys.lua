@@ -24,11 +24,12 @@ end
 
 local function make_unique_keys()
   local unique_keys = {}
-  -- The unique keys assigned in this call, and their tasks: digest -> {id, queue, size,
-  -- can_be_replaced}. unique_keys.take adds the fields `candidate` and `previous`, and
-  -- unique_keys.replace adds `replacement`.
+  -- Maps the digest of each unique key assigned in this call to the key's task, as {id, queue,
+  -- size, can_be_replaced}. unique_keys.take adds the fields `candidate` and `previous`, and
+  -- unique_keys.replace adds `replacement`. `digests` lists the same keys in order.
   local granted, digests = {}, {}
-  local receipts = {} -- the replaced:<id> keys to write, with their values
+  -- The replaced:<id> keys to write, which keep a retried enqueue from replacing a task again.
+  local receipts = {}
 
   local function key_of(digest)
     return KEYS[1] .. 'unique:' .. digest
@@ -38,8 +39,9 @@ local function make_unique_keys()
     return option({ options = candidate.stored_spec }, letter)
   end
 
-  -- A task with stored progress cannot be replaced, because that progress belongs to its old
-  -- arguments.
+  -- Returns whether a newer enqueue may replace a task's arguments. The task must be ready or
+  -- scheduled. It must also have no journal or checkpoint, because that progress would belong to
+  -- the old arguments.
   local function can_be_replaced(task)
     if task.state ~= STATE.READY and task.state ~= STATE.SCHEDULED then return false end
     local journal, checkpoint =
@@ -101,7 +103,8 @@ local function make_unique_keys()
     holder.size = size
   end
 
-  -- Grants the key to a task. `previous` is the holder that loses it, or nil.
+  -- Assigns a unique key to the task `id`. `previous` is the task that held the key until now, or
+  -- nil.
   function unique_keys.take(candidate, id, size, previous)
     local holder = { id = id, can_be_replaced = true, candidate = candidate, previous = previous }
     grant(candidate, holder, size)

@@ -25,7 +25,8 @@ local function unread_key(task)
   return KEYS[1] .. 'unread-signals:' .. task.id
 end
 
--- Uses pcall, so that a key of the wrong type cannot abort the script.
+-- Reads one field of a task's hash of unread signals. Uses pcall, so that a key of the wrong type
+-- cannot abort the script.
 local function unread_field(task, field)
   return redis.pcall('HMGET', unread_key(task), field)[1]
 end
@@ -126,8 +127,8 @@ function unread_signals.after_return(task, result)
   return OUTCOME.FAILED, cjson.encode(failure)
 end
 
--- Call this once a task is in its final state. A dead letter's unread signals are offered to the
--- next task with the same unique key.
+-- Updates the unread signals of a task that has just ended. If the task is a dead letter, its
+-- unread signals are saved for the next task with the same unique key.
 function unread_signals.note_end(task, digest)
   local key = KEYS[1] .. 'failed-receiver:' .. digest
   -- Forget that the handler was already started for these signals. A retry may then start it for

@@ -1,5 +1,5 @@
 --[[
-topology/lib/topology: writes a version of the topology; shard 0 only.
+topology/lib/topology: stores a new version of the topology on shard 0.
 
 HASH topology holds the current topology as JSON in `text`, and its version in `v`. The fields `at`
 (in milliseconds), `who` and `why` describe the last change.
