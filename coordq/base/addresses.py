@@ -56,7 +56,7 @@ def parse_member_address(text: str) -> tuple[str, int | None]:
 
 
 def parse_seeds(text: object) -> tuple[str, ...]:
-    """Returns the HOST:PORT of each seed in `a:7946,b`; the default port is 7946.
+    """Parses a list of seeds such as `a:7946,b` into HOST:PORT strings. The default port is 7946.
 
     Raises:
         InvalidOption: If a seed is not an address.

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
-# macOS has CLOCK_UPTIME_RAW, and Linux uses the fallback.
+# Use the same clock as `time.monotonic`: CLOCK_UPTIME_RAW on macOS, and CLOCK_MONOTONIC on Linux.
 _MONOTONIC_CLOCK: Final = getattr(time, "CLOCK_UPTIME_RAW", time.CLOCK_MONOTONIC)
 monotonic: Final = partial(time.clock_gettime, _MONOTONIC_CLOCK)
 """Returns seconds on a monotonic clock, for timeouts and measurements.
@@ -21,15 +21,19 @@ Unlike `time.monotonic`, which reads the same clock, it is not patched by freeze
 thread_time: Final = time.thread_time
 """Seconds of CPU time that this thread has used."""
 SKEW_MAX_MS: Final = 250
-"""The maximum difference from Redis's clock at which the local clock is used uncorrected."""
-# Linux has CLOCK_BOOTTIME, and macOS uses the fallback.
+"""The local clock is used as it is if it differs from Redis's clock by at most this much."""
+# Use Linux's CLOCK_BOOTTIME, which keeps running while the machine is suspended. macOS has no such
+# constant, so it uses CLOCK_MONOTONIC.
 _LEASE_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 _monotonic_offset_ms: int | None = None
 """Redis's time minus the monotonic time, or None while this machine's clock can be trusted."""
 
 STANDARD_READERS: Final[dict[object, type]] = {datetime.now: datetime, date.today: date}
-"""The return types of `datetime.now` and `date.today`, for steps that call them directly."""
+"""The return types of `datetime.now` and `date.today`, which have no type hints.
+
+The types are needed when a handler runs one of these functions as a step.
+"""
 
 
 def lease_time() -> float:
@@ -46,8 +50,8 @@ def keep_timers_running(loop: AbstractEventLoop) -> None:
         return
     if "time" in vars(loop):  # The loop is already patched.
         return
-    # Offset the real clock to match the loop's current time. Existing timers may have been set by
-    # freezegun's clock, and would fire at the wrong time after a jump.
+    # Switch the loop to the real clock, with an offset so that the loop's time does not jump. A
+    # jump would make existing timers fire at the wrong time.
     ahead_s = loop.time() - monotonic()
     vars(loop)["time"] = lambda: monotonic() + ahead_s
 
@@ -77,7 +81,9 @@ def sync_with_redis(redis_ms: int, *, asked_ms: int) -> bool:
     may_be_frozen_later = "freezegun" in sys.modules or "time_machine" in sys.modules
     if is_right and not may_be_frozen_later:
         _monotonic_offset_ms = None
-    else:  # Use an offset to the monotonic clock, since the wall clock may change at any time.
+    # Derive Redis's time from the monotonic clock plus an offset. The wall clock is either wrong,
+    # or a test library may freeze it later.
+    else:
         true_ms = now_ms() if is_right else redis_ms
         _monotonic_offset_ms = true_ms - int(monotonic() * 1000)
     return before_ms - redis_now_ms() > SKEW_MAX_MS

@@ -36,4 +36,4 @@ class NonceOwner(NamedTuple):
     """
 
     owner: str
-    """The ID of the sending task. If a listener sends, this is `MessageClaim.nonce_owner`."""
+    """The ID of the sending task, or `MessageClaim.nonce_owner` if the sender is a listener."""

@@ -43,7 +43,10 @@ class Feature:
     builtin_tasks: tuple[str, ...] = ()
     """Subclasses of `BuiltinTasks`, whose tasks every worker can run."""
     result_readers: Mapping[str, str] = field(default_factory=dict)
-    """Maps each built-in task to the client attribute whose `get(task_id)` reads its result."""
+    """Maps the name of a built-in task to the client API that reads its results.
+
+    The value is the name of a client attribute that has a method `get(task_id)`.
+    """
 
 
 FEATURES: Final = {

@@ -28,14 +28,18 @@ DEPTH_MAX: Final = 100
 VALUES_MAX: Final = 1_000_000
 DIGITS_MAX: Final = 200
 KEY_MAX: Final = 1024
-"""The maximum length of a mapping key, as in YAML.
+"""The maximum length of a mapping key, which is the same as YAML's limit.
 
-Callers build a path such as `a.b.c` for every nested value, so a long key is copied many times.
+The limit bounds memory use. Callers build a path such as `a.b.c` for every nested value, and each
+path contains a copy of the key.
 """
 TOML_SIZE_MAX: Final = 1024 * 1024
 """The maximum length of a TOML file. The TOML parser is far more expensive than the others."""
 TOML_DOTS_MAX: Final = 20_000
-"""The maximum number of dots outside strings in TOML, since each dot in a key may add a table."""
+"""The maximum number of dots in a TOML file, not counting dots in strings.
+
+This bounds the parser's work, because each dot in a key such as `a.b.c` may create a table.
+"""
 
 _TOO_DEEP: Final = f"it is nested more than {DEPTH_MAX} levels deep"
 _TOO_MANY: Final = f"it has more than {VALUES_MAX:,} values"
@@ -99,7 +103,8 @@ def scalar_value(text: str) -> float | None:
     if number is None:
         return _WORDS.get(text)
     value = int(text, 0) if number["whole"] else float(text)
-    # Do not treat the text as a number if it overflows, as the commit hash 12e4567 would.
+    # Treat the text as a string if its value overflows a float. For example, the commit hash
+    # 12e4567 looks like a number with an exponent.
     return None if math.isinf(value) else value
 
 

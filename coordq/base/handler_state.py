@@ -5,8 +5,9 @@ claim, attempt and namespace.
 
 These variables also prevent deadlocks. A handler may wait for a reply, a result or space in a
 queue. The client then notifies the worker, which uses the slot for other work in the meantime. For
-a sync handler, the thread pool also grows by one thread. A waiting task still counts towards its
-limits, so blocking on another task or a flow is an error unless `allow_blocking_waits` is used.
+a sync handler, the thread pool also grows by one thread. However, a waiting task keeps its permits,
+which the awaited task may need. Blocking on another task or a flow is therefore an error unless
+`allow_blocking_waits` is used.
 """
 
 from __future__ import annotations
@@ -24,8 +25,9 @@ if TYPE_CHECKING:
     from coordq.base.subprocesses import SubprocessOwner
 
 task_namespace: Final[ContextVar[str | None]] = ContextVar("task_namespace", default=None)
-"""The namespace of the running task. Blocking on another task in this namespace raises an error.
+"""The namespace of the running task.
 
+A handler that blocks while waiting for another task in this namespace gets an error.
 `allow_blocking_waits` disables that check by setting the value to "".
 """
 served_namespaces: Final[set[str]] = set()
@@ -146,8 +148,8 @@ def waiting(queue: str = "") -> Iterator[None]:
     Args:
         queue: The name of the full queue, if the handler is waiting for space in it.
     """
-    # Report the end of the wait in this same context, even if the garbage collector closes the
-    # generator from another context.
+    # Save the context variables, because the end of the wait must be reported with the same values.
+    # The garbage collector may close this generator from another context.
     context = copy_context()
     report_wait(1, queue)
     try:

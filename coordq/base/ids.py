@@ -149,7 +149,7 @@ def id_to_uuid(task_id: str) -> UUID:
     if not isinstance(task_id, str) or not is_id(task_id):
         raise InvalidInput(f"{task_id!r:.80} is not an id: ids are 22 characters of 0-9 and a-v.")
     bits = int(task_id, 32) << 12 | _UUID_MARK
-    # The layout is 48 data bits, the version, 12 data bits, the variant, and 62 data bits.
+    # A UUID's layout is: 48 data bits, the version, 12 data bits, the variant, and 62 data bits.
     first, middle, last = bits >> 74, bits >> 62 & 0xFFF, bits & (2**62 - 1)
     return UUID(int=first << 80 | 8 << 76 | middle << 64 | 0b10 << 62 | last)
 

@@ -12,8 +12,9 @@ from typing import Any, ClassVar, Final
 
 READ_DEPTH_MAX: Final = 300
 """The maximum nesting depth of parsed JSON: more than coordq writes, but safe for recursion."""
-# A cheap check that lets most objects skip `_sanitize`. With all digits replaced by 0, the pattern
-# finds long numbers, exponents, NaN, Infinity, surrogates, and the zero bytes of UTF-16.
+# A cheap check that lets most objects skip `_sanitize`. First, every digit in the JSON is replaced
+# by 0. The pattern then looks for anything that may be unsafe: numbers of 20 or more digits,
+# exponents (`1e999`), NaN, Infinity, surrogates (`\ud800`), and the zero bytes of UTF-16.
 _DIGITS_AS_0: Final = bytes.maketrans(b"123456789", b"000000000")
 _MAY_NEED_SANITIZING: Final = re.compile(rb"00{19}|0[eE]|NaN|Infinity|\\u[dD]|\xed|\x00")
 
@@ -67,7 +68,7 @@ def read_json(text: bytes | str) -> Any:
         value = json.loads(text)
     except (RecursionError, TypeError) as error:
         raise ValueError(f"it cannot be read as JSON: {error}") from None
-    # Check the depth only if the input is long enough to exceed it, at two brackets per level.
+    # Each nesting level takes two brackets, so short input cannot be too deep and needs no check.
     if len(text) > 2 * READ_DEPTH_MAX and _is_too_deep(text, value):
         raise ValueError(f"it is nested more than {READ_DEPTH_MAX} levels deep")
     return value

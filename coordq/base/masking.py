@@ -15,7 +15,10 @@ from urllib.parse import quote, quote_plus
 
 MASK: Final = "**********"
 ALL_NAMES: Final = "*"
-"""A wildcard in `secret_names` that makes every field secret, used for `**keys: SecretStr`."""
+"""A wildcard in `secret_names` that makes every field secret.
+
+It is used for a handler with a parameter such as `**keys: SecretStr`, which accepts any name.
+"""
 SEARCHED_LENGTH_MIN: Final = 4
 """The minimum length of a secret to search for, since shorter strings match ordinary words."""
 SEARCHED_MAX: Final = 1000
@@ -34,9 +37,12 @@ _SECRET_NAME: Final = re.compile(
 _NAME_PARTS: Final = (b"pass", b"token", b"secret", b"credential", b"author", b"cookie", b"key")
 """Substrings for a quick check: every name that `_SECRET_NAME` matches contains at least one."""
 _KEYWORD: Final = re.compile(r"""\b(\w+)(=|': )b?('(?:[^'\\]|\\.)*'?|"(?:[^"\\]|\\.)*"?|\d+)""")
-"""Matches a keyword argument or a dict item in `repr` output, even if the value is truncated."""
+"""Matches a name and its value in `repr` output, such as `token='abc'` or `'pin': 1234`.
+
+The closing quote is optional, so that a truncated value matches too.
+"""
 _GROUP_MARGIN: Final = re.compile(r"^ +\| ", re.MULTILINE)
-"""Matches the margin that a traceback adds to each line of an exception in an ExceptionGroup."""
+"""Matches the prefix `  | ` that a traceback adds to the lines of an ExceptionGroup."""
 
 
 def is_secret_name(name: object, secret_names: Collection[str] = ()) -> bool:
@@ -160,8 +166,8 @@ def _mask_string(text: str, secrets: Collection[str]) -> str:
 def _mask_indented(text: str, secret: str) -> str:
     """Masks a multi-line secret that an ExceptionGroup traceback has indented.
 
-    The secret's lines are also masked individually, but very short lines are exempt and would
-    remain visible.
+    The indented text no longer equals the secret. Masking the secret line by line is not enough
+    either, because that skips very short lines.
     """
     lines = secret.splitlines(keepends=True)
     for margin in set(_GROUP_MARGIN.findall(text)):

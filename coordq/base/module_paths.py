@@ -8,7 +8,10 @@ from pathlib import Path
 from typing import Final
 
 APP: Final = "_coordq_app_"
-"""The name prefix of the private packages into which a worker loads files. A path hash follows."""
+"""The name prefix of the private packages into which a worker loads files.
+
+The rest of each name is a hash of the path.
+"""
 
 _SCRIPTS: Final = ("__main__", "__mp_main__")
 _PROJECT_FILES: Final = ("pyproject.toml", "setup.py", "manage.py")
@@ -65,8 +68,9 @@ def import_root(folder: Path, search_path: Sequence[str] | None = None) -> Path 
             return place
         if not place.name.isidentifier():
             return place if above_package else None
-        # The first folder above a package is the import root, unless it looks like a namespace
-        # package: it is inside the working directory and contains Python files.
+        # The first folder above a package is normally the import root. Keep climbing if that folder
+        # is inside the working directory and contains Python files, because it is then probably a
+        # package without an `__init__.py`.
         if above_package and not (place.is_relative_to(here) and any(place.glob("*.py"))):
             return place
     return None

@@ -66,8 +66,8 @@ def signal_session(leader: int, number: int) -> None:
         # Freeze all processes with SIGSTOP first, so that none reacts to the death of another.
         signal_session(leader, signal.SIGSTOP)
     others = {process.group for process in in_session(leader)} - {leader}
-    # Stop the session leader (the worker) first and resume it last. Otherwise it would see its
-    # stopped child processes as hung.
+    # Stop the worker's main process (the session leader) first, and resume it last. If it ran while
+    # its child processes were stopped, it would conclude that they had hung.
     groups = [leader, *others] if number == signal.SIGSTOP else [*others, leader]
     signal_each((-group for group in groups), number)
 

@@ -173,7 +173,9 @@ def _in_main_checkout(folder: Path) -> Path:
             git_dir = top / _read_text(top / ".git").removeprefix("gitdir: ")
             common_dir = (git_dir / _read_text(git_dir / "commondir")).resolve()
             return _main_checkout(common_dir) / folder.relative_to(top)
-        except (OSError, ValueError):  # This is not a linked worktree, which would have both files.
+        # In a linked worktree, `.git` and `commondir` are both readable files. So this is not a
+        # linked worktree.
+        except (OSError, ValueError):
             break
     return folder
 

@@ -90,8 +90,8 @@ class _PopenHandle:
         """Reaps the process and frees its pipes, since the handler may never wait for it."""
         process = self._process()
         if process is not None and process.poll() is not None:
-            # Let the `Popen` and its pipes be freed now. Python would keep an unreferenced `Popen`
-            # in `subprocess._active` until the next subprocess starts.
+            # Python keeps an abandoned `Popen` in `subprocess._active` until the next subprocess
+            # starts. Remove it from that list, so that its pipes are freed now.
             with suppress(ValueError):
                 getattr(subprocess, "_active", []).remove(process)
 
@@ -239,11 +239,11 @@ class SubprocessOwner:
         handles = self._handles.copy()
         # Skip reaped processes, because their PIDs may now belong to unrelated processes.
         pids = {pid for pid, handle in handles.items() if not handle.was_reaped()}
-        # Match `multiprocessing` children by PID alone, because their parent may be a fork server
-        # instead of this process.
+        # For other processes, `matches` checks both the PID and that this process is the parent.
+        # Skip the parent check for `multiprocessing` children, whose parent may be a fork server.
         forks = {pid for pid in pids if isinstance(handles[pid], _MultiprocessingHandle)}
-        # Processes that start from now on are part of the handler's cleanup, so they are not
-        # killed.
+        # Processes are numbered in the order in which they start. Do not kill processes that start
+        # from now on, because they are part of the handler's cleanup.
         first_spared = next(_numbers)
 
         def matches(process: ProcessEntry) -> bool:
@@ -327,8 +327,8 @@ async def _kill(session: int, matches: Callable[[ProcessEntry], bool]) -> None:
     try:
         pids = with_descendants(in_session(session), matches)
         await _end_processes(session, pids, matches, grace_s=0)
-    # Only log errors, such as running out of file descriptors, so that the caller can still release
-    # the tasks' claims.
+    # Log the error instead of raising it, so that the caller can still release the tasks' claims.
+    # One possible cause is running out of file descriptors.
     except OSError as error:
         _log.error("cannot list the subprocesses of tasks, which may still be running: %s", error)
 
@@ -371,8 +371,8 @@ async def _end_processes(
     try:
         if grace_s:
             signal_each(pids, signal.SIGTERM)
-            # Wait for the processes to exit. Signal 0 has no effect on them. SIGTERM is not
-            # repeated, because many programs abort on a second SIGTERM.
+            # Wait for the processes to exit, sending only the harmless signal 0. Do not repeat
+            # SIGTERM, because many programs abort on a second SIGTERM.
             await wait(grace_s, 0)
         await wait(KILL_S, signal.SIGKILL)
     except asyncio.CancelledError:
@@ -466,8 +466,9 @@ async def _start_transport(start: Callable[..., Any], /, *args: Any, **kwargs: A
     kwargs["env"] = owner.before_start(kwargs.get("env"))
     transport, protocol = await start(*args, **kwargs)
     pid = transport.get_pid()
-    # Find the marker that was put in the subprocess's environment. asyncio, unlike uvloop, calls
-    # `Popen`, and our `Popen` wrapper then replaces the marker in `kwargs` with a new marker.
+    # Find the marker (the value of `VARIABLE`) in the new subprocess's environment. With uvloop, it
+    # is the marker in `kwargs`. Plain asyncio goes through our `Popen` wrapper, which sets a new
+    # marker.
     marker = owner.marker_of(pid) or kwargs["env"][VARIABLE]
     owner.add(pid, _TransportHandle(transport, marker))
     return transport, protocol

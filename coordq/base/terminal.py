@@ -34,7 +34,8 @@ def printable(text: str, *, keep: str = "") -> str:
 
     def escape(match: re.Match[str]) -> str:
         character = match[0]
-        # Use `ascii` to escape, since a codec may fail to load during interpreter shutdown.
+        # Escape with `ascii` rather than `str.encode`, because a codec may fail to load during
+        # interpreter shutdown.
         return character if _is_safe(character, keep) else ascii(character)[1:-1]
 
     return _NOT_PLAIN_ASCII.sub(escape, text)
@@ -95,7 +96,8 @@ def _write(text: str, stream: TextIO) -> None:
     try:
         text.encode(encoding)
     except UnicodeEncodeError:
-        # Use JSON escapes for characters that the encoding lacks, since a line may be JSON.
+        # Escape the characters that the stream's encoding lacks. Use JSON's `\uXXXX` form, so that
+        # JSON output stays valid.
         text = _json_escape(text, keep=lambda character: bool(character.encode(encoding, "ignore")))
     stream.write(text)
     stream.flush()

@@ -17,7 +17,8 @@ def drop_tracebacks(*errors: BaseException | None) -> None:
         if error is None or id(error) in seen:
             continue
         seen.add(id(error))
-        # Use the method, because assigning `__traceback__` fails on a frozen dataclass.
+        # Call `with_traceback`, because assigning to `__traceback__` fails if the error is a frozen
+        # dataclass.
         BaseException.with_traceback(error, None)
         remaining += [error.__cause__, error.__context__]
         if isinstance(error, BaseExceptionGroup):

@@ -12,7 +12,10 @@ if TYPE_CHECKING:
 
 LISTED_MAX = 5
 _COMPARED_MAX: Final = 100
-"""The maximum number of candidates that `closest` compares, preselected by shared letters."""
+"""The maximum number of names that `closest` compares in detail.
+
+If there are more, it picks the names that share the most letters with the given word.
+"""
 _WORD_MAX: Final = 200
 """The maximum number of characters that `closest` compares, since difflib is slow on long input."""
 
@@ -30,7 +33,7 @@ def format_decimal(amount: float) -> str:
 
 
 def join_names(names: Sequence[str], limit: int = LISTED_MAX) -> str:
-    """Returns the first `limit` names in the given order: ann, bob and 3 more."""
+    """Joins the first `limit` names, as in "ann, bob and 3 more"."""
     more = f" and {len(names) - limit:,} more" if len(names) > limit else ""
     return ", ".join(names[:limit]) + more
 

@@ -29,8 +29,9 @@ WRITES: Final = """del unlink copy rename renamenx expire expireat pexpire pexpi
     ltrim rpop rpush rpushx sadd smove spop srem zadd zincrby zpopmax zpopmin zrangestore zrem
     zremrangebylex zremrangebyrank zremrangebyscore xack xadd xautoclaim xclaim xdel xreadgroup
     xgroup|create xgroup|delconsumer xgroup|destroy xgroup|setid xtrim"""
-# Commands that Python sends directly, or that scripts can do without. tests/engine/test_acl.py
-# checks that none is missing.
+# Commands to allow in addition to those that the Lua scripts require. Python sends some of them
+# directly, and the others are optional in scripts. tests/engine/test_acl.py checks that none is
+# missing.
 _EXTRA_COMMANDS: Final = {
     "reader": "evalsha ping info select client|setname cluster|slots xread pubsub|numsub wait",
     "writer": "blpop bzpopmin memory|usage",
@@ -98,7 +99,8 @@ def check_rights(namespace: str, shard: int) -> Call[None]:
     def read(reply: list[bytes]) -> None:
         denied = {name.decode() for name in reply}
         if not denied:
-            # This is the usual case. Returning early avoids reading all the Lua files below.
+            # Usually no command is denied. Return early, because the check below has to read all
+            # Lua files.
             return
         # Treat the user as a writer if any write command is allowed. Ignore XREADGROUP, which Redis
         # also allows for users with read-only key permissions (%R~).

@@ -19,7 +19,8 @@ def agent_totals(root: str) -> str:
 def track_records(root: str) -> str:
     """The HASH on shard 0 that records each agent's latest runs of each task name.
 
-    It maps `<agent> <task>` to `<ms> <outcomes>`.
+    It maps `<agent> <task>` to `<ms> <outcomes>`. `outcomes` has one letter for each run, either
+    `STATE.SUCCEEDED` or `STATE.FAILED`.
     """
     return f"{root}track-records"
 

@@ -230,7 +230,7 @@ class AsyncEngine(AsyncAbstractEngine):
     async def check_not_replaced(
         self, connection: AsyncServerConnection, deadline: Deadline
     ) -> None:
-        """Raises ConnectionError if the server of a connection was replaced as master."""
+        """Raises ConnectionError if Sentinel has failed over from this connection's server."""
         locator = self._locator
         if not isinstance(locator, SentinelLocator):
             return
@@ -333,8 +333,8 @@ class SharedConnection(AsyncShardConnection[AsyncEngine, PipelinedConnection]):
             return  # Keep the shared connection, which will discard the cancelled call's reply.
         if not isinstance(error, ConnectionLost) or error.moved:
             self._engine.mark_outdated(self.shard)
-        # Whatever broke this connection has probably broken the whole pool. Only the first caller
-        # to notice clears the pool, since later callers would close the replacement connections.
+        # Clear the pool, because its other connections are probably broken too. Only the first
+        # caller to notice does so. A second clearing would close the new, working connections.
         if isinstance(error, ConnectionLost) and not connection.is_closed:
             await self._pool.clear()
         await connection.close()
@@ -388,7 +388,10 @@ class SharedConnection(AsyncShardConnection[AsyncEngine, PipelinedConnection]):
 
 
 class DedicatedConnection(SharedConnection):
-    """A connection that its owner keeps between calls. At `maxclients` it falls back to sharing."""
+    """A connection that its owner keeps between calls.
+
+    If Redis has reached `maxclients`, a shared connection is used instead.
+    """
 
     __slots__ = ()
 

@@ -23,8 +23,8 @@ from coordq.engine.wire import Endpoint, Greeting, pack
 STUCK_AFTER_S: Final = 0.5
 """How long the server may stay silent before a connection with a cancelled call is replaced.
 
-Normally the engine's timeout detects a frozen server. But that timeout never fires if callers
-always cancel their calls first, so this second check is needed.
+Normally, a call's timeout detects a frozen server. This check covers callers that always cancel
+their calls before that timeout.
 """
 _CLOSED: Final = "Connection closed by server."
 _KNOWN_OPTIONS: Final = frozenset({"host", "port", "path", "db", *LOGIN_OPTIONS})
@@ -146,8 +146,9 @@ class AsyncSocketConnection(asyncio.Protocol):
         try:
             self._callers.append((future, len(requests)))
             self._transport.write(b"".join(requests))
-        # Close the connection after an interrupt such as Ctrl-C. The caller may be in `_callers`
-        # although its request was not sent, so later replies could go to the wrong callers.
+        # Close the connection after an interrupt such as Ctrl-C. Replies are matched to `_callers`
+        # by their order. If this caller was added but its request was not sent, later replies would
+        # go to the wrong callers.
         except BaseException:
             self._abort("a request was interrupted")
             raise
@@ -170,7 +171,7 @@ class AsyncSocketConnection(asyncio.Protocol):
             self._abort("the connection was closed")
 
     def _abort(self, why: str) -> None:
-        """Closes the socket, and wakes all callers without a reply."""
+        """Closes the socket, and wakes all callers that are still waiting for a reply."""
         self._why_lost = self._why_lost or why
         if not self._transport.is_closing():
             # Use `abort`, because `close` first flushes the write buffer, which would hang if the
@@ -197,7 +198,9 @@ class AsyncSocketConnection(asyncio.Protocol):
                 self._deliver(reply)
         except ConnectionError as error:
             self._abort(str(error))
-        except BaseException:  # Abort on an interrupt, or replies could reach the wrong callers.
+        # An interrupt such as Ctrl-C may have lost a reply. Close the connection, because later
+        # replies would reach the wrong callers.
+        except BaseException:
             self._abort("a reply was interrupted")
             raise
 
@@ -225,7 +228,7 @@ class AsyncRedisPyConnection(AsyncSocketConnection):
     """A connection opened by redis-py, used if the URL needs TLS or other special options."""
 
     async def open(self, greeting: Greeting) -> Self:
-        """Connects, authenticates and sends the greeting. Also raises redis-py's errors."""
+        """Connects, authenticates and sends the greeting. May raise redis-py's own exceptions."""
         from ssl import SSLError
 
         opener = self._make_opener()
@@ -240,7 +243,7 @@ class AsyncRedisPyConnection(AsyncSocketConnection):
                 self._take_over(opener)
                 await self.close()
             if isinstance(error.__context__, SSLError):
-                # redis-py 5 hides the reason, so raise the cause.
+                # Raise the underlying TLS error, because redis-py 5's own error hides the reason.
                 raise error.__context__ from None
             raise
         self._take_over(opener)
@@ -275,7 +278,7 @@ class AsyncRedisPyConnection(AsyncSocketConnection):
         return opener
 
     def _take_over(self, opener: Any) -> None:
-        """Takes over the socket of a redis-py connection, which requires private attributes."""
+        """Takes over the socket of a redis-py connection, using redis-py's private attributes."""
         # Keep a reference to the writer, which would close the socket if it were garbage collected.
         self._writer: asyncio.StreamWriter = opener._writer  # noqa: SLF001
         opener._reader = opener._writer = None  # noqa: SLF001

@@ -57,7 +57,10 @@ class Call(Generic[T]):
     The engine fetches every page, and passes the merged reply to `read`.
     """
     is_optional: bool = False
-    """If True, RedisFull is raised even in a handler, which would normally wait for memory."""
+    """Whether to raise RedisFull immediately if Redis is out of memory.
+
+    By default, a call from a handler waits for memory to be freed.
+    """
     nonce: str = field(default="", init=False, compare=False)
     """The idempotency token shared by all retries of the call. See lua/lib/receipt.lua."""
     first_sent_at: float | None = field(default=None, init=False, compare=False)
@@ -173,4 +176,4 @@ class BatchCalls(ABC, Generic[T, R]):
 
     @abstractmethod
     def many(self, items: Sequence[T]) -> Call[list[R]]:
-        """Builds one call for several items, for which `lane` returns the same batching key."""
+        """Builds one call that sends several items. All items must have the same `lane` key."""

@@ -45,7 +45,7 @@ class LENGTH:
     HISTORY_PAGE: Final = 16_384
     """The size in bytes at which the task history starts a new page (one Redis string)."""
     SPARE_ARGUMENTS_MIN: Final = 256
-    """The minimum size in bytes at which an ended task's arguments may be deleted to free memory.
+    """Arguments of at least this many bytes may be deleted from ended tasks to free memory.
 
     See `tasks/lib/spare_data`.
     """
@@ -69,7 +69,7 @@ class LOSS:
     RESTART: Final = "r"
     """Redis restarted with no sign of data loss.
 
-    This raises no alert, but the error for a missing task may mention it.
+    No alert is raised. If a task is later not found, the error may mention the restart.
     """
     UNCONFIRMED_RESTART: Final = "u"
     """Redis restarted, and it is not yet known whether writes were lost.
@@ -97,8 +97,7 @@ class FILL_LEVEL:
     HISTORY: Final = 75
     """Above this percentage of `maxmemory`, the oldest task history is deleted.
 
-    From this level on, task results that are None also become candidates for deletion; see
-    `tasks/lib/spare_data`.
+    Stored task results whose value is None may then be deleted too; see `tasks/lib/spare_data`.
     """
     NEARLY_FULL: Final = 85
     """Above this percentage of `maxmemory`, coordq saves memory.
@@ -142,7 +141,10 @@ class STATE:
 
 
 class FLAG:
-    """The flags that end the first line of a task's record. Use a capital letter for a new flag."""
+    """The one-letter flags at the end of the first line of a task's record.
+
+    Use a capital letter for a new flag.
+    """
 
     NONE: Final = "-"
     """The placeholder for an empty set of flags."""
@@ -161,9 +163,12 @@ class FLAG:
     HAS_JOURNAL: Final = "t"
     """The task has a journal, in the key `journal:<id>`."""
     HAS_OUTPUT: Final = "f"
-    """The task has output, or readers that wait for some."""
+    """The task has written output, or a reader is waiting for its output."""
     GOT_OWN_SIGNALS: Final = "N"
-    """Signals were sent to the task's unique key, so `unread-signals:<id>` may exist."""
+    """Signals were sent to the task's unique key.
+
+    The Redis key `unread-signals:<id>` may hold signals that the task has not read yet.
+    """
     HOLDS_PERMITS: Final = "h"
     """The task holds permits of its limits."""
     HAS_PLACE: Final = "O"
@@ -291,7 +296,10 @@ class OPTION:
     LIMITS: Final = "l"
     """The task's limits: `<limit>[:<key>],...`."""
     LIMIT_TEMPLATES: Final = "V"
-    """Limits whose keys a worker has yet to fill from the arguments, as percent-encoded JSON."""
+    """Limits whose keys depend on the task's arguments, as percent-encoded JSON.
+
+    A worker still has to fill in these keys.
+    """
     COST: Final = "C"
     """The units charged to the task's limits when it starts. Defaults to 1."""
     BUDGET: Final = "M"
@@ -307,7 +315,7 @@ class OPTION:
     FALLBACK: Final = "k"
     """The task that runs if this one fails."""
     FALLBACK_FOR: Final = "a"
-    """The ID of the task that this task replaces if that task fails."""
+    """On a fallback task, the ID of the task whose failure triggers the fallback."""
     DELAY_AFTER_PARENTS: Final = "D"
     """How long the task waits after its parents have ended, in milliseconds."""
     WAITS_FOR: Final = "w"
@@ -319,9 +327,10 @@ class OPTION:
     SPAWNED_BY: Final = "S"
     """The task that spawned this task."""
     MESSAGE_CHAIN: Final = "v"
-    """The chain of bus messages that caused the task to be enqueued.
+    """The chain of bus messages that caused the task to be enqueued, used to stop message loops.
 
-    The format is `<channel>,<hops>,<via>,<repliers>`, percent-encoded.
+    The format is `<channel>,<hops>,<via>,<repliers>`, percent-encoded. These are the fields of
+    `MessageChain`.
     """
     DEPTH: Final = "n"
     """The task's spawn depth: its number of ancestors, up to the nearest detached one."""
@@ -332,7 +341,7 @@ class OPTION:
     PLAN: Final = "P"
     """The plan that started the task."""
     PLAN_TASKS: Final = "J"
-    """The tasks of plan items to which this task's spending is charged: `<plan>@<task_id>,...`."""
+    """The task's spending also counts toward these plan items' tasks: `<plan>@<task_id>,...`."""
     MAPPED_ROUTE: Final = "R"
     """The task that a flow's map node runs for each item, as `<name>[@<requirement>]`.
 
@@ -341,19 +350,20 @@ class OPTION:
     OWN_HEADERS: Final = "H"
     """The headers that were set on the task itself, as opposed to its flow's default headers.
 
-    They are stored only until the handler's declared options are applied (see `UNDECLARED`). At
-    that point, they take precedence over the headers that the handler declares.
+    They are stored separately so that they can override the headers that the task's handler
+    declares. The option is removed once the handler's options have been applied; see `UNDECLARED`.
     """
     PARTLY_DECLARED: Final = "L"
-    """The handler's declared options have been applied, except for the unique key or the delay.
+    """Marks a task that has all its handler's declared options except the unique key or delay.
 
     The first worker to claim the task applies the missing options. The value has the same format as
     in `UNDECLARED`.
     """
     UNDECLARED: Final = "G"
-    """The task was enqueued before its name was in the catalog, so it lacks its declared options.
+    """The task does not have the options that its handler declares.
 
-    The value lists the options that the caller set explicitly, or is `-` if there are none.
+    This happens if the task was enqueued before any worker had added its name to the catalog. The
+    value lists the options that the caller set explicitly, or is `-` if there are none.
     """
 
 
@@ -368,7 +378,7 @@ class STATES:
     BLOCKED: Final = "wp"
     """The states in which a task may be waiting for other tasks: waiting and suspended."""
     UNFINISHED: Final = "qrdwp"
-    """Every state of a task that has not ended."""
+    """The letters of all the states in which a task has not yet ended."""
     ALL: Final = "qrsdwpfc"
     """Every state."""
 
@@ -422,8 +432,8 @@ class OUTCOME:
     SET_UNIQUE: Final = "u"
     """The task is requeued with the unique key and delay that its handler declares.
 
-    This uses no attempt. It applies to tasks that were enqueued without these two options; see
-    `OPTION.PARTLY_DECLARED`.
+    This happens if the task was enqueued without these two options; see `OPTION.PARTLY_DECLARED`.
+    It does not use up an attempt.
     """
 
 
@@ -566,10 +576,10 @@ class DUE:
     WAIT_TIMEOUT: Final = "z"
     """The timer that ends a suspended task's wait when its time is up."""
     WAIT_EDGES: Final = "w"
-    """The timer that adds or removes the next batch of edges for a task that waits for many tasks.
+    """The timer that continues adding or removing the edges of a waiting task.
 
-    The waiting task has one dependency edge per awaited task, and one script call handles only a
-    limited number of edges.
+    A task has one dependency edge for each task that it waits for. One script call handles only a
+    limited number of edges, and this timer handles the next batch.
     """
     KEPT_PERMITS: Final = "h"
     """The timer that releases a task's permits if the task is not restarted after a worker crash.
@@ -588,7 +598,7 @@ class DUE:
     PLAN_CHANGE: Final = "n"
     """The timer that wakes the task that runs a plan, because the plan has changed."""
     REMOTE_WAIT: Final = "o"
-    """The timer that polls other shards for whether the tasks that a task waits for have ended.
+    """The timer for a task that waits for tasks on other shards. It asks whether they have ended.
 
     Normally those shards send a notification, but a failover can lose it.
     """
@@ -649,7 +659,7 @@ class EDGE_ON:
 
 
 class EDGE_POLICY:
-    """What happens to a child task if a parent that had to succeed does not succeed."""
+    """What happens to a child task that needs its parent to succeed, if the parent does not."""
 
     FAIL: Final = "f"
     """The child task is cancelled, and its own children inherit the failure."""
@@ -733,15 +743,15 @@ class FLOW_FIELD:
     """The prefixes of fields of HASH `flow:<id>`."""
 
     MERGED: Final = "g:"
-    """Marks a staged batch of tasks as added to the running flow, so that it is added only once.
+    """Records that a batch of tasks was added to a running flow, so it is not added twice.
 
     The field is `g:<staging ID>`, and its value is the number of tasks. See `flows/stage_page`.
     """
     STAGED_EDGES: Final = "e:"
-    """Records that a list of staged edges exists, so that it can be deleted with the flow.
+    """Marks an existing task that is getting edges to new tasks in a running flow.
 
-    The field is `e:<task ID>`. The edges lead from that existing task to tasks that are being added
-    to the running flow; see `flows/stage_page`.
+    The field is `e:<task ID>`. The new edges wait in a temporary list, and this field lets that
+    list be deleted with the flow. See `flows/stage_page`.
     """
 
 
@@ -812,7 +822,7 @@ class CONSUMER:
     """Reserved names of consumers."""
 
     NOBODY: Final = "-"
-    """The placeholder consumer that holds returned entries until they are redelivered."""
+    """The name of a dummy consumer. It owns returned messages until they are redelivered."""
 
 
 class ENTRY_FIELD:
@@ -987,9 +997,9 @@ class BREAKER_FIELD:
     The breaker's time window is split into ten buckets, whose fields are `b0` to `b9`.
     """
     TRIAL: Final = "@"
-    """The deadline of a trial call, which tests whether the circuit breaker can close again.
+    """The prefix of the field that holds the deadline of a trial call.
 
-    The prefix is followed by the call's token.
+    A trial call tests whether the circuit breaker can close again. Its token follows the prefix.
     """
 
 

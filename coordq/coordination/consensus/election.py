@@ -176,7 +176,9 @@ class LeaderObserver:
         """Returns the last winner, unless it has resigned or is known to have lost its lease."""
         asked_at = clock.lease_time()
         register = await scope.read(self.key, stale=stale)
-        if stale:  # Skip the lease check, because a stale read may miss the leader's renewals.
+        # Do not check whether the leader's lease has expired. A stale read may miss recent
+        # renewals, so a live leader could look expired.
+        if stale:
             leader = decode_leader(register, key=self.key)
             return leader if leader.holder else None
         seen = self.observe(register)
@@ -270,11 +272,11 @@ class Election:
         return WaitTimeout(f"{message}. {advice}", holder=leader.holder, lease=leader.lease)
 
     async def _back_off_if_too_slow(self, deadline: float) -> bool:
-        """Handles a win that the store confirmed so slowly that no time is left to renew the lease.
+        """Handles an election win that was confirmed too late to renew the lease in time.
 
-        The first time, the candidate simply tries again. After that, it resigns and pauses to give
-        faster candidates a chance. Otherwise they would mistake its repeated wins for lease
-        renewals, and keep waiting.
+        The first time, the candidate simply tries again. But to other candidates, repeated wins
+        look like lease renewals, so they would keep waiting. From the second time on, this
+        candidate therefore resigns and pauses, to let a faster candidate win.
 
         Returns whether the candidate paused.
         """

@@ -7,8 +7,9 @@ Processes report to Redis when they reach a majority, and one such report keeps 
 A leader reports continuously. A guard contacts etcd only if there is no recent report.
 
 A guard also contacts etcd when the leader announces that etcd's members have changed, to learn the
-new addresses before the old members are gone. It takes the addresses from etcd itself, because a
-forged address in Redis would receive the etcd password.
+new addresses before the old members are gone. The guard asks etcd for these addresses, not Redis.
+An attacker who can write to Redis could otherwise make the guard send the etcd password to a forged
+address.
 """
 
 from __future__ import annotations

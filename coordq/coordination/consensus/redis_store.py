@@ -57,9 +57,9 @@ class RedisStore:
             async with asyncio.timeout(timeout_s):
                 async with self._greeting:
                     if not self._is_greeted:
-                        # Do a dummy read, which fails if the server is unsafe as a consensus store,
-                        # such as a replica. Do so before `greet`, which may write and would wait
-                        # forever on a replica.
+                        # Do a dummy read, which fails if the server is not a safe consensus store,
+                        # for example because it is a replica. This must come before `greet`, whose
+                        # writes would wait forever on a replica.
                         await self._run("consensus/read_register", "", 0, stale=stale)
                         await self._engine.greet()
                         self._is_greeted = True

@@ -104,7 +104,7 @@ class StoreElection(LeaderElection):
         await self._store.close()
 
     async def _follow_voters(self) -> None:
-        """Tracks membership changes, so that the leader announces a current store URL in Redis."""
+        """Watches for added or removed etcd members, to keep the store's URL in Redis current."""
         while True:
             with suppress(CoordqError):  # The election loop already reports the store's errors.
                 status = await self._store.status(timeout_s=TIMEOUT_S)
@@ -239,8 +239,8 @@ class StoreElection(LeaderElection):
         self, term: LeadershipTerm, lease: LeaderLease, shard: int, confirmed: asyncio.Event
     ) -> None:
         confirmed_at = clock.monotonic()
-        # Keep recording the leadership on this shard. Stop and end the term if shard 0 has not
-        # confirmed for a whole lease. Other shards are retried indefinitely.
+        # Keep recording this supervisor as the leader on the shard. On shard 0, give up and end the
+        # term if no attempt has succeeded for a whole lease. On other shards, never give up.
         while shard != 0 or clock.monotonic() - confirmed_at < self._lease_s:
             try:
                 is_confirmed = await self._confirm(lease, shard)
@@ -256,9 +256,9 @@ class StoreElection(LeaderElection):
     async def _confirm(self, lease: LeaderLease, shard: int) -> bool:
         """Records this supervisor as the leader on a shard, and returns whether that succeeded."""
         registered = await self._ask(register_candidate(shard, self._candidate_now()))
-        # The order matters: first learn which Redis server is the primary, and then check the
-        # lease. `confirm_leader` succeeds only on that same server. A former leader therefore
-        # cannot record itself on a server that became the primary after its lease ended.
+        # After a Redis failover, a former leader must not record itself on the new primary. So
+        # check the lease only after learning which server is the primary. `confirm_leader` succeeds
+        # only on that same server.
         left_ms = math.floor(lease.remaining_s * 1000)
         if registered is None or not left_ms:
             return False

@@ -92,7 +92,8 @@ def parse_store_url(text: object) -> StoreURL:
     tls = bool(scheme[1])
     url = StoreURL(_parse_hosts(hosts), username, password, tls, _parse_query(query, tls=tls))
     if url.tls_files:
-        # Load the TLS files now. Later, a missing file would look like an outage.
+        # Load the TLS files now, to report a missing file clearly. During a request, the same error
+        # would look like an outage.
         url.ssl_context()
     return url
 

@@ -55,7 +55,10 @@ REJOINING_MAX: Final = 16
 The number is limited, as in HashiCorp's Serf, because each contact transfers the whole member list.
 """
 SEED_ROUNDS: Final = (0, 1, 8, 32, 128)
-"""A joining client tries its seed addresses in batches: [0:1], then [1:8], and so on."""
+"""The boundaries of the batches in which a joining client tries its seed addresses.
+
+The client tries the first seed alone, then the next seven, and so on.
+"""
 SPREAD_S: Final = 1.0
 """Roughly how long an update takes to reach all members."""
 RELAYED_PER_S: Final = 200
@@ -157,8 +160,8 @@ class LocalMember:
             remote = [
                 peer.address for peer in member.members() if not peer.address.startswith(LOOPBACK)
             ]
-            # Rejoin through the remote members, to get an address that can reach them. This member
-            # is currently bound to a loopback address.
+            # This member is bound to a loopback address, from which it cannot reach members on
+            # other machines. Join again through those members, to get an address that can.
             if remote:
                 member.close()
                 member = cls._join_any(namespace, remote)

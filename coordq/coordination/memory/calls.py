@@ -132,7 +132,7 @@ def add(
         "namespace": entry.namespace,
         "scope": entry.scope,
         "type": entry.type,
-        # -1 and "," tell the script to keep the stored value.
+        # An importance of -1, or tags of ",", tell the script to keep the stored value.
         "importance": -1 if "importance" in kept else entry.importance,
         "tags": "," if "tags" in kept else ",".join(entry.tags),
         "ttl_ms": -1 if "ttl" in kept else validation.ttl_ms(ttl, entry.type),

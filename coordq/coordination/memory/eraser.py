@@ -42,8 +42,8 @@ class MemoryEraser:
             await self._forget_outcome(entry_id)
             call = calls.forget(entry_id)
             existed, version = await self._engine.run(call)
-            # Repeat while the reply is -1, which means that more earlier versions are left to
-            # remove.
+            # One call removes only some of the entry's earlier versions, and returns -1 if any
+            # remain. Repeat until all are gone.
             while existed < 0:
                 existed, version = await self._engine.run(call)
             any_existed |= bool(existed)

@@ -31,10 +31,10 @@ def encode(entry: MemoryEntry) -> str:
 def read(
     lines: Iterable[str | bytes], namespace: str, caller: MemoryCaller
 ) -> list[tuple[str, MemoryEntry]]:
-    """Parses an export into (ID in the line, entry) pairs, with newer versions first.
+    """Parses an export into (exported ID, entry) pairs, with newer versions first.
 
-    The ID in the line differs from the entry's ID if the line was edited. Raises InvalidInput
-    (invalid-memory-entry).
+    An entry's ID is a hash of its content, so it differs from the exported ID if the line was
+    edited. Raises InvalidInput (invalid-memory-entry).
     """
     if isinstance(lines, str | bytes) or not hasattr(lines, "__iter__"):
         message = f"lines is {type(lines).__name__}: give an open file, or a list of lines."

@@ -21,8 +21,8 @@ def memory_counts(root: str) -> str:
 def memory_totals(root: str) -> str:
     """The HASH that holds the totals of the agents' memory.
 
-    `bytes` is the size of the hot and warm entries, and `size` covers all tiers. The other fields
-    are `dropped` and `embedder`.
+    `bytes` is the size of the hot and warm entries, and `size` covers all tiers. `dropped` counts
+    the entries that were deleted to free space. `embedder` names the embedder that clients use.
     """
     return f"{root}memory:totals"
 
@@ -37,7 +37,10 @@ def memory_store(root: str) -> str:
 
 
 def memory_review(root: str) -> str:
-    """The capped ZSET of cold entries used or superseded since being written to the cold store."""
+    """The capped ZSET of cold entries that the leader should review.
+
+    These entries have been used or superseded since they were written to the cold store.
+    """
     return f"{root}memory:review"
 
 

@@ -34,16 +34,20 @@ if TYPE_CHECKING:
 UNUSED_S: Final = 30.0
 CHECK_S: Final = 2.0
 MAINTAIN_S: Final = 60.0
-"""Seconds between full checks of every entry's tier, unless `TierMover.is_due` asks sooner."""
+"""The seconds between checks that every memory entry is in the right tier.
+
+A check runs sooner if the warm tier is too full; see `TierMover.is_due`.
+"""
 PAGE_PAUSE_S: Final = 0.05
 EVENTS_EVERY_S: Final = 0.2
 SETTINGS_EVERY_S: Final = 2.0
 
 
 class MemoryJanitor(LeaderService):
-    """Expires entries, moves them between the tiers, and embeds cold ones.
+    """Expires memory entries, moves them between tiers, and computes embeddings of cold entries.
 
-    It imports and opens nothing until the fleet has a memory entry, or a cold store is configured.
+    The service loads no modules and opens no store until the fleet has a memory entry, or a cold
+    store is configured.
     """
 
     name: ClassVar[str] = "memory-janitor"

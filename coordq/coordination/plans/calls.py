@@ -1,8 +1,8 @@
 """Calls of the scripts in lua/plans, and their replies.
 
 Redis stores a plan as a snapshot and a stream of *deltas*, which are the batches of edits since
-that snapshot. A *trim* closes the stream to new edits, and replaces it with a new snapshot that is
-uploaded in chunks. The period between two trims is a *generation*.
+that snapshot. A *trim* compacts the plan: it closes the stream to new edits, and uploads a new
+snapshot in chunks to replace the stream. The period between two trims is a *generation*.
 """
 
 from __future__ import annotations
@@ -23,7 +23,10 @@ LIST_PAGE: Final = 200
 
 @dataclass(frozen=True, slots=True)
 class PlanInfo(JSONFields):
-    """Metadata of a stored plan. `(generation, deltas)` changes with each edit."""
+    """The metadata of a stored plan.
+
+    The pair of `generation` and `deltas` changes with each edit.
+    """
 
     name: str
     created_ms: int
@@ -74,7 +77,14 @@ class DeltaPage:
     """A reply of plans/exchange."""
 
     status: str
-    """"stored", "read", "trimmed", "lost", "deleted" or "missing"; see lua/plans/exchange.lua."""
+    """The outcome of the call; see lua/plans/exchange.lua.
+
+    - "stored": The caller's edits were appended.
+    - "read": Nothing was appended.
+    - "trimmed": The plan has a different snapshot than the caller's.
+    - "lost": Redis has lost edits that the caller knows about.
+    - "deleted" or "missing": There is no such plan.
+    """
     cursor: PlanCursor
     deltas: Sequence[bytes] = ()
 
@@ -191,7 +201,7 @@ def add_conflicts(cursor: PlanCursor, conflicts: Sequence[tuple[str, str]]) -> C
 
 
 def compare_digest(cursor: PlanCursor, digest: str, by: str) -> Call[bool]:
-    """Checks whether another replica reported a different digest at the same stream position."""
+    """Checks whether two replicas that have read the same edits disagree on the plan's hash."""
     args = (cursor.name, cursor.position, digest, by)
     return Call("plans/compare_digest", cursor.shard, args, bool, is_optional=True)
 

@@ -14,7 +14,10 @@ def plan_deltas(root: str, name: str) -> str:
 
 
 def plan_snapshot(root: str, snapshot_id: str) -> str:
-    """The HASH that holds a plan's snapshot in chunks. It expires unless the plan adopts it."""
+    """The HASH that holds a plan's snapshot in chunks.
+
+    The key expires unless the snapshot becomes the plan's current snapshot.
+    """
     return f"{root}plan-snapshot:{snapshot_id}"
 
 

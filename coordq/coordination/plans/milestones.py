@@ -21,10 +21,12 @@ class PlanMilestone:
     done: int
     """How many of the needed items are done."""
     status: MilestoneStatus
-    """One of reached, on-time, late, open and missed.
+    """One of the following values.
 
-    on-time and late compare the expected time with the target date, and open means that either is
-    unknown. missed means that the date has passed, or a needed item has failed or was cancelled.
+    - "reached": All needed items are done.
+    - "on-time" or "late": The expected time is before or after the target date.
+    - "open": The expected time or the target date is unknown.
+    - "missed": The date has passed, or a needed item has failed or was cancelled.
     """
     by_ms: int = 0
     """The target date in milliseconds since 1970, or 0 if there is none."""

@@ -23,7 +23,8 @@ class PlanChange(JSONFields):
     """The kind of change.
 
     One of `set`, `unset`, `add` and `discard` (labels), `increment` (counters), `splice`
-    (`item.text`), and `conflict` (a write that could not be reapplied after a trim).
+    (`item.text`), and `conflict` (a write that could not be reapplied after the plan was
+    compacted).
     """
     value: Any
     """The value that was written, which depends on `action`.
@@ -56,7 +57,7 @@ class PlanConflict(JSONFields):
 
     - `concurrent-write`: another write to the field, or the removal of the item, was kept.
     - `not-repeated`: the plan was compacted without the write, and the field had changed.
-    - `late-edit`: the edit raced with the start of the task `other`, which does not use it.
+    - `late-edit`: the edit came too late to affect the task `other`, which had just started.
     - `stale-read`: `other`, which the item was based on, has changed or is stale itself.
     - `dependency-cycle`: the items in `kept` wait for each other; the item comes after `other`.
     - `similar`: `other` has nearly the same title.

@@ -49,8 +49,10 @@ class PlanProgress(JSONFields):
     statuses: dict[str, int]
     """How many items have each status."""
     fraction: float
-    """From 0 to 1: the progress of all items, weighted by their estimates. An item without an
-    estimate has the average weight."""
+    """The progress of all items from 0 to 1, weighted by their estimates.
+
+    An item without an estimate has the average weight.
+    """
     expected_ms: int | None
     """The expected end in milliseconds since 1970. None if unknown, or if all items are done."""
     milestones: tuple[PlanMilestone, ...]

@@ -209,8 +209,9 @@ class SharedText(StateHandle):
     def append(self, text: str) -> None:
         """Appends text.
 
-        An append still applies if the plan is compacted before the edit reaches Redis. Other text
-        edits can become conflicts in that case, because their positions may be out of date.
+        Prefer this to an edit at a position. If the plan is compacted before such an edit reaches
+        Redis, its position may be out of date, and it can become a conflict. An append is still
+        applied.
         """
         self._splice(0, 0, text, at_end=True)
 

@@ -15,10 +15,13 @@ from coordq.coordination.plans.model import PlanConflict
 from coordq.fleet.routing.similarity.key_terms import Signature, differs, numbers, signature
 
 THRESHOLD: Final = 0.75
-"""The minimum Jaccard index of two similar titles, ignoring stop words and plural endings."""
+"""The fraction of their words that two titles must share to be similar (Jaccard index).
+
+Stop words and plural endings are ignored.
+"""
 
 _Terms = frozenset[tuple[tuple[str, ...], str]]
-"""The search terms of a title, as (all numbers in the title, word) pairs.
+"""The search terms of a title. Each term pairs all of the title's numbers with one word.
 
 Titles with different numbers thus share no term, so "Step 1" is never compared with "Step 2".
 """
@@ -50,7 +53,10 @@ class SimilarTitles:
         self._similar_terms: dict[_Terms, set[_Terms]] = {}
         """Maps a term set to the other term sets whose similarity to it reaches `THRESHOLD`."""
         self._candidates: set[_Terms] = set()
-        """The term sets that `hints` checks: ever shared by items, or similar to another set."""
+        """The term sets whose titles may be duplicates, so that `hints` must check them.
+
+        A set is added when several items share it, or when it is similar to another set.
+        """
 
     @property
     def mostly_unused(self) -> bool:
@@ -83,9 +89,9 @@ class SimilarTitles:
 
     def _index_terms(self, terms: _Terms) -> None:
         """Indexes a new term set, and links it to similar term sets in both directions."""
-        # Compare only with titles that contain one of this title's rarest words. A similar title
-        # lacks at most the fraction 1 - THRESHOLD of the words, so looking up one word more than
-        # that cannot miss it. This is prefix filtering (Chaudhuri et al., 2006).
+        # To save time, compare only with titles that contain one of this title's rarest words. This
+        # misses no match. For example, if a similar title can lack at most 2 of the words, it must
+        # contain at least one of any 3. This is prefix filtering (Chaudhuri et al., 2006).
         postings = sorted((self._sets_by_term.setdefault(term, set()) for term in terms), key=len)
         for other in set().union(*postings[: int(len(terms) * (1 - THRESHOLD)) + 1]):
             if len(terms & other) >= THRESHOLD * len(terms | other):
@@ -106,7 +112,8 @@ class SimilarTitles:
             originals = self._possible_originals(terms)
             for text, items in self._titles_in_use(terms).items():
                 own = signature(text)
-                # There is always a match, because `originals` includes this title's oldest item.
+                # `next` always finds an item, because `originals` includes the oldest item with
+                # this very title.
                 original = next(item for item, other in originals if not differs(own, other))
                 hints += [self._hint(item, original) for item in items - {original}]
         return sorted(hints, key=lambda hint: hint.item)
@@ -116,9 +123,10 @@ class SimilarTitles:
         return {text: items for text, items in self._items_by_terms[terms].items() if items}
 
     def _possible_originals(self, terms: _Terms) -> list[tuple[str, Signature]]:
-        """Returns the oldest item and the signature of each title with equal or similar terms.
+        """Returns the items of which a title with these terms may be a duplicate, oldest first.
 
-        The list is sorted oldest first.
+        For each title with equal or similar terms, the list has the ID of its oldest item and the
+        title's `signature`.
         """
         signatures = {}
         for related in (terms, *self._similar_terms.get(terms, ())):

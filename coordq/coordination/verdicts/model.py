@@ -44,7 +44,10 @@ A verdict contains the arguments and two copies of the answer, and must fit in a
 DISSENT_BYTES_MAX: Final = 64 * 1024
 DISSENTS_MAX: Final = 256
 _RESERVED_NESTING: Final = 20
-"""Nesting levels reserved for the verdict that wraps an answer, and for flows that pass it on."""
+"""How many levels of JSON nesting an answer must leave unused.
+
+The verdict wraps the answer in further levels, and so does a flow that passes the verdict on.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -74,8 +77,10 @@ class Quorum:
     view_timeout: float = 30
     """With agree="judge", the seconds allowed to produce and judge the first answer.
 
-    After that, the next judge proposes an answer. In both modes, a vote that arrives within this
-    time after the decision counts as late rather than missed.
+    When the time is up, the next judge proposes an answer.
+
+    With any value of `agree`, this time also affects the judges' track records. A vote
+    that arrives within this time after the decision counts as late rather than missed.
     """
     grace: float = 0
     """Seconds to wait for the remaining judges after a decision, to include their dissent."""
@@ -245,9 +250,10 @@ class VerdictRequest:
         task, quorum = read_header(headers)
         if args is None:
             return cls(task, None, quorum)
-        # Reject two reserved argument names. HEADER is used below to pass a task header to the
-        # judges. FROM marks arguments that come from other tasks in a flow, and `verdicts.get` does
-        # not verify the arguments when FROM is present.
+        # Reject two reserved argument names:
+        # - HEADER is used below to pass a task header to the judges.
+        # - FROM marks arguments that come from other tasks in a flow. An argument with this name
+        #   would make `verdicts.get` skip verifying the arguments.
         for name in (ambiguous_values.HEADER, FROM):
             if name in args:
                 raise InvalidArguments(

@@ -79,7 +79,7 @@ class JudgeStreams:
         return verdict_keys.judge_stream(root, self._group, sender).encode()
 
     def follow(self, judges: Iterable[str]) -> None:
-        """Reads the requests and the streams of these judges from now on."""
+        """Sets the judges whose streams are read from now on, besides the workers' requests."""
         senders = {self._key(sender): sender for sender in (WORKERS, *judges)}
         self._positions = {
             key: self._positions.get(key) or _StreamPosition(sender)
@@ -162,7 +162,10 @@ class JudgeStreams:
         return not await self._engine.execute(0, "XRANGE", key, entry_id, "+", "COUNT", 1)
 
     async def _pause_non_streams(self, wanted: dict[bytes, _StreamPosition]) -> None:
-        """Pauses judges whose key is not a stream, since one such key fails the whole XREAD."""
+        """Stops reading from a judge for a while if its Redis key is not a stream.
+
+        One XREAD covers all judges, and a single key of the wrong type would make it fail.
+        """
         for key, position in wanted.items():
             try:
                 await self._engine.execute(0, "XRANGE", key, "0-0", "0-0")
@@ -189,9 +192,10 @@ class JudgeStreams:
                 _pause(position, PAUSE_MAX_S, "it wrote an entry that is too large")
                 return
             elif position.allowance < 0:
-                # The judge has exceeded its rate limit, so stop reading its stream for a while.
-                # Pause for one second per MiB read. This caps the traffic even if the judge gave
-                # its entries future IDs, which makes us read them again after every pause.
+                # The judge has exceeded its rate limit, so stop reading its stream for a while. A
+                # faulty judge can give its entries future timestamps, so that we read them again
+                # after every pause. Pausing for one second per MiB read limits the traffic even
+                # then.
                 read_bytes = sum(len(field) for _, entry in entries for field in entry)
                 pause_s = min(max(2, read_bytes // 2**20), PAUSE_MAX_S)
                 _pause(position, pause_s, "it writes more than its decisions need")

@@ -40,10 +40,10 @@ if TYPE_CHECKING:
 
 R = TypeVar("R")
 CHECK_EVERY_S: Final = 0.05
-"""How often `wait_until_lost` checks whether the term has ended early.
+"""How often `wait_until_lost` checks whether the leader's term has ended early.
 
-The checks detect that the leader resigned or the machine was suspended. The normal expiry of the
-lease is noticed immediately.
+A term ends early if the leader resigns or its machine is suspended. The normal expiry of the lease
+needs no such check, and is noticed immediately.
 """
 
 
@@ -80,7 +80,10 @@ class ConsensusGroup:
         return ConsensusGroup(self._runner, self._address._replace(url=url, prefix=prefix))
 
     def with_timeout(self, timeout: Duration) -> ConsensusGroup:
-        """Returns a view of this group whose requests time out after `timeout` seconds, not 10."""
+        """Returns a view of this group whose requests time out after `timeout` seconds.
+
+        The usual timeout is 10 seconds.
+        """
         timeout_s = arguments.request_seconds(timeout)
         return ConsensusGroup(self._runner, self._address._replace(timeout_s=timeout_s))
 
@@ -138,8 +141,9 @@ class ConsensusGroup:
     def leader(self, name: str, *, stale: bool = False) -> LeaderInfo | None:
         """Returns the latest winner of an election, or None if there is none or it has resigned.
 
-        Clocks of different machines are never compared. A crashed leader is therefore returned
-        until a successor is elected, or until this client has seen no renewal for a whole lease.
+        A crashed leader is still returned until a successor is elected, or until this client has
+        seen no renewal for a whole lease. The time of the last renewal is not used, because it
+        comes from another machine's clock.
 
         Args:
             stale: Accept a possibly outdated answer from a single voter.
@@ -201,8 +205,8 @@ class ConsensusGroup:
         if not callable(function):
             raise InvalidOption(f"{function!r:.60} is not callable: use set().", option="function")
         retries = ConflictRetries(key, self._address.timeout_s)
-        # Retry in this method, so that `function` runs in the caller's thread. In the sync client's
-        # I/O thread, a slow `function` would block other calls.
+        # The retry loop is here so that `function` runs in the caller's thread. If it ran in the
+        # sync client's I/O thread, a slow `function` would block other calls.
         while True:
             entry = self.get(key)
             value = function(entry.value if entry else deepcopy(default))

@@ -53,14 +53,14 @@ from coordq.fleet.topology.calls import get_topology
 T = TypeVar("T")
 TIMEOUT_S: Final = 5.0
 TRIES: Final = 50
-"""How many times a change is attempted before concurrent changes cause a Conflict."""
+"""How often to try a change that collides with other changes, before raising Conflict."""
 
 StoreWork = Callable[[ConsensusStoreProtocol], Coroutine[Any, Any, Any]]
 Edit = Callable[[StoredSettings], StoredSettings]
 """A function that computes new settings from the current settings.
 
-The function may also read the settings from Redis. That copy is at least as recent as the settings
-passed in.
+The function may also read Redis's copy of the settings. `change` refreshes that copy first, so it
+is never older than the function's argument.
 """
 
 
@@ -136,8 +136,9 @@ class FleetStore:
         """
         try:
             if not self._copy(committed):
-                # Redis rejected the copy, so check whether the fleet still uses the store. If that
-                # check fails, assume that Redis has newer settings that include this change.
+                # Redis rejects the copy if it has newer settings, or if the fleet has stopped using
+                # the store. Call `refresh` to find out which. If that raises, assume newer
+                # settings, which already include this change.
                 with suppress(NoMajority, Conflict):
                     return self.refresh() is not None
         except CoordqError as error:
@@ -177,8 +178,8 @@ class FleetStore:
             current = CommittedSettings(store_id, register.version, settings)
             is_copied = binding.store_id and binding.copied == register.version
             if settings != stored:
-                # The result does not matter. Whichever write wins, the next iteration reads the
-                # stored settings and copies them to Redis.
+                # Ignore whether this commit succeeds. Even if another process commits first, the
+                # next iteration reads the stored settings and copies them to Redis.
                 self._commit(settings, register.version)
             elif is_copied or self._copy(current):
                 return current

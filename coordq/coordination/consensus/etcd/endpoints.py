@@ -43,8 +43,8 @@ OTHER_CLUSTER: Final = "it belongs to another etcd cluster"
 class RequestTimeout:
     """An adaptive timeout for etcd requests, normally four times the round-trip time.
 
-    The timeout grows while requests time out, and returns to normal after any successful call.
-    A successful read is enough, because some clients only read, such as a candidate waiting to be
+    The timeout grows while requests time out, and returns to normal after a successful read or
+    write. Reads must count too, because some clients never write, such as a candidate waiting to be
     elected.
     """
 
@@ -139,11 +139,11 @@ class EtcdEndpoints:
         )
 
     async def run_on_any(self, attempt: Callable[[str], Awaitable[T]], *, timeout_s: float) -> T:
-        """Like `run`, but also asks all members in parallel if the current member is slow.
+        """Like `run`, but also asks all etcd members in parallel if the current member is slow.
 
-        Use this for reads that a single member can answer. `run` asks only the current member,
-        which all calls share. During a partition, other failing calls keep changing the current
-        member, so `run` might never ask the reachable member.
+        Use this for reads that a single member can answer. `run` is unreliable for such reads
+        during a partition. All calls share one current member, and each failing call switches to
+        the next. `run` might therefore never ask the one member that is reachable.
         """
 
         async def ask(address: str) -> T:
@@ -242,8 +242,8 @@ class EtcdEndpoints:
                 reply = await self.http.request(address, path, body, needs_leader=needs_leader)
         except TimeoutError:
             self.request_timeout.record_expiry(timeout_s, now=clock.monotonic())
-            # Avoid this member for a while if it could have answered on its own. The timeout then
-            # cannot have been caused by the rest of the cluster.
+            # If the request did not need etcd's leader, only this member can be to blame for the
+            # timeout. Avoid the member for a while.
             if not needs_leader:
                 self._skip_until[address] = clock.monotonic() + SKIP_SILENT_S
             raise EtcdRequestFailed(NO_ANSWER) from None
@@ -253,7 +253,7 @@ class EtcdEndpoints:
         return reply
 
     def check_cluster(self, reply: EtcdJSON) -> None:
-        """Rejects a reply that is not from the cluster that answered first."""
+        """Rejects a reply whose etcd cluster ID differs from the ID in the first reply."""
         header = reply.get("header")
         if not isinstance(header, dict) or "cluster_id" not in header:
             raise EtcdRequestFailed("it is not etcd")

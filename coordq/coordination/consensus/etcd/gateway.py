@@ -164,7 +164,11 @@ class EtcdHTTP:
 
 
 def parse_reply(address: str, text: bytes | str, status: int) -> EtcdJSON:
-    """Parses a reply. Raises EtcdRequestFailed, or a CoordqError if failover cannot help."""
+    """Parses an etcd member's reply.
+
+    For an error reply, raises EtcdRequestFailed if trying another member may help. Otherwise raises
+    a CoordqError.
+    """
     try:
         reply = read_json(text)
     except ValueError:

@@ -213,7 +213,8 @@ class EtcdMembers:
     def _check_known(self, addresses: list[str], members: list[EtcdJSON]) -> None:
         """Raises NotFound for an address that is neither a member nor in the store's URL.
 
-        An address that is only in the URL is accepted, so that removing a member can be repeated.
+        An address that is only in the URL may belong to a member that was already removed.
+        Accepting that address makes it safe to repeat the removal.
         """
         known = set(self._endpoints.url.addresses).union(*map(self._addresses, members))
         if unknown := sorted(set(addresses) - known):
@@ -223,8 +224,9 @@ class EtcdMembers:
             )
 
     async def _add_learner(self, change: _MemberChange, address: str, old: list[EtcdJSON]) -> None:
-        # Fail if the member to replace is unknown. An address from the store's URL is accepted,
-        # because an earlier, interrupted call may already have removed that member.
+        # Fail if the member to replace is not in the cluster. Make an exception if the store's URL
+        # lists its address, because an earlier, interrupted call may already have removed the
+        # member.
         if not (old or change.sent or set(change.old) <= set(self._endpoints.url.addresses)):
             raise NotFound(
                 f"{change.old[0]} is not a voter; see `coordq consensus status`. If it was "

@@ -91,9 +91,11 @@ class EtcdStore:
     async def _linearizable_range(self, request: EtcdJSON, address: str) -> EtcdJSON:
         """Performs a linearizable read.
 
-        Before etcd 3.4.42, 3.5.28 and 3.6.9, ordinary reads can be stale. For these versions, the
-        read is wrapped in a transaction that looks like a write, so etcd orders it in the Raft log.
-        The transaction has no comparison, so the deletion in its failure branch never runs.
+        Before etcd 3.4.42, 3.5.28 and 3.6.9, ordinary reads can be stale. On these versions, the
+        read is disguised as a write, which makes etcd order it in the Raft log.
+
+        The disguise is a transaction with a deletion in its failure branch. The transaction has no
+        condition that could fail, so the deletion never runs.
         """
         version = self._endpoints.versions.get(address, "")
         if grade_etcd_version(version)[0] == "ok":
@@ -152,8 +154,8 @@ class EtcdStore:
             attempt = partial(self._write, key, write, sent)
             register = await self._endpoints.run(attempt, timeout_s=timeout_s)
         except StoreFull:
-            # Do not convert this to OutcomeUnknown. Its message already says that the write may
-            # have been applied.
+            # Raise StoreFull unchanged instead of converting it to OutcomeUnknown. The StoreFull
+            # message already says that the write may have been applied.
             raise
         except CoordqError as error:
             if not sent:
@@ -178,9 +180,9 @@ class EtcdStore:
             guard = await self._cached_or_read(name, version, address)
             revisions[name] = guard.revision if guard.register.version == version else -1
         stored = await self._cached_or_read(key, write.if_version, address)
-        # Retry while the key's revision differs from the revision that the last transaction
-        # expected. If a transaction failed although the revision matched, a condition on another
-        # key (`write.guards`) was not met, and retrying cannot help.
+        # Retry as long as the transaction fails because this key's revision has changed. Stop if it
+        # fails although the revision matched. In that case a condition on another key
+        # (`write.guards`) was not met, so retrying cannot help.
         while stored.revision != revisions.get(key):
             old = stored.register
             if write.guards and not old.version:
@@ -237,8 +239,8 @@ class EtcdStore:
                     asyncio.timeout(deadline - clock.monotonic()) as turn,
                     self._watcher_reads,
                 ):
-                    # The semaphore is acquired, so disable the timeout. The read has its own
-                    # timeout.
+                    # This timeout only limits the wait for the semaphore, so disable it now. The
+                    # read has its own timeout.
                     turn.reschedule(None)
                     reply = await self._endpoints.run(read, timeout_s=deadline - clock.monotonic())
                 register = self._decode(key, reply).register
@@ -285,7 +287,10 @@ class EtcdStore:
         return answer
 
     async def _follow(self, address: str, key: str, version: int, revision: int) -> Register | None:
-        """Watches a key after `revision`. Returns None if the watch ends, as after a compaction."""
+        """Watches a key for changes after `revision`.
+
+        Returns None if etcd ends the watch, for example because it has compacted that revision.
+        """
         http = self._endpoints.http
         request = {"create_request": {"key": _encode_key(key), "start_revision": str(revision + 1)}}
         try:

@@ -27,7 +27,10 @@ from coordq.coordination.consensus.model import Register, decode_value, encode_v
 RING_ROWS: Final = 1_000_000
 """The maximum number of untrimmed batches in a log. This number is part of the stored format."""
 _BOUNDS_FIELDS: Final = ("trimmed_index", "freed_slots", "filled_slots", "trimmed_slots")
-"""The stored names of the fields of `LogBounds`, in order. Existing logs depend on them."""
+"""The names under which the fields of `LogBounds` are stored, in order.
+
+Do not change these names, because existing logs use them.
+"""
 _HEADER: Final = struct.Struct(">4sQQ")
 _MAGIC: Final = b"log1"
 
@@ -53,7 +56,7 @@ class LogBounds(NamedTuple):
     trimmed_index: int = 0
     """Entries up to and including this index can no longer be read."""
     freed_rows: int = 0
-    """The number of rows that trims are known to have deleted. An interrupted trim resumes here."""
+    """The number of rows known to be deleted. An interrupted trim continues from this row."""
     filled_rows: int = 0
     """A lower bound on the number of rows written. New clients search for the end from here."""
     trimmed_rows: int = 0

@@ -44,8 +44,8 @@ PAUSE_COMMITS: Final = 2
 PAUSE_MAX_S: Final = 0.5
 """The longest pause between commits.
 
-After a conflict, a writer pauses after each of its next CONTENDED_COMMITS commits, long enough for
-other writers to make about PAUSE_COMMITS commits.
+After a conflict, a writer gives other writers a turn. It pauses after each of its next
+CONTENDED_COMMITS commits. Each pause lasts about as long as PAUSE_COMMITS commits would take.
 """
 TRIM_PROGRESS_ROWS: Final = 1024
 """A trim saves its progress each time it has freed this many rows."""
@@ -91,7 +91,10 @@ class LogRows:
         return LogRow("trimmed" if row < (await self.read_bounds()).trimmed_rows else "empty")
 
     async def check_unchanged(self, row: int, content: LogRow) -> None:
-        """Raises UnsafeServer (store-replaced) if the row's batch now differs from `content`."""
+        """Rereads a row, and raises UnsafeServer (store-replaced) if it differs from `content`.
+
+        A row that is empty or trimmed does not count as different.
+        """
         key, empty_version = self._locate(row)
         with suppress(NoMajority):
             register = await self._scope.within(RECHECK_S).read(key, stale=True)
@@ -144,8 +147,8 @@ class LogRows:
                 self.end = LogEnd()
         start = self.end.row or (await self.read_bounds()).filled_rows
         previous = None
-        # The last batch is never trimmed. If the search ends at a trimmed batch, the log has grown
-        # in the meantime, so search again.
+        # Search for the log's last batch, which is never trimmed. If the batch that we find has
+        # been trimmed, newer batches must have been appended meanwhile, so search again.
         while True:
             start = await self._search(inf, max(start, self.end.row), self.end.row - 1)
             if start <= self.end.row:
@@ -192,8 +195,8 @@ class LogRows:
             # Count the conflict, but ignore the suggested pause. During a pause, another writer
             # could take the next row as well.
             retries.lost()
-            # Reload the log's bounds. The row is still empty, so the write was rejected by a
-            # condition from `_guards`, and the cached bounds may be stale.
+            # If the row is still empty, no other writer took it, so a condition from `_guards` must
+            # have failed. Reload the log's bounds, because the cached bounds may be stale.
             if state == "empty":
                 await self.read_bounds()
             if state != "filled" or retries.count % SEARCH_AFTER_CONFLICTS == 0:

@@ -78,7 +78,8 @@ class LogWriter:
     async def _next_batch(self) -> list[PendingAppend]:
         """Returns the next batch, after any pause that gives other writers a turn.
 
-        A conditional append skips the pause, because its `if_last_index` would become outdated.
+        An append with `if_last_index` skips the pause, because it would fail if another writer
+        appended first.
         """
         pause_s = self.rows.pause_until - clock.monotonic()
         if pause_s > 0 and self._pending and self._pending[0].if_last_index is None:
@@ -127,7 +128,8 @@ class LogWriter:
     def _fail_overdue(self) -> None:
         """Fails all queued appends whose deadline has passed.
 
-        Otherwise each batch would wait for its own timeout while the store is down.
+        Batches are sent one at a time. If the store is down, this avoids waiting for a separate
+        timeout for each queued batch.
         """
         while self._pending and self._pending[0].deadline <= clock.monotonic():
             self._pending.popleft().finish(

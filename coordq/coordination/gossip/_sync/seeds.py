@@ -14,7 +14,10 @@ from coordq.engine.sync_engine import Engine
 
 
 def find_seeds(engine: Engine, *, limit: int = 1000) -> dict[str, str]:
-    """Returns gossip addresses by name for the `limit` last seen supervisors and workers."""
+    """Returns the gossip addresses of supervisors and workers, keyed by name.
+
+    Only the `limit` most recently seen are included.
+    """
     root = keys.root(engine.namespace, 0)
     addresses = {}
     for index, key_of in ((keys.supervisors, keys.supervisor), (keys.workers, keys.worker)):

@@ -470,9 +470,9 @@ class MemoryAPI(APIBase):
     def embed(self) -> int:
         """Embeds all entries that lack a vector from this embedder, and returns their number.
 
-        Call this after adding many entries or changing the embedder. A search embeds only a few
-        entries, and logs a warning that the rest are matched by words only. Returns 0 if there is
-        no embedder.
+        Call this after adding many entries or changing the embedder. Without this call, each search
+        embeds only a few entries, and warns that the rest are matched by words only. Returns 0 if
+        there is no embedder.
 
         An entry that the embedder rejects is logged and counted, and is found by its words only.
 
@@ -980,8 +980,9 @@ class MemoryAPI(APIBase):
         # links. The IDs can differ, because an edited line gets a new ID and an expired line is
         # skipped.
         stored_as: dict[str | None, str | None] = {}
-        # The IDs of entries that this import created, and whose later versions it also created.
-        # Only these entries may supersede an existing entry, which rules out cycles.
+        # The IDs of the entries that may supersede an entry that is already stored. An entry
+        # qualifies only if this import created it and all its later versions. Its `superseded_by`
+        # links then cannot lead back to the stored entry and form a cycle.
         newer: set[str] = set()
         caller = self._caller()
         parsed = run_in_thread(lambda: json_lines.read(lines, self._memory_namespace, caller))

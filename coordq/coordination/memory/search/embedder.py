@@ -50,9 +50,10 @@ PROBES: Final = ("The deploy failed on Friday.", "Who pays for lunch?", "Invoice
 _PASSAGE: Final = re.compile(
     rb"(?s).{1,500}\Z|.{250,498}(?:[.!?]\s|\n)|.{250,499}\s|.{1,500}(?![\x80-\xbf])"
 )
-"""Matches a passage of up to 500 bytes, which fits into 512 tokens in any writing system.
+"""Matches one passage of a long text, for embedding.
 
-In order of preference, a passage ends at the end of the text, a sentence, a word or a character.
+A passage has up to 500 bytes, so it fits into 512 tokens in any writing system. The text is cut
+after a sentence if possible, or else after a word, or else after a character.
 """
 _NOT_LATIN: Final = re.compile(r"[^\W\x00-\u024f]")
 _log = logging.getLogger("coordq")
@@ -74,7 +75,8 @@ class MemoryEmbedder:
             choice = settings.get("MEMORY_EMBEDDER") or ("semantic" if installed() else "none")
         if not isinstance(choice, str):
             chosen = choose(choice)
-            # `choose` has wrapped a plain function, so set the default similarity threshold.
+            # A plain function has no similarity threshold of its own. If `choose` has wrapped such
+            # a function, give the wrapper the default threshold.
             if chosen is not choice:
                 chosen.threshold = THRESHOLD
             choice = chosen

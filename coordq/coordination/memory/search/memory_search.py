@@ -1,7 +1,7 @@
-"""One search: it collects candidates from each store, ranks them, and lets Redis confirm them.
+"""Runs a memory search: collects candidates from each store, ranks them, and checks them in Redis.
 
-A store's rows may be out of date, since only Redis knows what was just forgotten or superseded. If
-too few candidates are confirmed, the caller collects again, and gets more from each store.
+The check is needed because a store may still return entries that were just forgotten or superseded.
+If too few candidates pass, the caller searches again and asks each store for more.
 """
 
 # This module has a sync twin: run scripts/generate after a change.
@@ -33,9 +33,15 @@ LIMIT_MAX: Final = 1000
 QUERY_TERMS_MAX: Final = 10_000
 """The maximum number of distinct terms in a query. Each term costs a lookup in every store."""
 EXTRA_CANDIDATES: Final = 30
-"""How many candidates beyond the limit each store returns, both by words and by meaning."""
+"""How many candidates each store returns in addition to the search's `limit`.
+
+This applies to both the keyword search and the vector search.
+"""
 CANDIDATES_MAX: Final = 10_000
-"""The maximum number of candidates per store when a search widens to replace stale results."""
+"""The maximum number of candidates that a search requests from one store.
+
+A search requests more candidates when some of its results turn out to be stale.
+"""
 
 
 class MemorySearch:
@@ -127,8 +133,8 @@ class MemorySearch:
                 valid = await engine.run(calls.use(entries, missing, count=False, tiers=self.tiers))
             self._checked.update(entry.id for entry in valid)
             self.found += filter(self.where.accepts, valid)
-            # Search again if an entry no longer matches the filter, because its tags or importance
-            # have changed since it was indexed.
+            # An entry's tags or importance may have changed since it was indexed. If the entry no
+            # longer matches the filter, search again.
             if not all(map(self.where.accepts, valid)):
                 return False
             if len(self.found) == self.limit:

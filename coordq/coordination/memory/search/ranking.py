@@ -38,7 +38,7 @@ _WORD: Final = re.compile(r"[^\W_]+")
 
 
 def with_compounds(text: str) -> str:
-    """Appends each pair of adjacent words joined together, so "config map" finds "ConfigMap"."""
+    """Adds a joined form of each pair of adjacent words, so "config map" finds "ConfigMap"."""
     pairs = pairwise(_WORD.findall(text[:TEXT_MAX].casefold()))
     joined = (first + second for first, second in pairs if first not in STOP_WORDS)
     return " ".join((text, *(word for word in joined if word.isalpha())))
@@ -74,11 +74,10 @@ def rank(text: str, by_words: Sequence[ScoredRows], by_meaning: ScoredRows) -> l
 def _word_scores(terms: Sequence[str], stores: Sequence[ScoredRows]) -> dict[str, float]:
     """Returns how well each row matches the words of the query, from 0 to 1.
 
-    1. Score each row by the trigrams that it shares with the query.
-    2. Add the row's full-text score. Each store has its own scale, so these scores are adjusted to
-    make the store's best full-text score equal its best trigram score.
-    3. Normalize the sums. For example, if no row matches more than 80% of the query, the best row
-    gets 0.8.
+    1. Score each row by the trigrams (three-letter sequences) that it shares with the query.
+    2. Rescale each store's full-text scores, so that its best equals its best trigram score.
+    3. Add each row's two scores.
+    4. Normalize the sums. If no row matches more than 80% of the query, the best row gets 0.8.
     """
     by_trigrams, share = _trigram_scores(terms, {row.id: row for row, _ in chain(*stores)})
     scores: dict[str, float] = {}

@@ -175,8 +175,8 @@ def pack_vector(vectors: Any) -> bytes:
 def split_vector(packed: bytes) -> list[bytes]:
     """Splits the output of `pack_vector` into its individual vectors.
 
-    The number of vectors is not stored. Each vector has length 1, so summing the squares of all
-    values gives the count.
+    The number of vectors is not stored, but can be computed. Each is a unit vector, so the squares
+    of its values sum to 1. The sum of all squares is therefore the number of vectors.
     """
     numbers = read_numbers(packed)
     count = round(math.hypot(*numbers) ** 2) if is_scaled(numbers) else 1

@@ -142,7 +142,9 @@ class _PostgresConnection(psycopg.Connection[Any]):
         try:
             return super().wait(self._with_deadline(gen), *args, **options)
         except TimeoutError:
-            self.close()  # Close the connection instead of rolling back, which would hang too.
+            # The server is not answering, so a rollback would hang too. Close the connection
+            # instead.
+            self.close()
             raise
 
     def _with_deadline(self, operation: Any) -> Any:
@@ -251,7 +253,7 @@ class PostgresStore:
         """Runs a transaction, and retries it if the server had closed the cached connection.
 
         If a transaction fails, the threads that were waiting for the connection raise the same
-        error immediately. Otherwise each thread would wait for its own timeout, one after another.
+        error immediately. This saves them from timing out one after another.
         """
         began = clock.monotonic()
         with self._lock:
@@ -388,7 +390,10 @@ def _forget(db: _PostgresConnection, versions: Mapping[str, int]) -> None:
 def _match(
     db: _PostgresConnection, terms: list[str], where: RowFilter, limit: int
 ) -> list[tuple[MemoryRow, float]]:
-    """Runs a full-text search weighted by inverse document frequency, which `ts_rank` ignores."""
+    """Runs a full-text search in which rare terms weigh more.
+
+    Postgres's `ts_rank` is not used, because it ignores how rare a term is.
+    """
     db.query(_USE_INDEXES)
     condition, values = _condition(where)
     scores = db.query(_MATCH.replace("<condition>", condition), " ".join(terms), *values, limit)

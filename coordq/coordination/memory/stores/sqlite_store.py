@@ -124,7 +124,10 @@ class SQLiteStore:
             return {row.id: row for row in _rows(db, f"id {_IN}", json.dumps([*ids])).values()}
 
     def delete(self, ids: Iterable[str]) -> None:
-        """Deletes rows without writing tombstones, which the warm index does not need."""
+        """Deletes rows without writing tombstones.
+
+        Used by the local search index, which needs none.
+        """
         with self._transaction("IMMEDIATE") as db:
             db.execute(f"DELETE FROM entries WHERE id {_IN}", [json.dumps([*ids])])
 
@@ -164,7 +167,8 @@ class SQLiteStore:
             return []
         with self._transaction() as db:
             cache = self._current_cache(db, embedder, len(vector))
-            # Fetch extra rows to rank exactly, since the cache only estimates cosine similarity.
+            # The cache only estimates the cosine similarity, so fetch a few extra rows and then
+            # rank them exactly.
             wanted = limit + 10
             keys = _nearest_matching_keys(db, cache.estimate(vector), where, wanted)
             rows = _rows(db, f"vector_key {_IN}", json.dumps(keys)).values()
@@ -198,7 +202,10 @@ class SQLiteStore:
 
     @contextmanager
     def paused(self) -> Iterator[None]:
-        """Waits for the running call, closes the file, and lets no call begin within the block."""
+        """Keeps the SQLite file closed within the block.
+
+        It first waits for any running call to finish. New calls wait until the block ends.
+        """
         # There is nothing to pause if this process inherited the store and has not used it yet.
         if self._pid != os.getpid():
             yield
@@ -356,8 +363,8 @@ def _put(db: sqlite3.Connection, row: MemoryRow) -> int:
         return 0
     tags = _SEPARATOR.join(("", *row.tags, ""))
     filtered = (row.type, row.scope, row.namespace, tags, row.importance, row.agreement, row.hidden)
-    # The row keeps its vector, because REPLACE does not fire `delete_parts`, the trigger that
-    # deletes a row's vector.
+    # The row keeps its vector. REPLACE deletes the old row, but does not fire the trigger
+    # `delete_parts`, which would delete the vector too.
     n = db.execute(
         "REPLACE INTO entries VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
         [n, row.id, row.version, *filtered, embedder, vector_key],
@@ -402,7 +409,7 @@ def _rows(
 ) -> dict[int, MemoryRow]:
     rows = {}
     for n, *columns in db.execute(select + condition, values):
-        # Not strict, because some queries do not select the vector column.
+        # `zip` is not strict, because some queries do not select the vector column.
         fields = dict(zip(ROW_FIELDS, columns, strict=False))
         fields["tags"] = tuple(str(fields["tags"]).split(_SEPARATOR)[1:-1])
         fields["hidden"] = bool(fields["hidden"])

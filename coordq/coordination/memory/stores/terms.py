@@ -21,7 +21,11 @@ _ASCII_TERMS: Final = bytes(byte if chr(byte).isalnum() else 32 for byte in rang
 _ACCENTS: Final = re.compile(
     r"[\xad\u0300-\u036f\u0640\u064b-\u065f\u0670\u200d\ufe00-\ufe0f]|(?=[\u0591-\u05c7])[^\u05be]"
 )
-"""Accents, the optional vowel signs of Arabic and Hebrew, and invisible signs within a word."""
+"""Matches the marks that searches ignore, such as the accent in a decomposed "é".
+
+It also matches the optional vowel signs of Arabic and Hebrew, and invisible characters such as the
+soft hyphen.
+"""
 _VARIANTS: Final = str.maketrans(
     dict(zip("\u0131łøđðħŧæœþ", [*"iloddht", "ae", "oe", "th"], strict=True))
     | dict.fromkeys("\u06cc\u0649\u06d2", "\u064a")  # Variants of the Arabic letter yeh.
@@ -29,22 +33,32 @@ _VARIANTS: Final = str.maketrans(
     | {"\u06a9": "\u0643", "\u0671": "\u0627"}  # Variants of the Arabic letters kaf and alef.
     | {chr(zero + digit): str(digit) for zero in (0x660, 0x6F0) for digit in range(10)}
 )
-"""Unifies Latin, Arabic and Persian characters that are typed interchangeably but survive NFKD."""
+"""Maps letters to the plain forms that people often type instead, such as "ø" to "o".
+
+It covers the Latin, Arabic and Persian letters that Unicode normalization (NFKD) leaves unchanged.
+"""
 _ARTICLE: Final = re.compile(
     r"(?<!\S)(?:(?:[\u0648\u0628\u0643\u0641]?\u0627\u0644|\u0644\u0644)(?=\S\S))+"
 )
-"""The Arabic al-, wal-, bal-, kal-, fal- and lil- (Larkey, Ballesteros and Connell, 2007)."""
+"""Matches the Arabic article and its compounds: al-, wal-, bal-, kal-, fal- and lil-.
+
+The list is from Larkey, Ballesteros and Connell (2007).
+"""
 _NAME: Final = re.compile(r"\b(?:[A-Z]{2,}|[Mm]ay|(?<=[\w,] )(?!I\b)[A-Z][a-z]*)\b")
-"""Matches names that may look like stop words, as in "US", "May" and "ask Will"."""
+"""Matches capitalized names that could be mistaken for stop words.
+
+Examples are "US", "May", and the "Will" in "ask Will".
+"""
 _SYLLABLES: Final = r"\u3005-\u3007\u3400-\u9fff\uac00-\ud7af\U00020000-\U0003ffff"
 _SYLLABLE: Final = re.compile(f"[{_SYLLABLES}]")
 """A Chinese character or a Korean syllable, which may be a word on its own."""
 _KANA: Final = re.compile(r"[\u3040-\u30ff]")
 """Matches one Japanese kana. Each kana is also indexed alone, so one-character queries match."""
 _UNSPACED: Final = re.compile(rf"[\u0e00-\u109f\u1780-\u17ff\u3040-\u30ff{_SYLLABLES}]+")
-"""Matches text that is indexed as pairs of characters instead of words, as in Lucene.
+"""Matches text in scripts that are not split into words at spaces, such as Chinese.
 
-This covers Chinese, Korean, kana, Thai, Lao, Tibetan, Burmese and Khmer.
+This text is indexed as pairs of characters, as in Lucene. The pattern also covers Korean, kana,
+Thai, Lao, Tibetan, Burmese and Khmer.
 """
 
 

@@ -1,8 +1,12 @@
 """Moves entries between the warm and the cold tier.
 
-A move first commits the row in the store. Then a script removes the text from Redis, if the entry
-still has the version that was copied. So a mover may die or freeze at any step, and several may
-run at once. A tombstone, in Redis or in the store, rejects any late copy of a forgotten entry.
+An entry becomes cold in two steps:
+
+1. The entry is copied to the cold store.
+2. A script removes its text from Redis, unless the entry has changed since it was copied.
+
+Nothing is lost if a process dies between the steps, or if several processes move the same entry. If
+the entry is forgotten during a move, its tombstone stops the copy from bringing it back.
 """
 
 # This module has a sync twin: run scripts/generate after a change.
@@ -39,9 +43,9 @@ from coordq.engine.call import chunks
 from coordq.errors import CoordqError, RedisFull
 
 CLIENT_BACKOFF_MS: Final = 10_000
-"""How long one client's attempt to make room keeps other clients from trying too.
+"""How long other clients wait before making room, after one client has tried to do so.
 
-The period starts when a client begins moving entries, or finds nothing to evict.
+The period starts when that client begins moving entries, or finds nothing to evict.
 """
 REVIEW_MAX: Final = 1000
 """The maximum number of entries in the ZSET `memory_keys.memory_review`.
@@ -67,9 +71,9 @@ class TierMover:
         self._cold = cold
 
     async def maintain(self) -> None:
-        """Moves recently used entries to the warm tier, and entries of low `strength` to cold.
+        """Moves recently used entries to the warm tier, and the weakest entries to the cold tier.
 
-        The leader calls this periodically.
+        Entries are ranked by `retention.strength`. The leader calls this method periodically.
         """
         sized = await entries_in_redis(self._engine)
         try:
@@ -81,10 +85,10 @@ class TierMover:
         await self._demote(sized)
 
     def is_overdue(self, added: AddedEntry) -> bool:
-        """Returns whether the client that added an entry should make warm entries cold itself.
+        """Returns whether this client should move entries to the cold tier after adding an entry.
 
-        Normally the leader does that. A client steps in when the warm tier is well over its limits,
-        or the memory has nearly used up its share of `maxmemory`.
+        Normally the leading supervisor moves them. A client steps in if the warm tier is well over
+        its limits, or if the agents' memory has nearly used up its share of Redis's `maxmemory`.
         """
         limits = self._cold.limits
         has_too_many = added._warm_entries > 1.1 * limits.warm  # noqa: SLF001
@@ -259,10 +263,14 @@ class TierMover:
     async def _copy(
         self, store: MemoryStoreProtocol, page: Sequence[StoredEntry]
     ) -> tuple[list[str], list[str]]:
-        """Writes entries to the store. Returns the IDs stored and the IDs rejected as forgotten.
+        """Writes entries to the cold store.
 
-        If an entry was superseded by an entry with a TTL, its row omits `superseded_by`. Only Redis
-        records that link, so the row needs no update when the newer entry expires.
+        An entry may be superseded by a newer entry that will expire. Its row then omits
+        `superseded_by`, and only Redis records the link. That way, the row needs no update when the
+        newer entry expires.
+
+        Returns:
+            The IDs of the stored entries, and the IDs of the entries rejected as forgotten.
         """
         successors = [
             stored.entry.superseded_by.encode() for stored in page if stored.entry.superseded_by

@@ -41,8 +41,8 @@ class TierLimits:
 def half_life_ms(entry: MemoryEntry) -> float:
     """Returns how long it takes for an unused entry's `strength` to halve.
 
-    The half-life depends on how often the entry was added or used: one week for once, two weeks for
-    twice, three weeks for four times, and so on.
+    The half-life is one week, plus a week for each doubling of how often the entry was added or
+    used. For example, it is two weeks after two uses, and three weeks after four.
     """
     return HALF_LIFE_MS * (1 + math.log2(max(1, entry.count + entry.uses)))
 
@@ -59,7 +59,7 @@ def strength(entry: MemoryEntry, now_ms: int) -> float:
 
 
 def owner_of(scope: str) -> str:
-    """Returns whose space a scope's entries use: "tenant <name>", or else "the fleet"."""
+    """Returns the owner whose space usage a scope counts toward: "tenant <name>" or "the fleet"."""
     tenant = tenant_of(scope)
     return f"tenant {tenant}" if tenant else "the fleet"
 
@@ -69,9 +69,9 @@ def surplus(
 ) -> list[MemoryEntry]:
     """Returns the entries to remove so that the rest fit `max_entries` and `max_bytes`.
 
-    `sized` pairs each entry with its size in bytes. The tenant that uses the most of the exceeded
-    limit loses entries first, starting with its lowest `strength`. The result is in reverse
-    eviction order.
+    `sized` pairs each entry with its size in bytes. The tenant with the highest usage loses entries
+    first, starting with the entry of lowest `strength`. The entry to evict first comes last in the
+    result.
     """
     in_bytes = list(sized)
     too_large = _entries_over_limit(max_bytes, in_bytes, now_ms)
@@ -98,11 +98,13 @@ def _entries_over_limit(
 def entries_to_evict(
     owner: str, needed: int, amounts: list[tuple[MemoryEntry, int]], now_ms: int
 ) -> list[MemoryEntry]:
-    """Chooses entries to evict so that `owner` can add `needed` more to a full memory.
+    """Chooses entries to evict from a full memory, so that the tenant `owner` can add more.
 
-    For fairness, an entry is evicted only if its owner still holds at least as much as `owner`
-    afterwards. If possible, an extra 1% of the total is freed, so that the next few adds need no
-    scan. Returns [] if not enough can be freed.
+    `needed` is the amount of space that `owner` needs. For fairness, another tenant loses an entry
+    only if that tenant still uses at least as much space as `owner` afterwards.
+
+    If possible, an extra 1% of the total is freed, so that the next few additions need no eviction.
+    Returns [] if not enough can be freed.
     """
     own = sum(amount for entry, amount in amounts if owner_of(entry.scope) == owner)
     wanted = needed + sum(amount for _, amount in amounts) // 100
@@ -120,7 +122,7 @@ class _EvictionCandidate(NamedTuple):
     entry: MemoryEntry
     amount: int
     held: int
-    """The bytes or entries that the entry's tenant still uses just before this entry is evicted."""
+    """The tenant's usage, in bytes or entries, just before this entry is evicted."""
 
 
 def _eviction_order(

@@ -1,6 +1,6 @@
-"""Computes which workers should give better workers a head start on new tasks.
+"""Decides which agents get a head start on new tasks, based on their track records.
 
-Claims apply the result in lua/agents/lib/claim_preference.lua.
+lua/agents/lib/claim_preference.lua applies the result when a worker claims tasks.
 """
 
 from __future__ import annotations

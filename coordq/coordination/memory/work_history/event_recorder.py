@@ -1,7 +1,8 @@
 """Turns the events of one shard into track records, task summaries and memory entries.
 
-The cursor is stored with the entries, and one script writes both. So a new leader resumes exactly
-where the last one stopped, and a failover of Redis loses both or neither.
+A cursor marks the last recorded event. One script writes the entries and the cursor atomically, so
+a Redis failover loses both or neither. A new leader therefore resumes exactly where the previous
+leader stopped.
 """
 
 # This module has a sync twin: run scripts/generate after a change.

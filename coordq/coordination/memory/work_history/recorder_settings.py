@@ -34,7 +34,7 @@ class RecorderSettings:
     """The event recorder's configuration and its progress through each shard's events."""
 
     rules: list[tuple[int, MemoryRule]]
-    """Pairs of the time in milliseconds when a rule took effect and the rule, sorted by name."""
+    """The rules, sorted by name. Each is paired with the time when it took effect, in ms."""
     head_start_ms: int
     cursors: dict[bytes, bytes]
     """By shard, the position of the last event that was recorded."""
@@ -138,7 +138,7 @@ def record(
 
 
 def forget_summary(task_id: str, version: int | None) -> Call[bool]:
-    """Removes a task's outcome from `memory.past_work`. The call returns whether it was listed.
+    """Removes a task's outcome from `memory.past_work`. The call returns whether it was there.
 
     Args:
         version: The version that the task had when it ended, which identifies the outcome. If None,

@@ -81,7 +81,7 @@ def ended_entry(
 
 
 def record_entry(task: Task, agent: str) -> MemoryEntry:
-    """Builds a transient entry, which is never stored, from the record of an ended task."""
+    """Builds a memory entry that describes an ended task. The entry is never stored."""
     more = {"queue": task.queue, "version": task.version, "at_ms": task.since_ms}
     kind = task.state.value
     text = describe(task.name, kind, task, payloads=True)

@@ -46,9 +46,9 @@ async def summarize(
         for event, agent in events
         if event.kind in OUTCOMES and not event.name.startswith(RESERVED)
     ]
-    # Only the last event per tenant, agent, task name and outcome is kept. If the shard has no
-    # tenants, the earlier events can be dropped right away, without reading their task records to
-    # find the tenant.
+    # Only the last event for each tenant, agent, task name and outcome is kept. Finding an event's
+    # tenant requires reading its task record. If the shard has no tenants, save those reads by
+    # dropping the earlier events now.
     if not unknown_tenant:
         ended = list({(by, event.name, event.kind): (event, by) for event, by in ended}.values())
     root = keys.root(engine.namespace, shard)

@@ -2,7 +2,7 @@
 """An open plan: a local replica that syncs with all other replicas through Redis.
 
 `PlanView` provides the local reads and edits. This module adds the operations that need Redis.
-`_call` runs work on the client's plan thread, where the `Replicator` lives. `_follow` copies the
+`_call` runs work on the background thread that syncs the client's plans. `_follow` copies the
 states of tasks into their items; see `tasks/model.py` for how items and tasks relate.
 """
 
@@ -130,23 +130,24 @@ class Plan(PlanView, APIBase):
     def conflicts(self) -> list[PlanConflict]:  # type: ignore[override, unused-ignore]
         """Syncs, and returns the conflicts that any replica has found: each once, oldest first.
 
-        Redis keeps the newest 1,000, in at most 400 KB, even across trims. Values are truncated to
-        1,000 characters.
+        Redis keeps the newest 1,000, in at most 400 KB, even after the plan is compacted. Values
+        are truncated to 1,000 characters.
 
         Raises:
             CoordqError: The errors of `sync`.
         """
         self._call(self._replicator.catch_up)
-        # Reading the items' tasks detects conflicts of the kind `late-edit`.
+        # Read the items' tasks, to find edits that came too late to affect a task (`late-edit`
+        # conflicts).
         self._call(self._replicator.follower.follow)
         self._call(self._replicator.report_all)
         return storage.read_conflicts(self._engine, self._replicator.exchange.cursor)
 
     def watch(self, timeout: Duration | None = None) -> Iterator[PlanChange]:
-        """Yields the changes made from this call on, here or elsewhere, until the plan is closed.
+        """Yields the changes made from this call on, by any replica, until the plan is closed.
 
-        If changes were trimmed before they arrived, their net effect is yielded. A watcher that is
-        over 10,000 changes behind misses the oldest.
+        If the plan is compacted before some changes arrive, only their net effect is yielded. A
+        watcher that is over 10,000 changes behind misses the oldest.
 
         Args:
             timeout: Stop after this many seconds without a change.
@@ -368,8 +369,8 @@ class Plan(PlanView, APIBase):
 
         with self._replica.lock:
             listed = list(items)
-            # Another agent has beaten this one to an item before. Shuffle, so that the agents do
-            # not all keep racing for the same item.
+            # If another agent has ever won a race against this agent for an item, shuffle the
+            # items. Otherwise the agents would all keep trying the same item first.
             if self._has_lost_a_claim:
                 random.shuffle(listed)
             return sorted(listed, key=rank)
@@ -398,8 +399,8 @@ class Plan(PlanView, APIBase):
                     result = self._tasks.start_task(start, request)
                     task = self._started_task(name, result)
         held = self._tasks.claim(task, me.name, me.lease_ms) if task.is_claim else None
-        # The claim must reach the caller even if updating the item fails. A later refresh updates
-        # the item.
+        # Ignore errors while updating the item, because the caller must still receive its claim. A
+        # later refresh will update the item.
         with suppress(CoordqError):
             self._follow([name])
         return ClaimedTask(self._client, held) if held else None
@@ -418,8 +419,8 @@ class Plan(PlanView, APIBase):
         while True:
             added_by = self._added_by(item)
             self._replicator.check_online()
-            # Send pending edits before reading `order_version`. Sent later, they could change that
-            # version, and Redis would reject the start.
+            # Send pending edits first. Redis starts the item only if `order_version` has not
+            # changed since it was read below, and these edits could change it.
             if self.unsent:
                 self._call(self._replicator.sync)
             order_version = self._tasks.order_version()
@@ -500,17 +501,19 @@ class Plan(PlanView, APIBase):
         self._call(self._replicator.catch_up)
         tasks = self._call(lambda: self._replicator.follower.follow(items))
         if self._replica.unsent:
-            # A rejected write is harmless here, since any replica can copy the task states later.
+            # Send the task states that were just copied into the items. It is harmless if Redis
+            # rejects the write, because any replica can copy the states again later.
             with suppress(ReadOnly, RedisFull):
                 self._call(self._replicator.sync)
         return tasks
 
     def refresh(self) -> None:
-        """Catches up, and gives each started item the status, progress and assignee of its task.
+        """Receives new edits, and copies each task's status, progress and assignee to its item.
 
         This also happens when a plan is opened, and every second while any replica is open. The
-        status is queued, running, blocked, done, failed or cancelled; progress moves in steps of 5.
-        The task overwrites manual edits of the progress, until `detach`.
+        status is queued, running, blocked, done, failed or cancelled. Progress moves in steps of 5
+        percent. Manual edits of an item's progress are overwritten, unless you `detach` the item
+        from its task.
 
         Raises:
             RedisUnreachable: Redis cannot be reached.

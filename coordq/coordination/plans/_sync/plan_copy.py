@@ -80,9 +80,9 @@ def read_copy(engine: Engine, name: str) -> PlanCopy:
         replica = new_replica("reader", stored.snapshot, options.window_ms)
         replica.merge(stored.deltas)
         for item, task in tasks.items():
-            # Look for edits that came too late for the task, but only if the item already refers to
-            # this task. If it does not, the task may be newer than this copy, and the copy's
-            # outdated fields would be mistaken for late edits.
+            # Look for edits that came too late to affect the task, but only if the item has this
+            # task's ID. Any other task may have started after this copy of the plan was read. The
+            # copy's outdated fields would then be mistaken for late edits.
             if replica.generation.item(item).value("task_id") == task.id:
                 replica.add_late_edits(late_edits(replica, task))
             copy_task(replica, item, task)

@@ -23,7 +23,7 @@ from coordq.coordination.plans.crdt.item_state import IN_SNAPSHOT, AppliedWrite
 from coordq.coordination.plans.model import PlanConflict
 
 KEPT_BYTES: Final = 256 * 1024
-"""How much JSON of recent conflicts a snapshot keeps: about 1,400 conflicts with short values."""
+"""The maximum JSON size of the conflicts in a snapshot. About 1,400 small conflicts fit."""
 
 _WriteKey = tuple[str, str, str]
 _ByPeer = dict[int, list[AppliedWrite]]
@@ -122,7 +122,7 @@ class LostWrites:
                 self._check_write(new)
 
     def _check_write(self, new: AppliedWrite) -> None:
-        """Compares a write with the concurrent ones that it competes with, and indexes it."""
+        """Checks a new write for conflicts with concurrent writes, and adds it to the index."""
         item, field, action, _, _ = new.write
         if new.write.removes_item:  # A removal competes with every other write to the item.
             indexes = [self._removals[item]]
@@ -150,9 +150,9 @@ class LostWrites:
         removals = (removal for own in self._removals[kept.write.item].values() for removal in own)
         missed = [removal for removal in removals if not has_seen(kept.position, removal.position)]
         if any(has_seen(lost.position, removal.position) for removal in missed):
-            # The two writes are for different items with the same ID. `lost` was written after the
-            # item had been removed, while `kept` was written for the old item. So `kept` does not
-            # overwrite `lost`.
+            # `kept` does not overwrite `lost`, because the two writes are for different items with
+            # the same ID. `kept` is for an item that was removed, and `lost` was written after that
+            # removal.
             return False
         if lost.write.action != "splice":
             return True
@@ -187,8 +187,8 @@ class LostWrites:
             state = self._generation.item(lost.write.item)
             if state.status_after(lost.task_id or kept_by.removeprefix("task:")):
                 # Report no conflict, because nothing was lost. An agent has overridden the task's
-                # status, and that override is also stored in a separate field (see `rework.py`). It
-                # takes effect no matter which of these two writes wins.
+                # status. The override is also stored in a separate field (see `rework.py`), so it
+                # takes effect whichever write to `status` wins.
                 return
         key = _key(lost)
         if key not in self._pairs:
@@ -201,8 +201,10 @@ class LostWrites:
 def _lost_and_kept(old: AppliedWrite, new: AppliedWrite) -> tuple[AppliedWrite, AppliedWrite]:
     """Returns two concurrent writes as (lost, kept).
 
-    Normally, the write with the later position is kept. However, a write to a field loses to the
-    item's removal, and a partial edit (splice) of the description loses to its replacement.
+    Normally, the write with the later position is kept. There are two exceptions:
+
+    - Removing an item wins over a write to one of its fields.
+    - Replacing a description wins over a partial edit (splice) of that description.
     """
     earlier, later = (old, new) if old.position < new.position else (new, old)
     edits_removed_item = earlier.write.removes_item and later.write.field != "exists"

@@ -55,8 +55,9 @@ def lookup(spans: Iterable[Span]) -> CacheResult:
     missed_peers = set()
     for span in spans:
         edits = _edits.get(span)
-        # After a peer's first cache miss, the caller decodes all of that peer's later operations.
-        # Later hits therefore count as misses, or their edits would appear twice.
+        # Once a peer has had a cache miss, treat all its later ranges as misses too. The caller
+        # decodes everything after the first miss, so returning cached edits as well would duplicate
+        # them.
         if edits is None or span.peer in missed_peers:
             missed_peers.add(span.peer)
             result.misses.append(span)
@@ -74,7 +75,9 @@ def store(misses: Sequence[Span], edits: Iterable[Edit]) -> None:
         edits: All edits in those spans, sorted by position.
     """
     if len(_edits) + len(misses) > SPANS_MAX:
-        _edits.clear()  # Little is lost, since a delta is only looked up just after it arrives.
+        # Empty the full cache. That costs little, because a delta is only looked up just after it
+        # arrives, so old entries are no longer needed.
+        _edits.clear()
     edits_by_peer: dict[int, deque[Edit]] = defaultdict(deque)
     for position, text in edits:
         edits_by_peer[position.peer].append((position, text))

@@ -46,8 +46,8 @@ def extended_order(
     next_counters: dict[int, int] = {}
     graph: dict[str, list[Any]] = {}
     for (peer, counter), (writer, number) in edits.items():
-        # An edit can consist of several loro operations. Its position is that of the last
-        # operation, but loro stores its causal parents with the first.
+        # An edit can consist of several loro operations, and `counter` refers to the last one. Find
+        # the first operation, because that is where loro records which edits this edit follows.
         first_operation = (peer, next_counters.get(peer, 0))
         next_counters[peer] = counter + 1
         operations = parents_by_operation.get(first_operation, ())
@@ -89,8 +89,8 @@ def compare_trimmed(order: bytes, edit: str, other: str) -> CausalRelation:
 def _has(graph: dict[str, list[Any]], edit: _Edit) -> bool:
     """Returns whether the edit was made in the generation that `graph` describes.
 
-    A generation is the set of edits between two snapshots. Edits from newer generations also return
-    True, so the caller must check the newest generation first.
+    A generation is the set of edits between two snapshots. The result can also be True for an edit
+    of a newer generation, so the caller must check the newest generation first.
     """
     writer, number = edit
     if writer not in graph:
@@ -100,9 +100,9 @@ def _has(graph: dict[str, list[Any]], edit: _Edit) -> bool:
 
 
 def _follows(graph: dict[str, list[Any]], later: _Edit, earlier: _Edit) -> bool:
-    """Whether a chain of parents leads from `later` back to `earlier`."""
+    """Returns whether the edit `later` follows the edit `earlier`, directly or indirectly."""
     earlier_writer, earlier_number = earlier
-    visited: dict[str, int] = {}  # how many rows of each writer were followed
+    visited: dict[str, int] = {}  # For each writer, the number of rows already searched.
     stack = [later]
     while stack:
         writer, number = stack.pop()

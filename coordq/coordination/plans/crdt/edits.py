@@ -31,7 +31,10 @@ That field holds the status that an agent set to override the task's status; see
 _SHOWN_MAX: Final = 4096
 
 to_json: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), sort_keys=True).encode
-"""Canonical JSON. It also tells 1, 1.0 and True apart, which `==` does not."""
+"""Encodes a value as canonical JSON.
+
+Unlike `==`, comparing the output tells 1, 1.0 and True apart.
+"""
 
 
 def hash_of(*values: Any, size: int = 8) -> str:
@@ -40,7 +43,7 @@ def hash_of(*values: Any, size: int = 8) -> str:
 
 
 def shortened(value: Any) -> Any:
-    """The value itself, or the start of its JSON if that is long."""
+    """Returns `value` unchanged if it is short, or else the start of its JSON."""
     text = to_json(value)
     return value if len(text) <= _SHOWN_MAX else f"{text[:_SHOWN_MAX]}..."
 
@@ -116,7 +119,7 @@ class PlanEdit(NamedTuple):
 
     @property
     def id(self) -> str:
-        """The edit's ID, which stays the same when the edit is reapplied after a trim."""
+        """The edit's ID, which stays the same when the edit is reapplied after a compaction."""
         return f"{self.writer}#{self.number}"
 
     def text(self) -> str:

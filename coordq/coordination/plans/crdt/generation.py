@@ -58,7 +58,10 @@ def _parse_entry(position: EditPosition, text: str) -> _LogEntry:
 
 
 _parse_entry_cached: Final = lru_cache(maxsize=1024)(_parse_entry)
-"""Replicas in one process receive the same edits and never mutate them, so they share a cache."""
+"""A cached `_parse_entry` that all replicas in the process share.
+
+The replicas of a plan receive the same edits, and never modify the parsed results.
+"""
 
 
 class PlanGeneration:
@@ -147,10 +150,11 @@ class PlanGeneration:
     def first_texts(self, edit: PlanEdit) -> Iterator[tuple[Clock, bytes]]:
         """Yields (clock, delta) pairs that create the loro text objects that `edit` needs.
 
-        A newly set description is stored as a plain string. Its first partial edit (splice) needs a
-        loro text object that contains this string, and the yielded deltas create that object. Merge
-        them before `edit`, and send them with it. Descriptions loaded from the snapshot already
-        have a text object.
+        A newly set description is stored as a plain string. Before it can be edited in part
+        (spliced), the string must be copied into a loro text object. The yielded deltas do that.
+        Merge them before applying `edit`, and send them together with `edit`.
+
+        Descriptions loaded from the snapshot already have a text object.
         """
         for write in edit.writes:
             if write.action != "splice" or write.text_name in self._spliced:
@@ -245,8 +249,8 @@ class PlanGeneration:
         elif not (self.has_edit(edit) and self.has_edit(other)):
             return CausalRelation.UNKNOWN
         elif first or second:
-            # Exactly one edit has a position, which means that it was made after the snapshot. The
-            # other edit is part of the snapshot, so it came first.
+            # Only edits made after the snapshot have a position. The edit without a position is
+            # part of the snapshot, so it came first.
             before = first is None
         else:
             return compare_trimmed(self.base.order, edit, other)

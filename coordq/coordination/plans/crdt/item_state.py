@@ -116,7 +116,7 @@ class ItemState:
 
     @property
     def exists(self) -> bool:
-        """Whether the item is in the plan. A shared value always is."""
+        """Whether the item is in the plan. Always True for a shared value, such as a counter."""
         return "/" in self.name or self.current("exists") is not None
 
     def current(self, field: str) -> AppliedWrite | None:
@@ -125,14 +125,17 @@ class ItemState:
         return last if last and last.write.action == "set" else None
 
     def keys(self, prefix: str) -> list[str]:
-        """Returns the sorted names of set fields that start with `prefix`, minus the prefix."""
+        """Returns the sorted names of the fields that have a value and start with `prefix`.
+
+        The prefix is removed from each name.
+        """
         fields = (
             field for field in self.registers if field.startswith(prefix) and self.current(field)
         )
         return sorted(field.removeprefix(prefix) for field in fields)
 
     def value(self, field: str, default: Any = None) -> Any:
-        """A copy of the value of a field of any kind."""
+        """Returns a copy of a field's current value."""
         if field == "description":
             return self.text
         if field == "labels":
@@ -249,8 +252,9 @@ class ItemState:
         for candidate in writes:
             if candidate.write.adds_item:
                 self.added_by[candidate.edit] = candidate.position
-            # Apply a write only if its author had seen the item's current addition. If the item was
-            # removed and added again, any other write was meant for the old item.
+            # An item can be removed and then added again under the same ID. Apply a write only if
+            # its author had seen the edit that added the current item. Any other write was meant
+            # for the old item.
             if any(
                 candidate.position == added or has_seen(candidate.position, added)
                 for added in self.added_by.values()

@@ -140,7 +140,7 @@ class LoroDocument:
         applied.
         """
         self._last_vector: tuple[EditPosition, Any] | None = None
-        """The last version vector, cached because `has_seen` gets the same edit many times."""
+        """The last computed version vector. `has_seen` is often called repeatedly for one edit."""
         self._rebuild()
         self._start = self.clock()
         self._start_vector = self._doc.oplog_vv
@@ -157,10 +157,11 @@ class LoroDocument:
     def _import_each(self, blobs: Sequence[bytes]) -> tuple[list[Span], Clock]:
         """Imports blobs one by one, because loro's `import_batch` would decode each blob twice.
 
-        Returns:
-            A pair. The first value lists the ranges of operations that were added, and is empty if
-            there are more than SPANS_MAX blobs. The second covers operations that loro postponed
-            because earlier ones are missing: it maps each peer to the counter at which they end.
+        Returns two values:
+
+        - The ranges of operations that were added. The list is empty for more than SPANS_MAX blobs.
+        - A vector clock that marks the end of the postponed operations. loro postpones an operation
+          while an earlier operation is missing.
         """
         spans: list[Span] = []
         ends: Clock = {}
@@ -187,7 +188,7 @@ class LoroDocument:
         return self._doc
 
     def has_seen(self, position: EditPosition, other: EditPosition) -> bool:
-        """Whether an edit was made with knowledge of another one."""
+        """Returns whether the author of the edit at `position` had seen the edit at `other`."""
         if other.lamport >= position.lamport:
             return False
         if self._last_vector is None or self._last_vector[0] != position:
@@ -235,7 +236,10 @@ class LoroDocument:
 
     @_converted_errors()
     def parents(self) -> dict[tuple[int, int], list[tuple[int, int]]]:
-        """Maps each change's (peer, counter) to its direct parent operations from other peers."""
+        """Maps each loro change to the operations of other peers that it directly follows.
+
+        Both changes and operations are identified by (peer, counter).
+        """
         log = from_json(self._doc.export_json_updates(self._start_vector, self._doc.oplog_vv))
 
         def read_id(text: str) -> tuple[int, int]:

@@ -1,6 +1,6 @@
-"""Moves a replica onto a new snapshot after a trim has replaced the plan's edit history.
+"""Moves a replica onto a new snapshot after the plan has been compacted.
 
-A delta is valid only for the snapshot on which it was made, so the replica reapplies its own edits
+An edit is valid only for the snapshot on which it was made, so the replica reapplies its own edits
 that the new snapshot lacks. If another writer has changed a field meanwhile, the write to that
 field becomes a conflict instead. The replica also computes which changes it has missed, so that it
 can notify its watchers.
@@ -19,15 +19,15 @@ from coordq.coordination.plans.crdt.loro_document import Clock
 
 @dataclass(slots=True)
 class OwnEdit:
-    """A local edit, with the data needed to send it and to reapply it after a trim."""
+    """A local edit, with the data needed to send it and to reapply it after a compaction."""
 
     edit: PlanEdit
     preconditions: list[str | None]
     """For each write, a fingerprint of the data that it overwrote. See `precondition`."""
     added_by: dict[str, tuple[str, ...]]
-    """For each edited item, the IDs of the edits that had added it.
+    """For each item that this edit changes, the IDs of the edits that had added the item.
 
-    They reveal whether the item has since been removed and added again.
+    Comparing with the current IDs shows whether the item has since been removed and added again.
     """
     first_texts: Clock
     """The vector clock of the extra operations that must be sent with this edit.
@@ -44,7 +44,10 @@ class OwnEdit:
     counters: tuple[int, int]
     size: int
     sent_in: int | None = None
-    """The generation in which the edit was last sent, whether or not it was acknowledged."""
+    """The plan's generation (its number of compactions) when the edit was last sent.
+
+    It is set even if Redis never acknowledged the edit.
+    """
 
 
 def precondition(state: ItemState, write: FieldWrite) -> str | None:
@@ -98,15 +101,15 @@ def repeated(generation: PlanGeneration, own: OwnEdit, not_removed: set[str]) ->
             same_incarnation and not may_have_arrived and precondition(state, write) == expected
         )
         if write.field == "description" and state.has(write):
-            # The description already has this value. Setting it again would discard the partial
-            # edits that other agents are making to it.
+            # Skip the write, because the description already has this value. Setting it again would
+            # discard the partial edits that other agents are making.
             continue
         if write.field == "description" and write.action != "conflict" and unchanged:
             writes.append(state.description_write(write.action, write.value))
         elif write.adds_item and write.item in not_removed:
-            # This replica removed the item and then added it again, but the removal was not applied
-            # because of a conflict. The item still exists, so skip the addition. Each of the new
-            # fields that differs from the existing item becomes a conflict of its own.
+            # This replica removed the item and added it again, but a conflict prevented the
+            # removal. The item still exists, so skip the addition. If a field of the new item
+            # differs from the existing item's, that field is reported as a separate conflict.
             continue
         elif write.action == "conflict" or state.has(write) or unchanged:
             writes.append(write)

@@ -1,8 +1,10 @@
 """One copy of a plan. It does no I/O, so the caller supplies all data and the time.
 
-`replication/replica_sync.py` drives the replica: it sends what `outgoing` returns and then calls
-`acknowledge`, passes the deltas of others to `merge`, and calls `rebase` when Redis has a new
-snapshot or has lost deltas.
+`replication/replica_sync.py` connects the replica to Redis:
+
+- It sends the edits that `outgoing` returns, and then calls `acknowledge`.
+- It passes the edits of other replicas to `merge`.
+- It calls `rebase` when Redis has a new snapshot or has lost edits.
 """
 
 from __future__ import annotations
@@ -56,7 +58,7 @@ UNSENT_MAX: Final = 100_000
 RECENT_MAX: Final = 10_000
 """The length limit of the buffers of acknowledged edits, unread changes and unread conflicts."""
 RECENT_BYTES: Final = 8 * 1024 * 1024
-"""The maximum JSON size of the acknowledged local edits that are kept across a trim."""
+"""The maximum total JSON size of the acknowledged local edits kept after a compaction."""
 TITLES_PAGE: Final = 100
 """How many titles one conflict check indexes, so that it holds the lock only briefly."""
 
@@ -68,7 +70,7 @@ class OutgoingDelta(NamedTuple):
     upto: int
     edits: int
     reorders: bool = True
-    """Whether the delta may block a ready item, by reopening an item or changing `after`."""
+    """Whether these edits may block a ready item, by reopening or changing its dependencies."""
 
 
 def _copied(conflict: PlanConflict) -> PlanConflict:
@@ -116,7 +118,10 @@ class Replica:
         self._resend: OutgoingDelta | None = None
         """The edits, of any writer, that Redis has lost. They are sent before anything else."""
         self._previous: dict[bytes, bytes] = {}
-        """The previous generation's edits by snapshot ID, kept in case a failover undoes a trim."""
+        """The edits that the last compaction removed, keyed by the previous snapshot's ID.
+
+        A failover may undo the compaction in Redis. These edits are then merged again.
+        """
         self._changes: deque[AppliedWrite] = deque(maxlen=RECENT_MAX)
         self._conflicts: deque[PlanConflict] = deque(maxlen=RECENT_MAX)
         self._reported: dict[str, None] = {}
@@ -149,7 +154,10 @@ class Replica:
         return self._pid != os.getpid()
 
     def check_process(self) -> None:
-        """Raises ClientClosed after a fork, since the copy may be mid-merge and no longer syncs."""
+        """Raises ClientClosed if this process inherited the replica through a fork.
+
+        An inherited replica no longer syncs, and may have been copied in the middle of a merge.
+        """
         if self.is_inherited:
             raise ClientClosed("This plan was opened before a fork. Open it again.")
 
@@ -297,7 +305,7 @@ class Replica:
         )
 
     def outgoing(self) -> OutgoingDelta | None:
-        """The oldest edits without an acknowledgement, as a delta that may be sent repeatedly."""
+        """Returns the oldest unacknowledged edits as one delta, which is safe to resend."""
         with self.lock:
             if self._resend or not self._unsent:
                 return self._resend
@@ -378,8 +386,8 @@ class Replica:
                 self.merge(deltas)
                 known = self.generation.document.clock()
                 if not self._resend:
-                    # Remove the unsent edits from `known`. Below, any edit that is in `known` but
-                    # not in Redis is treated as lost, and Redis cannot have the unsent edits yet.
+                    # The code below treats an edit as lost if it is in `known` but not in Redis.
+                    # Unsent edits cannot be in Redis yet, so remove them from `known`.
                     known |= {own.peer: own.counters[0] for own in reversed(self._unsent)}
                     known |= {peer: 0 for own in self._unsent for peer in own.first_texts}
             else:
@@ -439,7 +447,8 @@ class Replica:
         """Returns the conflicts that this replica has not returned before.
 
         Args:
-            own_items: Saves time by postponing conflicts in which this replica made neither write.
+            own_items: If True, conflicts between two other writers are left for a later call, to
+                save time.
         """
         with self.lock:
             self._collect_conflicts(own_items=own_items)

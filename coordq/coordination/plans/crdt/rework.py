@@ -28,7 +28,7 @@ Each field marks one earlier task's outcome as overridden. Without the field, a 
 could copy that outcome into a reopened item, and make the item look done.
 """
 _NO_TASK: Final = "manual"
-"""The placeholder task ID for reopening an item that was marked done without being started."""
+"""A placeholder task ID, used to reopen an item that was marked done but never had a task."""
 
 
 def rework_writes(
@@ -73,8 +73,9 @@ def _supersedes_task(state: ItemState, old_status: str, new_status: str) -> bool
     if old_status not in {"queued", "running", "blocked"}:
         return True
     is_claim = not state.current("task")
-    # The item's task is only a placeholder that no agent has claimed, so allow any new status
-    # instead of raising Conflict. `is_ended_by_hand` handles done, failed and cancelled.
+    # The item's task is only a placeholder that no agent has claimed, so any new status is allowed.
+    # Return False for done, failed and cancelled, which are handled separately; see
+    # `is_ended_by_hand`.
     if is_claim and old_status == "queued":
         return new_status not in ENDED_STATUSES
     if not is_claim and new_status == "todo":
@@ -114,8 +115,8 @@ def is_too_late(write: FieldWrite, status: str, *, is_claim: bool) -> bool:
         # `plan.claim` rereads those fields on every call.
         return False
     if write.field == "after":
-        # It is too late to add a dependency, but not to remove one. Removal must stay possible so
-        # that old items can be deleted from the plan.
+        # The item has started, so it is too late to add a dependency. Removing a dependency must
+        # stay possible, so that old items can be deleted from the plan.
         return write.is_difference and not set(write.value) <= set(write.observed)
     if write.field == "priority":
         return status == "queued"

@@ -31,7 +31,7 @@ _HEADER: Final = {
 
 @dataclass(frozen=True, slots=True)
 class PlanSnapshot:
-    """The state of a plan at the time of a trim. The defaults describe an empty plan."""
+    """The state of a plan when it was compacted. The defaults describe an empty plan."""
 
     id: bytes = b""
     """A hash of the stored form."""
@@ -41,12 +41,16 @@ class PlanSnapshot:
     writers: dict[str, tuple[int, int]] = field(default_factory=dict)
     """Maps each writer to (its last edit's number, the generation in which that edit arrived)."""
     forgotten: int = -1
-    """The newest generation whose writers may have been dropped from `writers`.
+    """The last generation in which any writer dropped from `writers` made an edit.
 
-    A writer that has made an edit in a later generation is always listed.
+    Snapshots drop long-inactive writers. A writer that has made an edit after this generation is
+    always listed. -1 means that no writer has been dropped.
     """
     readers: list[str] = field(default_factory=list)
-    """The IDs of the items that have `reads`; see `PlanItem.update`."""
+    """The IDs of the items that declare which values they are based on.
+
+    See `reads` in `PlanItem.update`.
+    """
     conflicts: list[PlanConflict] = field(default_factory=list)
     lines: dict[str, bytes] = field(default_factory=dict)
     order: bytes = b""

@@ -40,7 +40,9 @@ class OpenPlans:
         """Loads a plan, and starts its background work."""
         engine = self._engine
         cursor = first_cursor(name, engine.shards)
-        new_replica(me)  # Check the agent name and optional packages before creating the plan.
+        # Create a throwaway replica, so that an invalid agent name or a missing package raises
+        # before the plan is created.
+        new_replica(me)
         if create or wanted.trim_after or wanted.retention_ms:
             options = await engine.run(calls.create(cursor, new_id() if create else "", wanted))
         else:

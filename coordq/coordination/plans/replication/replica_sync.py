@@ -1,9 +1,9 @@
 """The operations by which one replica and Redis exchange edits. They run one at a time.
 
 Edits travel in batches, called deltas, through the plan's Redis stream. A stream that has reached
-its size limit is *sealed*: it accepts no deltas until a replica has *trimmed* it, which replaces it
-with a snapshot. The stream therefore stays bounded without a supervisor, and a trim never races
-against writers.
+its size limit is *sealed*, and accepts no more deltas. A replica then replaces the stream with a
+snapshot, which is called a *trim*. The stream therefore stays bounded without a supervisor, and a
+trim never races against writers.
 
 Each operation may be cancelled at any `await`, because the read cursor and the replica are always
 updated together.
@@ -70,7 +70,10 @@ class ReplicaSync:
                 return
 
     async def send(self) -> None:
-        """Sends one batch of edits, merges new edits, and tries to trim a full stream."""
+        """Sends one batch of local edits to Redis, and merges the edits of other replicas.
+
+        If the plan's stream of edits is full, this also tries to compact the plan.
+        """
         if self.cursor.is_sealed:
             page = await self._engine.run(calls.exchange(self.cursor))
         elif batch := self.replica.outgoing():
@@ -116,10 +119,9 @@ class ReplicaSync:
             of_others: Whether to also store other writers' conflicts, in case those writers died.
         """
         for conflict in self.replica.take_conflicts(own_items=not of_others):
-            # Treat every `late-edit` conflict (an edit that raced with the start of the item's
-            # task) as this replica's own, so that it gets stored. The edit's author cannot be
-            # relied on to store it, since the author may have closed the plan before noticing the
-            # race.
+            # Each replica stores the conflicts that involve its own edits. It also stores every
+            # `late-edit` conflict (an edit that came too late for the item's task), because the
+            # edit's author may have closed the plan without noticing the conflict.
             if self.me in (conflict.kept_by, conflict.lost_by) or conflict.kind == "late-edit":
                 self._own_conflicts[conflict.id] = conflict
             else:
@@ -216,7 +218,11 @@ class ReplicaSync:
         self._stream_bytes = sum(map(len, stored.deltas))
 
     def _record_convergence(self, known: int) -> None:
-        """Records the replication delay of other writers' edits, from log index `known` on."""
+        """Records in a metric how long other writers' edits took to reach this replica.
+
+        Args:
+            known: The index of the first new write in the replica's log.
+        """
         now_ms = clock.redis_now_ms()
         own = f"{self.replica.writer}#"
         made_ms = {write.edit: write.at_ms for write in self.replica.generation.log[known:]}

@@ -39,7 +39,10 @@ RETRY_S: Final = 0.5
 CLOSE_TRIM_S: Final = 10.0
 """How long `close` waits for a running trim, which could hang if Redis is unreachable."""
 DIGEST_SHARE: Final = 0.02
-"""The maximum fraction of time spent comparing digests, which reads the whole plan."""
+"""The maximum fraction of time spent checking that all replicas have the same content.
+
+The check is limited because it reads the whole plan.
+"""
 WATCHED_MAX: Final = 10_000
 _log = logging.getLogger("coordq.plans")
 
@@ -205,10 +208,10 @@ class Replicator:
             self._changed.set()
 
     async def _wait_for_own_trim(self) -> None:
-        """Waits briefly for this replica to finish compacting the plan (a trim).
+        """Waits briefly for this replica to finish compacting the plan.
 
-        No replica can write during a trim, so aborting it would block all writers until the trim's
-        lease expires.
+        No replica can write during a compaction. If this replica abandoned the compaction, all
+        writers would stay blocked until its lease expired.
         """
         if self.exchange.cursor.is_sealed:
             with suppress(TimeoutError):

@@ -136,7 +136,7 @@ def _read_task(shard: int, item: bytes, *row: bytes) -> ItemTask:
 def _read_record(record: bytes) -> _TaskState:
     status = _STATUS_BY_STATE[state_letter(record)]
     words = status_fields(record)
-    if len(words) == 1:  # A new task's status consists of only its state.
+    if len(words) == 1:  # A new task's status line has only one field, the state.
         return _TaskState(status, worker=None)
     since_ms = read_ms(words[StatusField.SINCE_MS])
     worker: str | None = words[StatusField.WORKER]

@@ -26,10 +26,10 @@ _OPTIONS: Final = (
 )
 """The task options that are allowed for an item that agents take with `plan.claim`."""
 _FIELDS: Final = ("assignee", "role", "capabilities", "priority")
-"""The task options that an item must set as its own fields to work with `plan.claim`.
+"""The task options that must be given as item fields if the item is taken with `plan.claim`.
 
-These names are rejected in the item's `options`. `plan.claim` looks only at the fields when it
-chooses an item, so such an option would be silently ignored.
+`plan.claim` chooses items by their fields alone, and would ignore the same values in the item's
+`options`. These names are therefore rejected in `options`.
 """
 _FOR_ONE_SHARD: Final = ("limits", "tenant")
 """The item options that `plan.claim` supports only if the namespace has a single shard.
@@ -69,7 +69,7 @@ def claim_options(item: Mapping[str, Any], shards: int) -> dict[str, Any]:
 
 
 def claim_args(item: Mapping[str, Any], plan: str) -> dict[str, Any]:
-    """Returns the item's `args` with the names of the plan and the item. Raises InvalidOption."""
+    """Returns the item's `args`, plus the plan name and the item ID. Raises InvalidOption."""
     names = {"plan": plan, "item": item["id"]}
     for name in names:
         if name in item["args"]:

@@ -52,17 +52,26 @@ QUIET_S: Final = 0.5
 RUN_MAX_S: Final = 10.0
 """How long the driver runs before it snoozes.
 
-A worker that shuts down waits for its running handlers, so a busy plan must not keep one running
-indefinitely.
+A worker that shuts down waits for its running handlers. Without this limit, the driver of a busy
+plan could delay the shutdown indefinitely.
 """
 SNOOZE_S: Final = 60.0
-"""How often a snoozing driver checks the plan anyway, in case a failover lost its wake-up."""
+"""How long a waiting driver sleeps before it checks the plan without being woken.
+
+The check is a fallback, because a Redis failover can lose the wake-up.
+"""
 TRY_AGAIN_S: Final = 2.0
 STARTS_PER_ROUND: Final = 100
 NAMES_MAX: Final = 10
-"""The driver's error lists at most this many failed items, and as many that can never start."""
+"""How many items the driver's error message lists.
+
+The limit applies separately to failed items and to items that can never start.
+"""
 _WITHOUT_WAITING: Final[dict[str, Any]] = {"on_full_timeout": 0}
-"""Makes a start fail at once on a full queue, since waiting would hold up all other items."""
+"""The enqueue options that make an item's start fail at once if its queue is full.
+
+Waiting for room would hold up all other items.
+"""
 
 _log: Final = logging.getLogger("coordq.worker")
 
@@ -106,9 +115,9 @@ class _PlanDriver:
         await become_driver(self._engine, self._plan.name, self._shard, claim.id, claim.spec)
         changes = 0
         while clock.monotonic() < self._ends_at:
-            # Read the plan's change counter, against which later edits are detected. Once an item
-            # has failed to start, keep the old value. An edit may already have fixed that item, and
-            # rereading the counter would hide that edit.
+            # Read the plan's change counter, to detect later edits. After an item has failed to
+            # start, keep the old count. An agent may already have edited the item to fix it, and
+            # the driver must still notice that edit.
             if not (self._refused or self._queue_full):
                 changes = await self._count_changes()
             order_version = await self._tasks.order_version()
@@ -138,9 +147,8 @@ class _PlanDriver:
         """Reopens the items whose tasks were lost in a failover."""
         plan = self._plan
         began_ms = created_ms(self._ctx.task_id)
-        # Reopen a done item only if its task was created after this driver. Older tasks may be
-        # missing because the plan was restored into an empty Redis, and such a plan must not start
-        # over.
+        # A plan that was restored into an empty Redis lacks all its old tasks, but must not start
+        # over. So reopen a done item only if its lost task was created after this driver.
         with plan._replica.lock:
             items = [
                 item
@@ -155,8 +163,9 @@ class _PlanDriver:
     async def _repeat_unsuccessful(self, outlook: PlanOutlook) -> bool:
         """Reruns failed or cancelled items where allowed. Returns whether any item was rerun.
 
-        A child task of this driver is retried if it was cancelled together with the driver. An item
-        that another caller started is restarted only if `again` is set.
+        - Cancelling a driver also cancels its child tasks. If the driver is then retried, this
+          method retries those children.
+        - An item that another caller started is restarted only if `again` is set.
 
         The driver calls this in every loop iteration, not just at startup. Cancelling takes time,
         so a child may reach the cancelled state only after the driver has been retried.
@@ -252,8 +261,8 @@ class _PlanDriver:
     async def _start(self, fields: dict[str, Any], start: ItemStart) -> None:
         task = await self._plan._start_item(fields, _WITHOUT_WAITING, start)
         if task.id in self._started and not task.created:
-            # Give up on this item, or the driver would start it forever. The item still looks ready
-            # although this run has already started it, which means that its task cannot be read.
+            # This run has already started the item, yet the item still looks ready. So its task
+            # cannot be read. Give up on the item, or the driver would keep starting it forever.
             advice = f"Forget it with `plan.detach({start.item!r})`."
             self._refused[start.item] = f"Its started task cannot be read. {advice}"
         self._started.add(task.id)
@@ -263,9 +272,9 @@ class _PlanDriver:
 
         If the plan does not change, this raises Snooze, and the next change wakes the task.
         """
-        # Snooze immediately if the driver holds a resource that the items' tasks may need. That
-        # resource is either a concurrency permit, or the only thread of a test that runs tasks
-        # inline.
+        # The driver may be holding something that the items' tasks need in order to run: a
+        # concurrency permit, or the only thread of a test that runs tasks inline. If so, snooze at
+        # once to release it.
         holds_permits = getattr(self._ctx._claim, "holds_permits", False)
         is_in_the_way = holds_permits or inline.runner is not None
         quiet_at = clock.monotonic() + (0 if is_in_the_way else QUIET_S)
@@ -297,9 +306,8 @@ class _PlanDriver:
             "since a retry keeps the old arguments and steps. Otherwise fix the causes, and then "
             f"retry these tasks in this order: `coordq retry {' '.join(to_retry)}`."
         )
-        # Fail with TaskFailed, so that increasing a budget can restart the plan. An increase
-        # retries the tasks that exceeded the budget. It also retries their parent, but only if the
-        # parent failed with TaskFailed.
+        # Increasing a budget retries the tasks that exceeded it, and also their parent if it failed
+        # with TaskFailed. Raise TaskFailed here, so that a budget increase restarts the plan.
         raise mark_final(TaskFailed(message, id=self._ctx.task_id, retry_order=to_retry))
 
     async def _start_retention(self, task_ids: list[str], changes: int) -> bool:
@@ -307,8 +315,8 @@ class _PlanDriver:
         claim = self._ctx._claim
         backend = self._ctx._backend
         if claim.spec.parent and backend is not None:
-            # Keep all items' results for the driver's parent task, which may read them later. That
-            # includes the results of items that another task has started.
+            # The task that started this plan may read the items' results later, so stop the results
+            # from expiring. Include the items that another task started.
             valid_ids = [
                 task_id
                 for task_id in task_ids

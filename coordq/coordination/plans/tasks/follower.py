@@ -46,7 +46,10 @@ class TaskFollower:
         self._losses_seen = 0
         self._started: set[str] = set()
         self._due: set[str] = set()
-        """Started items whose task can still change, or that were edited since the last round."""
+        """The started items that the next round must update from their tasks.
+
+        An item is listed if its task can still change, or if it was edited since the last round.
+        """
 
     async def follow_periodically(self) -> None:
         """Copies task states into items, as one round of the background refresh.
@@ -122,9 +125,9 @@ class TaskFollower:
                     # created by `plan.claim`, cancel it. Workers never run placeholders, so it
                     # would stay queued forever.
                     await self.tasks.cancel_claim(task)
-                # Forget the task if its item was removed. A missing item cannot just be late to
-                # arrive: an item reaches Redis before its task starts, and this replica has just
-                # caught up.
+                # Forget the task if its item was removed. If this replica lacks the item, it must
+                # have been removed: an item reaches Redis before its task starts, and we have just
+                # read all edits.
                 if not (self._has_item(task) or self._replica.is_removal_unsent(task.item)):
                     with suppress(RedisFull):
                         await self.tasks.forget(task)

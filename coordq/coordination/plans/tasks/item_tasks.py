@@ -117,8 +117,9 @@ class ItemTasks:
         """
         field = f"detached:{start.item}"
         if await self._engine.execute(self.shard, "HEXISTS", self._tasks_key, field):
-            # Use a random ID. The item had an earlier task, now detached, which already took the
-            # deterministic ID. A task ID must never be reused, even after its task has expired.
+            # Use a random ID. The usual, deterministic ID was given to an earlier task that has
+            # since been detached from the item. A task ID must never be reused, even after its task
+            # has expired.
             return new_id(self.shard)
         return await parent.new_child_id(f"{self.plan} {start}")
 
@@ -189,7 +190,7 @@ class ItemTasks:
     async def cancel_claim(self, task: ItemTask) -> None:
         """Cancels `task` if it is an unfinished placeholder created by `plan.claim`.
 
-        Workers never run placeholder tasks, so no worker would finish it.
+        Workers never run placeholders, so the task would otherwise remain unfinished.
         """
         if task.is_claim and task.status not in ENDED_STATUSES:
             with suppress(TaskNotFound):

@@ -60,8 +60,8 @@ class ItemStart:
     order_version: bytes = field(default=b"", repr=False)
     """The plan's `ItemTasks.order_version`, read before checking that the item is ready to start.
 
-    The version changes when any item is reopened or gets different dependencies. The check may then
-    be outdated, so Redis rejects the start.
+    Another agent may reopen an item or change its dependencies after that check. Either edit
+    changes the version, and Redis then rejects the start.
     """
     has_own_ttl: bool = field(default=False, repr=False)
     """Whether the user chose the task's `result_ttl`, so that its result may outlive the plan."""

@@ -55,7 +55,10 @@ class ItemParent:
                 check_budget(budget, f"Item {item!r}")
 
     def for_child(self, template: TaskTemplate) -> TaskTemplate:
-        """Returns a template that names this parent and its budgets. Raises InvalidInput."""
+        """Returns a copy of a child task's `template` with the parent's ID and budgets added.
+
+        Raises InvalidInput.
+        """
         tenant = self._claim.spec.tenant
         # Require the child task to have its parent's tenant. Any agent can edit an item's options,
         # and could otherwise name another tenant to get at that tenant's memory.
@@ -90,10 +93,10 @@ class ItemParent:
         return replace(spawn, script=call.script)
 
     async def keep_budgets(self) -> None:
-        """Notifies other shards that the new child task uses the budgets that they store.
+        """Stops the budgets that the new child task inherits from being deleted too early.
 
-        The child inherits these budgets from its parent. The notification keeps them from being
-        deleted while the child needs them.
+        A budget may be stored on another shard. This tells that shard that the child needs the
+        budget.
         """
         owners = self._claim.spec.budget_owners(self._claim.id)
         for shard in set(map(shard_of, owners)) - {self._shard}:

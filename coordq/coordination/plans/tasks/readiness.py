@@ -18,7 +18,10 @@ if TYPE_CHECKING:
 
 
 class Blockers:
-    """Finds the items that an item waits for. Results are cached, so discard it after an edit."""
+    """Finds the items that an item waits for.
+
+    An instance caches its results, so create a new instance after the plan is edited.
+    """
 
     def __init__(self, plan: PlanView) -> None:
         self._replica = plan._replica  # noqa: SLF001 - this module is a part of the plan
@@ -52,10 +55,9 @@ class Blockers:
                 if earlier.value("status") == "done":
                     seen.add(earlier.name)
                     pending.append(earlier)
-                # `later` is done, but its dependency `earlier` is not. If `later` has a task,
-                # `earlier` was done when that task started, so it has been reopened. Without a
-                # task, `later` may have been marked done by hand, so check for an explicit
-                # reopening.
+                # `later` is done, but its dependency `earlier` is not. Was `earlier` reopened?
+                # - If `later` has a task, yes: the task could start only after `earlier` was done.
+                # - If not, `later` may have been marked done by hand, so ask `was_reopened`.
                 elif earlier.exists and (later.current("task_id") or was_reopened(earlier)):
                     reopened.add(earlier.name)
         self._reopened[done_item] = reopened

@@ -122,7 +122,7 @@ class Judge:
     async def run(self) -> None:
         """Runs the judge until it is cancelled or its journal fails."""
         await self._use_list(self._list)
-        # No message leaves before the journal has it on disk.
+        # Commit the journal before each send, so that a vote is on disk before other judges see it.
         sending = self._sender.run(before_sending=self._journal.commit)
         loops = list(map(BackgroundTasks.start_awaited, (sending, self._read(), self._maintain())))
         try:
@@ -185,7 +185,10 @@ class Judge:
             self._close(message.decode(errors="replace"))
 
     async def _take_request(self, message: bytes) -> None:
-        """Opens the decision that a worker asks for. Workers repeat requests while they wait."""
+        """Handles a worker's request for a verdict, by opening the decision if it is new.
+
+        A worker repeats its request for as long as it waits.
+        """
         decision = Decision.decode(message, self._list)
         if self.name not in decision.judges:
             return
@@ -219,9 +222,8 @@ class Judge:
         """Carries out the actions that the state machine has returned."""
         decision = opened.machine.decision
         if self._open.get(decision.id) is not opened:
-            # Drop stale actions from a handler or timer that completed after the decision was
-            # closed. If the decision has been reopened, it has a new state machine, so the actions
-            # are still stale.
+            # A handler or timer may complete after its decision was closed. Drop its actions, even
+            # if the decision has since been reopened with a new state machine.
             return
         for record in actions.persist:
             self._journal.add(decision.id, decision.expires_at_ms, record)
@@ -266,8 +268,8 @@ class Judge:
     async def _first_result(self, decision: Decision, judged: bytes | None, result: bytes) -> bytes:
         """Returns the result that this judge first gave for the same task ID and input.
 
-        A worker can open many decisions on one task, and must not be able to retry until it gets
-        the answer that it wants.
+        A dishonest worker could ask about one task repeatedly, until it gets the answer that it
+        wants. Always giving the first result prevents that.
 
         Args:
             decision: The current decision.
@@ -355,7 +357,9 @@ async def _run_judge(
             settings.group,
             file=settings.file,
             operator_public_key=settings.operator_public_key,
-            stale=True,  # Allow a stale read: on older etcd, a fresh one needs write access.
+            # Allow a stale read, because a linearizable read needs write access on older etcd
+            # versions.
+            stale=True,
         )
         published = await read_list()
         journal = stack.enter_context(closing(JudgeJournal(_journal_path(settings, key_file))))
@@ -368,7 +372,9 @@ async def _run_judge(
         # engine/hello, and a judge's Redis user is not allowed to run scripts.
         engine = AsyncEngine(settings.address, redis_timeout_s=REDIS_TIMEOUT_S, name="coordq:judge")
         engine.limit_only_retries(REDIS_TIMEOUT_S)
-        engine.durability.ignore()  # Votes are saved on local disk, so skip Redis's WAIT.
+        # Do not wait for Redis's replicas (WAIT), because votes are already saved on the local
+        # disk.
+        engine.durability.ignore()
         streams = JudgeStreams(await stack.enter_async_context(engine), settings.group)
         handlers = JudgeHandlers(_own_agents(_name_in(latest, key), agents), settings.concurrency)
         stack.push_async_callback(handlers.close)
@@ -415,9 +421,9 @@ async def _stay_registered(engine: AsyncEngine, name: str) -> None:
     profile = make_profile(name, role="judge", ttl=3 * REGISTER_EVERY_S)
     while True:
         try:
-            # A regular agent may be registered under the judge's name. `expected_version=0` avoids
-            # renewing that agent's entry, which would show the agent as online even after its
-            # workers have stopped.
+            # `expected_version=0` lets the judge create or renew its own entry, but no other. A
+            # regular agent may have the same name. Renewing that agent's entry would show it as
+            # online even after its workers have stopped.
             await engine.run(register_agent(name, profile, expected_version=0))
         except (RedisUnreachable, RedisFull) as error:
             _log.debug("judge %s will register later: %s", name, error)

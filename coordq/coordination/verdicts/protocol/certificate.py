@@ -49,9 +49,9 @@ class Certificate:
         You must also check that `decision` has the task, arguments and request id that you expect.
 
         Args:
-            judge_list: A list that you trust, at least as new as the decision's list. Judges that
-                have since left the list or been excluded count as faulty. Verification fails if
-                there are more such signers than the f faults that the decision tolerates.
+            judge_list: A list that you trust, at least as new as the decision's list. A signer that
+                has since been removed or excluded counts as faulty. Verification fails if more
+                signers are faulty than the decision tolerates.
 
         Raises:
             InvalidInput: The certificate is not valid (`invalid-certificate`).

@@ -33,9 +33,10 @@ from coordq.work.flows.similar_agents import diversity_warnings
 
 
 def quorum_size(judges: int) -> int:
-    """Returns the smallest number of votes for which any two quorums share an honest judge.
+    """Returns how many votes make a quorum.
 
-    That is 2f+1 votes of 3f+1 judges, where f judges may lie. Five judges need four votes.
+    This is the smallest number such that any two quorums have an honest judge in common. With 3f+1
+    judges, of whom f may lie, it is 2f+1. Five judges need four votes.
     """
     faults = (judges - 1) // 3
     return (judges + faults) // 2 + 1

@@ -26,7 +26,10 @@ def read_document(data: bytes) -> Any:
 
 
 def exact_fields(document: Any, /, **types: type) -> dict[str, Any]:
-    """Returns a copy of an object that has just these fields and types. Raises ValueError."""
+    """Checks that a JSON object has exactly these fields and types, and returns a copy.
+
+    Raises ValueError if it does not.
+    """
     if not isinstance(document, dict) or document.keys() != types.keys():
         raise ValueError(f"expected an object with the fields {', '.join(types)}")
     for name, kind in types.items():

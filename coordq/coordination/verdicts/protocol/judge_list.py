@@ -365,8 +365,8 @@ def _list_fields(document: Any) -> dict[str, Any]:
     texts = dict.fromkeys(("name", "public_key", "owner", "role", "model"), str)
     judges = (
         JudgeInfo(**exact_fields(judge, **texts, excluded=bool, since_version=int))
-        # Cap the parsing work. Keep one judge over the limit, so that an oversized list still fails
-        # the size check.
+        # Parse at most one judge more than the limit. That bounds the work, and an oversized list
+        # still fails the size check.
         for judge in fields["judges"][: LISTED_MAX + 1]
     )
     return fields | {"judges": tuple(judges)}

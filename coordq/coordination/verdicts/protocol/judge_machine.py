@@ -60,7 +60,7 @@ class JudgeActions:
     run_task: bool = False
     """If true, the caller must run the task and pass the result to `answered`."""
     judge_value: bytes | None = None
-    """Another judge's answer, which the caller must evaluate and then report to `judged`."""
+    """Another judge's answer. The caller must evaluate it, and pass the result to `judged`."""
 
 
 class JudgeMachine:
@@ -87,11 +87,17 @@ class JudgeMachine:
         self._key = key
         self._position = keys.index(key.public_key)
         self._signed: dict[Phase, VoteMessage] = {}
-        """This judge's messages in the current view, by phase. It never signs for past views."""
+        """This judge's messages in the current voting round, by phase.
+
+        Earlier rounds need not be kept, because the judge never votes in them again.
+        """
         self._prepared: VoteMessage | None = None
         """This judge's latest COMMIT, with the value and the PREPARE votes that justify it."""
         self._view_changes: dict[int, VoteMessage] = {}
-        """Each judge's latest proven VIEW_CHANGE for a view where this judge is the primary."""
+        """Each judge's latest verified request to begin a new voting round (a VIEW_CHANGE).
+
+        Only requests for rounds that this judge would lead are kept.
+        """
         self._task: Literal["not-started", "running", "done"] = "not-started"
         self._answer: bytes | None = None
         self._accepts: dict[bytes, bool | None] = {NO_VALUE: True}
@@ -189,14 +195,15 @@ class JudgeMachine:
         return self._task == "done"
 
     def _advance(self, now_ms: int) -> None:
-        """Goes through the phases and views of PBFT as far as the votes so far allow."""
+        """Advances through the steps of the PBFT voting protocol, as far as the votes allow."""
         tally = self.tally
         while not tally.certificate:
             if tally.honest_view > self.view:
                 self._enter_view(tally.honest_view)
             if tally.quorum_view < self.view:
-                # Start this view's timer only once a quorum has entered the view. Otherwise, this
-                # judge could keep timing out and get ever further ahead of the others.
+                # Do not start this voting round's timer until a quorum of judges has reached the
+                # round. Otherwise this judge could time out round after round, and get ever further
+                # ahead of the others.
                 return
             if self._view_ends_ms is None:
                 doublings = min(self.view // (self.decision.faults + 1), _DOUBLINGS_MAX)
@@ -210,13 +217,13 @@ class JudgeMachine:
                 return
             self._enter_view(self.view + 1)
         if Phase.COMMIT not in self._signed or self.view != tally.certificate.view:
-            # This judge sent no COMMIT vote in the deciding round, so other judges may still be
-            # short of a quorum. Send them the certificate, which proves the decision. (A judge that
-            # did send a COMMIT sends the certificate only when another judge lags behind.)
+            # Send the certificate, which proves the decision. This judge sent no COMMIT vote in the
+            # deciding round, so other judges may have too few votes to reach the decision
+            # themselves.
             self._actions.send.append(certificate_message(tally.certificate))
 
     def _view_has_failed(self) -> bool:
-        """Returns whether the current view has already failed, before its timeout."""
+        """Returns whether the current voting round has failed before reaching its timeout."""
         decision = self.decision
         tally = self.tally
         primary = decision.primary(self.view)
@@ -227,7 +234,10 @@ class JudgeMachine:
         return quorum_is_impossible or primary_equivocated or primary_gave_up
 
     def _enter_view(self, view: int) -> None:
-        """Signs a VIEW_CHANGE, which reports the value that this judge prepared last."""
+        """Moves to a new voting round, by signing a VIEW_CHANGE vote.
+
+        The vote reports the last value that this judge saw a quorum accept, if any.
+        """
         vote = SignedVote(Phase.VIEW_CHANGE, self._position, view, NO_VALUE)
         if prepared := self._prepared:
             vote = vote._replace(digest=prepared.vote.digest, prepared_view=prepared.vote.view)
@@ -288,17 +298,17 @@ class JudgeMachine:
         return bool(self.tally.votes(Phase.REJECT, self.view - len(self.decision.judges)))
 
     def _prepare(self) -> None:
-        """Votes for (PREPARE) or against (REJECT) the proposal of the current PBFT view.
+        """Votes for (PREPARE) or against (REJECT) the proposal of the current voting round.
 
-        If the proposed value must be evaluated first, this requests a call of the `@agent.judge`
-        handler instead.
+        If the proposed value has not been evaluated yet, this asks the caller to run the
+        `@agent.judge` handler instead.
         """
         proposal = self.tally.proposals.get(self.view)
         if proposal is None or Phase.PREPARE in self._signed:
             return
         digest = proposal.vote.digest
-        # If a quorum accepted the value in an earlier view, it may already have been decided. So
-        # this judge accepts it without asking its handler.
+        # If a quorum accepted the value in an earlier voting round, the value may already have been
+        # decided. This judge then accepts it without asking its handler.
         was_prepared = len(proposal.proof) > self.decision.quorum
         if was_prepared or proposal.vote.judge == self._position or self._accepts.get(digest):
             self._sign(Phase.PREPARE, digest)
@@ -309,7 +319,7 @@ class JudgeMachine:
             self._sign(Phase.REJECT, digest)
 
     def _commit(self) -> None:
-        """Signs a COMMIT once a quorum has accepted this view's proposal."""
+        """Signs a COMMIT vote once a quorum has accepted the proposal of this voting round."""
         proposal = self.tally.proposals.get(self.view)
         if proposal is None or Phase.COMMIT in self._signed:
             return
@@ -348,8 +358,8 @@ class JudgeMachine:
             self._view_ends_ms = None
             self._collect_view_change(record)
         elif vote.phase is Phase.COMMIT:
-            # Send only the vote. Save the full record with its value and proof, because this judge
-            # must include both if it later sends a VIEW_CHANGE.
+            # Send only the COMMIT vote, but remember its value and proof. This judge must include
+            # both if it later asks for a new voting round with a VIEW_CHANGE.
             self._prepared = record
             message = VoteMessage(record.decision_id, vote)
         ballot_phase, _ = vote.ballot

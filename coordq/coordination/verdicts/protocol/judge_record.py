@@ -31,18 +31,21 @@ class JudgeRecord(JSONFields):
     signed: int = 0
     """Decisions in which the judge voted in time."""
     missed: int = 0
-    """Decisions in which the judge sent no valid message."""
+    """The number of decisions in which the judge sent no valid message."""
     late: int = 0
-    """Decisions that ended before the judge voted. This is normal, since a quorum is enough."""
+    """The number of decisions that ended before the judge voted.
+
+    This is normal, because a decision ends as soon as it has a quorum.
+    """
     bad_signatures: int = 0
-    """Decisions in which the judge sent a forged or malformed message."""
+    """The number of decisions in which the judge sent a forged or malformed message."""
     equivocations: int = 0
     agreed: int = 0
-    """Decisions in which the judge gave or accepted the winning answer."""
+    """The number of decisions in which the judge gave or accepted the winning answer."""
     disagreed: int = 0
-    """Decisions in which the judge gave a different answer or rejected the winning answer."""
+    """The number of decisions in which the judge gave another answer or rejected the winner."""
     failed_proposals: int = 0
-    """Decisions that succeeded only after this judge's turn to propose an answer had failed."""
+    """The number of decisions that succeeded only after this judge's turn to propose had failed."""
 
     @property
     def agreement(self) -> float | None:
@@ -89,9 +92,9 @@ def choose_judges(
     uses_records = sha256(request_id.encode()).digest()[0] % _RETRY_ONE_IN != 0
     if uses_records:
         names.sort(key=lambda name: _failure_tenths(known[name], proposal_weight=0))
-    # Order the chosen judges so that those whose proposals often fail propose last. A judge votes
-    # in every decision, but proposes in only about one of every `needed`. To make the two failure
-    # rates comparable, a failed proposal counts `needed` times.
+    # Judges take turns proposing. Put the judges whose proposals often fail last.
+    # A judge votes in every decision, but with four judges, for example, it proposes in only one of
+    # four. One failed proposal therefore weighs as much as `needed` failed votes.
     chosen = names[:needed]
     chosen.sort(key=lambda name: _failure_tenths(known[name], proposal_weight=needed))
     return tuple(chosen)

@@ -17,13 +17,14 @@ from coordq.coordination.verdicts.protocol.signing_key import (
 JUDGES_MAX: Final = 64
 """The maximum number of judges in one decision."""
 NO_VALUE: Final = bytes(32)
-"""The digest that stands for no value.
+"""The digest that stands for no value. A judge signs it in three cases:
 
-A judge signs it when it has no answer, when it has no prepared value to report in a view change,
-and when it proposes to end the decision without agreement.
+- The judge has no answer.
+- The judge begins a new voting round, and has not seen a quorum accept any value.
+- The judge proposes to end the decision without agreement.
 """
 NEVER: Final = -1
-"""The `prepared_view` of a vote that reports no prepared value."""
+"""The `prepared_view` of a judge that has not seen a quorum accept a value in any round."""
 _VIEW_MAX: Final = 2**30
 _MAGIC: Final = b"cqv1"
 _HEADER: Final = struct.Struct(">4s32sB")  # magic, decision id, number of votes in the proof
@@ -60,12 +61,15 @@ class SignedVote(NamedTuple):
     view: int
     digest: bytes
     prepared_view: int = NEVER
-    """For a VIEW_CHANGE, the latest view in which the judge prepared the value with `digest`."""
+    """The latest voting round in which the judge saw a quorum accept the value with `digest`.
+
+    Only a VIEW_CHANGE vote sets this field.
+    """
     signature: bytes = b""
 
     @property
     def ballot(self) -> tuple[Phase, int]:
-        """The vote's (phase, view) pair. An honest judge casts at most one vote per ballot.
+        """The vote's phase and view (voting round). An honest judge votes at most once per ballot.
 
         A REJECT vote has the same ballot as a PREPARE vote, because a judge must not both reject
         and accept a proposal.
@@ -74,7 +78,7 @@ class SignedVote(NamedTuple):
         return phase, self.view
 
     def contradicts(self, other: SignedVote) -> bool:
-        """Returns whether the two votes differ although they are for the same ballot."""
+        """Returns whether the two votes differ although they have the same `ballot`."""
         says_the_same = self[:-1] == other[:-1]  # Compare all fields except the signature.
         return self.ballot == other.ballot and not says_the_same
 
@@ -115,11 +119,11 @@ class VoteMessage(NamedTuple):
     decision_id: str
     vote: SignedVote
     proof: tuple[SignedVote, ...] = ()
-    """The votes that support `vote`.
+    """The votes that support `vote`. They depend on the vote's phase in the PBFT protocol.
 
-    A VIEW_CHANGE carries a quorum of PREPARE votes. A PRE_PREPARE carries a quorum of VIEW_CHANGE
-    votes, plus the proof of the most recently prepared value. A COMMIT or an ANSWER may carry the
-    other votes of a certificate.
+    - VIEW_CHANGE: a quorum of PREPARE votes.
+    - PRE_PREPARE: a quorum of VIEW_CHANGE votes, and the proof of the last prepared value.
+    - COMMIT or ANSWER: optionally, the other votes that complete a verdict's certificate.
     """
     value: bytes | None = None
 

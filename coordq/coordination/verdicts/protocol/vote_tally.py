@@ -25,7 +25,10 @@ from coordq.coordination.verdicts.protocol.messages import (
 )
 
 VIEWS_AHEAD_MAX: Final = 64
-"""Votes more than this many views ahead are dropped, so a faulty judge cannot exhaust memory."""
+"""How many views (voting rounds) ahead a vote may be before it is dropped.
+
+Without this limit, a faulty judge could exhaust memory by voting in many future rounds.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +59,10 @@ class VoteTally:
         self.views = [0] * len(decision.judges)
         """The highest view that each judge has entered."""
         self.honest_view = 0
-        """The highest view reached by f+1 judges, and thus by at least one honest judge."""
+        """The latest view (voting round) that an honest judge is known to have reached.
+
+        At most f judges are faulty, so this is the latest view that f+1 judges have reached.
+        """
         self.quorum_view = 0
         """The highest view that a quorum has reached."""
         self._ballots: dict[tuple[Phase, int], dict[int, SignedVote]] = {}
@@ -89,9 +95,9 @@ class VoteTally:
     def add(self, message: VoteMessage) -> None:
         """Counts a message that is known to be valid."""
         vote = message.vote
-        # Also count the supporting votes that the message carries as proof. Skip those of a
-        # VIEW_CHANGE, which have not been verified: only the judge that leads the next round
-        # verifies them.
+        # Also count the votes that the message carries as proof. Skip the proof of a VIEW_CHANGE
+        # message, because it is still unverified. Only the judge that leads the next voting round
+        # verifies that proof.
         if vote.phase is not Phase.VIEW_CHANGE:
             for supporting in message.proof:
                 self._keep(supporting)
@@ -118,7 +124,11 @@ class VoteTally:
         ]
 
     def proves_prepared(self, view_change: SignedVote, prepares: tuple[SignedVote, ...]) -> bool:
-        """Returns whether `prepares` proves the prepared value that a VIEW_CHANGE reports."""
+        """Returns whether the votes in `prepares` back up a VIEW_CHANGE vote.
+
+        A judge's VIEW_CHANGE may claim that a quorum accepted a value in an earlier voting round.
+        The PREPARE votes of that quorum are the proof.
+        """
         if view_change.prepared_view == NEVER:
             return not prepares
         has_quorum = self.decision.is_quorum(
@@ -132,7 +142,7 @@ class VoteTally:
         return len(self._heard) == len(self.decision.judges)
 
     def dissent(self) -> tuple[Dissent, ...]:
-        """Returns the judges' losing answers and proposals, rejections, and failures to answer."""
+        """Returns all dissent: answers and proposals that lost, rejections, and failed answers."""
         decided = self._decided_digest()
         dissent = []
         for vote in self._opinions():
@@ -177,8 +187,8 @@ class VoteTally:
     def _opinions(self) -> list[SignedVote]:
         """Returns the votes that state an opinion: answers, proposals, acceptances and rejections.
 
-        Votes for rounds beyond `honest_view` are omitted, since they may all come from faulty
-        judges.
+        `honest_view` is the latest voting round that an honest judge is known to have reached.
+        Votes for later rounds are omitted, since they may all come from faulty judges.
         """
         reached = (
             ballot for (_, view), ballot in self._ballots.items() if view <= self.honest_view
@@ -234,8 +244,8 @@ class VoteTally:
     def _keep(self, vote: SignedVote) -> bool:
         """Stores a vote whose signature has been verified.
 
-        Returns True if the vote was stored as its judge's first vote in that ballot; see
-        `SignedVote.ballot`.
+        Returns True if the vote was stored, and is the judge's first vote in that phase and view
+        (voting round).
         """
         decision = self.decision
         name = decision.judges[vote.judge]
@@ -257,7 +267,7 @@ class VoteTally:
         return first is vote
 
     def _check_end(self, vote: SignedVote) -> None:
-        """Ends the decision if the vote's value has a quorum, or if no answer can still get one."""
+        """Ends the decision if this value has a quorum, or if a quorum has become impossible."""
         decision = self.decision
         equal = self.votes(decision.final_phase, vote.view, vote.digest)
         if len(equal) >= decision.quorum and vote.digest in self._values:

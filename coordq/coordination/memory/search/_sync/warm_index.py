@@ -49,8 +49,8 @@ class WarmIndex:
         all entries are compared instead.
         """
         status, cursor, ids = self._engine.run(calls.read_changes(self._cursor))
-        # Collect all changed IDs before reading any entry. That keeps this loop fast enough to
-        # catch up with busy writers.
+        # Collect all changed IDs first, and read the entries afterwards. Reading entries inside
+        # this loop could make it too slow to ever catch up with busy writers.
         while status == "more":
             status, cursor, more = self._engine.run(calls.read_changes(cursor))
             ids += more
@@ -82,8 +82,8 @@ class WarmIndex:
     def _replace(self, ids: Sequence[str], page: Sequence[StoredEntry]) -> None:
         for tier, versions in self._versions.items():
             if held := [entry_id for entry_id in ids if entry_id in versions]:
-                # Delete the old rows first. `put` ignores a version lower than the stored one, but
-                # after a failover the version in Redis may be lower.
+                # Delete the old rows first. A failover can roll an entry back to an older version,
+                # and `put` would not overwrite a newer row with that version.
                 self.stores[tier].delete(held)
             for entry_id in held:
                 del versions[entry_id]
@@ -112,8 +112,8 @@ class MemoryIndex(APIBase):
     @contextmanager
     def current(self) -> Iterator[WarmIndex]:
         """Locks the index, brings it up to date, and yields it."""
-        # A forked process gets a new index, because another thread may have been updating the old
-        # index during the fork.
+        # Keep one index for each `lock_scope`, so that a forked process gets a new index. Another
+        # thread may have been updating the inherited index during the fork.
         scope = lock_scope()
         lock, index = self._held.get(scope) or self._held.setdefault(
             scope, (Lock(), WarmIndex(self._engine))

@@ -1,8 +1,9 @@
 # Generated from ../event_recorder.py by scripts/generate: do not edit.
 """Turns the events of one shard into track records, task summaries and memory entries.
 
-The cursor is stored with the entries, and one script writes both. So a new leader resumes exactly
-where the last one stopped, and a failover of Redis loses both or neither.
+A cursor marks the last recorded event. One script writes the entries and the cursor atomically, so
+a Redis failover loses both or neither. A new leader therefore resumes exactly where the previous
+leader stopped.
 """
 
 from __future__ import annotations

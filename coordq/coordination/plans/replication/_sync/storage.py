@@ -20,7 +20,10 @@ CONFLICTS_KEPT: Final = 1000
 
 
 def load(engine: Engine, cursor: PlanCursor) -> StoredPlan:
-    """Reads the current generation in pages. Raises NotFound (plan-not-found), UnrecognizedData."""
+    """Reads a plan's snapshot and all later edits, in pages.
+
+    Raises NotFound (plan-not-found) or UnrecognizedData.
+    """
     cursor = PlanCursor(cursor.name, cursor.shard, cursor.id)
     snapshot: bytes | None = None
     deltas: list[bytes] = []
@@ -41,8 +44,8 @@ def load(engine: Engine, cursor: PlanCursor) -> StoredPlan:
         if snapshot is None or len(snapshot) == cursor.snapshot_bytes:
             if cursor.is_at_end:
                 return StoredPlan(cursor, snapshot, deltas)
-        # Part of the snapshot is missing. The status "read" rules out the harmless cause, which is
-        # that another replica has just replaced the snapshot. So the snapshot is damaged.
+        # Part of the snapshot is missing. That is normal if another replica has just replaced the
+        # snapshot, but the status "read" means that it was not replaced. So it must be damaged.
         elif page.status == "read":
             raise UnrecognizedData(
                 f"The snapshot of plan {cursor.name!r} is incomplete. Call `trim()` on a replica "
@@ -51,7 +54,7 @@ def load(engine: Engine, cursor: PlanCursor) -> StoredPlan:
 
 
 def read_options(engine: Engine, cursor: PlanCursor) -> PlanOptions:
-    """Reads the options without a script, so that a Redis user who may not write can do it."""
+    """Reads a plan's options. It uses no script, so it also works for a read-only Redis user."""
     key = plan_keys.plan(keys.root(engine.namespace, cursor.shard), cursor.name)
     stored = engine.execute(cursor.shard, "HMGET", key, "trim_after", "window", "retention")
     return PlanOptions(*map(count_or_zero, stored))
@@ -79,9 +82,8 @@ def store_snapshot(
 ) -> bool:
     """Uploads a snapshot in chunks. Returns whether it has become the plan's current snapshot.
 
-    `conflicts` is the number of conflicts that the caller has stored in Redis. If Redis has fewer,
-    it has lost some in a failover. It then rejects the snapshot, so that the caller can store them
-    again first.
+    `conflicts` is the number of conflicts that the caller has stored in Redis. If a failover has
+    lost some of them, Redis rejects the snapshot. The caller must then store the conflicts again.
     """
     starts = range(0, len(snapshot), CHUNK_BYTES)
     for number, start in enumerate(starts):

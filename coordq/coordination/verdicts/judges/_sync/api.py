@@ -79,9 +79,10 @@ class JudgesAPI:
             group: Each group has its own list. Defaults to "default".
             file: The list's file. By default, COORDQ_JUDGES_FILE, or etcd if that is not set.
             operator_public_key: The key that must have signed the list. By default,
-                COORDQ_OPERATOR_PUBLIC_KEY. If neither is set, a file is trusted. A list in etcd is
-                not, because any worker can write there, so the call raises InvalidSetting, unless
-                this client has checked or changed the list before.
+                COORDQ_OPERATOR_PUBLIC_KEY. The key is optional for a list in a file. It is required
+                for a list in etcd, because any worker can write there. Without the key, the call
+                then raises InvalidSetting, unless this client has checked or changed the list
+                before.
             stale: Accept an answer from one etcd member, and return the newest list seen so far.
 
         Raises:
@@ -91,9 +92,9 @@ class JudgesAPI:
         """
         path = _path(file)
         register = _register(group)
-        # Look up the cached list before reading the store. The list that is read gets rejected as a
-        # rollback if it is older than `known`. If we looked afterwards, a concurrent call could
-        # have cached a newer list, and cause a false alarm.
+        # The stored list is rejected as a rollback if it is older than the cached list. Get the
+        # cached list first, because a concurrent call may cache a newer list while we read the
+        # store. That would cause a false alarm.
         known = self._latest.get((path, group))
         if path:
             stored: JudgeList | None = run_in_thread(lambda: read_judge_list(path))
@@ -262,9 +263,9 @@ class JudgesAPI:
 
         def change_as_operator(stored: JudgeList | None) -> JudgeList:
             old = self._check(stored, group, known)
-            # Verify that the stored list belongs to this operator, even if `change` turns out to be
-            # a no-op. This client trusts the returned list from now on, so a forged list must not
-            # get through.
+            # Verify that the stored judge list belongs to this operator, even if `change` leaves
+            # the list as it is. The client trusts the returned list from now on, so a forged list
+            # must not get through.
             check_operator(old, operator)
             return change(old, operator)
 
@@ -290,7 +291,11 @@ class JudgesAPI:
         known: JudgeList | None,
         operator_public_key: str | None = None,
     ) -> JudgeList:
-        """Returns the list. Raises if it is missing, forged, rolled back or another group's."""
+        """Validates and returns a judge list.
+
+        Raises if the list is missing or forged, is older than a list seen before, or belongs to
+        another group.
+        """
         if stored is None:
             raise NotFound(
                 f"The group {group!r} has no list of judges. `coordq judges create` makes one.",
