@@ -66,8 +66,8 @@ class InvalidSetting(InvalidInput):
 class MissingExtra(InvalidSetting, ImportError):
     """A feature needs an optional package. Install the extra that the message names."""
 
-    # This class extends ImportError, which pydoc and other tools that import every module expect
-    # from a module with a missing dependency.
+    # This class extends ImportError for tools such as pydoc, which import every module. They expect
+    # an ImportError if a module's dependency is missing.
 
 
 class InvalidArguments(InvalidInput):
@@ -244,7 +244,7 @@ class TaskFailed(CoordqError):
 
 
 class AskFailed(CoordqError):
-    """An agent answered the request with an error. Facts: error, by (the sender)."""
+    """An agent answered the request with an error. Facts: error, by (the agent that answered)."""
 
 
 class AnswerRestarted(AskFailed):
@@ -577,7 +577,10 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         ),
     },
 }
-"""The error codes that have no class of their own, with their meanings, grouped by raised class."""
+"""The error codes that have no class of their own.
+
+Maps each exception class to the codes that it is raised with, and to their meanings.
+"""
 _EXIT_CODES: Final = {"invalid-certificate": 1, "invalid-evidence": 1}
 """Exit statuses for the error codes that do not use their class's `exit_code`.
 

@@ -127,7 +127,7 @@ def _why_tls_was_closed(endpoint: Endpoint, error: Exception) -> Exception:
         # read.
         with TLSConnection(**{**endpoint.options, **timeouts})._connect() as connection:  # noqa: SLF001
             connection.recv(512)
-    # The probe shows no reason: the server kept the connection open, or is down.
+    # The server kept the connection open, or is down. Neither explains the original error.
     except (TimeoutError, ConnectionRefusedError):
         return error
     except connection_errors() as alert:
@@ -154,8 +154,8 @@ def _has_tls(endpoint: Endpoint) -> bool:
     try:
         with _connect(endpoint) as connection:
             host = endpoint.options.get("host", "localhost")
-            # Start a TLS handshake while trusting no certificates. A server that uses TLS presents
-            # its certificate, which causes a verification error.
+            # Find out whether the server uses TLS, by starting a handshake that trusts no
+            # certificates. A verification error proves that the server presented a certificate.
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
             context.wrap_socket(connection, server_hostname=host).close()
     except OSError as error:

@@ -29,8 +29,8 @@ RECENT_MS: Final = 24 * 3600 * 1000
 SENDING_MS: Final = 1000
 """The assumed maximum time between creating a task's ID and storing the task.
 
-A missing task is attributed to a data loss even if its ID was created up to this long before the
-lost period began.
+The time in a missing task's ID shows whether the task was stored during a period of lost data. An
+ID created up to this long before that period also counts, as the task may have been stored later.
 """
 ADVICE: Final = (
     "Enqueue missing tasks again, and repeat the approvals, signals and cancellations from that "
@@ -98,13 +98,13 @@ class ClockStep(NamedTuple):
     step_ms: int
     """The size of the jump, which is negative if the clock went backwards."""
     only_heartbeats: bool = False
-    """Whether only heartbeat times still need adjusting for the jump, but not the timers."""
+    """Whether to correct only the stored heartbeat times for the jump, and leave timers alone."""
 
 
 def adopt_redis_time(offset_ms: int) -> None:
-    """Uses Redis's time for new IDs and elapsed times.
+    """Sets coordq's clock in this process to Redis's time.
 
-    `offset_ms` is Redis's time minus `clock.monotonic`.
+    `offset_ms` is Redis's time minus the local monotonic time, in milliseconds.
     """
     if clock.sync_with_redis(int(clock.monotonic() * 1000) + offset_ms, asked_ms=clock.now_ms()):
         allow_earlier_ids()
@@ -123,7 +123,10 @@ class ClockWatch:
         The callback forwards the offset to other local processes.
         """
         self._offsets_ms: dict[int, float] = {}
-        """For each shard, an upper bound on Redis's time minus our monotonic time, as last seen."""
+        """How far each shard's clock was ahead of our monotonic clock at the last check, at most.
+
+        If this offset suddenly grows, Redis's clock has jumped forward.
+        """
 
     def record_time(self, shard: int, now_ms: int, *, sent_s: float) -> None:
         """Checks whether a shard's clock has jumped, given the time `now_ms` in a reply from Redis.
@@ -183,7 +186,10 @@ class LossDetector:
         self._marks: dict[int, int] = {}
         self._losses: dict[int, tuple[DataLoss, ...]] = {}
         self._restarts: dict[int, tuple[DataLoss, ...]] = {}
-        """Each shard's Redis restarts with no sign of data loss, kept to explain missing tasks."""
+        """For each shard, the Redis restarts after which no data loss was detected.
+
+        If a task turns out to be missing, such a restart is offered as a possible cause.
+        """
         self._logged: set[tuple[int, int, str]] = set()
 
     def start_watching(self, shards: int) -> None:
@@ -241,15 +247,17 @@ class LossDetector:
                 self.clock.record_step(shard, *step)
             self._record_reports(shard, reports)
             if missing and not added:
-                # A read-only Redis user cannot store a report of the loss. Keep the lost timestamp
-                # in `_marks`, so that the next check detects the loss again.
+                # Data was lost, but no report was stored, because this Redis user is read-only.
+                # Leave the missing timestamp in `_marks`, so that the next check detects the loss
+                # again.
                 return False
             if confirmed or not is_durable:
                 self._marks[shard] = last
             elif missing or not known:
-                # Make the next check look for the oldest stored timestamp. The newest may not be
-                # replicated yet. A failover could then drop it and cause a false alarm, although no
-                # acknowledged write was lost.
+                # The next check reports a data loss if the timestamp chosen here has disappeared.
+                # Choose the oldest one, because the newest may not be replicated yet. A failover
+                # could drop the newest without losing any acknowledged write, which would cause a
+                # false alarm.
                 self._marks[shard] = first
             return bool(added)
 
@@ -277,12 +285,13 @@ class LossDetector:
                 restarts.append(loss)
                 continue
             losses.append(loss)
-            # Decide whether this process logs the loss. Among workers and supervisors, the script
-            # has picked one (`logger`). A client logs any loss that it was first to detect, since
-            # no worker may be running.
+            # Avoid having every process log the same loss. A worker or supervisor logs it only if
+            # the script chose that process (`logger`). A client logs it if the client was the first
+            # to detect it, because there may be no worker to do so.
             is_ours = logger.decode() == self.process_name if self.process_name else is_new
-            # To log each loss only once, identify it by its start time, since its end time may
-            # change. A loss of all data always starts at 0, so it is identified by its end time.
+            # Identify each loss, so that it is logged only once. Use its start time, because its
+            # end time may still change. Every loss of all data has the start time 0, so use the end
+            # time for those.
             identity = (shard, since_ms or until_ms, kind)
             is_repeat = identity in self._logged and not (is_new and certain)
             if is_ours and not is_repeat:

@@ -1,4 +1,4 @@
-"""The time that a call to Redis has left, and how much of it each wait may take."""
+"""Tracks how much time a Redis call has left, and derives the timeouts of its waits."""
 
 from __future__ import annotations
 

@@ -77,8 +77,8 @@ NEVER_WAIT: Final = frozenset(
         "bus/extend_consumer",
         "bus/extend_visibility",
         "bus/renew_listeners",
-        # Elections need no replicas, since a failover invalidates all earlier leaders anyway. See
-        # lua/lib/epoch.lua.
+        # Election scripts need not wait for replicas. A failover may lose their writes, but it also
+        # invalidates all earlier leaders. See lua/lib/epoch.lua.
         "supervisor/acquire_leadership",
         "supervisor/release_leadership",
         "supervisor/register_candidate",
@@ -92,7 +92,8 @@ NEVER_WAIT: Final = frozenset(
         # The catalog need not wait for replicas, since workers redeclare entries that a failover
         # loses.
         "catalog/get_declarations",
-        # Connecting, and changing the setting, must work without replicas.
+        # These scripts must work while no replica is available, so that a client can still connect
+        # and change the durability setting.
         "engine/check_rights",
         "engine/hello",
         "engine/copy_layout",
@@ -203,7 +204,7 @@ class Durability:
         self.encoder = encoder
         self.is_on = address.wants_durability
         self.stored: bytes | None = None
-        """The setting as it was last read; None if Redis had none."""
+        """The durability setting as last read from Redis, or None if Redis had no such setting."""
         self.shards: defaultdict[int, _ShardReplicas] = defaultdict(_ShardReplicas)
         self.unconfirmed = UnconfirmedCalls()
         self._read_at = -math.inf
@@ -345,8 +346,9 @@ class Confirmation:
         if not has_written and monotonic() - self._answered_at > READER_GRACE_S:
             required = 1
         replicas = self._replicas
-        # If the number of required replicas has grown, this WAIT asked for too few and returned
-        # early. In that case, allow another WAIT before checking the deadline.
+        # Count this WAIT only if it asked for enough replicas. If the required number has just
+        # grown, it may have returned too early, so another WAIT is allowed before the deadline is
+        # checked.
         self._has_waited = replicas.required >= required
         self._confirmed = confirmed
         self.pause_s = 0.0 if has_written else READER_PAUSE_S

@@ -79,8 +79,9 @@ class EngineBase:
 
     def new_confirmation(self, shard: int, deadline: Deadline) -> Confirmation:
         """Begins the wait for the replicas; see `coordq.engine.durability`."""
-        # Limit the wait for replicas even if calls have no deadline (see `limit_only_retries`). The
-        # wait could otherwise last forever. Such a process retries failed calls itself.
+        # After `limit_only_retries`, calls have no deadline, so a wait for replicas could last
+        # forever. Give that wait its own deadline. If it expires, the process retries the call
+        # itself.
         if not self._has_deadlines:
             deadline = Deadline(REPLY_TIMEOUT_S)
         return Confirmation(self.durability, shard, deadline)
@@ -113,14 +114,19 @@ class EngineBase:
             )
 
     def begin_closing(self) -> None:
-        """Makes a closing client's remaining calls share one deadline if Redis is unreachable."""
+        """Starts the deadline for closing the client.
+
+        If Redis is unreachable, all remaining calls share this deadline, instead of each waiting
+        for its own timeout.
+        """
         self._closing = self.new_deadline()
 
     def limit_only_retries(self, seconds: float) -> None:
-        """Limits retries to `seconds`, but never shortens the timeout of a single attempt.
+        """Limits how long calls are retried, without limiting how long one attempt may take.
 
-        This is for processes that retry failed calls themselves. If the limit also applied to
-        single attempts, all their heartbeats would time out while Redis is slow.
+        This is for processes that retry failed calls themselves, and therefore set a short limit.
+        If the limit also cut attempts short, all their heartbeats would time out while Redis is
+        slow.
         """
         self.redis_timeout_s = seconds
         self._has_deadlines = False

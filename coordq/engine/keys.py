@@ -79,7 +79,10 @@ def declaration(root: str, name: str) -> str:
 
 
 def names_to_sweep(root: str) -> str:
-    """The SET of task names whose existing tasks have yet to get their newly declared options."""
+    """The SET of task names with newly declared options.
+
+    A name stays in the set until those options have been applied to its existing tasks.
+    """
     return f"{root}names-to-sweep"
 
 
@@ -97,7 +100,7 @@ def schedules(root: str) -> str:
 
 
 def schedule_paused(root: str, name: str) -> str:
-    """The expiring STRING that records that a schedule was paused when it was deleted.
+    """The expiring STRING that remembers that a deleted schedule had been paused.
 
     It is kept in case the schedule is declared again.
     """
@@ -164,9 +167,10 @@ def unique(root: str, digest: str) -> str:
 
 
 def earlier_call(root: str, digest: str) -> str:
-    """The STRING with the ID of the running task that a newer task must wait for.
+    """The STRING with the ID of an unfinished task that a newer task must wait for.
 
-    Both tasks have the same unique key, in the mode `keep-last`. See lua/tasks/lib/supersede.lua.
+    This happens if the newer task is enqueued with the same unique key, in the mode `keep-last`.
+    See lua/tasks/lib/supersede.lua.
     """
     return f"{root}earlier-call:{digest}"
 
@@ -193,8 +197,8 @@ def reservation(root: str, task_id: str) -> str:
 def reroute(root: str, taker: str) -> str:
     """The expiring ZSET of delayed tasks that `taker` may claim before they are due.
 
-    `taker` is either a single process, or a code version that stands for all workers with that
-    version. See lua/tasks/lib/reroute.lua.
+    This gives particular workers the first chance at a task. `taker` is the name of one process, or
+    a code version, which means all workers with that version. See lua/tasks/lib/reroute.lua.
     """
     return f"{root}reroute:{taker}"
 
@@ -386,7 +390,10 @@ def meta(root: str) -> str:
 
 
 def waited(root: str) -> str:
-    """An expiring dummy STRING, written to give Redis's WAIT command a write to wait for."""
+    """An expiring dummy STRING that is written just before Redis's WAIT command.
+
+    WAIT covers only a connection's own writes, so it needs a write to wait for.
+    """
     return f"{root}waited"
 
 
@@ -449,7 +456,7 @@ def limit_permits(root: str, limiter: str) -> str:
 def question_waits(root: str, resource: str) -> str:
     """The ZSET on shard 0 of listeners that hold `resource` while they wait for a reply.
 
-    A resource is, for example, a share of a listener's `concurrency`.
+    A resource is something that other handlers may need, such as one of a listener's slots.
     lua/bus/find_question_cycle.lua uses these keys to detect deadlocks.
     """
     return f"{root}bus:question-waits:{resource}"

@@ -69,8 +69,8 @@ class LoopLocal(Generic[T]):
 
     async def close(self) -> None:
         """Closes this loop's value now. Other loops close their values when they next run."""
-        # Create the value if there is none, so that it is closed below. Without this, a later `get`
-        # would create a new, open value.
+        # Create the value even if it was never used, so that it is closed below. A later `get` then
+        # returns the closed value, instead of creating an open one.
         self.get()
         closer = self._closers.pop(asyncio.get_running_loop(), None)
         # Drop the other loops' `_close_at_end` generators. Once a generator is garbage-collected,

@@ -147,9 +147,9 @@ class AsyncAbstractEngine(EngineBase, ABC):
     async def _greet_in_handshake(self) -> None:
         """Like `greet`, but saves round trips by sending the requests with the handshake.
 
-        These requests are read-only, since the server is not yet known to be safe. A new namespace
-        needs a write, so it falls back to ordinary calls. So does any request that fails, to get
-        the usual error handling.
+        These requests are read-only, since the server is not yet known to be safe. If the namespace
+        is new, an ordinary call follows to create it. A failed request is also repeated as an
+        ordinary call, which has the usual error handling.
         """
         check_rights = acl.check_rights(self.namespace, 0)
         hello = schema.hello(self.address, self.durability)
@@ -189,8 +189,9 @@ class AsyncAbstractEngine(EngineBase, ABC):
         try:
             await self._run_pooled(hello, deadline)
         except SchemaMismatch:
-            # Send the invalid shard count 0 from now on, so that every shard rejects this client.
-            # Our outdated count would still be accepted by shards that have not been updated.
+            # The shard count has changed, so this client must stop using Redis. A shard that has
+            # not been updated yet would still accept our old count. Send the invalid count 0 from
+            # now on, which every shard rejects.
             self.encoder.expect_shards(0)
             raise
         self.encoder.expect_shards(self.shards)
@@ -336,7 +337,7 @@ class AsyncShardConnection(ABC, Generic[E, C]):
             await self._check_loss_quietly()
 
     async def _run_script(self, call: Call[Any], packed: bytes) -> Any:
-        """Runs a script, after checking the shard for missing permissions and data loss if due.
+        """Runs a script. First checks the shard's permissions and data loss, if a check is due.
 
         If the script rejects our shard count, this verifies the count on shard 0 and retries.
         """
@@ -348,7 +349,7 @@ class AsyncShardConnection(ABC, Generic[E, C]):
         except SchemaMismatch:
             await self._check_loss_quietly()
             await self._engine.confirm_layout(self.shard, self._deadline)
-            # Encode the request again, since it contains the shard count.
+            # Encode the request again, because `packed` may contain an outdated shard count.
             return await self._run_by_sha_or_source(call, self._engine.encoder.pack(call))
 
     async def _run_on_full_redis(self, call: Call[Any]) -> Any:
@@ -396,9 +397,9 @@ class AsyncShardConnection(ABC, Generic[E, C]):
 
         The handler's slot is freed meanwhile, since running other tasks may free memory.
         """
-        # Freeze the list of claims that this call is made for, so that the same handlers are told
-        # when the wait starts and when it ends. If the call is a batch, more claims may join the
-        # original list during the wait.
+        # The handlers behind this call are notified when the wait starts and when it ends. If the
+        # call is a batch, more handlers may join it in between. Copy the list of their claims, so
+        # that both notifications go to the same handlers.
         token = handler_state.current_claims.set(tuple(handler_state.current_claims.get()))
         try:
             with handler_state.waiting(), handler_state.blocking_call_hook.get()():

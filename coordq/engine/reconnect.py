@@ -28,7 +28,11 @@ T = TypeVar("T")
 FIRST_WAIT_S: Final = 0.02
 LONGEST_WAIT_S: Final = 1.0
 REPEAT_MAX_S: Final = REPEAT.WINDOW_MS / 1000 - REPLY_TIMEOUT_S
-"""How long a write may be retried, leaving time for the last attempt to reach Redis."""
+"""How long a write may be retried.
+
+Redis recognizes a duplicate only for `REPEAT.WINDOW_MS`. This limit is a little shorter, so that
+the last attempt still arrives within that time.
+"""
 _WITHOUT_RECEIPT: Final = frozenset(
     {
         "breakers/record_calls",
@@ -47,15 +51,19 @@ _WITHOUT_RECEIPT: Final = frozenset(
         "work_history/forget",
     }
 )
-"""The scripts that do their own time-limited deduplication, without lua/lib/receipt.lua.
+"""The scripts that detect duplicate calls themselves, instead of using lua/lib/receipt.lua.
 
-`check_may_repeat` stops retrying them before that time is up. tasks/append_output is deliberately
-not listed, so it is retried even later: a duplicate log line is better than a lost one.
+They remember a call only for a limited time, so `check_may_repeat` stops retries before then.
+tasks/append_output is deliberately left out, so that its retries continue. A duplicate log line is
+better than a lost one.
 """
 
 
 def note_sent(call: Call[Any]) -> None:
-    """Records when the call was first sent, which starts its deduplication window."""
+    """Records when the call was first sent.
+
+    Redis recognizes a duplicate call only for a limited time, so retries must stop before then.
+    """
     if call.first_sent_at is None:
         call.first_sent_at = monotonic()
 
@@ -137,7 +145,8 @@ async def retry_until_connected_async(
     import tenacity
 
     async def attempted() -> T:
-        # tenacity awaits only coroutine functions, and `attempt` may be a lambda.
+        # This wrapper is needed because tenacity awaits only `async def` functions, and `attempt`
+        # may be a lambda.
         return await attempt()
 
     retrying = tenacity.AsyncRetrying(**_retry_options(where, redis_timeout_s, deadline))

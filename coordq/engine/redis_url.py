@@ -37,9 +37,13 @@ DEFAULT_URL: Final = "embedded://"
 DEFAULT_NAMESPACE: Final = "main"
 _SINGLE_SERVER: Final = {"redis", "rediss", "unix"}
 _SEVERAL_HOSTS: Final = ("redis+sentinel", "rediss+sentinel", "redis+cluster", "rediss+cluster")
+# Matches a URL up to the end of its credentials, such as "redis://user:secret@".
 _CREDENTIALS: Final = re.compile(r"^(\s*[\w+]+://(?:[^:/?#]*:)?)?.*@", re.DOTALL)
 _WITHOUT_HOST: Final = re.compile(r"^(rediss?://[^:/@\[]*:)(?!\d*(?:[/?]|$))[^@]*$")
-"""Matches a non-numeric port, which may be a password whose `@host` was cut off by a shell."""
+"""Matches a URL such as "redis://user:secret", whose port is not a number.
+
+The "port" may really be a password, if a shell has cut off the `@host` that followed it.
+"""
 _QUERY_SECRET: Final = re.compile(r"(password=).*", re.DOTALL | re.IGNORECASE)
 _ENCODING_ADVICE: Final = (
     "in its credentials, write # / ? @ & [ ] % as %23 %2F %3F %40 %26 %5B %5D %25"
@@ -105,10 +109,10 @@ class RedisURL:
     def as_settings(self) -> dict[str, str]:
         """Returns the `URL` and `NAMESPACE` settings that point a child process to this address.
 
-        A setting is omitted if it is unset in this process and the address uses its default. The
-        child can then still load the setting from the application's .env file, since `load_dotenv`
-        sets only missing variables. This lets a worker notice that the application expects a
-        different Redis.
+        A setting is omitted if the user has not set it and its default applies. The application may
+        load that setting from a .env file, and `load_dotenv` never overwrites a variable. Passing
+        the default would hide the value in that file, so the worker could not notice that the
+        application expects a different Redis.
         """
         values = {}
         if not settings.is_unset("URL") or not self._is_default_server():
@@ -367,7 +371,8 @@ def _single_server_options(url: str, server_url: str, path: str) -> dict[str, An
     if path.strip("/") and not path.strip("/").isdigit():
         raise _invalid(url, f"{path!r} is not the number of a database")
     kind, options = server_options(server_url)
-    # Catch `redis://:$PASSWORD@$HOST` with HOST unset. A bare `redis://` means localhost.
+    # Reject a URL such as `redis://:$PASSWORD@$HOST` in which HOST was unset. A bare `redis://` is
+    # allowed, and means localhost.
     if urlsplit(url).netloc and not options.keys() & {"host", "path"}:
         raise _invalid(url, "it names no host")
     _check_host(options.get("host", ""))
@@ -381,8 +386,7 @@ def _single_server_options(url: str, server_url: str, path: str) -> dict[str, An
 
 def _check_host(host: str) -> None:
     try:
-        # Raises if the host name is invalid. The socket module would fail in the same way when
-        # connecting.
+        # Validate the host name now, with the same encoding that the socket module uses to connect.
         host.encode("idna")
     except UnicodeError:
         raise ValueError(f"a part of the host name {host!r} is empty or too long") from None
@@ -402,8 +406,8 @@ def _check_options(url: str, connection: Callable[..., object], options: dict[st
     except TypeError as error:
         # The error message ends with "unexpected keyword argument 'name'".
         _, _, name = str(error).rpartition(" ")
-        # Name the unknown option in the message only if it also appears in the masked URL. If it
-        # does not, the "option" may really be a part of the password.
+        # The unknown "option" may really be a misparsed part of the password. Show its name only if
+        # the name is still visible in the URL after the password has been masked.
         if name.strip("'") not in mask_password(url):
             raise
         hint = "; for TLS the scheme begins with rediss" if name.startswith("'ssl") else ""

@@ -31,8 +31,10 @@ _INCLUDE: Final = re.compile(r"^( *)--- @include (\S+)", re.MULTILINE)
 _EMBED: Final = re.compile(r"^ *--- @embed (\S+)$", re.MULTILINE)
 _ONCE: Final = re.compile(r"^--- @once$", re.MULTILINE)
 _HEADER: Final = re.compile(r"\A--\[\[\n(.*?)\]\]\n", re.DOTALL)
+# Matches an argument in a script's header, such as "ARGV[2]  queue".
 _ARGUMENT_LINE: Final = re.compile(r"^ARGV\[\d+(\.\.\.)?\] +(\w*)", re.MULTILINE)
 _ARGUMENT_NAME: Final = re.compile(r"(ARG|ARG_INDEX)\.(\w+)")
+# Matches the name of a constant from `codes.py`, such as "FLAG.HOLDS_PERMITS".
 _CODE_NAME: Final = re.compile(r"([A-Z][A-Z_]+)\.([A-Z]\w*)")
 _CODE_QUOTE: Final = "\0"
 """A temporary quote character around values that were inlined from `codes.py`.
@@ -57,7 +59,10 @@ class Script:
     checks_layout: bool
     """Whether the script verifies the caller's number of shards; see lua/lib/layout.lua."""
     may_use_reserve: bool
-    """Whether a running task may call the script past `maxmemory`; see lua/lib/reserve.lua."""
+    """Whether a running task may call the script even if Redis is at `maxmemory`.
+
+    See lua/lib/reserve.lua.
+    """
     runs_once: bool
     """Whether the script deduplicates retries, using a nonce that is passed as its last argument.
 
@@ -104,7 +109,11 @@ def _script_missing(message: str) -> CoordqError:
 
 @cache
 def lua_root() -> Traversable:
-    """Returns the folder of the scripts: COORDQ_LUA_DIR, the wheel's, or the checkout's."""
+    """Returns the folder with the Lua scripts.
+
+    This is COORDQ_LUA_DIR if set, and otherwise the folder in the installed package or source
+    checkout.
+    """
     chosen = settings.get("LUA_DIR")
     if chosen is not None:
         if not (Path(chosen) / "tasks").is_dir():

@@ -143,10 +143,12 @@ class _NodeClient:
     def error_for(self, failures: list[Exception], prefix: str = "") -> Exception:
         """Returns the error to raise after all nodes have failed.
 
-        This is normally a ConnectionLost, which is retried. A node's rejection, such as a wrong
-        password, is returned as a final error only if no node has ever answered us. After an
-        earlier answer, our URL is known to work, so the rejection may come from an unrelated server
-        that took over a node's address.
+        This is normally a ConnectionLost, which is retried. If a node rejected us, for example for
+        a wrong password, there are two cases:
+
+        - No node has ever answered. The URL is probably wrong, so the rejection is the final error.
+        - A node has answered before, so the URL works. The rejection may come from an unrelated
+          server that took over a node's address, so the call is retried.
         """
         message = prefix + "; ".join(map(str, failures))
         for failure in failures:
@@ -181,7 +183,7 @@ class StaticLocator:
 
 
 class EmbeddedLocator:
-    """The embedded server of this machine, which is started again if it has died."""
+    """Locates this machine's embedded Redis server, and restarts the server if it has died."""
 
     def __init__(self, address: RedisURL, deadline: Deadline) -> None:
         from coordq.engine.embedded import server
@@ -203,7 +205,7 @@ class EmbeddedLocator:
 
 
 class SentinelLocator:
-    """The master of a service, according to its sentinels."""
+    """Locates the current Redis master by asking the sentinels."""
 
     def __init__(self, address: RedisURL) -> None:
         self._address = address
@@ -323,7 +325,7 @@ class SentinelLocator:
 
 
 class ClusterLocator:
-    """The primary that serves a shard's hash slot, according to the nodes of the cluster."""
+    """Locates the primary for a shard's hash slot by asking the nodes of a Redis Cluster."""
 
     def __init__(self, address: RedisURL) -> None:
         self._address = address
@@ -386,7 +388,7 @@ def _read_hash_slots(reply: Any, asked: str) -> tuple[list[tuple[int, int, _Node
     """Returns hash slots with their primaries, and all nodes, from CLUSTER SLOTS.
 
     Args:
-        asked: The host that was asked, for a node that does not know its own name.
+        asked: The host that sent the reply. It is used if the reply gives no host for a node.
     """
     hash_slots: list[tuple[int, int, _Node]] = []
     nodes: list[_Node] = []

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-# Import the first three modules now, instead of letting the first connection import them lazily. A
-# fork during an import is unsafe, and at this point the lock `features.loading` holds off forks.
+# The first connection would import the next three modules lazily, and a fork in the middle of an
+# import is unsafe. Import them now instead: while this module is being loaded, the lock
+# `features.loading` makes forks wait.
 import email.parser  # noqa: F401
 import encodings.idna  # noqa: F401
 import importlib.readers  # noqa: F401

@@ -136,8 +136,8 @@ class Engine(AbstractEngine):
         """Runs one call in the calling thread."""
         return _PooledConnection(self, call.shard).run(call, deadline)
 
-    # A call made from within another call can simply use `run`. It cannot deadlock on the CALLS_MAX
-    # limit, because the outer call does not count towards that limit between its round trips.
+    # Nested calls can use the ordinary `run`. The outer call counts towards CALLS_MAX only during a
+    # round trip, so the nested call never has to wait for it.
     _run_pooled = run
 
     def run_many(self, calls: Iterable[Call[T]]) -> list[T]:

@@ -54,9 +54,10 @@ class _EventLoop(asyncio.SelectorEventLoop):
 
 
 _hidden: Final[weakref.WeakKeyDictionary[Any, Any]] = weakref.WeakKeyDictionary()
-"""The saved asyncio state (running loop, async generator hooks) of each greenlet with a loop.
+"""The asyncio state (running loop, async generator hooks) to swap in, for each greenlet.
 
-The saved state is swapped with the thread's state whenever that greenlet is entered or left.
+asyncio keeps this state per thread, so other greenlets would see a loop that one greenlet runs. To
+hide the loop from them, the state is swapped whenever its greenlet is entered or left.
 """
 _traced_hubs: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
 

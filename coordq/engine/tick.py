@@ -58,7 +58,8 @@ def until_tick(pause_s: float) -> float:
         return pause_s
     end = _last_tick() + ticks
     if ticks % 2 == 0:
-        # Loops with an even interval all wake on even ticks, so that they share a batch.
+        # If the pause is an even number of ticks, end it on an even tick. Two loops that pause for
+        # 2 ticks then wake together and share a batch, instead of alternating.
         end -= end % 2
     return end * TICK_S + _OFFSET_S - clock.monotonic()
 
@@ -141,9 +142,9 @@ class TickEngine(AsyncEngine):
         check = _WaitingCheck(words, asyncio.get_running_loop().create_future())
         self._collecting[shard].append(check)
         reply = await check.reply
-        # The batch's reply may have shown that durability was just turned on. In that case, return
-        # [], which makes the caller resend the request separately. Batches never wait for replicas,
-        # but a separate request does.
+        # The batch's reply may have revealed that durability was just turned on. This request
+        # should then have waited for replicas, which batches never do. Return [] to make the caller
+        # send it again on its own.
         return [] if self.durability.will_wait(name) else reply
 
     async def _collect_and_send(self, shard: int) -> None:

@@ -65,7 +65,7 @@ def _apply(context: ssl.SSLContext, name: str, options: Mapping[str, Any]) -> No
             context.load_cert_chain(
                 options.get("ssl_certfile", ""),
                 options.get("ssl_keyfile"),
-                # With None, OpenSSL would prompt for the password.
+                # Default to "", because None would make OpenSSL prompt for the password.
                 password=options.get("ssl_password", ""),
             )
         case "ssl_ciphers":

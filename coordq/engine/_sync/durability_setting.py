@@ -66,8 +66,8 @@ def turn_off(engine: AbstractEngine) -> None:
 def apply_url(engine: AbstractEngine) -> None:
     """Applies the URL's `durability=replicas`, unless an operator has turned durability off."""
     if not may_wait():
-        # We are inside `skip_replica_wait`, which monitoring code uses. Leave the durability
-        # setting alone, since monitoring must not change it.
+        # The caller is monitoring code, which runs inside `skip_replica_wait`. Monitoring must not
+        # change the durability setting.
         return
     if engine.durability.stored == b"off":
         _log.warning(

@@ -21,6 +21,7 @@ from coordq.engine.embedded import data_dir, watchdog
 
 _BLOCK_BYTES: Final = 65_536
 _LINE_BYTES_MAX: Final = 32
+# Matches a line of the manifest such as "file appendonly.aof.1.incr.aof seq 1 type i".
 _INCREMENTAL_FILE: Final = re.compile(r"^file ([\w.]+) seq \d+ type i\b", re.MULTILINE)
 _log = logging.getLogger("coordq")
 

@@ -38,6 +38,7 @@ _LOG_LIMIT: Final = 1 << 20
 _TAIL_LINES: Final = 4
 _TAIL_BYTES: Final = 16_384
 _ACCESS_FOR_OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
+# Matches the start of a Redis log line, such as "42:M 01 Jan 2027 10:00:00.123 # ".
 _LOG_PREFIX: Final = re.compile(r"^\d+:\w \d.*?\.\d{3} [.\-*#] ")
 
 
@@ -78,11 +79,11 @@ def default_path() -> Path:
 
 
 def prepare(path: Path) -> Path:
-    """Returns the real path of the directory. Creates it if it is missing, for this user only.
+    """Creates the data directory if needed, makes it private, and returns its real path.
 
     Raises:
-        RedisUnreachable: If it belongs to another user, or is open to others and holds other files
-            than coordq's (`embedded-server-failed`).
+        RedisUnreachable: The directory belongs to another user. Also raised if other users have
+            access to it and it contains files that are not coordq's (`embedded-server-failed`).
     """
     try:
         directory = Path(os.path.realpath(path.expanduser()))

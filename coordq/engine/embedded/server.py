@@ -179,9 +179,10 @@ def _try_once(directory: Path, timeout: float, deadline: Deadline) -> _RunningSe
 
 
 def _join(directory: Path) -> int:
-    """Registers this process as a client by locking `clients.lock`. Returns the descriptor.
+    """Registers this process as a client, and returns the descriptor of `clients.lock`.
 
-    This blocks while the watchdog holds the lock exclusively, which it does to check for clients.
+    Each client holds a shared lock on that file. The watchdog takes an exclusive lock to check that
+    no clients are left, and this call blocks in the meantime.
     """
     clients = watchdog.open_lock(str(directory / watchdog.CLIENTS))
     fcntl.flock(clients, fcntl.LOCK_SH)
@@ -230,7 +231,7 @@ def _answers(directory: Path, socket_path: Path, timeout: float) -> bool:
 
 
 def _ping(socket_path: Path) -> bytes:
-    """Returns the server's reply to PING, which may be an error, or b""."""
+    """Returns the server's reply to PING, even an error reply. Returns b"" if there is no reply."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
         connection.settimeout(_ANSWER_TIMEOUT_S)
         try:

@@ -32,7 +32,8 @@ import sys
 import time
 
 TYPE_CHECKING = False
-if TYPE_CHECKING:  # Importing `typing` would add a megabyte to the watchdog's memory.
+# Avoid importing `typing` at run time, which would use another megabyte of memory.
+if TYPE_CHECKING:
     from typing import NoReturn
 
 START = "start.lock"
@@ -175,10 +176,11 @@ def _log_error(name: str, error: OSError) -> None:
 
 
 def _end_with(watchdog_pid: int) -> None:
-    """Lets the kernel end this process when its watchdog has ended (Linux only)."""
+    """Asks the kernel to send this process SIGTERM when its watchdog exits (Linux only)."""
     if sys.platform == "linux":
         with contextlib.suppress(ImportError, OSError, AttributeError):
-            # Imported here, in the fork that becomes the server, to keep the watchdog small.
+            # Import ctypes only in the forked child that becomes the server, so that the watchdog
+            # process does not spend memory on it.
             import ctypes
 
             ctypes.CDLL(None).prctl(_PARENT_DEATH_SIGNAL, signal.SIGTERM)
@@ -255,9 +257,9 @@ class _Watchdog:
     def _is_taken_over(self) -> bool:
         """Returns whether another server is running in this directory.
 
-        A running server holds `server.lock`. But just after startup, the process that forked this
-        watchdog still holds that lock too. To rule out that case, the lock is checked again after a
-        pause.
+        If `server.lock` is held, that normally means that a server is running. Just after startup,
+        however, the holder may be the process that forked this watchdog. So the lock is checked a
+        second time, after a pause.
         """
         if not is_locked(self._file(SERVER)):
             return False

@@ -74,7 +74,7 @@ class RegistryDelta:
     now_ms: int
     revision: int
     complete: bool
-    """Whether `records` has all agents, or only the changed ones."""
+    """True if `records` contains all agents, and False if it contains only the changed agents."""
     records: Mapping[str, AgentRecord | None]
     """The records by agent name. None marks a deleted agent."""
     stand_ins: Mapping[str, StandIn]
@@ -154,7 +154,7 @@ def override_agent(name: str, overrides: str, *, version: int, by: str) -> Call[
 
 
 def unregister_agent(name: str, *, delete: bool = False) -> Call[UpdateResult]:
-    """Takes an external agent offline; with `delete` it is deleted."""
+    """Marks an external agent as offline. With `delete`, deletes the agent instead."""
     return Call("agents/unregister", 0, (name, int(delete)), _read_result)
 
 

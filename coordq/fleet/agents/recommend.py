@@ -8,8 +8,8 @@ The score is the weighted sum of four parts, each from 0 to 1:
 - `speed` (0.15) is its speed relative to the fastest candidate, or 0.5 if unknown.
 
 If the agent has run similar tasks, `success` is instead its success rate at those tasks. The
-overall bound counts as one extra run: with 3 successes in 4 runs and a bound of 0.5, `success` is
-(3 + 0.5) / (4 + 1). See `track_record.py`.
+confidence bound above is mixed in as one extra run. With 3 successes in 4 runs and a bound of 0.5,
+`success` is (3 + 0.5) / (4 + 1). See `track_record.py`.
 
 Agents with an open circuit breaker are left out. A half-open breaker halves the score.
 """
@@ -160,8 +160,8 @@ def _capacity(view: AgentView) -> str:
 def _success(view: AgentView) -> str:
     runs = view.succeeded + view.failed
     if not runs:
-        # Do not claim that the agent has never run. Its run counts are reported only at intervals,
-        # so recent runs may be missing.
+        # Say "not known yet" instead of "has never run". Run counts are reported only at intervals,
+        # so the agent may have had runs that are not counted yet.
         return "its overall success rate is not known yet"
     least, _ = wilson_interval(view.succeeded, runs)
     return f"{view.succeeded} of {pluralize(runs, 'run')} succeeded: a rate of at least {least:.0%}"

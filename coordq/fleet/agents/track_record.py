@@ -1,8 +1,8 @@
 """Track records: the outcomes of each agent's recent runs, derived from task events.
 
 Tasks are similar if their names share words, such as `deploy_api` and `deploy_web`. When an agent
-is rated for a task, each run of a similar task counts by the fraction of words that the names
-share: 1/3 in this example. A run of the same task counts as 1.
+is rated for `deploy_api`, each run of that task counts as 1. A run of `deploy_web` counts as 1/3,
+because the two names share one of their three distinct words.
 """
 
 from __future__ import annotations
@@ -60,11 +60,18 @@ class Experience:
 
     records: tuple[TrackRecord, ...]
     succeeded: float
-    """The number of successful runs, each weighted by the similarity of its task name."""
+    """The number of successful runs.
+
+    A run counts for more the closer its task name is to the name that was asked about.
+    """
     runs: float
 
     def adjust(self, prior: float) -> float:
-        """Returns the success rate, smoothed by counting the rate `prior` as one extra run."""
+        """Returns the success rate, pulled towards the expected rate `prior`.
+
+        `prior` counts as one extra run. With a prior of 0.5, one successful run gives 0.75 instead
+        of 1.
+        """
         return (self.succeeded + prior) / (self.runs + 1)
 
     def describe(self) -> str:
@@ -139,7 +146,10 @@ def better_agents(
 
 
 class OpenRuns:
-    """Tracks the worker of each unfinished run, because only the start event names the worker."""
+    """Remembers which worker started each unfinished run.
+
+    The start event names the worker, but most events that end a run do not.
+    """
 
     def __init__(self) -> None:
         self._runs: OrderedDict[str, str] = OrderedDict()
@@ -176,7 +186,8 @@ class AgentResolver:
         self.specs: dict[str, TaskSpec] = {}
         """The options that tasks were enqueued with, by task ID.
 
-        If several agents handle the same task name, these options show which agent ran the task.
+        If several agents handle the same task name, options such as the assignee show which agent
+        ran the task.
         """
 
     def agent_of(self, claimant: str, name: str, task_id: str) -> str:

@@ -68,8 +68,9 @@ class LocalBreakerState:
         was_changed = cache_invalidation.BREAKERS.changed_since(self.asked_s)
         stale = (is_old or was_changed) and now_s >= self.redis_retry_s
         if reply is not None and not reply.closed:
-            # Also ask Redis if the breaker's waiting time is over, or if the cached reply granted a
-            # trial call (`token`). That grant was for one call only, so it cannot be reused.
+            # The breaker is open or half-open. Ask Redis again once it is time for the next check.
+            # Also ask if the cached reply allowed a trial call (`token`), because that permission
+            # was for one call only.
             stale = stale or bool(reply.token) or now_s >= self.check_again_s
         if stale:
             self.updated_s = now_s
@@ -119,9 +120,8 @@ class LocalBreakerState:
     def admit_without_redis(self, now_s: float) -> None:
         """Decides whether a call is allowed while Redis is unreachable.
 
-        Raises BreakerOpen if the breaker was last known not to be closed, and its waiting time has
-        not passed. All other calls are allowed, so that the breaker is not itself a point of
-        failure.
+        If the breaker was last seen open or half-open, raises BreakerOpen until `check_again_s`.
+        All other calls are allowed, so that a Redis outage does not stop the guarded calls.
         """
         if self.reply is None or self.reply.closed:
             return

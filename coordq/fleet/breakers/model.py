@@ -39,9 +39,12 @@ class Thresholds(JSONFields):
     min_calls: int = 5
     """The minimum number of calls in the window before the breaker can open."""
     window: float = 60.0
-    """The length of the sliding window in seconds. It advances in steps of a tenth."""
+    """The length of the sliding window in seconds.
+
+    It advances by a tenth of its length at a time.
+    """
     recovery: float = 30.0
-    """How many seconds the breaker stays open before calls are tried."""
+    """How many seconds the breaker stays open before it allows trial calls."""
     probes: int = 3
     """The number of trial calls of a half-open breaker. All must succeed for it to close."""
 

@@ -320,9 +320,9 @@ class AsyncBusAPI(AsyncAPIBase):
             lines = await self._read_delivery_log(shard, message_id)
             while lines:
                 states = await self._group_deliveries(shard, lines)
-                # Check that the log has not changed meanwhile, and start over if it has. A message
-                # that is no longer pending counts as acknowledged, unless the log says that it was
-                # dropped or became a dead letter.
+                # Reread the log, and start over if it has changed. A message may have been dropped
+                # or dead-lettered since the first read. With the outdated log, we would see only
+                # that it is no longer pending, and report it as acknowledged.
                 lines_before = lines
                 lines = await self._read_delivery_log(shard, message_id)
                 if lines == lines_before:

@@ -75,7 +75,10 @@ class Message(NamedTuple):
     sender: str = ""
     """The name of an agent, or any other name that the sender chose."""
     kind: str = "message"
-    """"message", "ask" (a request), "event", "gap" (events were missed), or a custom kind."""
+    """The kind of message.
+
+    One of "message", "ask" (a request), "event", "gap" (events were missed), or a custom kind.
+    """
     priority: str = "normal"
     """The message's priority: critical, normal or low."""
     correlation_id: str = ""
@@ -99,7 +102,7 @@ class Message(NamedTuple):
     clock: CausalClock | None = None
     """The message's causal clock, if it was published with `causal=`."""
     hops: int = 0
-    """The length of the chain of messages that led to this message through listeners."""
+    """How many messages led up to this one, each causing a listener to publish the next."""
     via: str = ""
     """The channels of the earlier messages that caused this one, separated by spaces.
 
@@ -111,7 +114,7 @@ class Message(NamedTuple):
     Each is written as `agent/group`, and they are separated by spaces.
     """
     other_readings: str = ""
-    """The alternative values of ambiguous command-line fields, as JSON.
+    """Alternative values for ambiguous fields of a message sent from the command line, as JSON.
 
     For example, `zip=10115` could be a number or a string. See `tasks/ambiguous_values.py`.
     """
@@ -122,11 +125,11 @@ class Message(NamedTuple):
     tenant: str = ""
     """The tenant for which the message's listeners run, or "" for no tenant."""
     published_ms: int = 0
-    """The send time in milliseconds since 1970, or 0 if the message ID already gives that time.
+    """The send time in milliseconds since 1970, or 0 if the message ID gives that time.
 
-    An ID normally contains the send time. However, a handler may derive the ID from the ID of the
-    task or message that it is handling, which has an earlier time. Read `sent_ms`, which covers
-    both cases.
+    A message ID normally contains the send time. But a handler may derive the ID from the task or
+    message that it is handling, and the ID then contains an earlier time. Use `sent_ms`, which is
+    right in both cases.
     """
 
     @property
@@ -252,7 +255,8 @@ def new_template(
         trace, trace_headers = tracing.as_envelope(tracing.current_context())
     # Set fields that have their default value to "". Empty fields are not stored.
     fields: dict[str, object] = {
-        "audience": audience,  # This must come first, where bus/lib/audience expects it.
+        # Keep this field first, because lua/bus/lib/audience.lua expects it there.
+        "audience": audience,
         "sender": sender,
         "kind": kind if kind != "message" else "",
         "correlation_id": correlation_id,
@@ -427,7 +431,8 @@ def dump(body: Any, *, compress: bool = False) -> bytes:
     try:
         text = to_json(body)
         if len(text) > DIGITS_MAX and has_long_number(text):
-            from_json(text)  # Reject numbers that are too long for consumers to parse.
+            # Parse the JSON as a check, to reject numbers that are too long for consumers to parse.
+            from_json(text)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         why = "the text holds half a surrogate pair" if "surrogate" in str(error) else str(error)
         raise invalid_body(why) from error

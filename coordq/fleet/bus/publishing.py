@@ -95,9 +95,10 @@ def new_messages(
     shards: int, items: Iterable[Item], envelope: dict[str, Any]
 ) -> list[OutgoingMessage]:
     """Builds the messages for `(channel, body)` or `(channel, body, envelope)` items."""
-    # Encode the common envelope only once, as a template for all items without their own envelope.
-    # If the calling handler was triggered by a message, make one template per channel instead. The
-    # envelope then has a field for detecting reply loops (`repliers`), which differs by channel.
+    # For speed, encode the common envelope only once, and reuse it for all items that have none of
+    # their own. If the calling handler was triggered by a message, encode it once per channel
+    # instead. In that case the envelope has a field for detecting reply loops (`repliers`), whose
+    # value depends on the channel.
     has_id = "id" in envelope
     can_share = not has_id and not MessageChain.of(current_claims.get())
     shared_template = _template(envelope, "") if can_share else None

@@ -77,8 +77,8 @@ def check_received(to: str, receivers: int) -> None:
 class ReplyCollector:
     """Collects the replies to one `ask`, ignoring all but the first consumer group that answers.
 
-    If that group's listener is retried, it sends its partial replies again. The retry's further
-    replies are accepted only if the repeated ones match what was already yielded.
+    A listener may fail after sending parts 1 and 2 of its answer. Its retry then starts again at
+    part 1. Part 3 is accepted only if the new parts 1 and 2 match those already yielded.
 
     Args:
         parts: Whether to yield partial replies. If False, the first completed attempt wins.

@@ -93,8 +93,8 @@ class RoutedSend:
                 return
         if not self._sent:
             await self._fall_back(decision)
-        # Report a skipped agent only if it scored at least as high as a chosen one. If the fallback
-        # was used, report all skipped agents.
+        # Report only the skipped agents that could have won: those that scored at least as high as
+        # a recipient. If the message went to the fallback, report all skipped agents.
         scores = [message.score for message in self._sent if message.score is not None]
         lowest_score = min(scores, default=-math.inf)
         skipped = {

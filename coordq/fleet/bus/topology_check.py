@@ -63,8 +63,8 @@ def _audience(view: AccessView, sender: str) -> str:
     positions = view.positions(sender)
     is_member = [name in view for name in positions]
     if topology is None or (topology.non_members == "allow" and not all(is_member)):
-        # Broadcast to every agent except the sender. Agent names never contain spaces, so a sender
-        # with a space in its name is not an agent and need not be excluded.
+        # Broadcast to every agent except the sender. A sender with a space in its name cannot be an
+        # agent, so return "" for it, which excludes nobody.
         return "" if " " in sender else f"{EXCEPT} {sender} "
     if not any(is_member):
         raise Refused(
@@ -81,7 +81,9 @@ def _audience(view: AccessView, sender: str) -> str:
 
 
 def all_allowed(view: AccessView, items: Sequence[Any], envelope: dict[str, Any]) -> list[Any]:
-    """Returns the items of `publish_many`, each with the envelope from `allowed`.
+    """Checks each item of `publish_many` against the topology.
+
+    Returns (channel, body, envelope) for each item, where the envelope is the result of `allowed`.
 
     Raises:
         Refused: One of the messages is not allowed (`topology-denied`).

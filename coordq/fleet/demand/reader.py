@@ -84,13 +84,14 @@ async def _split_off_notices(
     served: Collection[str] | None,
     agents: Sequence[ServedAgent] | None,
 ) -> tuple[list[ReadyList], list[ReadyList]]:
-    """Separates out the ready lists of `on_end` callbacks that a live worker can run.
-
-    Returns (all other lists, the separated lists that count as demand for the `served` queues).
+    """Splits off the `on_end` callbacks that a live worker can already run.
 
     A callback can run on any worker that hosts its agent, whatever that worker's queues. If a
-    worker outside the `served` queues can run the callback, the callback is not counted as demand.
-    This avoids starting, say, a GPU machine just to run a callback.
+    worker outside the `served` queues can run it, the callback does not count as demand. This
+    avoids starting, say, a GPU machine just to run a callback.
+
+    Returns:
+        The lists that were not split off, and the split-off lists that still count as demand.
     """
     routes = {one.route for one in lists if one.queue == END_NOTICE.QUEUE}
     if not routes:
@@ -116,7 +117,11 @@ def _claiming_agents(worker: WorkerView) -> list[ServedAgent]:
 
 
 async def _by_tenant(engine: AsyncEngine, lists: Sequence[ReadyList]) -> list[ReadyList]:
-    """Replaces each placeholder list, whose name ends in "~", with one task list per tenant."""
+    """Expands `lists` so that each tenant's list of ready tasks has its own entry.
+
+    An entry whose name ends in "~" stands for the lists of several tenants. Other entries are
+    unchanged.
+    """
     expanded = []
     for entry in lists:
         if not entry.name.endswith("~"):
@@ -151,9 +156,9 @@ async def _split_by_catalog(
     if needing_a_worker:
         for worker in await read_workers(engine):
             if worker.info.get("agents"):  # The worker has loaded its code.
-                # This worker's queues already have a worker. The queue of `on_end` callbacks still
-                # needs one, because `lists` only contains the callbacks that no live worker can
-                # run.
+                # This worker's queues need no first worker. The exception is the queue of `on_end`
+                # callbacks. `lists` contains only callbacks that no live worker can run, so this
+                # worker is of no use to them.
                 needing_a_worker -= set(worker.info.get("queues", ())) - {END_NOTICE.QUEUE}
     # An empty catalog means that no worker has run yet, so assume that all tasks have handlers.
     trusted = set() if names else needing_a_worker
@@ -162,8 +167,8 @@ async def _split_by_catalog(
 
 
 async def _is_in_catalog(engine: AsyncEngine, route: str, names: Collection[str]) -> bool:
-    # For an EXPAND task, look up the mapped task instead. EXPAND is the built-in task that splits a
-    # `map` call into tasks, and only runs on workers that have the mapped task's handler.
+    # EXPAND is the built-in task that splits a `map` call into individual tasks. It runs only on
+    # workers that have the handler for those tasks, so look up that handler instead.
     route = route.removeprefix(f"{EXPAND}@")
     name, _, requirement = route.partition("@")
     if not requirement:

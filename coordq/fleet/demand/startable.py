@@ -27,7 +27,7 @@ Each further list is assumed to hold one task.
 ENTRIES_MAX: Final = 2500
 """The maximum number of queued tasks to read, across all lists.
 
-How many of the unread tasks could start is estimated.
+For the remaining tasks, the number that could start is estimated.
 """
 ENOUGH: Final = 500
 """Reading stops after finding this many tasks that could start. The rest are estimated."""
@@ -55,9 +55,8 @@ class StartableTasks:
                     positions.append((ready_list, next_index))
 
         for ready_list in lists[LISTS_MAX:]:
-            # Lists beyond LISTS_MAX are not read, and count as one task each. Check that task only
-            # against the limiters that are already loaded, because loading more would cost as much
-            # as reading the lists.
+            # To bound the cost, lists beyond LISTS_MAX are not read. Assume that each holds one
+            # task, and check it only against the limiters whose state is already loaded.
             limiters = frozenset(
                 limiter for limiter in ready_list.limiters if limiter in self._rooms
             )

@@ -36,7 +36,8 @@ SIZE_MAX: Final = 65_536
 MARGIN: Final = "margin"
 """A key in `RouteCacheStats.guarded`, which counts why cached decisions were not reused.
 
-This key means that the decision was so close that a similar text might get a different route.
+This key counts cached decisions that were too narrow to reuse: even a similar text might get a
+different route.
 """
 _CHECKED_MAX: Final = 4
 """How many of the most similar cached texts a lookup considers before it reports a miss."""
@@ -55,14 +56,14 @@ class RouteCacheOptions:
     similarity: float = SIMILARITY
     """The minimum similarity to a cached text for a hit, from 0 to 1.
 
-    Above 1, only exact matches are hits. See `scripts/run.py evaluate-routes`.
+    A value above 1 allows only exact matches. See `scripts/run.py evaluate-routes`.
     """
     margin: float = 0.15
     """How clear-cut a cached decision must be to be reused for a similar text.
 
-    The best route's score must be this far from both its threshold and the second-best score. The
-    full margin is required if the two texts have a similarity of 0.85. The required margin shrinks
-    to 0 as their similarity approaches 1.
+    If the two texts have a similarity of 0.85, the best route's score must be this far from both
+    its threshold and the second-best score. More similar texts need a smaller margin, down to 0 for
+    a similarity of 1.
     """
     guards: Iterable[str] = key_terms.ALL
     """The features that a text must share with a similar cached text. See `key_terms.GUARDS`."""
@@ -90,11 +91,11 @@ class RouteCacheOptions:
 
 
 def needed_clearance(options: RouteCacheOptions, similarity: float) -> float:
-    """Returns the minimum `clearance` that a cached decision needs to be reused for a new text.
+    """Returns how clear-cut a cached decision must be to be reused for a new text.
 
-    The clearance is how far the routes' scores could move without changing the decision. The less
-    similar the new text is to the cached text, the further its scores can differ. The result is
-    therefore proportional to `sqrt(1 - similarity²)`, the sine of the angle between the two
+    The result is the minimum `clearance`, which is how far the scores could move without changing
+    the decision. A less similar text can have more different scores, so it needs more clearance.
+    The result is proportional to `sqrt(1 - similarity²)`, the sine of the angle between the texts'
     vectors.
     """
     unlike = max(0.0, 1 - similarity * similarity) / (1 - SIMILARITY * SIMILARITY)

@@ -167,7 +167,10 @@ class RouteDecision(JSONFields):
     route: str | None
     """The best matching route. If no route matches, the fallback route or None."""
     routes: tuple[str, ...]
-    """Up to `top` matching routes, best first. If no route matches, the fallback, if any."""
+    """Up to `top` matching routes, best first.
+
+    If no route matches, this contains only the fallback route, or is empty if there is no fallback.
+    """
     rule: Rule
     """How `route` was chosen: phrase (exact match), nearest (similarity), fallback or none."""
     candidates: tuple[RouteCandidate, ...]

@@ -37,7 +37,10 @@ class RegistryRouter:
         self._read_s = float("-inf")
         """When the agent registry was read to build the current routes."""
         self._indexed_state: object = None
-        """The registry revision and reachable agents that the routes were built from, if any."""
+        """The registry revision and the reachable agents, as of the last rebuild of the routes.
+
+        None until the routes have been built.
+        """
         self._includes_agents = True
         self._declared: Mapping[str, Route] = {}
         self.current = SemanticRouter()
@@ -90,8 +93,9 @@ class RegistryRouter:
                 return True
             if not self._includes_agents or now_s - self._updated_s < MAX_AGE_S:
                 return False
-            # Mark the cache as fresh, so that other callers do not also reload it. Skip this before
-            # the first load, when they have no old data to use.
+            # Mark the cache as fresh before reloading, so that concurrent callers use the old data
+            # instead of also reloading. On the first load there is no old data, so they must load
+            # too.
             if self._indexed_state is not None:
                 self._updated_s = now_s
             return True

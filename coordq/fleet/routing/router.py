@@ -42,9 +42,9 @@ if TYPE_CHECKING:
 TOP_MAX: Final = 16
 """The maximum number of routes in one decision."""
 REST_MARGIN: Final = 0.1
-"""How far above the threshold a route must score for the positive part of a negated text.
+"""The extra score that a route needs, above its threshold, if part of the text is negated.
 
-In "do not refund it, send a new one", that part is "send a new one".
+In "do not refund it, send a new one", this applies to the score of "send a new one".
 """
 FEW_ROUTES: Final = 25
 """With at most this many routes, the router uses the embedder's default score threshold.
@@ -72,8 +72,8 @@ The best-matching phrase gets the remaining weight.
 PHRASE_FLOOR: Final = 0.8
 """A route's score is at least this fraction of the score of its best-matching phrase.
 
-The score is mostly based on the mean of the route's phrase vectors. If the phrases are varied, a
-text can be far from that mean although it closely matches one phrase.
+This floor is needed because the score is mostly based on the mean of the route's phrase vectors. If
+the phrases are varied, a text can be far from that mean although it closely matches one phrase.
 """
 _NO_SCORE: Final = -2.0
 """A score below every cosine, which marks a removed or excluded route."""
@@ -490,7 +490,10 @@ class Index:
 
 
 def _highest(best: Any, limit: int) -> list[int]:
-    """Returns the indexes of the `limit` highest scores, and of all that tie with the last."""
+    """Returns the indexes of the `limit` highest scores in `best`.
+
+    Scores that tie for the last place are all included, so there may be more than `limit` indexes.
+    """
     import numpy as np
 
     is_chosen = best > _NO_SCORE

@@ -237,8 +237,9 @@ class CommandHandler:
             await report(f"warning: {FILE_EDITED}")
         for group in self._chosen(name):
             for process in group.finishing:
-                # Make this scaled-in process exit for good. It runs the old code, so a later
-                # scale-up must not put it back to work.
+                # This process is already finishing its tasks because the group shrank. Make its
+                # exit final: it runs the old code, so it must not be reused if the group grows
+                # again.
                 process.drain()
         for group in groups:
             group.reset_given_up()

@@ -271,7 +271,7 @@ class GossipConfig(Table):
     advertise: FilledText = ""
     """The host at which other machines reach this one."""
     seeds: FilledText = ""
-    """Gossip members to join in addition to the members in Redis, as "a:7946,b:7946"."""
+    """Extra gossip addresses to contact, besides those listed in Redis, such as "a:7946,b:7946"."""
 
     @model_validator(mode="after")
     def _check_addresses(self) -> Self:

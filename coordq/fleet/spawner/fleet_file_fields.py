@@ -21,7 +21,7 @@ DAY_S: Final = 86_400.0
 NAME_MAX: Final = 40
 """The maximum length of a fleet, group or zone name.
 
-The limit is low because fleet and group names become part of longer worker names.
+The limit is low because worker names are built from the fleet and group names.
 """
 _NAMED_ELSEWHERE: Final = {
     "COORDQ_URL": "url",

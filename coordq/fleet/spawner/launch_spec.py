@@ -60,13 +60,16 @@ class LaunchSpec:
     name: str
     """The prefix of the workers' names, to which each worker's number is appended."""
     command: tuple[str, ...]
-    """The command line up to the options `--name` and `--spawner-fds`."""
+    """The first part of the command line. The options `--name` and `--spawner-fds` follow it."""
     command_tail: tuple[str, ...]
     """The arguments that follow `--name` and `--spawner-fds` on the command line."""
     environment: dict[str, str]
     folder: Path
     first_folder: Path
-    """The path that `folder` resolved to when the fleet started."""
+    """The real path of `folder` when the fleet started.
+
+    If `folder` is a symlink that now points elsewhere, a new release has been deployed.
+    """
     size: int
     """The initial number of processes."""
     restart_policy: RestartConfig

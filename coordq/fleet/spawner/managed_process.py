@@ -81,7 +81,7 @@ class ManagedProcess:
         """The number of tasks and messages that the worker had finished by its last heartbeat."""
         self.was_resumed = False
         self.trial = False
-        """Whether the process is a rolling-restart replacement that has not taken over yet."""
+        """Whether this is a new process in a rolling restart that has not taken over yet."""
         self.killed = False
         """Whether the spawner killed the process.
 

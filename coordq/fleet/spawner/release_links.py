@@ -29,8 +29,8 @@ def _working_directory() -> Path:
         entered = Path(settings.shell_directory())
         if entered.is_absolute() and entered != real and entered.samefile(real):
             return entered
-    # $PWD did not give us the working directory with its symlinks, perhaps because no shell started
-    # this process. Look in the parent folders for a `current` symlink that leads here.
+    # $PWD does not show which symlink led to the working directory, perhaps because no shell
+    # started this process. Search the parent folders for a `current` symlink that leads here.
     return _through(real, [folder / CURRENT for folder in real.parents])
 
 

@@ -123,11 +123,11 @@ class WorkerGroup:
         return True, process.phase is ProcessPhase.SERVING, process.running, -number
 
     def _resume_one(self) -> int | None:
-        """Puts a process back to work that was scaled in but is still finishing its tasks.
+        """Reuses a process that was told to exit when the group shrank, but is still running.
 
-        Returns the process's number, or None if there is no such process. Scaling up tries this
-        first, because a new process alongside the finishing one could exceed the group's maximum
-        size.
+        Returns the process's number, or None if there is no such process. A growing group tries
+        this before it starts a new process, because the old and the new process together could
+        exceed the group's maximum size.
         """
         process = max(self.finishing, key=lambda process: process.running, default=None)
         if process is None:

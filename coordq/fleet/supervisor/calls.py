@@ -81,8 +81,9 @@ def acquire_leadership(candidate: LeaderCandidate, *, above_epoch: int = 0) -> C
     """Becomes the leader, or renews the lease, unless another supervisor leads.
 
     Args:
-        above_epoch: The resulting epoch must be greater than this value. A leader passes one less
-            than its epoch to keep it; any other candidate passes the highest epoch that it knows.
+        above_epoch: The resulting epoch must be greater than this value. A candidate passes the
+            highest epoch that it knows. The current leader passes its epoch minus 1, which lets it
+            keep its epoch.
     """
 
     def read(reply: Any) -> ElectionReply:

@@ -41,14 +41,17 @@ class StoreBinding:
     url: str
     """The URL of the consensus store, without its password."""
     has_majority: bool
-    """Whether a process using this shard recently reached most of the consensus store's servers."""
+    """Whether a majority of the consensus store's servers was recently reachable.
+
+    Any process that uses this shard can report that it has reached them.
+    """
     unbound_us: int
     """When an operator last called `use_lease_mode` to stop using a consensus store.
 
     The time is in microseconds since 1970, and 0 means never.
     """
     copying: int
-    """The latest version of the fleet settings whose copy from the store to Redis has started."""
+    """The version of the fleet settings that is being copied to Redis, or was copied last."""
     copied: int
     """The latest version of the fleet settings that was completely copied to Redis."""
     now_ms: int
@@ -153,7 +156,7 @@ def unbind(shard: int) -> Call[bool]:
 
 
 def still_leads(leader: str) -> Refused:
-    """Builds the error for leaving the consensus store while its elected leader is still active."""
+    """Returns the error for an attempt to stop using a consensus store that still has a leader."""
     return Refused(
         f"Supervisor {leader} leads through the consensus store, and would bind the "
         "fleet to it again. Stop all supervisors that use the store first.",

@@ -129,8 +129,8 @@ class LeaderElection:
                     acquire_leadership(self._candidate_now(), above_epoch=self._min_epoch)
                 )
         except SchemaMismatch:
-            # Redis's data layout differs from ours. Stop, or this supervisor would manage the wrong
-            # shards.
+            # The namespace's layout, such as its shard count, is not what this supervisor expects.
+            # Stop, to avoid managing the wrong shards.
             raise
         except WrongConsensusStore as error:
             self._answered_at = clock.monotonic()
@@ -149,8 +149,9 @@ class LeaderElection:
 
     def _cannot_lead(self, error: CoordqError) -> None:
         """Records why this supervisor cannot lead, logs the reason once, and ends any term."""
-        # Avoid logging the same error every second, as when etcd is out of space. The last error is
-        # remembered in `_last_refusal`, because each election attempt clears `self.problem`.
+        # Avoid logging the same error every second, for example while etcd is out of space.
+        # `self.problem` cannot detect such repeats, because each election attempt clears it. So the
+        # last error is also kept in `_last_refusal`.
         last_code, last_refused_s = self._last_refusal
         is_repeated = (
             last_code == error.code and clock.monotonic() - last_refused_s < REFUSAL_REPEATS_S

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 RETRY_S: Final = 0.5
 RETRY_MAX_S: Final = 10.0
 UNREACHABLE_MAX_S: Final = 1.0
-"""The longest pause after an error if Redis does not answer."""
+"""The longest pause before a service retries while Redis is unreachable."""
 
 Work = Callable[[], Awaitable[float]]
 """A function that runs one round of a service loop and returns the seconds until the next round."""

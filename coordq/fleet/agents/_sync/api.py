@@ -207,7 +207,7 @@ class AgentsAPI(APIBase):
         raise _error_for(name, result, expected_version)
 
     def unregister(self, name: str, *, forget: bool = False) -> bool:
-        """Marks an external agent as offline. Returns whether that changed anything.
+        """Marks an agent that runs outside workers as offline. Returns whether anything changed.
 
         Args:
             forget: Also deletes the agent and its statistics. No worker may be hosting it.
@@ -228,10 +228,12 @@ class AgentsAPI(APIBase):
             except WrongConsensusStore:
                 if self._store is None:
                     raise
+                # The consensus store holds an operator's overrides of this agent's profile. Redis
+                # will not delete the agent until they are gone, so remove them and try again.
                 self._store.change(remove_overrides)
                 result = self._engine.run(call)
-                # Redis has no such agent. It existed only in the consensus store, from which it was
-                # just removed.
+                # If Redis does not know the agent, its overrides were all that was left of it. They
+                # were just deleted, so report a change instead of raising AgentNotFound.
                 if result.status == "unknown":
                     return True
         if result.status != "gone":

@@ -54,7 +54,7 @@ def _read_record(field: bytes, value: bytes) -> TrackRecord:
 def _is_recording(reply: Any) -> bool:
     """Returns whether the leading supervisor stores the agents' track records.
 
-    It does so once `client.memory` is in use and the leader has begun to read task events.
+    Returns True if `client.memory` is in use and the leader has begun to read task events.
     """
     settings, cursors, has_entries, _ = reply
     return bool(settings or has_entries) and any(map(bytes.isdigit, cursors[::2]))

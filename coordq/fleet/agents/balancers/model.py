@@ -30,7 +30,10 @@ COLD: Final = 0.1
 """The fraction of its normal share of calls that a new agent gets at the start of its warm-up."""
 TRUST_MIN: Final = 0.1
 FAILED_MS: Final = 5_000.0
-"""The minimum duration recorded for a failed call, so that failing fast does not attract calls."""
+"""The minimum duration that is recorded for a failed call.
+
+Without it, an agent that fails instantly would look fast, and would get more calls.
+"""
 WEIGHT_MIN: Final = 1e-6
 SPARE: Final = 100
 """Limits the statistics that a balancer keeps about agents that are no longer candidates.

@@ -222,11 +222,11 @@ def _publish_batch(
 
 
 def _is_feedback_loop(channels: set[str]) -> bool:
-    """Returns whether the running listener would feed messages back into one of `channels`.
+    """Returns whether the running listener would publish back into a channel that triggered it.
 
-    Returns True if the message being handled came from such a channel, or was caused by a message
-    that did. Waiting for room in that channel could deadlock, because its messages may not be
-    handled until this listener finishes.
+    Suppose that a message in channel A causes a message in B, whose listener now publishes to A. If
+    A is full, waiting for room could deadlock, because A's listeners may be waiting for room in B.
+    The same holds for a listener that publishes to its own channel.
     """
     claim = current_message_claim()
     return claim is not None and not channels.isdisjoint(channels_passed(claim.message))
@@ -235,8 +235,8 @@ def _is_feedback_loop(channels: set[str]) -> bool:
 def _waits_in_cycle(engine: Engine, channel: str) -> bool:
     """Returns whether the running listener would deadlock by waiting for room in `channel`.
 
-    There is a deadlock if the listeners of `channel` are themselves waiting for room in the channel
-    that this listener consumes.
+    For example, this listener consumes A and waits for room in B, while the listeners of B wait for
+    room in A.
     """
     claim = current_message_claim()
     if claim is None:

@@ -41,9 +41,10 @@ class StandInTracker:
         self.replaced: dict[str, str] = {}
         """Maps each absent agent's mailbox to the mailbox of its stand-in in this consumer."""
         self.ever_replaced: dict[str, str] = {}
-        """Like `replaced`, but also keeps the agents that we no longer stand in for.
+        """Maps an absent agent's mailbox to its stand-in's mailbox.
 
-        This consumer may still be handling some of their messages.
+        Unlike in `replaced`, an entry remains after the agent has returned, because this consumer
+        may still be handling that agent's messages.
         """
         self._created_ms: dict[str, int] = {}
         """When each of this consumer's mailboxes began to receive broadcasts.
@@ -99,10 +100,11 @@ class StandInTracker:
         return self.ever_replaced.get(group, group)
 
     def drop_reason(self, received: ReceivedEntry, message: Message) -> str:
-        """Returns why to drop a broadcast in an absent agent's mailbox, or "" to deliver it.
+        """Returns a reason to drop a broadcast, or "" to deliver it.
 
-        The agent's stand-in reads that mailbox. The stand-in should not get a broadcast that it
-        sent itself, or a second copy of a broadcast that also reached its own mailbox.
+        This concerns a stand-in that reads an absent agent's mailbox. The stand-in should not get a
+        broadcast that it sent itself, or a second copy of a broadcast that also reached its own
+        mailbox.
         """
         own = self.own_group(received.group)
         if own == received.group or message.channel != BROADCAST:
@@ -112,7 +114,9 @@ class StandInTracker:
         published_ms, _, _ = received.entry_id.partition("-")
         is_requeued = received.place[1] == CHANNEL.ONE_GROUP
         if is_requeued or int(published_ms) < self._created_ms[own]:
-            return ""  # Deliver the broadcast, because the stand-in got no copy in its own mailbox.
+            # Deliver the broadcast, because the stand-in has no copy of its own. The broadcast was
+            # requeued only for the absent agent, or is older than the stand-in's mailbox.
+            return ""
         if is_addressed_to(message, own[1:]) and not self.return_reason(own, message):
             return f"{LEFT_TO_STAND_IN}:{own}"
         return ""

@@ -59,7 +59,7 @@ class ConsumerGroup(JSONFields):
     visibility_s: float = 30.0
     """A message without an acknowledgement is redelivered after this time."""
     max_deliveries: int = 5
-    """Deliveries after which a message becomes a dead letter."""
+    """The number of deliveries after which a message becomes a dead letter."""
     ordered: bool = False
     """Whether each channel delivers its next message only after the last was acknowledged."""
     ephemeral: bool = False

@@ -19,14 +19,17 @@ from coordq.engine.call import Call, NamedArguments, named_call
 from coordq.fleet.bus.calls.consumer_group import ConsumerGroup, encode_group
 
 RENEW_S: Final = 10.0
-"""How often a worker renews its registration, which lasts three times as long."""
+"""How often a worker renews its registration. A registration is valid for three such intervals."""
 
 
 class RegisteredListener(NamedTuple):
     """The description of a listener that a worker registers for other workers to read."""
 
     route: str
-    """A hash shared by listeners that accept the same messages and parse them in the same way."""
+    """The listener's fingerprint, which is unrelated to task routes.
+
+    Listeners have the same fingerprint if their name, kind, patterns and message schema are equal.
+    """
     kind: str
     patterns: Sequence[str]
 

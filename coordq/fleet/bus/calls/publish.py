@@ -20,10 +20,10 @@ from coordq.fleet.bus.model import Message, OutgoingMessage
 BATCH_MAX: Final = 250
 BATCH_BYTES: Final = 1024 * 1024
 JOINED_MAX: Final = 1024
-"""The maximum size in bytes at which a message's header and body share one stream field.
+"""A message up to this many bytes stores its header and body in one stream field.
 
-When a message becomes a dead letter, a shared field must be split, which copies the body. Larger
-messages use two fields to avoid that copy.
+Larger messages use two fields. If a message becomes a dead letter, a combined field has to be
+split, and that would copy a large body.
 """
 MODES: Final = ("wait", "reject", "shed")
 LOOP: Final = "loop"
@@ -133,7 +133,10 @@ class Reply(NamedTuple):
     delivery: str = ""
     """An ID shared by all parts of one attempt to answer. Empty for `Session.reply`."""
     question: str = ""
-    """A token that identifies the request being answered, since requests can share a message ID."""
+    """A token that identifies the request being answered.
+
+    The message ID is not enough, because several requests can have the same ID.
+    """
 
 
 def reply_address(shard: int, requester: str, question: str = "") -> str:
@@ -158,7 +161,8 @@ def reply(
     Args:
         number: The position of this part within the answer, starting at 1.
         kind: "part" if more will follow; "error" for a body {"code", "message"}.
-        nonce: The same for all parts of an answer, and new for each delivery.
+        nonce: An ID shared by all parts of one answer. If the request is redelivered, its next
+            answer needs a new ID.
     """
     shard, _, requester = message.reply_to.partition(":")
     if not requester or not shard.isdecimal():

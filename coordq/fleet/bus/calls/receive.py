@@ -37,7 +37,7 @@ TRACEBACK_SEPARATOR: Final = "\x1f"
 """Separates the reason from an optional traceback in `Settlement.reason`."""
 
 ListenerLimits = dict[str, dict[str, int]]
-"""How many messages each listener can accept, by group and then by `RegisteredListener.route`."""
+"""How many messages each listener can accept, by group and then by listener fingerprint."""
 
 
 class ReceivedEntry(NamedTuple):
@@ -64,9 +64,9 @@ class ReceivedEntry(NamedTuple):
     suspicion: str = ""
     """SUSPECT or CRASHED if the message may have crashed a worker, and otherwise ""."""
     tried: tuple[str, ...] = ()
-    """The `RegisteredListener.route` of each listener that could not parse the message.
+    """The fingerprints of the listeners that could not parse the message.
 
-    This is only set for workers.
+    This is only set for workers. See `listeners/listener_groups.py` for fingerprints.
     """
     counted: bool = True
     """Whether Redis has already counted this delivery towards `max_deliveries`.
@@ -112,8 +112,8 @@ class Settlement:
     For an ack, the number is the entry's size in bytes. For other actions, it is the attempt
     number.
 
-    For a session turn, the ID is `<entry ID> <message ID>`. The entry ID alone is ambiguous,
-    because a new turn reuses the entry ID of a turn that Redis has lost.
+    For a session turn, the ID is `<entry ID> <message ID>`. The entry ID alone would be ambiguous:
+    if Redis loses a turn in a failover, the next turn gets the same entry ID.
     """
     delay_ms: int = 0
     """For NACK: time until the redelivery."""
@@ -121,8 +121,8 @@ class Settlement:
     """The reason to record if the message becomes a dead letter.
 
     The DEFER action, which hands a message back for a specific listener, reuses this field. The
-    value is then `<target listener> <listeners already tried>`, where each listener is given as its
-    `RegisteredListener.route`.
+    value is then `<target listener> <listeners already tried>`, where each listener is identified
+    by its fingerprint (see `listeners/listener_groups.py`).
     """
 
 
@@ -194,8 +194,7 @@ def ack_and_receive(
 def _limits_line(routes: dict[str, int]) -> str:
     """Encodes how many messages each of a group's listeners can accept.
 
-    The line starts with the largest capacity. Each listener's `RegisteredListener.route` and
-    capacity follow.
+    The line starts with the largest capacity. Each listener's fingerprint and capacity follow.
     """
     line = str(max(routes.values()))
     for name, room in routes.items():

@@ -184,8 +184,9 @@ class CausalBuffer(Generic[T]):
     def give_up_missing(self, channels: Collection[str]) -> list[ReleasedMessage[T]]:
         """Stops waiting for predecessors in channels that have no more messages to deliver.
 
-        A predecessor is only reported as lost if this buffer has already delivered a message from
-        the same channel and publisher. Otherwise it is assumed to predate this consumer.
+        A missing predecessor may simply have been sent before this consumer started. It is
+        therefore reported as lost only if the buffer has already delivered a message from the same
+        channel and publisher.
         """
         # Releasing a message may reveal another missing predecessor, so repeat until none is left.
         while True:
@@ -231,8 +232,9 @@ class CausalBuffer(Generic[T]):
         `stream` is a (channel, publisher) pair. If A waits for the pair's message 3 and B waits for
         message 5, the result is A.
 
-        Returns None if no message waits. In the example, it also returns None if any of messages 1
-        to 3 is in the buffer, because A is then behind a message that has already arrived.
+        Returns None if no message waits. Also returns None if the first message is blocked by a
+        message that is in the buffer, instead of by a missing one. In the example, that could be
+        message 1, 2 or 3.
         """
         heap = self._waiting_for[stream]
         while heap:

@@ -64,7 +64,7 @@ class CausalRelation(StrEnum):
     """Neither author had seen the other's message or edit."""
     SAME = "same"
     UNKNOWN = "unknown"
-    """The information needed to decide was never recorded or has been dropped."""
+    """The clocks cannot tell the order, because information was never recorded or was dropped."""
 
 
 class MissingMessage(NamedTuple):
@@ -95,7 +95,7 @@ class VectorClock(NamedTuple):
 
     times: Mapping[str, int]
     dropped_up_to: int = 0
-    """The greatest time among the entries dropped to limit the clock's size, or 0 if none were."""
+    """The highest counter that was dropped to limit the clock's size, or 0 if none was dropped."""
 
     def merged(self, other: VectorClock) -> VectorClock:
         """Returns the entry-wise maximum of both clocks, keeping the latest 128 publishers."""
@@ -164,6 +164,9 @@ class CausalClock(NamedTuple):
         The format is `[publisher, number, after, *vector]`, and `after` has the form `{channel:
         {publisher: number}}`. To save space, the key "" stands for the message's own channel or
         publisher.
+
+        For example, `["ann", 5, {"": {"": 4, "bob": 2}}]` is ann's message 5. It follows her
+        message 4 and bob's message 2, both in the same channel.
         """
         after: dict[str, dict[str, int]] = {}
         for (their_channel, publisher), number in self.after.items():
@@ -198,9 +201,9 @@ def _read_vector(publisher: str, times: Any, dropped: Any) -> VectorClock | None
     longest_name = max(map(len, times))
     if not are_counts or longest_name > 2 * NAME_MAX:
         raise ValueError("a vector clock must map publisher names to whole numbers")
-    # If a counter exceeds TIME_MAX, drop the vector but accept the message. The sender may be
-    # innocent: after receiving a bogus counter of TIME_MAX, even a correct publisher counts past
-    # it.
+    # If a counter exceeds TIME_MAX, drop the vector clock but still accept the message. Its sender
+    # may not be at fault: a correct publisher that receives a bogus counter of TIME_MAX counts on
+    # from there.
     return VectorClock(times, dropped) if max(numbers) <= TIME_MAX else None
 
 
@@ -245,7 +248,10 @@ class ClockReservation:
     channel: str
     clocks: list[CausalClock]
     before: dict[Stream, int] = field(default_factory=dict)
-    """The context's predecessors in this channel before `_reserve`, which `_undo` restores."""
+    """The context's predecessors in this channel, as they were before the reservation.
+
+    `_undo` restores them if none of the messages was sent.
+    """
 
 
 class CausalContext:
@@ -293,7 +299,10 @@ class CausalContext:
 
     @property
     def after(self) -> Mapping[Stream, int]:
-        """The predecessors of the next message, as message numbers by channel and publisher."""
+        """The messages that the next published message will depend on.
+
+        Maps (channel, publisher) to a message number.
+        """
         with self._lock:
             return dict(self._after)
 
@@ -326,9 +335,9 @@ class CausalContext:
             if their_channel != channel:
                 self._record(stream, number)
             elif their_publisher != self.publisher and self._after.get(stream, 0) <= number:
-                # Drop this predecessor as redundant: our next message depends on the received
-                # message, which already depends on the predecessor. Our own last message is never
-                # dropped, so that our messages always stay in order.
+                # Drop this predecessor, because it is implied. If the received message B depends on
+                # A, our next message only needs to list B. Our own last message is never dropped,
+                # so that our messages always stay in order.
                 self._after.pop(stream, None)
         self._record((channel, clock.publisher), clock.number)
 

@@ -42,7 +42,7 @@ class CausalOptions:
     buffer_size: int = BUFFER_SIZE
     """The maximum number of messages that wait for their predecessors."""
     context: CausalContext | None = None
-    """The causal context in which this subscription records the messages that it delivers.
+    """The causal context that records each message delivered by this subscription.
 
     Messages that are later published with the context depend on all recorded messages.
     """

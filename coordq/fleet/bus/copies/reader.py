@@ -38,7 +38,7 @@ class CopyReader:
     async def _read_shard(self, shard: int, limit: int) -> list[tuple[int, MessageCopy]]:
         """Returns the message copies stored on a shard since the last read, newest first.
 
-        Each item is (the time of storage in milliseconds, the copy).
+        Each item is (stored_ms, copy).
         """
         key = bus_keys.copies(keys.root(self._engine.namespace, shard))
         known = self._newest.pop(shard, b"-")

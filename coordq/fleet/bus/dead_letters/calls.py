@@ -103,7 +103,7 @@ def _read_dead_message(shard: int, entry: str, fields: list[bytes]) -> DeadMessa
 
 
 def by_shard(ids: Sequence[str], shards: int) -> dict[int, list[str]]:
-    """Groups ids of dead letters by shard, as entry ids. Raises InvalidOption."""
+    """Converts dead letter IDs to stream entry IDs, grouped by shard. Raises InvalidOption."""
     entries: dict[int, list[str]] = {}
     for message_id in ids:
         match = _ID.match(message_id) if isinstance(message_id, str) else None

@@ -12,8 +12,8 @@ An asyncio task is only reused if the previous listener neither cancelled it nor
 variables. Each asyncio task ends after a few milliseconds, so that the event loop can talk to
 Redis.
 
-A *suspect* is a message that was held by processes that crashed. It runs alone, so that another
-crash can be attributed to it.
+A *suspect* is a message that may cause crashes, because processes crashed while they held it. It
+runs alone, so that another crash can be attributed to it.
 """
 
 from __future__ import annotations
@@ -45,7 +45,10 @@ STALE_PREFETCH_S: Final = 0.5
 CHUNKS: Final = 4
 """One fetch fills at most 1/CHUNKS of the slots, so that other processes also get messages."""
 BLOCKED_MAX: Final = 128
-"""A listener gets no new messages while this many of its runs wait on a full channel or a reply."""
+"""The maximum number of a listener's runs that may be waiting before it gets no new messages.
+
+A run may wait for a reply, or for room in a full channel.
+"""
 TIME_SLICE_S: Final = 0.004
 """How long one asyncio task may keep handling messages before it yields to the event loop."""
 
@@ -80,9 +83,9 @@ class _ListenerQueue:
         self.waiting: deque[tuple[ShardConsumer, MessageClaim]] = deque()
         self.running = 0
         self.in_predecessors = 0
-        """How many of this listener's messages are still running in other, outgoing processes.
+        """How many of this listener's messages are running in the worker's old child processes.
 
-        Those are the worker's old child processes, which are being replaced. `running` includes
+        Old child processes finish their messages while they are being replaced. `running` includes
         this count.
         """
         self.blocked = 0
@@ -113,7 +116,7 @@ class _ListenerQueue:
 
     @property
     def wanted_slots(self) -> int:
-        """The number of queued messages that could start now or very soon, given free slots."""
+        """The number of slots that this listener could use now or very soon."""
         if not self.may_start:
             return 0
         startable = self.max_running - self.running
@@ -258,8 +261,8 @@ class MessageDispatcher:
         towards its own `concurrency` limit. When the wait ends, the listener resumes immediately,
         even if no slot is free.
 
-        A message suspected of causing crashes normally runs alone. That isolation ends when its
-        listener starts to wait.
+        If the listener was running alone because its message is suspected of causing crashes, other
+        messages may start again once the wait begins.
         """
         was_waiting = claim in self._blocked
         if claim.key not in self.running or waiting == was_waiting:
@@ -329,9 +332,9 @@ class MessageDispatcher:
                 if claim.entry.received.place[0] == EVENTS:
                     kept.append((consumer, claim))
                 else:
-                    # This message waited too long, so stop prefetching. Only fast listeners get a
-                    # prefetch, so set a high average handling time. Prefetching resumes once fast
-                    # runs lower the average.
+                    # This message waited too long, so stop prefetching. To do that, pretend that
+                    # messages take long to handle, since only fast listeners prefetch. Prefetching
+                    # resumes once fast runs have lowered the average again.
                     queue.mean_s = self._mean_s = STALE_PREFETCH_S
                     self._waiting -= 1
                     yield consumer, claim

@@ -36,9 +36,9 @@ async def read_flow_tenant(engine: AsyncEngine, shard: int, flow_id: str) -> str
     first_id = await engine.execute(shard, "LINDEX", key, 0) or b""
     with suppress(TaskNotFound, FlowNotFound, UnrecognizedData, InvalidInput):
         first = (await engine.run(get_task(first_id.decode()))).task
-        # A flow has a tenant only if all of its tasks have the same one, so a first task without a
-        # tenant settles the question. Built-in nodes such as timers do not count, since they may
-        # lack the flow's tenant.
+        # A flow has a tenant only if all of its tasks share that tenant. So if the first task has
+        # no tenant, the flow has none either. Built-in nodes such as timers are ignored, since they
+        # may have no tenant even in a tenant's flow.
         if not first.spec.tenant and not first.name.startswith(RESERVED):
             return ""  # Avoid reading all nodes in the common case.
         flow = await get_flow_view(engine, flow_id, nodes=True)

@@ -41,9 +41,10 @@ After this time, the parent extends the visibility on the child's behalf. The wa
 half the shortest visibility timeout.
 """
 CHECKS: Final = 4
-"""How often the parent process checks that a child process extends its messages' visibility.
+"""How many times the parent process checks on a child process within each waiting period.
 
-The value is the number of checks per `late_s` seconds. See `ListenerHeartbeat.extend`.
+The parent waits up to LATE_MAX_S for a child to extend its messages' visibility timeout, and then
+extends it on the child's behalf.
 """
 
 _log = logging.getLogger("coordq.worker")

@@ -3,9 +3,11 @@
 If no listener in this process accepts or can parse a message, the message may be meant for another
 version of the code. The listeners of all recent versions are registered in Redis.
 
-A *route* is a hash shared by listeners, in any worker, that accept the same messages and parse them
-in the same way. A worker can hand a message back to Redis labeled with a route. Redis then delivers
-it to a listener with that route.
+Each listener has a *fingerprint*, which is a hash of its name, kind, patterns and message schema.
+To pass a message on, a worker returns it to Redis with the fingerprint of a suitable listener.
+Redis then delivers the message to a worker that has this listener.
+
+The code calls the fingerprint `route`. It is unrelated to task routes and semantic routing.
 """
 
 from __future__ import annotations
@@ -57,7 +59,7 @@ class ListenerGroups:
         self.listeners: dict[str, list[Listener]] = {}
         """The listeners of each group, by group name."""
         self.routes: dict[str, str] = {}
-        """Each listener's `RegisteredListener.route` hash, by listener name."""
+        """Maps each listener's name to its fingerprint (see `listener_route`)."""
         for listener in listeners:
             self.listeners.setdefault(_group_name(listener, process), []).append(listener)
             self.routes[listener.name] = listener_route(listener)
@@ -103,7 +105,7 @@ class ListenerGroups:
     ) -> str:
         """Finds a listener in any code version that accepts a message and is not in `tried`.
 
-        Returns its `RegisteredListener.route`, or "" if there is none.
+        Returns that listener's fingerprint, or "" if there is none.
 
         Versions whose workers stopped recently are included, since they may be restarting. If the
         message expects a reply, only running versions count, so that the sender gets an error
@@ -116,7 +118,7 @@ class ListenerGroups:
         key = shard, group, can_wait
         async with self._locks[shard]:
             requested_s, versions = self._live.get(key, (-math.inf, []))
-            # Reuse a concurrent call's result only if its Redis request began after this call did.
+            # Ask Redis, unless a concurrent call has sent the same request since this call began.
             # An older result could miss a listener that has just registered.
             if requested_s <= asked_s:
                 requested_s = clock.monotonic()

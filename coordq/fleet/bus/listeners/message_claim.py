@@ -89,7 +89,7 @@ class MessageClaim:
     max_deliveries: int = 0
     """The group's delivery limit. 0 means that the listener's own limit applies."""
     waits: int = 0
-    """How many of the listener's calls are now waiting, such as for a reply or a full channel.
+    """The number of the listener's calls that are waiting, for example for a reply.
 
     See `handler_state.waiting`.
     """

@@ -12,8 +12,9 @@ A message passes through these stages:
 4. `_settle` turns the outcome into an action such as an ack, which the `ShardConsumer` sends.
 
 If the local listener is busy or cannot parse a message, the message is *deferred*. It goes back to
-Redis, labeled with the *route* of the listener that should receive it. A route is a hash that
-identifies equivalent listeners in all workers (see `listener_groups.py`).
+Redis, labeled with the fingerprint of the listener that should receive it. Any worker that has this
+listener can then take the message. The code calls the fingerprint `route` (see
+`listener_groups.py`).
 """
 
 from __future__ import annotations
@@ -228,7 +229,11 @@ class MessageConsumer:
         return self._dispatcher.slots_in_use()
 
     def set_held_by_predecessors(self, slots: Mapping[str, int]) -> None:
-        """Reserves the slots that listeners still use in the child processes being replaced."""
+        """Records how many slots each listener still uses in old child processes.
+
+        Those processes are being replaced, but their running messages count towards this process's
+        limits.
+        """
         self._dispatcher.set_held_by_predecessors(slots)
         for consumer in self._consumers:
             # Fetch again, because the process being replaced may have scheduled redeliveries. Redis
@@ -261,7 +266,7 @@ class MessageConsumer:
                 await self._stand_ins.update()
 
     def _room_of(self, group: str) -> dict[str, int]:
-        """Returns how many more messages each of a group's listeners can accept, by route hash."""
+        """Returns how many more messages each of a group's listeners can accept, by fingerprint."""
         listeners = self._groups[self._stand_ins.own_group(group)]
         return {
             self.groups.routes[listener.name]: self._dispatcher.room_of(listener)
@@ -312,8 +317,9 @@ class MessageConsumer:
         if group != received.group and (reason := self._stand_ins.drop_reason(received, message)):
             consumer.end_message(entry, SETTLEMENT.DROP, reason=reason)
             return
-        # Check whether the topology forbids the sender, or the message has crashed a process.
-        # Neither can apply to a message that has no sender and is not suspected of a crash.
+        # Check whether the message must be rejected, because the topology forbids its sender or
+        # because it has crashed a process. Skip the check if there is no sender and no suspected
+        # crash.
         if message.sender or received.suspicion:
             reason = self._refusal(received, message)
             if reason:
@@ -336,16 +342,17 @@ class MessageConsumer:
         received = claim.entry.received
         limits = consumer.limits[received.group]
         route = self.groups.routes[claim.listener.name]
-        # Look up the listener's free capacity if `limits` lacks it. `limits` was computed before
-        # the fetch, and another local agent may since have become the stand-in for this mailbox.
+        # `limits` was computed before the fetch, and may lack this listener. That happens if the
+        # listener's agent has only since become the stand-in for this mailbox. Look up the
+        # listener's free capacity now.
         if route not in limits:
             limits[route] = self._dispatcher.room_of(claim.listener)
         if limits[route] <= 0 and claim.message.channel != GAP_TOPIC:
             self._defer(consumer, claim.entry, claim.listener)
             return
-        # Count the message against the listener's free capacity, unless it is an event. Several
-        # events can share a stream entry, and the capacity must not run out halfway through,
-        # because one process has to handle the whole entry.
+        # Count the message against the listener's free capacity. Events are not counted. Several
+        # events can share one stream entry, which must be handled by one process, so the capacity
+        # must not run out in the middle of an entry.
         if received.place[0] != EVENTS:
             limits[route] -= 1
         self._dispatcher.add(consumer, claim)
@@ -564,8 +571,8 @@ class MessageConsumer:
     def _may_wait_for_memory(self, _claim: MessageClaim, _seconds: float) -> bool:
         """Returns whether a reply should keep waiting while Redis is out of memory.
 
-        Returns True until the consumer shuts down. If the reply gave up, the question would be
-        redelivered and the listener would run again.
+        Returns True until the consumer shuts down. Waiting is better than dropping the reply,
+        because the question would then be redelivered and the listener would run again.
         """
         warn_once(_log, "an answer waits until Redis has room. Run `coordq doctor`")
         return self._open
@@ -617,9 +624,10 @@ def _reason_and_traceback(outcome: TaskOutcome) -> str:
 
 
 def _target(route: str, tried: Iterable[str]) -> str:
-    """Encodes which listener should get a handed-back message, and which were already tried.
+    """Encodes the target of a message that is returned to Redis for a particular listener.
 
-    The result is the `Settlement.reason` of a DEFER action.
+    `route` is the hash that identifies that listener. `tried` has the hashes of the listeners that
+    were already tried. The result is the `Settlement.reason` of a DEFER action.
     """
     return f"{route} {','.join(sorted(tried))}"
 

@@ -1,8 +1,9 @@
-"""Expires a listener's deduplication records once the message that it handled is finished.
+"""Cleans up the records that keep a retried listener from publishing duplicates.
 
-Redis recognizes an already published message by its *nonce*, so a retried listener sends no
-duplicates. Nonces are stored under an *owner*, which identifies the message that the listener is
-handling (`MessageClaim.nonce_owner`).
+A listener may publish a message, fail, and then run again. To recognize the repeated message, Redis
+stores its *nonce* (a deduplication key). Nonces are grouped by *owner*, which identifies the
+incoming message that the listener is handling (`MessageClaim.nonce_owner`). Once that message is
+finished, this module sets its nonces to expire.
 """
 
 from __future__ import annotations
@@ -28,14 +29,18 @@ class NonceExpiry:
     def __init__(self, engine: AsyncEngine) -> None:
         self._engine = engine
         self._owners: list[list[str]] = [[] for _ in range(engine.shards)]
-        """For each shard, the `MessageClaim.nonce_owner` IDs whose records still need an expiry."""
+        """For each shard, the finished messages whose deduplication records are not yet expiring.
+
+        Each message is identified by its `MessageClaim.nonce_owner`.
+        """
         self._wanted = asyncio.Event()
 
     def add(self, claim: MessageClaim) -> None:
-        """Queues the expiry of a finished listener's deduplication records.
+        """Schedules the expiry of the records that keep a retried listener from publishing twice.
 
-        The records are on the shards that the listener published to. If the listener was retried,
-        we do not know where its earlier attempts published, so the expiry goes to all shards.
+        Call this once the listener has finished with its message. The records are on the shards
+        that the listener published to. After a retry, we do not know which shards the earlier
+        attempts used, so all shards are covered.
         """
         all_shards = range(len(self._owners))
         shards = claim.published_shards if claim.attempt == 1 else all_shards
@@ -60,7 +65,10 @@ class NonceExpiry:
                     del owners[: len(page)]
 
     async def close(self) -> None:
-        """Briefly tries to send the queued expiries to Redis. Call this after `run` has ended."""
+        """Makes a last, brief attempt to set the pending nonces to expire.
+
+        Call this after `run` has ended.
+        """
         with suppress(TimeoutError):
             async with asyncio.timeout(PAUSE_S):
                 await self.flush()

@@ -95,8 +95,9 @@ class GroupRetirement:
     async def _retire(self, group: str, successor: str) -> None:
         """Runs `retire_group` on every shard, and logs the result.
 
-        A renamed listener's messages move to its new group, `successor`. Without a successor, full
-        channels may drop the group's messages for the next 30 seconds.
+        A renamed listener's messages move to its new group, `successor`. If the listener was
+        removed, its group is marked as retired for 30 seconds. During that time, a full channel may
+        drop the group's messages to make room.
         """
         states = set()
         for shard in range(self._engine.shards):
@@ -126,10 +127,10 @@ def _successor(entry: AgentListeners, group: str, patterns: Mapping[str, set[str
     module, siblings = entry.former[group]
     alike = [name for name in patterns if name != group and patterns[name] == patterns[group]]
     if any(name in siblings and name in entry.former for name in alike):
-        # Two removed listeners had the same topic patterns, so we cannot tell which one was
+        # Two removed listeners had the same topic patterns, so we cannot tell which of them was
         # renamed.
         return ""
-    # Only a new listener in the same module counts as a rename. A listener in another module may
-    # not be new at all: it may have existed all along, in different workers.
+    # Assume a rename only if the new listener is in the same module as the removed one. A listener
+    # in another module may only look new, because it used to run in different workers.
     added = [name for name in alike if name not in siblings and entry.modules.get(name) == module]
     return added[0] if len(added) == 1 else ""

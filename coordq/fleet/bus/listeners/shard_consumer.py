@@ -66,7 +66,7 @@ class ShardConsumer:
         on_received: Called with each batch of fetched entries.
         room: Returns how many more messages this process can accept.
         room_of: Returns how many more messages each listener of a group can accept, keyed by
-            `RegisteredListener.route`.
+            listener fingerprint (see `listener_groups.py`).
     """
 
     def __init__(
@@ -92,7 +92,7 @@ class ShardConsumer:
         self.limits: ListenerLimits = {}
         """How many more messages each listener may accept from the current fetch."""
         self._without_room: list[tuple[str, str]] = []
-        """The (group, route hash) of each listener that was full during the last fetch."""
+        """The (group, fingerprint) of each listener that was full during the last fetch."""
         self._calls = 0
         self._flushes: list[asyncio.Event] = []
         self._others_mailboxes: tuple[str, ...] = ()
@@ -167,8 +167,8 @@ class ShardConsumer:
             return
         self._unsent.append((action, received, delay_ms, reason))
         if action != SETTLEMENT.ACK:
-            # Without an ack, the message may be redelivered. Request a fetch, whose reply tells us
-            # when the next redelivery is due.
+            # Any action other than an ack may schedule a redelivery. Request a fetch, because its
+            # reply tells us when the next redelivery is due.
             self._fetch_wanted = True
         self._wakeup.set()
 

@@ -4,7 +4,7 @@ An idle consumer blocks with BZPOPMIN on sorted sets called *markers*. A publish
 called a *wake-up*, which unblocks one consumer. There are three kinds of markers:
 
 - `<group>` announces new messages for a group.
-- `<group>|<route>` announces messages set aside for one listener (see `listener_groups.py`).
+- `<group>|<fingerprint>` announces messages set aside for one listener (see `listener_groups.py`).
 - `|<consumer>` lets a consumer interrupt its own wait.
 
 A consumer without capacity puts the wake-up back for another consumer. It then ignores that marker
@@ -49,7 +49,7 @@ class WakeupWaiter:
     Args:
         room: Returns how many more messages the consumer can accept.
         room_of: Returns how many more messages each listener of a group can accept, keyed by
-            `RegisteredListener.route`.
+            listener fingerprint (see `listener_groups.py`).
         on_wakeup: Called when there may be messages.
         on_refusal: Awaited when Redis rejects a command.
     """
@@ -76,7 +76,7 @@ class WakeupWaiter:
         self._room = room
         self._room_of = room_of
         self._ignored: set[str] = set()
-        """The wake-up sets left out of BZPOPMIN because their group or listener is full."""
+        """The sorted sets that BZPOPMIN does not watch, because their group or listener is full."""
         self._on_wakeup = on_wakeup
         self._on_refusal = on_refusal
         self._enabled = asyncio.Event()
@@ -153,8 +153,8 @@ class WakeupWaiter:
                 else:
                     key, member, score = wakeup
                     if key not in markers:
-                        # This wake-up announces no message. The consumer sent it to itself, so that
-                        # the next wait watches different keys.
+                        # No message has arrived. The consumer interrupted its own wait, in order to
+                        # start a new wait on a different set of keys.
                         continue
                     if not self._has_room(markers[key]):
                         # Put the wake-up back for another consumer.
@@ -167,8 +167,9 @@ class WakeupWaiter:
     def _has_room(self, marker: str) -> bool:
         """Returns whether the consumer has capacity for the messages that `marker` announces.
 
-        A marker is the sorted set that wakes the consumers of one group or listener. If that group
-        or listener is full although the process is not, the marker is ignored until `resume`.
+        A marker is the sorted set that wakes the consumers of one group or listener. If only that
+        group or listener is full, and not the whole process, this method also stops watching the
+        marker. `resume` starts watching it again.
         """
         if not self._room():
             return False
@@ -204,10 +205,10 @@ class WakeupWaiter:
 
 
 def _markers(limits: ListenerLimits) -> dict[str, int]:
-    """Returns the sorted sets on which to wait for new messages, each with its free capacity.
+    """Maps each sorted set that announces new messages to how many messages we can accept.
 
-    Each listener has a set, whose capacity is the number of messages that the listener can accept.
-    Each group also has a set, which gets the highest capacity among the group's listeners.
+    There is one set for each listener, and one for each consumer group. A group's number is the
+    highest among its listeners.
     """
     markers = {}
     for group, routes in limits.items():

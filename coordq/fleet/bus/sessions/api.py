@@ -598,8 +598,9 @@ async def _open_or_join(engine: AsyncEngine, call: Call[T]) -> T:
         try:
             return await engine.run(call)
         except Refused as error:
-            # "session-full" means that the session has too many participants, or that the agent is
-            # in too many sessions. Only the second error has a "name" in its `facts`.
+            # Check whether the agent is in too many sessions, since only then can a cleanup help.
+            # The code "session-full" is also used for a session with too many participants, but
+            # that error has no "name" in its `facts`.
             has_too_many = is_error(error, "session-full") and "name" in error.facts
             if not (has_too_many and cleanup_may_help):
                 raise

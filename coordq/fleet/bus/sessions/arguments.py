@@ -61,9 +61,12 @@ class SessionSpeaker:
     session_id: str
     name: str
     key: str = ""
-    """The deduplication key shared by all runs of a handler. "" disables deduplication."""
+    """A key that stays the same when a handler is retried, so that no turn is sent twice.
+
+    "" disables this deduplication.
+    """
     acting: str = ""
-    """The agent that actually speaks, which differs from `name` if it replaces an absent agent."""
+    """The agent that actually speaks. If the agent `name` is absent, this is its stand-in."""
     chain: MessageChain | None = None
     """The chain of messages that led to the calling listener, used to count hops."""
     unconfirmed: UnconfirmedCalls = field(default_factory=UnconfirmedCalls, compare=False)

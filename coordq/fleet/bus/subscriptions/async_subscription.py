@@ -208,8 +208,9 @@ class AsyncSubscription(AsyncAPIBase):
             while not await self._engine.execute(shard, *words, timeout_s=BLOCK_S):
                 if not self._receivers:
                     return
-            # BZPOPMIN consumed the group's wake-up. If no `receive` call is waiting any more, send
-            # a heartbeat, which makes Redis wake another consumer for the waiting messages.
+            # Each notification wakes only one consumer of the group, and BZPOPMIN has just taken
+            # it. If no `receive` call is waiting here any more, send a heartbeat. That makes Redis
+            # wake another consumer instead.
             if not self._receivers:
                 async with self._lock:
                     if not self._closed:

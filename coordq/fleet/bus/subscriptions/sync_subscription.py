@@ -133,7 +133,10 @@ class Subscription(APIBase):
                     return []
 
     def _take_or_fetch(self, limit: int, settled: Settled) -> tuple[list[PrefetchedMessage], float]:
-        """Returns messages, and for how many seconds to wait if there is none."""
+        """Returns (messages, seconds).
+
+        If there are no messages, wait that long before trying again.
+        """
         buffer = self._buffer
         wait_s = 0.0
         if not buffer.messages:

@@ -73,8 +73,8 @@ def choose(embedder: Embedding = None) -> Embedder:
         return SentenceEncoder()
     if isinstance(embedder, str) and "/" in embedder:
         return SentenceEncoder(embedder)
-    # Check for numpy only now. If dependencies are missing, `SentenceEncoder` raises its own error,
-    # which recommends an extra that includes numpy.
+    # Check for numpy only after the `SentenceEncoder` cases above. That class has its own error for
+    # missing dependencies, which recommends one extra that installs them all.
     require_numpy()
     if embedder is None or embedder == LexicalEmbedder.name:
         return LexicalEmbedder()

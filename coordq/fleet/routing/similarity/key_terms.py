@@ -44,6 +44,7 @@ _CAMEL_CASE: Final = re.compile(r"[a-z0-9][A-Z]")
 _APOSTROPHE: Final = re.compile(r"['\u2019]")
 _DIGIT: Final = re.compile(r"\d")
 _ID: Final = re.compile(r"(?<![\w-])(?=[\w-]*\d)(?=[\w-]*[^\W\d_])\w+(?:-\w+)*+")
+# Matches a number such as "1,000", "10:30" or "-1.5%".
 _NUMBER: Final = re.compile(r"(?<![\w.,])[-+]?\d+(?:[.,:]\d+)*%?")
 _NEGATIONS: Final = frozenset(
     words(
@@ -97,9 +98,9 @@ _ENDINGS: Final = ("ing", "ed", "es", "s", "d")
 
 
 def _sides_by_word() -> dict[str, tuple[tuple[int, int], ...]]:
-    """Maps each word to its (group of opposites, side within the group) pairs.
+    """Maps each word of `_OPPOSITES` to its positions there, as (group, side) pairs.
 
-    Both are indexes in `_OPPOSITES`: "accept" is (0, 0), and "reject" is (0, 1).
+    For example, "accept" is at (0, 0). Its opposite "reject" is in the same group, at (0, 1).
     """
     sides: dict[str, tuple[tuple[int, int], ...]] = {}
     for opposite, text in enumerate(_OPPOSITES.split()):
@@ -125,7 +126,7 @@ def numbers(text: str) -> tuple[str, ...]:
 
 
 def ids(text: str) -> tuple[str, ...]:
-    """Returns the words with letters and digits, such as order numbers and hashes."""
+    """Returns the words that mix letters and digits, such as order numbers and hashes."""
     plain = folded(text)
     if not _DIGIT.search(plain):
         return ()

@@ -6,8 +6,8 @@ are accurate to about 0.0001, and are rounded to four digits.
 
 To skip most comparisons, a search splits vectors into blocks of eight components. By the
 Cauchy-Schwarz inequality, the dot product of the block norms is an upper bound on the similarity.
-With the lexical embedder, only one or two of a thousand vectors pass this bound. No match is
-missed.
+A vector is skipped if even this bound is too low, so no match is missed. With the lexical embedder,
+only one or two vectors in a thousand remain to be compared.
 """
 
 from __future__ import annotations

@@ -23,7 +23,10 @@ PARTITION_WORKERS_MIN: Final = 2
 PARTITION_SHARE_MIN: Final = 0.5
 """The minimum fraction of a zone's workers that must go silent to count as a partition."""
 TOGETHER_BEATS: Final = 2.0
-"""Workers went silent together if their last heartbeats are at most this many intervals apart."""
+"""The maximum gap between the last heartbeats of workers that went silent "together".
+
+The unit is heartbeat intervals.
+"""
 MISSED_BEATS: Final = 1.5
 """A worker has missed a heartbeat after this many heartbeat intervals of silence."""
 

@@ -53,10 +53,10 @@ FORGET_AFTER_MS: Final = 60_000
 FORGET_SILENT_AFTER_MS: Final = 600_000
 """How long a worker that went silent together with its zone stays a member."""
 REPLICA_MARGIN_MS: Final = 3000
-"""How long after Redis loses replicas a worker's heartbeat is treated as inconclusive.
+"""How long after the loss of a Redis replica a worker's heartbeat still proves nothing.
 
-A partition may cut off replicas and workers at slightly different moments. Only a heartbeat after
-this margin proves that the worker is on the same side as the Redis primary.
+A partition may cut off a replica first, and a worker a moment later. Only a heartbeat after this
+margin proves that the worker is on the same side as the Redis primary.
 """
 _JUDGED_BY_GOSSIP: Final = (WorkerHealth.CUT_OFF, WorkerHealth.DEAD)
 
@@ -67,7 +67,10 @@ class DetectorResult:
 
     events: list[LeaderEvent] = field(default_factory=list)
     info_needed: set[str] = field(default_factory=set)
-    """The workers whose status must be fetched, because they are new or may have lost claims."""
+    """The workers whose status must be fetched from Redis.
+
+    These workers are new, have become suspect, or have returned from a partition.
+    """
     new_partitions: list[Partition] = field(default_factory=list)
     healed_partitions: list[Partition] = field(default_factory=list)
     quorum: QuorumStatus = field(default_factory=lambda: QuorumStatus(0, 0))
@@ -126,9 +129,8 @@ class FailureDetector:
             self._replicas = replicas
             self._replicas_changed_ms = now_ms
         if len(replicas) != len(self.state.replicas) or not any(self.state.replicas):
-            # Use the current replica counts as the first baseline for detecting lost replicas.
-            # Later updates of the baseline wait for a healthy fleet, but the fleet may never become
-            # healthy.
+            # There is no usable baseline for detecting lost replicas yet, so set it now. Normally
+            # the baseline is updated only while the fleet is healthy, but that may never happen.
             self.state.replicas = replicas
 
     @property
@@ -243,9 +245,9 @@ class FailureDetector:
             return
         info = snapshot.worker_infos.get(name)
         if info is None:
-            # The worker's status is missing, so request it, but only once per heartbeat. A worker
-            # that died before any leader saw it may have no status, while its last heartbeat stays
-            # listed for a day. Without this check, the request would be repeated all day.
+            # We have a heartbeat but no status for this worker, so request the status. Do so only
+            # once per heartbeat. A dead worker may have no status at all, and its last heartbeat
+            # stays listed for a day, so we would otherwise keep asking all day.
             if self._unknown_workers.get(name) != last_seen_ms:
                 self._unknown_workers[name] = last_seen_ms
                 result.info_needed.add(name)
@@ -379,8 +381,8 @@ class FailureDetector:
             self.workers.put(worker, health, now_ms, verb="dead")
         evidence = finding.evidence + self._gossip.evidence(finding.members)
         finding = replace(finding, evidence=evidence)
-        # Check whether gossip shows that the worker is still alive. In that case no death is
-        # reported below, because `_apply_gossip` reports the worker as cut off from Redis.
+        # Gossip may show that the silent worker is still alive. If so, add no crash event below.
+        # `_apply_gossip` reports the worker as cut off from Redis instead.
         alive = self._is_cut_off(members[0], now_ms)
         if finding.kind == "crash":
             if not alive:
@@ -477,9 +479,9 @@ class FailureDetector:
     def _forget_silent(self, now_ms: int, result: DetectorResult) -> None:
         """Removes the members that have been unreachable for long enough."""
         if self.replicas_missing:
-            # Remove no workers while Redis replicas are missing, because the unreachable workers
-            # may be using a promoted replica. Without those workers in the member list, the rest
-            # would wrongly count as a majority.
+            # Remove no workers while Redis replicas are missing. The unreachable workers may be
+            # alive beyond a partition, using a replica that was promoted. If we removed them from
+            # the member list, the workers on this side could wrongly count as a majority.
             return
         for name, worker in list(self.workers.members.items()):
             if self._can_forget(worker, now_ms):
@@ -504,9 +506,9 @@ class FailureDetector:
         This is called while most workers are reachable and no zone is partitioned.
         """
         if self.replicas_missing:
-            # Accept the lower replica count as normal only after every reachable worker has sent a
-            # new heartbeat. A partition may have cut off workers together with the replicas, and
-            # those workers would still look reachable at first.
+            # Replicas have gone missing, perhaps in a partition that also cut off workers. Those
+            # workers would still look reachable at first. So accept the lower replica count as
+            # normal only after every reachable worker has sent a new heartbeat.
             proof_ms = self._replicas_changed_ms + REPLICA_MARGIN_MS
             if any(worker.last_seen_ms < proof_ms for worker in self.workers.reachable):
                 return

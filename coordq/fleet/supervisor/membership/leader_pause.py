@@ -14,9 +14,10 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 GAP_BEATS: Final = 0.75
-"""The shortest pause in the leader's heartbeat checks that matters, in heartbeat intervals.
+"""How long the leader may pause between reads of the heartbeats before that counts as a gap.
 
-A shorter pause is ignored, because the leader cannot miss a whole heartbeat interval in that time.
+The unit is heartbeat intervals. A shorter pause is harmless, because it cannot cover a whole
+interval.
 """
 OUTAGE_BEATS: Final = 1.5
 """How many heartbeat intervals Redis must be down before an outage is reported.
@@ -30,17 +31,18 @@ The unit is heartbeat intervals. The leader counts as cut off only if workers co
 Redis during that time.
 """
 EDGE_MS: Final = 1000
-"""A safety margin for deciding whether Redis was up while the leader was not reading heartbeats.
+"""A safety margin for treating a heartbeat as proof that Redis was up.
 
-A heartbeat from that period suggests that Redis was up, with two exceptions:
+After a gap in its reads, the leader needs to know whether Redis was down. A heartbeat with a
+timestamp inside the gap suggests that Redis was up, but can mislead in two cases:
 
-- The heartbeat is within this margin of the period's start or end.
-- The heartbeat waited in the buffer of a paused Redis. A lightweight heartbeat
-  (`work.heartbeat.brief`) is stamped when it is sent, so its timestamp can fall within the outage.
+- The timestamp is within this margin of the gap's start or end.
+- The heartbeat sat in the input buffer of a paused Redis. A lightweight heartbeat
+  (`work.heartbeat.brief`) carries the time when it was sent, not when it was processed.
 
-A worker waits for each reply, so only its first heartbeat in an outage can be buffered. A heartbeat
-therefore counts as proof if it is more than this margin plus one heartbeat interval into the
-period.
+A worker waits for each reply, so the second case affects only its first heartbeat of the gap. That
+heartbeat is sent within one interval. A heartbeat is therefore proof only if it comes more than one
+interval plus this margin after the gap began.
 """
 
 
@@ -103,9 +105,9 @@ def classify_gap(
     heard_ms = [at_ms for at_ms, _ in beats if at_ms > seen_ms + EDGE_MS]
     surely_heard = sum(at_ms > seen_ms + EDGE_MS + promised_ms for at_ms, promised_ms in beats)
     redis_was_away = grace or other_server or not surely_heard
-    # A Redis outage needs a witness: this supervisor was already the leader before the gap in
-    # heartbeat reads, or workers noticed an outage. Without a witness, there may simply have been
-    # no leader.
+    # A gap in the heartbeat reads may mean that Redis was down, or only that there was no leader.
+    # Assume an outage only with a witness: either this supervisor was already the leader before the
+    # gap (`ours`), or workers noticed an outage (`grace`).
     has_witness = ours or grace
     outage_beats = OUTAGE_BEATS + 1 if heard_ms else OUTAGE_BEATS
     is_long = gap_ms >= EDGE_MS + outage_beats * beat_ms

@@ -337,7 +337,7 @@ class CausalPrefetchBuffer(PrefetchBuffer):
                 self._engine.run(add_event(shard, self.group.name, GAP, detail))
 
     def _find_missing(self, shard: int, channels: Sequence[str] = ()) -> float:
-        """Stops waiting for predecessors in channels where Redis has nothing left to deliver.
+        """Gives up on missing messages if Redis has nothing left to deliver in their channel.
 
         The call also renews this consumer's exclusive reservation of the group. Returns the seconds
         until the next fetch. Raises Conflict if another consumer has taken over the group.

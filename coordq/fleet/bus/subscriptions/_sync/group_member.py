@@ -116,9 +116,9 @@ class GroupMember:
         self._engine.run(register_listeners(shard, self.consumer, version, action, named))
 
     def _call(self, shard: int, limit: int, settled: Sequence[Settlement]) -> Call[ReceiveResult]:
-        # Choose which other agents' mailboxes to include. A fetch (`limit` > 0) includes the agents
-        # that we stand in for now. Other calls add the agents that we stood in for earlier, because
-        # we may still hold their messages, which `leave` must release.
+        # A stand-in also reads the mailboxes of absent agents. When fetching (`limit` > 0), include
+        # only the agents that are absent now. In other calls, also include agents that have
+        # returned, because we may still hold messages of theirs that `leave` must release.
         others = self.stand_ins.replaced if limit else self.stand_ins.ever_replaced
         return ack_and_receive(
             shard,

@@ -135,8 +135,8 @@ class PrefetchBuffer:
 
         Raises `error` if retrying is not allowed.
         """
-        # Raise NotReplicated even if we would normally wait for Redis and retry. The primary did
-        # run the fetch, so every retry would count towards the messages' `max_deliveries`.
+        # Never retry after NotReplicated. The primary did run the fetch, and counted a delivery of
+        # each message, so retries would use up the messages' `max_deliveries`.
         if not self.waits_for_redis or isinstance(error, NotReplicated):
             raise error
         self._outage.failed(error)
@@ -258,9 +258,9 @@ class PrefetchBuffer:
         """
         batch = list(islice(self.messages, limit))
         stale_since = self.stale_since()
-        # Two kinds of entries need a Redis call before delivery. An entry that was buffered for too
-        # long may have gone to another consumer. A prefetched entry may not have been counted
-        # towards `max_deliveries` yet.
+        # Check with Redis before delivering an entry in two cases:
+        # - The entry was buffered for so long that another consumer may have received it.
+        # - Redis has not yet counted this delivery towards `max_deliveries`.
         unsure = [
             prefetched.entry
             for prefetched in batch
