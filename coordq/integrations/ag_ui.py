@@ -63,10 +63,11 @@ def resumed_task_id(run: core.RunAgentInput) -> str | None:
 async def stream_run(
     client: AsyncClient, task_id: str, run: core.RunAgentInput, *, by: str = ""
 ) -> AsyncIterator[core.BaseEvent]:
-    """Yields the events of one run, from `RUN_STARTED` to `RUN_FINISHED` or `RUN_ERROR`.
+    """Yields the events of one AG-UI run, from `RUN_STARTED` to `RUN_FINISHED` or `RUN_ERROR`.
 
-    If the request answers interrupts, their approvals are granted or rejected first. An approval
-    is granted only by the status `resolved` with the payload `{"approved": true}`.
+    Pending approvals reach the frontend as AG-UI interrupts. If the request contains answers to
+    interrupts, those approvals are granted or rejected first. An approval is granted only by the
+    status `resolved` with the payload `{"approved": true}`.
 
     Args:
         client: The client that reads the task.

@@ -108,8 +108,8 @@ def name_run(ctx: Context, name: str, *, example: str, run_id: str | None = None
     """Returns the prefix for the step keys of an agent run: `name`, then `name#2`, and so on.
 
     Args:
-        example: A sample call to show in the error message. It must pass a run ID that is built
-            from a variable named `url`.
+        example: Sample code for the error message, such as `agent.run(prompt, run_id=url)`. The
+            message shows it inside a loop, `for url in urls`.
         run_id: The run ID that the user passed. Only the error message uses it.
 
     Raises:
@@ -161,13 +161,16 @@ class ModelOptions:
         self.limits = tuple(self.limits)
 
     def spend(self, answer: object, *, model: str | None, tokens: int) -> None:
-        """Reports what an answer has cost: the result of the cost function, or else its tokens."""
+        """Reports the cost of a model's answer.
+
+        The cost is the result of the user's cost function, or the token count if there is none.
+        """
         ctx = current_context()
         units = self.cost(answer) if self.cost else tokens
         if self.limits and units % 1:
-            # Reject a fractional cost, but first charge the tokens that were used. Such a cost is
-            # probably a price. Limits count tokens, so charging them a small price would never use
-            # up a quota.
+            # Reject a fractional cost, which is probably a price such as 0.02. Limits count tokens,
+            # so such small charges would never use up a quota. Before raising, charge the tokens
+            # that were actually used.
             ctx.spend(tokens)
             raise InvalidInput(
                 f"The cost= function has returned {units!r}. With limits=, it must return a whole "
@@ -259,7 +262,8 @@ def blame_response(ctx: Context, error: Exception, key: str) -> None:
     retryable, and `coordq why` advises retrying from that step, which asks the model again.
     """
     if not key or is_replayed(error):
-        return  # There is no model step to blame, or the error itself is replayed from the journal.
+        # Do nothing if there was no model step, or if the error was replayed from the journal.
+        return
     outer = ctx._step  # noqa: SLF001 - internal API
     name = step_name(f"{outer.id}/{key}") if outer else key
     vars(mark_final(error)).setdefault(ORIGIN, {"retry_from": stored_message(name)})
@@ -323,7 +327,7 @@ def retry_after_s(headers: Mapping[str, str]) -> float:
 class ToolDecision:
     """A reviewer's answer to a tool call.
 
-    The call runs unchanged if no `denial` or `args` is set.
+    If neither `denial` nor `args` is set, the call runs as proposed.
     """
 
     denial: str | None = None

@@ -105,8 +105,8 @@ class SpanMaker:
     ) -> Iterator[tracing.NoteResult]:
         """Runs the block in a producer span.
 
-        Yields a function that records the sent task's or message's ID on the span, or the batch
-        size.
+        Yields a function that adds the result to the span: the ID of the task or message that was
+        sent, or the size of a batch.
 
         Args:
             destination: The queue, channel or flow. None if there are several.
@@ -171,7 +171,7 @@ class SpanMaker:
     async def process(
         self, claim: Any, agent: str, run: Callable[[Any], Awaitable[TaskOutcome | None]]
     ) -> TaskOutcome | None:
-        """Runs a task or listener in a consumer span, which is a child of the span that sent it."""
+        """Runs a task or listener in a consumer span, whose parent is the sender's span."""
         task = None if hasattr(claim, "message") else claim.name
         name, attributes = _messaging("process", "process", claim.queue, task)
         with _continuing(claim):

@@ -87,7 +87,7 @@ class SentryMiddleware(Middleware):
             _capture(ctx, error, final=not will_retry)
 
     async def before_worker_shutdown(self) -> None:
-        """Sends the queued events, for at most Sentry's `shutdown_timeout`."""
+        """Sends the queued events, waiting no longer than Sentry's `shutdown_timeout`."""
         await asyncio.to_thread(sentry_sdk.flush)
 
 

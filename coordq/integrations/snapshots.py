@@ -33,7 +33,11 @@ _MISSING: Final = object()
 
 
 class ContextSnapshot:
-    """A shallow copy of each inspected object that can be reached from the roots."""
+    """A record of an agent's context at one moment, used to find out what a tool has changed.
+
+    It holds a shallow copy of each object in `roots`, and of each nested object that `is_inspected`
+    accepts.
+    """
 
     def __init__(self, roots: dict[str, Any]) -> None:
         self._roots = roots
@@ -55,7 +59,7 @@ class ContextSnapshot:
                 pending += filter(is_inspected, members.values())
 
     def ids_in_common(self, other: ContextSnapshot) -> set[int]:
-        """Returns the ids of the objects that both snapshots have reached."""
+        """Returns the `id()` of each object that appears in both snapshots."""
         return self._members.keys() & other._members.keys()
 
     def changes_since(self, earlier: ContextSnapshot) -> Iterator[Change]:
@@ -82,7 +86,8 @@ class ContextSnapshot:
         for key, member in self._members[id(value)].items():
             if id(member) not in paths:
                 yield from self._links_inside(member, (*path, key), paths)
-            # Record no link inside a tuple, because a replay could not assign the item.
+            # Record a link, unless the container is a tuple. A replay could not assign to a tuple's
+            # item.
             elif not isinstance(value, tuple):
                 yield "set link", (*path, key), list(paths[id(member)])
 
@@ -97,8 +102,8 @@ class ContextSnapshot:
         """Yields the changes inside `owner` since the `earlier` snapshot, recursively.
 
         Args:
-            paths: Is filled with the path of each object that is in the same place in both
-                snapshots.
+            paths: An output parameter. It collects the path of each object that has not moved
+                between the two snapshots.
             outer: The IDs of the objects that contain `owner`, for detecting cycles.
         """
         paths.setdefault(id(owner), path)
@@ -141,7 +146,8 @@ def _members_of(owner: Any, *, is_context: bool) -> dict[Any, Any]:
     if isinstance(owner, set):
         return dict.fromkeys(owner)
     if isinstance(owner, dict) and not is_context:
-        return dict(owner)  # Unlike attributes, dict keys such as "_id" are not private.
+        # Keep all keys of a dict. A key such as "_id" is data, not a private attribute.
+        return dict(owner)
     members = dict(owner) if isinstance(owner, dict) else _attributes_of(owner)
     return {key: value for key, value in members.items() if not str(key).startswith("_")}
 
@@ -202,7 +208,7 @@ def _delete(owner: Any, key: Any) -> None:
 
 
 def find_at(value: Any, path: Path) -> Any:
-    """Returns the object at a path below a value."""
+    """Follows `path` into `value`, and returns the nested object found there."""
     for key in path:
         has_items = isinstance(value, dict | list | tuple | deque)
         value = value[key] if has_items else getattr(value, key)

@@ -22,7 +22,7 @@ from coordq.work.handlers.replay.errors.stored_exceptions import (
 )
 
 _FACTORIES: Final = {kind.__name__: kind for kind in (dict, float, int, list, set, str)}
-"""The `default_factory` values that can be stored, so that a `defaultdict` is restored as one."""
+"""The `default_factory` functions that a stored `defaultdict` can be restored with, by name."""
 
 
 class TypedValues:

@@ -73,9 +73,9 @@ class _PatchLog:
         """
 
     def find_shared_objects(self) -> None:
-        """Adds to `shared_ids` the context objects that running tools of other tasks also use.
+        """Finds context objects that are shared with other tasks, and adds them to `shared_ids`.
 
-        Nested objects are found too, but only if both tasks are running at the same time. For a
+        Nested objects are found too, but only while a tool of the other task is running. For a
         context that tasks reuse one after another, see `_was_in_other_run`.
         """
         with _logs_lock:
@@ -119,8 +119,9 @@ Each value holds weak references to the object and to that run's `ctx`.
 _restored_fields: Final[WeakKeyDictionary[Any, set[tuple[str, str]]]] = WeakKeyDictionary()
 """For each `ctx`, the context fields that a replay has restored, as (step ID, field) pairs.
 
-Each pair names a step that was running when the field originally changed, and so may have made the
-change. If that step runs again and changes the field, the change may be a duplicate.
+This is used to warn about duplicate changes. The step in each pair was running when the field
+originally changed, so it may have made that change. If it now runs again and changes the field, the
+change may have been applied twice.
 """
 _is_in_tool_without_step: Final = ContextVar("coordq_tool_without_step", default=False)
 
@@ -154,9 +155,10 @@ def _log_of(context: object, settings: Mapping[str, Any] | None) -> _PatchLog:
 
 @contextmanager
 def allowing_changes(context: object, settings: Mapping[str, Any] | None = None) -> Iterator[None]:
-    """Lets a tool that is not a step change the agent's context object within the block.
+    """Wraps the call of a tool that is not a step, so that it may change the agent's context.
 
-    Outside such a block, a tool step that runs in parallel would record those changes as its own.
+    Tools that are steps record how the context object changed while they ran. Without this wrapper,
+    such a tool running in parallel would record the wrapped tool's changes as its own.
     """
     log = _log_of(context, settings)
     with log.lock:
@@ -324,7 +326,10 @@ class ToolChanges:
 
 
 def _field_of(action: str, path: Path) -> str:
-    """Returns the name of a changed field. For a new item of a list, the field is the list."""
+    """Returns the dotted name of a changed field.
+
+    For an item that was inserted into a list, this is the name of the list.
+    """
     return _name_of(path[:-1] if action.startswith("insert") else path)
 
 

@@ -366,8 +366,8 @@ async def serve(
         timeout_graceful_shutdown=SHUTDOWN_S,
     )
     server = uvicorn.Server(config)
-    # Install handlers that outlast Uvicorn's own. After shutting down, Uvicorn raises the signal
-    # again, and the default handler would kill the process.
+    # Install our own signal handlers first. After shutting down, Uvicorn restores the previous
+    # handlers and raises the signal again. The default handler would then kill the process.
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, server.handle_exit)
     on_ready()

@@ -59,7 +59,8 @@ class TaskMask:
         if task.args or task.args_deleted:
             self._names |= _names_in_catalog(client, spec.name)
         self._secrets = secret_texts(task.args, self._names)
-        # An on_end hook receives another task's outcome, which may contain that task's secrets.
+        # Mask the `outcome` argument of an on_end hook. It describes another task, and may contain
+        # that task's secrets.
         if task.name == END_NOTICE.NAME:
             self._names |= {"outcome"}
 
@@ -121,7 +122,7 @@ def item_task_name(item: Mapping[str, Any]) -> str | None:
 
 
 def mask_item_arguments(item: Mapping[str, Any], task: TaskDefinition | None) -> dict[str, Any]:
-    """Returns the fields of a plan's item, masked according to the definition of its task."""
+    """Returns a plan item's fields, masking the arguments that its task declares as secret."""
     shown = dict(item)
     if shown.get("args"):
         shown["args"] = mask_fields(shown["args"], _declared_secret_names(task))

@@ -26,10 +26,11 @@ _REVOKED: Final = "The token was removed, or lost permissions, while this reques
 def default_bound() -> int:
     """Returns the default limit on each token's open requests.
 
-    The limit is at most an eighth of the process's file descriptors. A token can reach it twice:
-    with requests that wait or stream, and with all other requests. Each request may need two
-    descriptors, its socket and a Redis connection. So one token uses at most half of the
-    descriptors.
+    The limit is at most an eighth of the process's file descriptors, so that one token can use at
+    most half of them. The factor of four has two causes:
+
+    - The limit applies separately to requests that wait or stream, and to all other requests.
+    - Each request may need two descriptors: its socket and a Redis connection.
     """
     files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return OPEN_MAX if files == resource.RLIM_INFINITY else min(OPEN_MAX, files // 8)

@@ -30,7 +30,10 @@ def format_number(amount: float) -> str:
 
 
 def format_time(ms: int, *, with_ms: bool = False) -> str:
-    """Returns a time in this machine's time zone: 2026-01-31 12:00:01+01:00; "-" for 0."""
+    """Formats a timestamp in the local time zone, as in "2026-01-31 12:00:01+01:00".
+
+    Returns "-" if `ms` is 0.
+    """
     if not ms:
         return "-"
     return _local(ms).isoformat(" ", "milliseconds" if with_ms else "seconds")
@@ -46,7 +49,7 @@ def _local(ms: int) -> datetime:
 
 
 def format_age(since_ms: int, now: int | None = None) -> str:
-    """Returns how long ago a time was: 5m12s; "-" for 0."""
+    """Formats the time elapsed since `since_ms`, as in "5m12s". Returns "-" if `since_ms` is 0."""
     if not since_ms:
         return "-"
     return format_duration(max(0, (redis_now_ms() if now is None else now) - since_ms))

@@ -1,4 +1,7 @@
-"""Runs the code of a worker's child process in a thread, with the same messages to the parent."""
+"""Runs the code of a worker's child process in a thread.
+
+The thread exchanges the same messages with its parent as a real child process does.
+"""
 
 from __future__ import annotations
 
@@ -100,7 +103,10 @@ class _ThreadMain(ChildMain):
         pass
 
     async def _end_threads(self) -> None:
-        """Leaves handlers running, since interrupting them could leave the test's locks held."""
+        """Stops waiting for the handlers' threads, but leaves them running.
+
+        An interrupted handler might never release a lock that the test needs.
+        """
         self._executor.threads.stop_waiting()
 
     async def _kill_subprocesses(self) -> None:

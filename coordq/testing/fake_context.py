@@ -120,11 +120,14 @@ class FakeContext(Context[Any]):
         self.spawned: list[tuple[str, dict[str, Any]]] = recorder.spawned
         """Name and arguments of each `spawn`."""
         self.steps: list[tuple[str, Any]] = recorder.steps
-        """Key and result, as plain JSON, of each `step` that has succeeded."""
+        """The (key, result) of each successful `step` call. Results are plain JSON values."""
         self.emitted: list[Any] = recorder.emitted
         """The chunks passed to `ctx.emit`, as plain JSON, except those of failed step attempts."""
         self.published: list[tuple[str, Any]] = []
-        """Topic and body of each `publish`; the topic of `send` is `@<agent>`."""
+        """The (topic, body) of each `publish` or `send` call.
+
+        For `send`, the topic is `@<agent>`.
+        """
 
     @property
     def continued_with(self) -> dict[str, Any] | None:
@@ -136,7 +139,11 @@ class FakeContext(Context[Any]):
         return read_json(arguments) if arguments else None
 
     def _on_direct_call(self, handler: Handler, call: Any) -> Any:
-        """Calls a task function. The first task sets the context's name, queue and agent."""
+        """Runs a task function that was called directly with this context.
+
+        The first such call sets the context's task name, queue and agent. Later calls just run the
+        function.
+        """
         if self._handler is not None or self._run is not None:
             return call()
         self._handler = handler
@@ -213,7 +220,10 @@ class FakeContext(Context[Any]):
             await run_control.on_return(self)
 
     def _end_run(self, error: BaseException | None) -> bool:
-        """Returns whether the handler must run again to retry a step. Raises any other error."""
+        """Ends a run, and returns True if the handler must run again to retry a step.
+
+        If the run ended with an error other than a step retry, that error is raised.
+        """
         reason = run_control.stop_reason(self) or error
         self._has_ended = self._run is not None and not isinstance(reason, StepRetry)
         if reason is None:

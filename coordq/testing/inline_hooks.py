@@ -200,7 +200,8 @@ class InlineHooks:
     def runs_new_tasks_next(self, engine: EngineBase) -> bool:
         """Returns whether the runner will run newly enqueued tasks without being asked.
 
-        If so, an enqueue must not wait for room in a full queue, since the runner will empty it.
+        If so, an enqueue must not wait for room in a full queue. The runner empties the queue only
+        after the enqueue has returned.
         """
         is_ours = engine.namespace == self.namespace
         return is_ours and (self._runner.eager or inline.is_running_tasks.get())
@@ -214,7 +215,10 @@ class InlineHooks:
     def before_wait(
         self, engine: EngineBase, kind: CompletionKind[Any], subject: str, timeout: float | None
     ) -> None:
-        """Runs tasks until a task or flow has ended. Raises WaitTimeout if it never would."""
+        """Runs tasks until the awaited task or flow has ended.
+
+        Raises WaitTimeout if that task or flow can never end.
+        """
         if self._runs_for_wait(engine):
             run_in_this_thread(partial(self._run_until_ended, kind, subject, timeout))
 
@@ -226,7 +230,11 @@ class InlineHooks:
             await run_on_this_loop(partial(self._run_until_ended, kind, subject, timeout))
 
     def between_reads(self, engine: EngineBase, subject: str) -> None:
-        """Runs ready tasks or skips one delay, while the caller streams a task or flow."""
+        """Runs the ready tasks, or else skips the next delay.
+
+        This is called between reads while the test streams a task or flow, so that new output
+        appears.
+        """
         if self._runs_for_wait(engine):
             run_in_this_thread(partial(self._advance, subject))
 
@@ -236,8 +244,8 @@ class InlineHooks:
             await run_on_this_loop(partial(self._advance, subject))
 
     def _runs_for_wait(self, engine: EngineBase) -> bool:
-        # Inside a task, do not run other tasks to satisfy a blocking wait. The wait must fail with
-        # the same error as in a real worker.
+        # Return False if the wait comes from inside a task. A real worker rejects such a blocking
+        # wait, so the test must get the same error, and not run other tasks to end the wait.
         may_wait = handler_state.task_namespace.get() != self.namespace
         return engine.namespace == self.namespace and may_wait
 

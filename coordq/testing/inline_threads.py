@@ -177,7 +177,11 @@ class InlinePool(ThreadPool):
             return job
 
     def wait_for(self, future: Future[T]) -> T:
-        """Waits for a future while running queued calls, such as the waiting handler's steps."""
+        """Waits for a future, and runs the pool's queued calls in the meantime.
+
+        The pool has only one thread. So a sync handler that waits for a step must run that step
+        itself.
+        """
         if threading.get_ident() == self._thread_id:
             future.add_done_callback(lambda _: self._jobs.put(None))
             while not future.done():

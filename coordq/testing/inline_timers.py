@@ -40,7 +40,7 @@ class Timers:
     def skip_to_next(self, engine: Engine, *, with_timeouts: bool) -> bool:
         """Lets time pass until the next delay, sleep or wait for a rate limit is over.
 
-        Returns False if there is none.
+        Returns False if no task is waiting for any of these.
 
         Args:
             with_timeouts: Whether to also skip to the timeouts of signal, approval and task waits.
@@ -113,7 +113,10 @@ def _move(engine: Engine, timers: dict[str, int], *, by_ms: int) -> None:
 
 
 def _age_unique_keys(engine: Engine, by_ms: int) -> None:
-    """Shortens the `unique_for` windows by `by_ms`. They use key expiry instead of timers."""
+    """Shortens the `unique_for` windows by `by_ms`.
+
+    A window ends when its Redis key expires, so moving the timers does not affect it.
+    """
     pattern = keys.unique(keys.root(engine.namespace, 0), "*")
     found: set[bytes] = set()
     cursor = None

@@ -59,7 +59,11 @@ def _serves(agent: Agent, route: str) -> bool:
 
 
 class KnownAgents:
-    """The agents that a runner was given, and those whose task functions the test has used."""
+    """The agents whose tasks an InlineRunner can run.
+
+    These are the agents passed to the runner, plus each agent whose task function the test has
+    used.
+    """
 
     def __init__(self, agents: Sequence[Agent]) -> None:
         self._agents = dict.fromkeys(agents)
@@ -83,8 +87,9 @@ class KnownAgents:
         Agents that the runner already knows are preferred. Otherwise all imported agents are
         searched, and exactly one of them must match.
         """
-        # Always use the built-in agent for the node that creates a map's tasks. That node may have
-        # to run another agent's enqueue hooks, but here the executor can reach all agents' hooks.
+        # The EXPAND task creates one task per item when a flow maps over a result. Always run it on
+        # the built-in agent. This works even if the new tasks need another agent's enqueue hooks,
+        # because an inline worker can call the hooks of all agents.
         if route.startswith(EXPAND):
             return _builtin_agent()
         for agent in (*self._agents, _builtin_agent()):

@@ -16,7 +16,10 @@ from coordq.work.worker.child.backend.context_clients import ContextClients
 from coordq.work.worker.replay_check import open_checker
 
 _NO_REDIS: Final = "redis://no-redis.invalid"
-"""A dummy URL for the handlers' clients, whose requests are rejected before they connect."""
+"""A dummy URL for the clients that handlers use during a replay.
+
+It is never contacted, because each request is rejected before the client connects.
+"""
 _MASKED: Final = (
     " Secrets in this journal are masked, which may be the cause. Save one with made-up secrets, "
     "and with --show-secrets."

@@ -241,7 +241,8 @@ def _update_names(
     """Decays the sums in `kept`, removes names that are not in `seen`, and adds new names.
 
     Args:
-        unseen_s: The initial `elapsed_s` of the sum for a name that is new in `seen`.
+        unseen_s: For a new name, how many seconds its sum already covers. Its first rate is
+            averaged over this time.
     """
     names = set(seen)
     for name in kept.keys() - names:
@@ -307,5 +308,5 @@ def _list_growth(now: Any, before: Any) -> list[float]:
 
 
 def _histogram(value: Any) -> list[int]:
-    """Returns a histogram as a list; invalid values count 0."""
+    """Parses a histogram into a list of bucket counts. An invalid count becomes 0."""
     return [_whole(count) for count in value[:_BUCKETS_MAX]] if isinstance(value, list) else []

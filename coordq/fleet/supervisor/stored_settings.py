@@ -47,10 +47,11 @@ class StoredSettings:
     epoch: int = 0
     """The epoch of the latest leader. Leaders with older epochs cannot change the settings."""
     unbound_us: int = 0
-    """When the fleet last stopped using a consensus store, before these settings were stored.
+    """The value of Redis's `StoreBinding.unbound_us` when these settings were imported from Redis.
 
-    If Redis has a later time (`StoreBinding.unbound_us`), the fleet has since run without the
-    store. These settings are then outdated, and are imported from Redis again.
+    That field records when the fleet last stopped using a consensus store. If Redis now has a later
+    time, the fleet has since run without the store. These settings are then outdated, and are
+    imported again.
     """
 
     def with_overrides(self, agent: str, text: str, *, by: str) -> StoredSettings:
@@ -60,7 +61,10 @@ class StoredSettings:
         return self if kept == self.overrides else replace(self, overrides=kept, overrides_by=by)
 
     def encode(self) -> bytes:
-        """Returns the settings as compressed JSON. Large topologies repeat agent names a lot."""
+        """Returns the settings as compressed JSON.
+
+        Compression pays off because a large topology repeats each agent's name many times.
+        """
         return zlib.compress(json.dumps(asdict(self)).encode())
 
     @classmethod
@@ -77,9 +81,9 @@ class StoredSettings:
 
 
 def copy_settings(store_id: str, version: int, settings: StoredSettings) -> Call[bool]:
-    """Starts copying the settings to Redis, and returns False if Redis has newer settings.
+    """Builds the call that copies the settings from the consensus store to Redis.
 
-    Raises WrongConsensusStore.
+    The call returns False if Redis already has newer settings. It may raise WrongConsensusStore.
     """
     topology = settings.topology
     args: NamedArguments = {

@@ -180,10 +180,11 @@ class Supervisor:
 def run_supervisor(settings: SupervisorSettings) -> int:
     """Runs a supervisor until it is told to stop. Returns the process's exit code.
 
-    Raises InvalidOption, InvalidInput (invalid-name), and the errors of opening the engine
-    (RedisUnreachable, ...).
-    Must be called from the main thread: it handles the signals TERM and INT. A second signal ends
-    the process at once, with exit code 1.
+    Call this from the main thread, because it handles SIGTERM and SIGINT. A second signal ends the
+    process at once, with exit code 1.
+
+    Raises InvalidOption, InvalidInput (invalid-name), and connection errors such as
+    RedisUnreachable.
     """
     settings.check()
     name = unique_name(settings.name, default="supervisor")

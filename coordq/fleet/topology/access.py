@@ -95,7 +95,7 @@ class AccessView:
         return AccessDecision(False, f"{problem}: add it, or set non_members=allow.", self.version)  # noqa: FBT003
 
     def peers(self, agent: str) -> frozenset[str]:
-        """Returns the members to which an agent may send, without itself."""
+        """Returns the other members to which an agent may send messages."""
         if self.topology is not None and self.topology.kind == "mesh":
             return frozenset(self._members) - {agent} if agent in self._members else frozenset()
         return frozenset(self._peers.get(agent, ()))
@@ -152,7 +152,10 @@ def can_deliver(view: AccessView, sender: str, receiver: str, sent_under: int) -
 
 
 def _peers(topology: Topology) -> dict[str, set[str]]:
-    """Maps each agent to the agents it may send to. Empty for a mesh, which has no limits."""
+    """Maps each agent to the agents it may send to.
+
+    The result is empty for a mesh, in which all members may send to each other.
+    """
     peers: dict[str, set[str]] = {}
     if topology.kind == "mesh":
         return peers

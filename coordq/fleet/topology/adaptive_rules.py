@@ -100,7 +100,11 @@ def effective_size(rules: AdaptiveRules, size: int, load: float) -> float:
 
 
 def kind_for(rules: AdaptiveRules, kind: str, size: float) -> str:
-    """Returns the topology kind for this fleet size, with hysteresis around the current `kind`."""
+    """Returns the topology kind for a fleet of this size, given the current `kind`.
+
+    To avoid switching back and forth, a shrinking fleet keeps its kind until its size is below the
+    threshold by the fraction `rules.slack`.
+    """
     bounds = (rules.star_max, rules.tree_max)
     stage = STAGES.index(kind) if kind in STAGES else 0
     while stage < len(bounds) and size > bounds[stage]:

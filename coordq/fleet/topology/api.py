@@ -182,7 +182,7 @@ class AsyncTopologyAPI(AsyncAPIBase):
         return make_topology(kind, members or (), **await self._lasting_options() | options)
 
     async def _lasting_options(self) -> dict[str, Any]:
-        """Returns the options of the present topology that do not depend on its kind."""
+        """Returns the current topology's options that still apply if its kind is changed."""
         try:
             topology = (await self.get()).topology
         except UnrecognizedData:  # Ignore an unreadable topology, so that it can still be replaced.

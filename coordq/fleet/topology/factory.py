@@ -39,7 +39,7 @@ def make_topology(kind: str, members: Iterable[str] = (), /, **options: Any) -> 
 
     - A star takes `hub`, by default the first member.
     - A tree takes `reports`, pairs of agent and manager. Without them, the members are arranged
-      from the first one down, with `fanout` reports each.
+      from the first one down, with up to `fanout` agents under each manager.
     - Groups take `groups`. Without them, they are filled with `group_size` members each.
     - A graph takes `links`, `one_way`, `acyclic` and `reports`.
     - "auto" is a star, a tree or groups, by the number of agents and the rules in `adapt`.
@@ -86,7 +86,8 @@ def _check_options(kind: str, options: dict[str, Any]) -> None:
 
 def _adaptive(names: list[str], options: dict[str, Any]) -> Topology:
     """Builds an "auto" topology, choosing its initial kind by the number of agents."""
-    # Parse the options by building a temporary mesh, a kind that needs no layout.
+    # Validate the options by building a temporary topology. A mesh is used because it needs only
+    # the list of members.
     mesh = read_topology({"kind": "mesh", "members": names, **options})
     rules = mesh.adapt or AdaptiveRules()
     mesh = replace(mesh, adapt=rules)

@@ -79,7 +79,10 @@ class Topology:
 
 
 def all_links(topology: Topology) -> Iterator[Pair]:
-    """Yields each link of a topology in one direction. A graph's links are yielded as given."""
+    """Yields each link of a topology once: (a, b), but not also (b, a).
+
+    For the kind "graph", the links are yielded exactly as they were given.
+    """
     match topology.kind:
         case "mesh":
             yield from combinations(topology.members, 2)

@@ -191,7 +191,7 @@ def make_graph(nodes: Iterable[str], links: Iterable[tuple[str, str]], *, one_wa
 
 
 def connected_components(graph: Graph) -> Iterator[set[str]]:
-    """Yields the parts of a two-way graph that have no link to each other."""
+    """Yields the connected components of an undirected graph."""
     seen: set[str] = set()
     for node in graph:
         if node not in seen:

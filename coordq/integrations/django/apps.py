@@ -7,8 +7,9 @@ from django.core import checks
 
 from coordq.integrations.django.conf import check_settings, prepare_eager_mode
 
-# Importing `sending` registers a hook that marks the database transactions a forked process
-# inherits. Import it here, because a process may fork before it has imported any task.
+# Import `sending` now, to register its fork hook. After a fork, that hook marks the open database
+# transactions as inherited. Importing a task would also load `sending`, but the process may fork
+# before then.
 from coordq.work.handlers import sending  # noqa: F401
 
 

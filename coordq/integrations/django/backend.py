@@ -182,8 +182,8 @@ def _new_result(task: Task[Any, Any], task_id: str, call: dict[str, Any]) -> Tas
 def _read_result(record: model.Task, steps: list[StepRecord]) -> TaskResult[Any, Any]:
     """Builds Django's result from a coordq task and its steps. Raises InvalidTask."""
     call = record.args or {}
-    # An access token may allow only some task names, so a task must not be able to run a function
-    # other than the one that it is named after.
+    # Check that the function's path matches the task name. Access tokens restrict callers by task
+    # name, so a caller could otherwise run any function under an allowed name.
     if _task_name(call["path"]) != record.name:
         raise InvalidTask(f"A task named {record.name!r} may not run {call['path']}.")
     task = import_string(call["path"])

@@ -80,7 +80,7 @@ def start_eager_runner() -> None:
     """
     if not read_settings()["EAGER"]:
         return
-    # This is the lock for lazy imports. It also keeps two threads from each starting a runner.
+    # Hold the lock that guards lazy imports. It also keeps two threads from each starting a runner.
     with features.loading:
         from coordq.testing.inline_runner import InlineRunner
 

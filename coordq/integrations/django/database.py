@@ -101,10 +101,11 @@ def refuse_isolation_in_tests(task: str) -> None:
 
 
 async def with_own_thread(run: Callable[..., Awaitable[T]], *args: Any) -> T:
-    """Gives an async handler its own thread for `sync_to_async` and the async ORM, if needed.
+    """Runs an async handler with its own thread for `sync_to_async` and the async ORM.
 
-    This is `async with ThreadSensitiveContext()`, except that it does not wait for the thread at
-    the end: that would block the event loop if a query hangs.
+    The thread is started only when needed. This works like `async with ThreadSensitiveContext()`,
+    but does not wait for the thread at the end. Waiting would block the event loop if a query
+    hangs.
     """
     context = ThreadSensitiveContext()  # type: ignore[no-untyped-call,unused-ignore]
     SyncToAsync.thread_sensitive_context.set(context)
@@ -115,7 +116,7 @@ async def with_own_thread(run: Callable[..., Awaitable[T]], *args: Any) -> T:
 
 
 def end_own_thread() -> None:
-    """Releases the ORM thread and connections of a run that starts to wait.
+    """Releases a run's ORM thread and database connections when the run starts to wait.
 
     The run gets a new thread the next time it needs one.
     """

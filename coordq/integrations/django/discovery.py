@@ -38,7 +38,9 @@ def set_up() -> None:
             )
     _run_system_checks()
     if is_first:
-        connections.close_all()  # This thread will run the event loop, so it needs no database.
+        # Close this thread's database connections. From now on, the thread only runs the event
+        # loop.
+        connections.close_all()
 
 
 def discover_agents() -> list[Agent]:

@@ -105,7 +105,10 @@ class PendingTask:
         )
 
     def on_commit(self, commit: _Commit) -> None:
-        """Records that one transaction has committed, and sends the task after the last commit."""
+        """Records that a transaction has committed.
+
+        The task may be waiting for several transactions. It is enqueued once all have committed.
+        """
         self._commits_left -= 1
         if self._commits_left or self._error is not None:
             return
@@ -201,8 +204,9 @@ def send_on_commit(
     pending = PendingTask(task, callers_api, after_enqueue, commits=len(busy))
     for connection in busy:
         callback = _Callback(pending, _commit_of(connection))
-        # Register the callback directly instead of through `on_commit`, so that a rollback to a
-        # manually created savepoint discards it too.
+        # Register the callback directly, with our own set of savepoints. Django's `on_commit`
+        # tracks only the savepoints of atomic blocks, so its callbacks survive a rollback to a
+        # manually created savepoint.
         savepoints: Any = _EarlierSavepoints(connection)
         connection.run_on_commit.append((savepoints, callback, False))
     return PendingHandle(pending)
@@ -300,7 +304,7 @@ def watch_atomic_blocks() -> None:
 
 
 def _end_application_transaction(connection: Any) -> None:
-    """Simulates a commit in a TestCase, by enqueuing the tasks that wait for one.
+    """Simulates a commit in a TestCase, by enqueuing the tasks that were deferred until commit.
 
     If the transaction is marked for rollback, the tasks are dropped instead.
     """

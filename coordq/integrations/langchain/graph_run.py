@@ -111,7 +111,7 @@ class GraphRun(BaseCallbackHandler):
         self.tool_steps: set[object] = set()
         self.state_writes = StateWrites()
         self.has_limits = False
-        """Whether any model that was called so far has limits."""
+        """Whether any model called so far in this graph run was configured with `limits`."""
         self._graph = graph
         self._thread_id = thread_id
         self._labels: dict[str, str] = {}
@@ -164,7 +164,11 @@ class GraphRun(BaseCallbackHandler):
 
     @contextmanager
     def explaining_repeated_steps(self) -> Iterator[None]:
-        """Adds the likely cause to the error for a step key that is reused after an interrupt."""
+        """Adds a hint to the error for a duplicate step key, if the graph has been interrupted.
+
+        LangGraph restarts a node after its `interrupt()`. So the likely cause is a step that comes
+        before the interrupt and is called a second time.
+        """
         is_resumed = bool(self.interrupt_keys)
         try:
             yield
@@ -232,8 +236,8 @@ class GraphRun(BaseCallbackHandler):
             del self._running[place]
 
     def _check_thread(self) -> None:
-        # Detect a subgraph that was compiled with checkpointer=True. LangGraph then writes the path
-        # of its nodes without the `:<id>` parts.
+        # Detect a subgraph that was compiled with checkpointer=True. A node's path normally looks
+        # like "tools:<id>|model:<id>", but in such a subgraph LangGraph omits the ":<id>" parts.
         parents = current_namespace().split("|")[:-1]
         keeps_state = any(":" not in parent and not parent.isdigit() for parent in parents)
         thread_id = ensure_config()["configurable"].get("thread_id", self._thread_id)
@@ -244,8 +248,8 @@ class GraphRun(BaseCallbackHandler):
     def name_for_tool(self, call: Mapping[str, Any]) -> str:
         """Returns the step key prefix (`run_name`) to use during a tool call.
 
-        The tool's name and call ID are appended, unless the call has its own graph node, whose
-        label already contains them.
+        Normally the tool's name and call ID are appended to the current prefix. If the call has a
+        graph node to itself, nothing is appended, because that node's label already contains both.
         """
         name = run_name.get()
         return name if self._has_own_node(call) else f"{name}/{call['name']}[{call['id']}]"
@@ -346,6 +350,7 @@ def _label(metadata: Mapping[str, Any], inputs: Any) -> str:
     match inputs:
         case [{"type": "tool_call", "name": tool, "id": call_id}]:
             return f"{tool}[{call_id}]"
-    # Several `Send`s may start the same node at once. Their index in the path tells them apart.
+    # Append the node's index, as in "search[2]". LangGraph's `Send` may start the same node several
+    # times in parallel, and only the index tells those calls apart.
     positions = [f"[{part}]" for part in metadata["langgraph_path"] if type(part) is int]
     return "".join([metadata["langgraph_node"], *positions])

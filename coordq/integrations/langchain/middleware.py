@@ -69,7 +69,8 @@ class CoordqMiddleware(AgentMiddleware[Any, Any, Any]):
     def wrap_tool(self, tool: ToolT) -> ToolT:
         """Returns a copy of a tool whose `invoke` and `ainvoke` are steps.
 
-        Use it for the tools that a node of your own calls. Agents and ToolNodes do not need it.
+        Use it for tools that you call from your own graph node. Agents and ToolNodes do not need
+        it.
         """
         durable: ToolT = tool_in_steps(tool)
         return durable

@@ -119,8 +119,8 @@ class _ModelCall:
         run.record_answer(stored)
         run.last_model_key = key
         answer = _ANSWERS.load(stored)
-        # Track which tool calls still lack a result. This is outside the step, so that it also
-        # happens in a replay.
+        # Track which tool calls still lack a result. Do this outside the step, because a replay
+        # skips the step but must still update the set.
         if self._emits_events():
             run.open_tool_calls.difference_update(_new_results(self._prompt()))
             run.open_tool_calls.update(call["id"] for call in answer.tool_calls)
@@ -173,9 +173,9 @@ class _ModelCall:
         if current_run().is_delegated() or any(map(self.settings.get, _OUTPUT_SCHEMAS)):
             return False
         config = ensure_config(self.config)
-        # Collect tags from the model, this call's callbacks and the graph node's callbacks.
-        # PIIMiddleware turns streaming off by tagging the node's callbacks, which are missing from
-        # `config` if the call passes its own.
+        # Collect tags from the model, this call's callbacks and the graph node's callbacks. The
+        # node's callbacks matter because PIIMiddleware tags them to turn streaming off. They are
+        # read separately, because `config` lacks them if the call passes its own callbacks.
         holders = self.model, config.get("callbacks"), ensure_config().get("callbacks")
         tags = [tag for holder in holders for tag in getattr(holder, "tags", None) or ()]
         return TAG_NOSTREAM not in [*config["tags"], *tags]

@@ -67,7 +67,7 @@ class StateWrites:
                     numbers = [number for number, *_ in self._sorted.get(send, ())]
                     write = [max(numbers, default=0) + 1, channel, value]
                     recorded.append(write)
-                    # Apply it now, since a tool may read it back.
+                    # Apply the write immediately, since a tool may read the new value.
                     self._insert(send, step_key, write)
 
         # Intercept this tool's state writes. Parallel tools are not affected, because each call has
@@ -103,8 +103,9 @@ class StateWrites:
 def wrap_tool_nodes(graph: Any, wrap: Callable[..., Any], awrap: Callable[..., Any]) -> None:
     """Installs `wrap` and `awrap` as the tool call wrappers of a graph and its subgraphs.
 
-    A ToolNode that already has a wrapper is skipped. The others are changed in place, because a
-    node's function may call a subgraph directly and so would never use a modified copy.
+    A ToolNode that already has a wrapper is skipped. The others are changed in place. Changing a
+    copy would not work, because a node's function may hold its own reference to the original
+    subgraph.
     """
     for node in graph.nodes.values():
         if isinstance(node.bound, ToolNode):
@@ -117,7 +118,7 @@ def wrap_tool_nodes(graph: Any, wrap: Callable[..., Any], awrap: Callable[..., A
 
 
 def prepare_deep_sub_agent(request: Any, middleware: Any) -> Any:
-    """Returns the sub-agent that a call of deepagents' `task` tool starts. None for other tools.
+    """Returns the sub-agent started by deepagents' `task` tool, or None for any other tool.
 
     If deepagents built the sub-agent without coordq's middleware, it is rebuilt with `middleware`.
     """

@@ -1,4 +1,4 @@
-"""Runs an agent to its end, and answers its interrupts with approvals."""
+"""Runs a LangGraph agent to completion, turning each interrupt into a coordq approval request."""
 
 from __future__ import annotations
 
@@ -261,7 +261,10 @@ def _check_writes(ops: list[Op]) -> list[Op]:
 
 
 class _InProcessSerializer:
-    """A serializer for checkpoints that never leave the process, so a state may hold anything."""
+    """A checkpoint serializer that keeps objects in memory instead of encoding them.
+
+    The checkpoints never leave this process, so the graph's state may contain any Python object.
+    """
 
     def __init__(self) -> None:
         self._objects: dict[int, Any] = {}

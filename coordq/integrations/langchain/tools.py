@@ -68,7 +68,10 @@ def _needs_step(tool: Any) -> bool:
 
 
 async def _run_in_node(ctx: Any, name: str, tool_input: Any, config: Any, invoke: Any) -> Any:
-    """Runs a tool as a step for a user-defined node, which usually passes no tool call ID."""
+    """Runs a tool as a step, when one of the user's own graph nodes calls the tool directly.
+
+    Such a call usually has no tool call ID, so it is identified by a hash of its input.
+    """
     run = current_run()
     config = ensure_config(config)
     # If the user's node built this config by hand, LangGraph's own entries are missing. Add them.
@@ -91,9 +94,11 @@ async def _run_in_node(ctx: Any, name: str, tool_input: Any, config: Any, invoke
         finished = run.repeated_answer()
     if finished:
         return finished.repeat(config)["result"]
-    # Number calls that have the same hash, so that they can run in parallel as separate steps. A
-    # replay may assign the numbers in another order, which is safe only if the calls are identical.
-    # So number them only if the hash covers all arguments.
+    # A call's ID is a hash of its arguments. Append a number to repeated IDs, so that equal calls
+    # can run in parallel as separate steps.
+    #
+    # A replay may assign the numbers in another order, which is safe only for identical calls. So
+    # skip the numbering if some arguments (`objects`) were left out of the hash.
     if not objects:
         call["id"] = run.number_equal_calls(name, call["id"])
     step = _ToolStep(call, call_tool, config, get_runtime().context)
@@ -120,9 +125,9 @@ async def run_tool(ctx: Any, request: Any, handler: Any) -> Any:
             return await call_tool()
     step = _ToolStep(request.tool_call, call_tool, config, context, messages_of(request.state))
     outcome = await step.run(ctx)
-    # Call `interrupt` until it raises, which pauses the graph with the tool's new question. It does
-    # not raise at once if the tool asked earlier questions, but returns one old answer per call.
-    # Once the new question is answered, LangGraph calls the tool again, as a new step.
+    # Pause the graph with the tool's new question. `interrupt` pauses by raising an exception. But
+    # if the tool has asked earlier questions, the first calls just return the old answers, so keep
+    # calling it. Once the new question is answered, LangGraph calls the tool again, as a new step.
     while "question" in outcome:
         interrupt(outcome["question"])
     return outcome["result"]
@@ -138,8 +143,11 @@ def _settings_of(config: Any) -> dict[str, Any]:
 class _ToolStep:
     """The step for one tool call.
 
-    The stored outcome is a dict with either the tool's "result" or the "question" that the tool
-    passed to `interrupt`. A result may come with the tool's direct "writes" to the graph's state.
+    The step stores a dict with these keys:
+
+    - "result": the tool's result, if it finished.
+    - "writes": the changes that a finished tool made directly to the graph's state, if any.
+    - "question": the value that the tool passed to `interrupt`, if it did not finish.
     """
 
     tool_call: Mapping[str, Any]

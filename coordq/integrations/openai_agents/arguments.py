@@ -45,7 +45,8 @@ def may_be_invalid(item: agents.ToolApprovalItem, args: object) -> bool:
 def prepare_arguments(tool: agents.FunctionTool, args: object) -> Any:
     """Returns the arguments as the SDK parses them, or None if the tool has no such parser.
 
-    The result is empty if parsing fails or would have to run a user's validator.
+    The result's `args` and `kwargs` are empty if parsing fails, or if parsing would have to run one
+    of the user's validators.
     """
     prepare = getattr(tool.on_invoke_tool, "prepare_arguments", None)
     return prepare(json.dumps(args), tool.name) if prepare else None

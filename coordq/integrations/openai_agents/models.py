@@ -102,7 +102,10 @@ async def _events_of_step(model: agents.Model, request: dict[str, Any]) -> Async
 
 
 def _without_content(item: Any) -> Any:
-    """Returns an empty copy of an output item, to which readers such as ChatKit append deltas."""
+    """Returns a copy of an output item without its content, for the item's first stream event.
+
+    Readers such as ChatKit rebuild the content by appending the later deltas to this copy.
+    """
     empty: dict[str, Any] = {
         "message": {"content": []},
         "function_call": {"arguments": ""},
@@ -112,7 +115,10 @@ def _without_content(item: Any) -> Any:
 
 
 def _content_events(item: Any) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yields the kind and the fields of each event between the start and the end of an item."""
+    """Yields the stream events for the content of a model's output item, as (kind, fields).
+
+    These events belong between the item's start event and its end event.
+    """
     if item.type == "function_call":
         yield "function_call_arguments.delta", {"delta": item.arguments}
     elif item.type == "reasoning":

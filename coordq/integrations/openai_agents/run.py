@@ -31,7 +31,10 @@ class SdkRun:
     ctx: Context
     name: str
     trace: agents.Trace
-    """The SDK's trace, which is current only inside steps, so that a replay adds nothing to it."""
+    """The SDK's trace.
+
+    It is active only inside steps. A replay skips finished steps, and so adds no duplicate spans.
+    """
     options: ModelOptions
     emits: bool = False
     emits_events: bool = False
@@ -40,9 +43,10 @@ class SdkRun:
     turn: int = 0
     last_model_key: str = ""
     owner: object = None
-    """Identifies the one call of the SDK's Runner that may use this run, to reject nested calls.
+    """Identifies the call of the SDK's Runner that this agent run belongs to.
 
-    This is normally the call's `usage` object, since each call has its own.
+    Any other Runner call is a nested call, and is rejected. The value is normally the call's
+    `usage` object, since each call has its own.
     """
     _counts: Counter[str] = field(default_factory=Counter)
     _inner: dict[str, SdkRun] = field(default_factory=dict)

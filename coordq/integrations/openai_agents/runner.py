@@ -101,7 +101,10 @@ class DurableAgent(agents.Agent[TContext]):
 
 
 def _needs_instance(method: MethodT) -> MethodT:
-    """Makes a method raise a helpful error if it is called on the class, like `Runner.run`."""
+    """Makes a method raise a helpful error if it is called on the class instead of an instance.
+
+    That mistake is likely, because the SDK's own `Runner.run` is a class method.
+    """
 
     @wraps(method)
     async def checked(self: object = None, /, *args: Any, **options: Any) -> Any:
@@ -250,7 +253,11 @@ class DurableRunner:
                 await config.model_provider.aclose()
 
     def run_sync(self, *_args: Any, **_options: Any) -> NoReturn:
-        """Raises Refused, since steps cannot be awaited on another event loop."""
+        """Always raises Refused.
+
+        The SDK's `run_sync` would use its own event loop, but steps work only on the handler's
+        loop.
+        """
         raise unsupported("run_sync", "Make the handler async, and await run")
 
     async def _answer_interruptions(self, run: SdkRun, result: Any) -> agents.RunState[Any]:
@@ -269,11 +276,11 @@ class DurableRunner:
         args: Any = item.arguments
         with suppress(TypeError, ValueError):
             args = read_json(args)
-        # Reject a call with missing arguments without asking for approval.
+        # If required arguments are missing, reject the call without asking for approval.
         #
-        # A deploy may also add a required parameter after a call was approved. The replay then
-        # returns here, although the journal contains an approval. Because of that mismatch, the
-        # task is held until a worker with the old code runs it.
+        # This also covers a deploy that adds a required parameter after the call was approved. The
+        # replay then skips an approval that is recorded in the journal. Because of that mismatch,
+        # the task is held until a worker with the old code runs it.
         if missing := missing_arguments(item, args):
             return f"The call did not run. These arguments are missing: {', '.join(missing)}"
         key = f"{run.name}/{run.turn}/{item.name}[{item.call_id}]"
@@ -362,7 +369,10 @@ def _durable_options(options: dict[str, Any]) -> dict[str, Any]:
 
 
 def _check_agent(users_filter: Any, call: Any) -> Any:
-    """Rejects an agent that is not a DurableAgent before it calls a model, even after a handoff."""
+    """Rejects a model call by an agent that is not a DurableAgent.
+
+    This also catches an agent that was reached through a handoff.
+    """
     if current_run.get() and not isinstance(call.agent, DurableAgent):
         raise unsupported(f"The plain Agent {call.agent.name!r}", "Make it a DurableAgent")
     return users_filter(call) if users_filter else call.model_data

@@ -115,6 +115,8 @@ async def _invoke_handoff(
             raise unsupported("A handoff() that chooses another agent", workaround.capitalize())
         return {}
 
+    # If the handoff reports its errors to the model, turn off the step's retries (`retry_on=()`).
+    # The model then decides whether to try again.
     step = run.ctx.step.options(retry_on=()) if handoff.failure_error_function else run.ctx.step
     changes = ToolChanges(call.context, f"the handoff {handoff.tool_name!r}", workaround)
     stored = await changes.restore(step(run.key(handoff.tool_name), changes.record, attempt))
@@ -177,9 +179,9 @@ async def _invoke(
     await _wait_for_input_guardrails()
     label = f"{tool.name}[{call.tool_call_id}]"
     inner = run.inside(label)
-    # Setting `owner` makes the SDK's plain Runner raise an error if this tool uses it to run a
-    # DurableAgent. Tools from `as_tool` are exempt, because their sub-agent inherits our run
-    # config.
+    # A tool must not run a DurableAgent with the SDK's plain Runner. Setting `owner` makes such a
+    # call raise an error (see runner.py). Tools created by `as_tool` are exempt, because their
+    # sub-agent inherits our run config.
     inner.owner = None if _runs_agent(tool) else tool
     try:
         with set_temporarily(current_run, inner):
@@ -190,6 +192,8 @@ async def _invoke(
             if _WITHOUT_STEP in vars(tool):
                 with allowing_changes(call.context):
                     return await _call(tool, call, arguments)
+            # If the tool reports its errors to the model, turn off the step's retries
+            # (`retry_on=()`). The model then decides whether to try again.
             tells_model = sdk.resolve_function_tool_failure_error_function(tool, call) is not None
             step = run.ctx.step.options(retry_on=()) if tells_model else run.ctx.step
             changes = ToolChanges(call.context, f"the tool {tool.name!r}", "add @without_step")

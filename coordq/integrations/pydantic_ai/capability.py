@@ -124,7 +124,8 @@ class CoordqDurability(UsageAddingCapability):
     def get_default_run_id(self) -> str | None:
         """Returns an ID for the agent run that is the same in a replay, or None outside a task.
 
-        The ID contains the agent's name. As with step keys, a repeated name gets a number.
+        The ID contains the agent's name. If the task runs that agent several times, a number is
+        added to keep the IDs unique.
         """
         ctx = find_async_context()
         if ctx is None:
@@ -137,7 +138,7 @@ class CoordqDurability(UsageAddingCapability):
         return durable.conversation_id_from_run_id(run_id) if self.in_durable_context else None
 
     def get_wrapper_toolset(self, toolset: ai.AbstractToolset[Any]) -> Any:
-        """Wraps all function tools in steps, including tools passed to this agent run only."""
+        """Wraps all function tools in steps, even tools that were passed for just one agent run."""
         if not self.in_durable_context:
             return super().get_wrapper_toolset(toolset)
 
@@ -177,8 +178,9 @@ class CoordqDurability(UsageAddingCapability):
     async def wrap_model_request(self, ctx: ai.RunContext[Any], **request: Any) -> Any:
         """Runs a model request, and records on its tracing span whether the answer was replayed.
 
-        Spans of replayed requests are not exported. The model call's step cannot mark the span
-        itself, because Pydantic AI opens a stream in another asyncio task.
+        The mark keeps the spans of replayed requests from being exported. It has to be set here
+        rather than in the model call's step. For a streamed answer, that step runs in another
+        asyncio task, and so cannot mark this span.
         """
         if self._options.emit and self.in_durable_context:
             _refuse_judged_stream(ctx, request["request_context"].model)
@@ -280,10 +282,11 @@ class _StepBackend(durable.JournalCallableOperationBackend[Any]):
         self._stores_events = stores_events
 
     def bind(self, operation: durable.DurableOperation[Any, Any, Any]) -> Any:
-        """Wraps an operation to report costs and emit events.
+        """Wraps a Pydantic AI operation to report costs and emit events.
 
-        This also sets the backend as the operation's `cache_identity`. Pydantic AI then calls
-        `project` each time the operation runs, which is how `execute` gets the parameters.
+        `execute` needs the operation's parameters, but is not given them. As a workaround, this
+        backend is set as the operation's `cache_identity`. Pydantic AI then passes the parameters
+        to `project` each time the operation runs.
         """
 
         async def spending(params: Any) -> Any:
@@ -364,7 +367,10 @@ class _StepBackend(durable.JournalCallableOperationBackend[Any]):
 async def _run_with_event_handler(
     ctx: Context, key: str, operation: _Operation, deps: object
 ) -> object:
-    """Runs a step that calls the user's event handler, and stores its changes to `deps`."""
+    """Runs a step that calls the user's event handler.
+
+    Any changes that the event handler makes to `deps` are stored with the step's result.
+    """
     workaround = "move that work into a tool with durable=False"
     changes = ToolChanges(deps, "the event_stream_handler", workaround)
     body = operation.body
@@ -409,9 +415,9 @@ class _AgentSteps:
         # failed tool, reuse the number, so that the retry has the same idempotency key.
         is_retry = self._failed_in.pop(key, None) is running_task() and not operation.model_run
         number = self._counts[key] + (0 if is_retry else 1)
-        # Pass on the fallbacks only if another model is left to try. With three models, request 1
-        # goes to the main model, and requests 2 and 3 to its fallbacks. So the remainder is 0 only
-        # for the last model.
+        # Pass on the fallbacks only if another model is left to try. `number` counts the requests.
+        # With three models, every third request goes to the last model, so a remainder of 0 means
+        # that no model is left.
         if operation.model_run and number % self.models:
             operation.fallbacks = retries.fallbacks_of(operation.model_run)
         step_key = agent_steps.numbered_key(key, number)
@@ -443,8 +449,8 @@ def _current_steps() -> _AgentSteps:
 class _Operation:
     """The work of one step. The instance is passed to `ctx.step` as an argument.
 
-    All instances compare equal. If a failed step is called again with a new instance, its arguments
-    therefore look unchanged, and the call counts as a retry.
+    `ctx.step` treats a second call of a failed step as a retry only if the arguments are equal.
+    Each call creates a new instance of this class, so all instances must compare equal.
     """
 
     def __init__(
@@ -482,10 +488,11 @@ def _estimate(request: Any) -> int:
 
 
 def _refuse_judged_stream(run: ai.RunContext[Any], model: Model) -> None:
-    """Raises Refused if a fallback may reject the model's response. Call this before streaming.
+    """Raises Refused if a fallback inspects the model's responses. Call this before streaming.
 
-    Such a fallback cannot work with streaming. `FallbackModel` never checks a streamed response.
-    `ModelFallback` does, but only after readers have already received the text.
+    Such a fallback may reject a response and ask another model, which does not work with streaming.
+    Pydantic AI's `FallbackModel` wrapper would skip the inspection. Its `ModelFallback` capability
+    would inspect the response only after readers have received the text.
     """
     if any(map(inspects_responses, [model, *retries.fallbacks_of(run)])):
         raise agent_steps.unsupported(

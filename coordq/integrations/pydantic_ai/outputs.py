@@ -47,7 +47,7 @@ class OutputFunction:
         return self._dump(value)
 
     def load(self, stored: Any) -> Any:
-        """Returns the value that `call` has stored, or raises its ModelRetry."""
+        """Restores a result stored by `call`. If a ModelRetry was stored, raises it again."""
         if "retry" in stored:
             raise ModelRetry(stored["retry"])
         if "type" not in stored:

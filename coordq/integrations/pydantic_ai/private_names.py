@@ -41,7 +41,7 @@ def make_durable(capability: BaseDurabilityCapability[Any], toolset: Any) -> Any
 
 
 def find_outputs(run: Any, output: OutputContext) -> tuple[list[Callable[..., Any]], list[Any]]:
-    """Returns the output functions that may process a model's output, and its possible types."""
+    """Returns (output functions that may process a model's output, possible output types)."""
     if run._output_submitter is None:
         return [], []
     # Do not use `agent.output_type`, since an agent run may override it.

@@ -13,9 +13,10 @@ from coordq.work.handlers.current import refuse_agent
 def proposed_args(
     run: RunContext[Any], requests: DeferredToolRequests, call: ToolCallPart
 ) -> dict[str, Any]:
-    """Returns a tool call's validated arguments.
+    """Returns a tool call's validated arguments, to be proposed for approval.
 
-    Raises Refused if validating them twice gives different values, as with a random default.
+    Raises Refused if validating the arguments twice gives different values, as with a random
+    default. The tool would then run with arguments other than the approved ones.
     """
     first = _validate(run, call)
     for name, value in _validate(run, call).items():

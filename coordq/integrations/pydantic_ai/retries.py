@@ -68,7 +68,8 @@ def fallbacks_of(run: RunContext[Any]) -> list[ModelFallback[Any]]:
 def count_models(run: RunContext[Any], request: Any) -> int:
     """Returns the number of models that may be tried for a request, including fallbacks."""
     others = [model for fallback in fallbacks_of(run) for model in fallback.models]
-    # Remove the request's main model from the fallbacks, because it is never tried twice.
+    # Remove the request's main model from the fallbacks, because a failed model is not tried again
+    # as its own fallback.
     own = request.model
     while own is not None:
         names = request.model_id, own.model_id

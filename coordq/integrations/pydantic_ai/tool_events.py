@@ -49,6 +49,9 @@ async def emit_returned_events(result: object) -> None:
 
 
 def _is_shown(request: Any, tool: str | None) -> bool:
-    """Returns False for the tools by which a model returns structured output."""
+    """Returns whether events are emitted for calls of this tool.
+
+    They are not emitted for the special tools through which a model returns structured output.
+    """
     output_tools = {one.name for one in request.model_request_parameters.output_tools}
     return tool is not None and tool not in output_tools

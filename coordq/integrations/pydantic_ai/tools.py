@@ -48,7 +48,8 @@ async def check_workspace(workspace: Workspace) -> None:
     if not isinstance(workspace, WrapperWorkspace) or workspace.ref is None:
         return
     try:
-        # Ask the real workspace. The wrapper could replay a stored result.
+        # Call the underlying workspace directly. The wrapper might replay a stored result, which
+        # would not show whether the workspace is reachable now.
         await workspace.wrapped.working_dir()
     except WorkspaceUnavailableError as error:
         raise unsupported(

@@ -70,7 +70,7 @@ class RQClaimResult:
     dropped: tuple[str, ...] = ()
     """Job IDs that were removed from a queue because the jobs have expired or were deleted."""
     not_lists: tuple[str, ...] = ()
-    """Keys of queues that hold something other than a list."""
+    """The Redis keys of any queues that have the wrong type. An RQ queue must be a list."""
 
 
 def task_queue(rq_queue: str, prefix: str = "rq") -> str:
@@ -166,9 +166,13 @@ def finish_job(
 ) -> Call[bytes]:
     """Ends an RQ job's coordq task with the outcome that was stored in RQ's final transaction.
 
-    If no outcome was stored, `default` is used. The reply is SUCCEEDED, FAILED or CANCELLED. It is
-    b"open" if there is neither an outcome nor a default, and b"stale" if the claim was lost. The
-    history lists the task under `name`.
+    If no outcome was stored, `default` is used. The history lists the task under `name`.
+
+    The reply is one of:
+
+    - SUCCEEDED, FAILED or CANCELLED: the task's final state.
+    - b"open": the task has not ended, because there is neither an outcome nor a default.
+    - b"stale": the claim was lost.
     """
     return Call("rq/finish", 0, (claim.key, default, release or "-", name), bytes)
 

@@ -41,7 +41,10 @@ Command = tuple[Argument, ...]
 
 
 def check_rq_address(address: RedisURL) -> None:
-    """Raises InvalidSetting unless one script can reach RQ's keys and coordq's at this address."""
+    """Raises InvalidSetting if this Redis address cannot be used for RQ jobs.
+
+    A single Lua script must be able to access both RQ's keys and coordq's keys.
+    """
     if address.kind in {"cluster", "fake"}:
         raise InvalidSetting(
             f"RQ's queues cannot be used at {address.shown}: one script takes a job from RQ and "
@@ -53,12 +56,14 @@ def check_rq_address(address: RedisURL) -> None:
 
 
 class ForkReadyPool(redis.ConnectionPool):
-    """A pool with one spare connection, which is opened before forking and inherited.
+    """A connection pool that opens one spare connection before forking, for the child to use.
 
-    RQ forks once per job. Consecutive forks reuse the spare, which saves connecting for each job.
+    RQ forks a process for each job. These processes inherit and reuse the spare one after another,
+    so they do not each have to connect.
 
-    A fork gets the spare only within `using_spare`, so job code cannot change its state. One byte
-    of shared memory records whether the fork left the spare clean: open, with every reply read.
+    The spare is available only inside a `using_spare` block, so the job's own code cannot change
+    its state. One byte of shared memory records whether the child left the spare reusable: still
+    open, and with every reply read.
     """
 
     def __init__(self, **options: Any) -> None:
@@ -75,7 +80,8 @@ class ForkReadyPool(redis.ConnectionPool):
     def before_fork(self) -> None:
         """Prepares the spare connection that the next fork inherits.
 
-        It is reconnected, unless it was used recently and the last fork left no reply unread.
+        The connection is reused if it was active recently and the last fork read all its replies.
+        Otherwise it is opened again.
         """
         if isinstance(self._spare, redis.SSLConnection):
             return  # The fork must connect by itself, since processes cannot share a TLS session.
@@ -114,7 +120,10 @@ class ForkReadyPool(redis.ConnectionPool):
         return super().get_connection(*args, **options)
 
     def release(self, connection: Any) -> None:
-        """Releases a connection. redis-py has already closed it if a reply is still unread."""
+        """Releases a connection.
+
+        If a reply was left unread, redis-py has already closed the connection at this point.
+        """
         if connection is self._spare:
             self._is_taken = False
             self._is_clean[0] = self._has_same_socket()
@@ -155,7 +164,7 @@ class _EvalClient(Redis):
 
 
 class _MasterConnection(SentinelManagedConnection):
-    """A connection to the master that the Sentinels name."""
+    """A connection to the current Redis master, as reported by Sentinel."""
 
     def read_response(self, *args: Any, **options: Any) -> Any:
         # redis-py 5.0.0's PubSub passes `push_request`, which its Sentinel connection does not
@@ -166,7 +175,7 @@ class _MasterConnection(SentinelManagedConnection):
 
 
 class _MasterTLSConnection(_MasterConnection, TLSConnection):
-    """A TLS connection to the master that the Sentinels name."""
+    """A TLS connection to the current Redis master, as reported by Sentinel."""
 
 
 class _MasterPool(SentinelConnectionPool):
@@ -206,11 +215,12 @@ def open_rq_redis(engine: Engine, *, reply_timeout_s: float = REPLY_TIMEOUT_S) -
     check_rq_address(address)
     endpoint = engine.locate(0)
     options = connection_options(endpoint, name="", reply_timeout_s=reply_timeout_s)
-    # Turn off CLIENT SETINFO to make each job connect faster. To send that command, redis-py reads
-    # its own version from disk.
+    # Turn off CLIENT SETINFO to make each job connect faster. That command is slow because redis-py
+    # first reads its own version number from disk.
     if endpoint.kind == "ssl":
-        # Keep SETINFO with TLS. If no command is sent on connecting, redis-py mistakes the TLS
-        # session ticket for an unread reply.
+        # With TLS, still send CLIENT SETINFO. The server sends a TLS session ticket after
+        # connecting. Unless a first command consumes the ticket, redis-py mistakes it for an unread
+        # reply.
         pass
     elif "driver_info" in signature(redis.connection.AbstractConnection).parameters:
         options["driver_info"] = None
@@ -272,9 +282,9 @@ def compare_databases(client: Redis, other: Redis) -> str:
 
 
 def url_of(client: Redis) -> str:
-    """Returns the URL of an application's client.
+    """Returns the URL that an application's Redis client connects to.
 
-    Raises InvalidSetting if no URL can describe it.
+    Raises InvalidSetting if the client's settings cannot be expressed as a URL.
     """
     pool: Any = getattr(client, "connection_pool", None)
     if pool is None or pool.connection_kwargs.get("credential_provider"):
@@ -370,8 +380,9 @@ class BlockingCommands:
     def wait(self, commands: Collection[Command], timeout_s: float) -> bool:
         """Waits until a command returns data, `wake` is called, or the timeout passes.
 
-        Returns True if a command returned data. Commands stay pending between calls, so the reply
-        may be old. A failed command raises no error, and is sent again by the next call.
+        Returns True if a command returned data. A blocking command stays pending after this method
+        returns, so its reply may have arrived before the current call. A failed command raises no
+        error, and is sent again by the next call.
         """
         for command in set(commands) - self._sent:
             self._send(command)

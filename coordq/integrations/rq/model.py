@@ -1,4 +1,4 @@
-"""Reads the id and the function of an RQ job from the task that runs it."""
+"""Reads an RQ job's ID and function from the coordq task that runs the job."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from coordq.integrations.rq.calls import TASK_NAME
 from coordq.work.tasks.model import Task
 
 FUNCTION_NAME: Final = re.compile(r"[\w.:<>]{1,200}")
+"""Matches the name of a job's function, such as `jobs.add`."""
 
 
 def job_id_of(task: Task) -> str:

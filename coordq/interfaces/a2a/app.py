@@ -93,12 +93,15 @@ class _Endpoints:
         self._dispatch = routes[0].endpoint
 
     async def index(self, request: Request) -> Response:
-        """Returns the URL of each agent, by its name."""
+        """Returns a mapping from agent names to their URLs."""
         names = await self._agents.visible_to(request.scope.get("coordq.caller"))
         return JSONResponse({name: _url(request, name) for name in names})
 
     async def card(self, request: Request) -> Response:
-        """Returns an agent's card. The root path serves the card if there is only one agent."""
+        """Returns an agent's A2A card.
+
+        If the server has only one agent, that card is also served under the root path.
+        """
         caller = request.scope.get("coordq.caller")
         name = request.path_params.get("agent")
         card = await self._agents.card(caller, name, partial(_url, request))
@@ -222,7 +225,10 @@ def _to_sdk_task(shown: A2AObject, settings: task_utils.HistoryLengthConfig | No
 
 
 def _url(request: Request, name: str) -> str:
-    """Returns an agent's URL, with a trailing slash so that the card's relative path resolves."""
+    """Returns an agent's URL.
+
+    The URL ends with a slash, so that the agent card's relative path can be resolved against it.
+    """
     path = f"{request.scope.get('root_path', '')}/agents/{name}/"
     return str(request.url.replace(path=path, query=""))
 

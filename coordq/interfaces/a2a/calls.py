@@ -20,7 +20,7 @@ KEEP_S: Final = 86_400
 
 @dataclass(frozen=True, slots=True)
 class Owner:
-    """The pair of a caller and an agent, to which A2A tasks belong."""
+    """The owner of an A2A task: the caller that started it, and the agent that it was sent to."""
 
     agent: str
     policy: CallerPolicy

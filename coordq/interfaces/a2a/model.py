@@ -30,7 +30,10 @@ CONTEXT_ID: Final = "a2a-context-id"
 MESSAGE_ID: Final = "a2a-message-id"
 """AGENT, CALLER, CONTEXT_ID and MESSAGE_ID are the names of task headers."""
 IGNORED: Final = "a2a-ignored"
-"""The task header that is set if a message's text was dropped because the task takes no text."""
+"""The task header that marks a message whose text was dropped.
+
+The text is dropped if the task has no argument to receive it.
+"""
 INPUT_SIGNAL: Final = "a2a.input"
 """The only signal that a caller can send, and only to its own task."""
 EXACT_MAX: Final = 2**53 - 1
@@ -115,7 +118,10 @@ async def find_agent(policy: CallerPolicy, name: str) -> tuple[AgentView, Skills
 
 
 def _describe_skill(name: str, definition: TaskDefinition | None) -> str:
-    """Builds a skill's description. It includes the schemas, for which A2A has no field."""
+    """Builds a skill's description.
+
+    The task's JSON Schemas are included in the text, because A2A has no field for them.
+    """
     summary = definition.description if definition else ""
     paragraphs = [
         summary or f"Runs the task {name}.",
@@ -312,7 +318,7 @@ def _status_text(task: Task, wait: Mapping[str, Any]) -> str:
 
 
 def ids_of(task: Task) -> A2AObject:
-    """Returns the fields by which a message or an event names its task."""
+    """Returns the ID fields that link an A2A message or event to its task."""
     return {"taskId": task.id, "contextId": task.spec.headers.get(CONTEXT_ID, task.id)}
 
 
@@ -397,7 +403,8 @@ def _parts_of_arguments(arguments: Mapping[str, Any]) -> list[A2AObject]:
     parts = []
     if isinstance(data.get("text"), str):
         parts.append(to_part(data.pop("text")))
-    # Add even empty data if there is no text, because an A2A message needs at least one part.
+    # Add the data part. If there is no text part, add it even when the data is empty, because an
+    # A2A message needs at least one part.
     if data or not parts:
         parts.append(to_part(data))
     return parts

@@ -61,7 +61,7 @@ class ServedAgents:
     """The names of the agents to serve, or None to serve all agents."""
 
     def policy(self, caller: object) -> CallerPolicy:
-        """Returns a caller's policy. Raises PermissionError unless it is authenticated."""
+        """Returns a caller's policy. Raises PermissionError if the caller is not authenticated."""
         if not isinstance(caller, Caller):
             raise PermissionError
         named = self.names or ()
@@ -103,7 +103,10 @@ class AgentOperations:
         self._queue = queue
 
     async def send(self, request: A2AObject) -> A2AObject:
-        """Handles a message and returns its task, by default once it ends or needs input."""
+        """Handles a message and returns its task.
+
+        By default, this first waits until the task ends or needs input.
+        """
         task = await self._accept(request)
         if not request.get("configuration", {}).get("returnImmediately"):
             async for _ in self._updates(task, {}, until_input=True):
@@ -182,7 +185,7 @@ class AgentOperations:
         return model.make_card(agent, skills, url, needs_token=True)
 
     async def _accept(self, request: A2AObject) -> Task:
-        """Starts a task, or continues the one that the message names."""
+        """Starts a new task for a message, or passes the message to the task that it names."""
         message = request["message"]
         if "taskPushNotificationConfig" in request.get("configuration", {}):
             raise A2AFailure(NO_PUSH, "PushNotificationNotSupportedError")
@@ -226,9 +229,9 @@ class AgentOperations:
     async def _refuse_ordered_limits(self, definition: TaskDefinition | None) -> None:
         """Rejects a task with an ordered limit if the namespace has several shards.
 
-        An ordered limit determines the shard on which a task must be stored. That conflicts with
-        the A2A server, which stores all tasks of a caller on that caller's shard. The task is
-        rejected even if the two shards happen to be the same.
+        A task with an ordered limit must be stored on the limit's shard, but the A2A server stores
+        each task on its caller's shard. The task is rejected even if the two shards happen to be
+        the same.
         """
         if definition is None or self._client.engine.shards == 1:
             return
@@ -258,8 +261,8 @@ class AgentOperations:
         }
         options |= {name: declared[name] for name in options if declared.get(name)}
         record = self._client.agents.directory.entry(agent.name)
-        # An outside agent may claim with a role and capabilities other than those it registered, so
-        # the task must require neither.
+        # For an outside agent, require no role or capabilities. Such an agent may claim tasks with
+        # a different role and capabilities than it registered, and would then never get this task.
         if record and not record.hosted:
             options |= {"role": "", "capabilities": ()}
         # An existing task with the same unique key may belong to another caller, so a duplicate
@@ -326,7 +329,8 @@ class AgentOperations:
     async def _journal(self, task: Task) -> list[Entry]:
         """Reads the task's journal, from which the A2A message history is built.
 
-        The history also needs the task's arguments, so nothing is read if those were not loaded.
+        That history cannot be built without the task's arguments. So if they were not loaded, this
+        returns an empty list.
         """
         return [] if task.args is None else await get_entries(self._client.engine, task.id)
 

@@ -56,9 +56,11 @@ def describe_durability(status: DurabilityStatus) -> tuple[Grade, str]:
 def check_data_losses(inspection: Inspection) -> Iterator[CheckFinding]:
     """Reports the occasions on which Redis lost data, or may have.
 
-    A confirmed loss within the last day is a warning. It is not graded `bad`, because an operator
-    can do nothing to make the finding go away. Older and unconfirmed losses are only `info`. Every
-    routine Redis restart counts as an unconfirmed loss, and a warning would fail `doctor --strict`.
+    - A confirmed loss within the last day is a warning. It is not graded `bad`, because an operator
+      can do nothing to clear the finding.
+    - An older loss is only `info`.
+    - An unconfirmed loss is only `info` too. Every routine Redis restart counts as an unconfirmed
+      loss, and a restart should not fail `doctor --strict`.
     """
     from coordq.engine.data_loss import ADVICE
 

@@ -27,7 +27,10 @@ class CheckFinding:
     check: str
     grade: Grade
     message: str
-    """The text for users. The dashboard capitalizes it, so it must not begin with a name."""
+    """The text for users.
+
+    Do not begin it with a case-sensitive name, because the dashboard capitalizes the first letter.
+    """
     facts: dict[str, Any]
     """Extra fields for the JSON output, such as `held` and `expired` for the `claims` check."""
     title: str = ""

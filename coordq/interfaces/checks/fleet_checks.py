@@ -24,7 +24,7 @@ RECENT_MS: Final = 15 * 60_000
 
 
 def check_workers(inspection: Inspection) -> Iterator[CheckFinding]:
-    """Reports workers that run, are stalled, or ended without notice."""
+    """Reports running workers, stalled workers, and workers that exited unexpectedly."""
     client = inspection.client
     key = keys.workers(keys.root(client.namespace, 0))
     known = {name.decode() for name in client.engine.execute(0, "ZRANGE", key, 0, -1)}
@@ -76,8 +76,9 @@ def _describe_partition(partition: Partition, fleet: FleetStatus) -> CheckFindin
         "Check the zone's network and machines. "
         "If a worker will not return, run `coordq fleet forget NAME`"
     )
-    # Only warn if the zone has a healthy worker. Workers that are killed together look like a
-    # network partition, which is still reported after new workers have replaced them.
+    # Lower the grade to a warning if the zone has a healthy worker. Workers that are killed
+    # together look like a network partition, and that partition is still reported after new workers
+    # have replaced them.
     is_zone_working = "healthy" in fleet.zones.get(zone, {})
     grade: Grade = "warn" if is_zone_working else "bad"
     found = finding("partition", grade, one_line(message), zone=zone, workers=missing)

@@ -32,8 +32,8 @@ WARN_SHARE: Final = 0.8
 FULL_SHARE: Final = 0.98
 """The fraction of `maxmemory` at which Redis counts as full.
 
-The value is below 1 because even a full Redis may report slightly less than `maxmemory`, once it
-has freed the request that it rejected.
+The value is slightly below 1. After rejecting a write, a full Redis frees that request's memory,
+and may then report a little less than `maxmemory`.
 """
 _REMEDIES: Final = {
     "backlog": "Add workers, or drop the backlog with `coordq queue purge {}`",
@@ -151,7 +151,7 @@ def check_login(inspection: Inspection) -> Iterator[CheckFinding]:
 
 
 def check_address(address: RedisURL) -> Iterator[CheckFinding]:
-    """Warns if a server on another machine has let us in without a password or certificate."""
+    """Warns if a remote Redis accepted the connection without a password or certificate."""
     hosts = [host for host, _ in address.hosts] or [address.options.get("host", "localhost")]
     login_options = {"password", "credential_provider", "ssl_certfile", "ssl_context"}
     has_login = address.options.keys() & login_options

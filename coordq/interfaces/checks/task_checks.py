@@ -123,9 +123,9 @@ def _unserved_ready_tasks(
     """
     root = keys.root(client.namespace, shard)
     for name in _members(client, shard, keys.ready_index(root, queue)):
-        # A ready list's name starts with a priority character. Then comes the route, which is the
-        # task name plus any required role, capabilities or assignee. A trailing "~" means that each
-        # tenant has its own list.
+        # Extract the route from the ready list's name, which is "<priority character><route>". A
+        # route is a task name plus any required role, capabilities or assignee. The name also ends
+        # with "~" if each tenant has its own list.
         route = name[1:].removesuffix("~")
         if not explain_unserved(queue, route, workers):
             continue

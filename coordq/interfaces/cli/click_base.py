@@ -36,7 +36,7 @@ _SUGGESTIONS: Final = {
     },
     **{("flow", name): f"coordq {name}" for name in ("approve", "reject", "signal", "why")},
 }
-"""Maps a group and a commonly guessed command name to the command to suggest instead."""
+"""Maps (command group, wrong name that users often try) to the command to suggest."""
 _SYNONYMS: Final = {"dead": "dead-letter", "rm": "delete", "status": "show"}
 """Maps a guessed command name to the real name, in any group that has the real command."""
 GLOBAL_SECTION: Final = "Global options"

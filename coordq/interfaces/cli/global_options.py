@@ -33,13 +33,17 @@ T = TypeVar("T")
 REDIS_TIMEOUT_S: Final = 3.0
 """The default for --redis-timeout. It is shorter than the library's, because a user is waiting."""
 DURABLE_TIMEOUT_S: Final = 10.0
-"""The timeout with `durability=replicas`, long enough for the pause after a replica fails."""
+"""The Redis timeout that is used with `durability=replicas`.
+
+Writes stall for a while after a replica fails, and this timeout is long enough to outlast that.
+"""
 FAILOVER_TIMEOUT_S: Final = 60.0
 """How long to keep retrying an unreachable Redis during a long wait, such as for a result.
 
 This allows for a Sentinel failover, which by default starts only after 30 seconds.
 """
 _REDIS_IN_DOTENV: Final = re.compile(rb"^[^#\n]*\brediss?(\+\w+)?://", re.MULTILINE)
+"""Matches a line such as `REDIS_URL=redis://localhost`, unless it is commented out."""
 
 
 @dataclass(slots=True)

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 FIRST_CHECK_S: Final = 1.5
 CHECK_MAX_S: Final = 15.0
 _DECIMAL: Final = re.compile(r"-?(0|[1-9][0-9]*)\.[0-9]+")
+"""Matches a number with a decimal point, such as `0.50` or `-12.5`."""
 
 
 class WaitNotice(NamedTuple):
@@ -43,8 +44,8 @@ def explaining_wait(
 ) -> Iterator[None]:
     """While the `with` block runs, prints each new reason why a task or flow is not running.
 
-    Nothing is printed with --json, because programs then parse stderr as the error. If `timeout` is
-    None, the Redis timeout is extended so that the wait survives a failover.
+    Nothing is printed with --json, because scripts then expect stderr to contain only a JSON error.
+    If `timeout` is None, the Redis timeout is extended so that the wait survives a failover.
     """
     # Imported here because it imports asyncio, which slows down startup.
     from coordq.base.background_tasks import BackgroundTasks
@@ -98,7 +99,10 @@ def _explain(client: Client, task: Task) -> WaitNotice:
 
 
 def why_flow_waits(client: Client, flow_id: str) -> WaitNotice | None:
-    """Returns why the node that has waited longest is not running, or None if any node runs."""
+    """Explains why a flow is waiting, or returns None if any of its nodes is running.
+
+    The explanation is for the node that has waited longest.
+    """
     nodes = [node for node in client.flows.get(flow_id).nodes if not node.ended]
     nodes = [node for node in nodes if node.state != "waiting"]
     if not nodes or any(node.state == "running" for node in nodes):

@@ -14,6 +14,7 @@ from coordq.base.durations import parse_duration
 from coordq.base.ids import as_id
 
 _SIZE: Final = re.compile(r"(\d+(?:\.\d+)?)\s*([kmgt]?)(?:i?b)?", re.ASCII | re.IGNORECASE)
+"""Matches a size such as `512`, `64MB` or `1.5 GiB`."""
 
 WEIGHT_DIGITS_MAX: Final = 5
 

@@ -1,7 +1,8 @@
 """Reads the arguments of a task from the command line.
 
 A pair such as `zip=12345` may mean a number or a string. Such a value becomes an `AmbiguousValue`:
-the likelier reading is stored, and the handler's type hint can choose the other one.
+it is stored as the more likely type, but is converted if the handler's type hint asks for the other
+type.
 """
 
 from __future__ import annotations
@@ -30,8 +31,8 @@ def read_arguments(
 ) -> tuple[dict[str, Any], dict[str, Any]]:
     """Parses a task's arguments, and returns (arguments, options).
 
-    A value such as `12345` may be a number or a string. The arguments contain the likelier reading,
-    and the alternative is added to the task headers in the returned options.
+    A value such as `12345` may be a number or a string. The arguments contain it as the more likely
+    type. The other type is sent in a task header, which is added to the returned options.
 
     Args:
         pairs: Command-line arguments such as `key=value`, which override `args_json`.

@@ -27,7 +27,10 @@ def complete_task_name(ctx: click.Context, _param: click.Parameter, prefix: str)
 
 
 def note_unknown_names(cli: GlobalOptions, names: Iterable[str]) -> None:
-    """Warns about names that are not in the catalog, unless no worker has declared anything yet."""
+    """Warns about task names that are not in the catalog.
+
+    Prints nothing if no worker has declared a task yet.
+    """
     from coordq.work.tasks.catalog.model import unknown_task
 
     catalog = cli.client.catalog

@@ -78,7 +78,7 @@ _QUORUM: Final = {
 
 
 def to_options(chosen: dict[str, Any]) -> dict[str, Any]:
-    """Returns the keyword arguments of `client.tasks.enqueue` for the options of a command."""
+    """Converts a command's options to keyword arguments for `client.tasks.enqueue`."""
     options = given_options(
         chosen, capability="capabilities", limit="limits", header="headers", after="depends_on"
     )

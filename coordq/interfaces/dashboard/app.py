@@ -35,9 +35,10 @@ from coordq.interfaces.policy.tokens import Caller
 from coordq.interfaces.text_format import json_text
 
 FIRST_BYTE_S: Final = 0.12
-"""How long a page load waits for its content.
+"""How long the server waits for a page's content before it starts to respond.
 
-After that, the layout is sent alone, and the browser fetches the content separately.
+If the content is not ready by then, only the layout is sent, and the browser fetches the content
+separately.
 """
 ANSWER_S: Final = 4.0
 """How long an update waits for its content before reporting that Redis is slow."""

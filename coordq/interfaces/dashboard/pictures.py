@@ -48,7 +48,10 @@ ROW_HEIGHT: Final = 36
 
 
 def draw_flow(graph: Graph) -> Context | None:
-    """Returns the picture of a flow, with one box for similar nodes; None if it is too large."""
+    """Returns the picture of a flow, or None if the flow is too large to draw.
+
+    Similar nodes are merged into one box.
+    """
     folded = graph.folded()
     return _layers(folded) if len(folded.nodes) <= NODES_MAX else None
 
@@ -148,7 +151,7 @@ def draw_topology(topology: Topology, states: Mapping[str, str]) -> Context | No
         lines = tuple(RenderEdge(above, below) for below, above in reporting_lines(topology))
         return _layers(Graph(topology.kind, nodes, lines))
     width = max(map(_width, nodes), default=0)
-    # The boxes lie on an ellipse, which is wide enough for neighbours at its top not to overlap.
+    # Place the boxes on an ellipse. Make it wide enough that the boxes at the top do not overlap.
     angle = math.tau / max(1, len(nodes))
     radius_y = max(110, 14 * len(nodes))
     radius_x = max(1.6 * radius_y, (width + MARGIN) / math.sin(min(angle, 1)))

@@ -1,8 +1,8 @@
-"""Enqueues one task, or sends one signal, for all requests with the same `Idempotency-Key`.
+"""Implements `Idempotency-Key`: repeated requests enqueue only one task, or send one signal.
 
 A task ID contains its creation time and its shard, so it cannot be computed from the key. Instead,
-the first request stores a new id under the key, and all requests enqueue with the id that is
-stored.
+the first request stores a new task ID under the key. Every request with that key then enqueues with
+the stored ID.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from coordq.work.tasks.shards.placement import shard_of_task
 KEEP_S: Final = 86_400
 """How long an idempotency key is remembered.
 
-Redis remembers for at least as long that the key's task was enqueued.
+The record that the key's task was enqueued is kept for at least this long too.
 """
 
 
@@ -84,8 +84,8 @@ async def enqueue_once(policy: CallerPolicy, name: str, body: EnqueueBody, given
         options = await policy.prepare(name, body.args, body.options)
         shard = await _choose_shard(policy, name, body.args, options)
     except (InvalidInput, NotFound, Refused):
-        # This may be a repeat of a request that succeeded, and that fails now only because of a
-        # deploy or a full queue. In that case, return the original task.
+        # The request has failed, but it may be a retry of a request that succeeded. (A deploy or a
+        # full queue could make the retry fail.) In that case, return the original task.
         earlier = await engine.run(reserve_task(key, _NO_RESERVATION, engine.shards))
         is_repeat = earlier.request == request
         if is_repeat and policy.caller.has_task(name) and await _was_enqueued(policy, earlier):
@@ -107,10 +107,10 @@ async def enqueue_once(policy: CallerPolicy, name: str, body: EnqueueBody, given
     handle = await policy.client.tasks.enqueue(name, body.args, **options)
     if handle.created and as_seconds(options.get("result_ttl", 0)) >= KEEP_S:
         return handle.id
-    # A retried request normally detects the earlier enqueue by finding a task under the reserved
-    # ID. That would not work here: either the enqueue returned an existing task with another ID, or
-    # the task may expire before the idempotency key. So store the actual ID and mark it "final",
-    # which tells a retry to return that ID without looking for the task.
+    # Store the actual task ID and mark it "final", so that a retried request returns that ID at
+    # once. Normally a retry looks for a task under the reserved ID, but here it might find none.
+    # Either the enqueue returned an existing task with another ID, or the task may expire before
+    # the idempotency key does.
     final = KeyReservation(request, handle.id, "final")
     return (await engine.run(reserve_task(key, final, engine.shards))).task_id
 

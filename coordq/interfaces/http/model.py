@@ -83,7 +83,7 @@ class TaskSignalBody(RequestBody):
 
 
 class SignalBody(TaskSignalBody):
-    """The signal's value. Tasks that start waiting within `ttl` seconds receive it too."""
+    """A signal for all tasks. A task that starts waiting within `ttl` seconds receives it too."""
 
     ttl: float = Field(0, ge=0, le=KEEP_MAX_S)
 
@@ -96,7 +96,10 @@ class CallerDisconnected(Exception):
 
 
 class APIRequest:
-    """A routed request. Its `read_` methods raise InvalidInput without quoting the body."""
+    """A request that has been matched to an endpoint.
+
+    Its `read_` methods raise InvalidInput for bad input. Their messages never quote the body.
+    """
 
     def __init__(self, scope: Scope, receive: Receive) -> None:
         self.scope = scope

@@ -82,7 +82,7 @@ async def agent_register(
 
 
 async def _earlier_profile(ctx: ToolContext, name: str) -> Answer:
-    """Returns the agent's current values for the arguments of `agent_register`."""
+    """Returns the agent's stored profile, keyed by the argument names of `agent_register`."""
     try:
         view = await ctx.client.agents.get(name)
     except AgentNotFound:
@@ -145,7 +145,10 @@ async def agent_list(
 
 
 async def _find_tasks(ctx: ToolContext, query: str) -> list[Answer]:
-    """Describes the declared tasks that match every word of the query, even if no worker runs."""
+    """Describes the declared tasks that match every word of the query.
+
+    Tasks are included even if none of their workers is running.
+    """
     found = []
     for task in await ctx.policy.definitions():
         text = " ".join([task.name, task.agent, task.role, *task.capabilities, task.description])

@@ -126,7 +126,10 @@ class ToolContext:
     caller: Caller
     session: StdioSession | None
     cancelled: asyncio.Event
-    """Set when the client abandons the call. The tool must then take no task or message."""
+    """Set when the client abandons the call.
+
+    After that, the tool must not claim a task or receive a message.
+    """
     after_answer: AsyncExitStack
     """Callbacks that run after the tool has returned, for irreversible actions such as acks."""
     claimable: Collection[str] = ()

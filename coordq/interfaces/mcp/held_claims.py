@@ -46,7 +46,7 @@ async def unfinished_claims(ctx: ToolContext, agent: str) -> list[Answer]:
 
 
 async def _adopt_claim(ctx: ToolContext, agent: str, token: str) -> None:
-    """Takes over renewing a claim from a killed server process, so that it does not expire."""
+    """Starts renewing a claim that a killed server process left behind, before its lease ends."""
     if ctx.session and ctx.session.is_online(agent):
         task = await ctx.client.tasks.claimed(token, me=agent)
         await task.beat()  # Renew now, since the lease may be about to expire.

@@ -1,4 +1,4 @@
-"""Fits an agent's messages into one answer, and counts its unread messages."""
+"""Reads as many of an agent's messages as fit into one tool answer, and counts unread messages."""
 
 from __future__ import annotations
 

@@ -75,7 +75,7 @@ async def is_taken(client: AsyncClient, name: str, owner: str) -> bool:
 
 
 def name_in_use(name: str, *, can_resume: bool) -> Refused:
-    """Returns the error for a name that another agent has."""
+    """Returns the error for an agent name that is already taken."""
     text = f"An agent that is online has the name {name!r}. Register with another name."
     if can_resume:
         text += " Only if you are that agent, call agent_register with resume=true."

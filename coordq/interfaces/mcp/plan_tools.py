@@ -190,9 +190,9 @@ def _check_after(plan: PlanView, items: Mapping[str, Mapping[str, Any] | None]) 
     left = [name for name in dict.fromkeys([*plan.ids(), *items]) if name not in removed]
     known = set(left)
     for name in left:
-        # `after` lists the items that this item depends on. If the edit sets `after`, check the
-        # whole new list. Otherwise check only those existing dependencies that the edit itself
-        # names, since it may remove them.
+        # Choose which of the item's dependencies (its `after` list) to check. If the edit sets
+        # `after`, check the whole new list. Otherwise check only the dependencies that appear in
+        # the edit as items, because the edit may be deleting those items.
         kept = [earlier for earlier in plan[name].after if earlier in items] if name in plan else []
         after = (items.get(name) or {}).get("after", kept)
         for other in after if isinstance(after, list) else [after]:

@@ -105,9 +105,9 @@ class ToolRunner:
             log_call(caller, tool.name, "permission-denied")
             message = f"{tool.name} needs {needs}. Ask the server's operator."
             return _error("permission-denied", message)
-        # Shield the tool from the MCP SDK's cancellation, and tell it to stop through this event
-        # instead. A direct cancellation could interrupt the tool's cleanup, or strike after a Redis
-        # write but before the reply.
+        # Shield the tool from the MCP SDK's cancellation, and ask the tool to stop through this
+        # event instead. A direct cancellation could interrupt the tool's cleanup. It could also
+        # arrive after Redis has applied a write, but before the tool has read the reply.
         cancelled = asyncio.Event()
         self._open[cancelled] = caller, request_id
         caller = replace(caller, can_write=caller.can_write and not self._read_only)
@@ -142,9 +142,9 @@ class ToolRunner:
             answer = await tool.function(ctx, **arguments)
         except StaleClaim as error:
             raise await explain_lost_claim(ctx, arguments.get("token", ""), error) from None
-        # Tools that claim tasks or read messages supply the unread count themselves, so that
-        # nothing is awaited here. During such an await, the client could cancel the call and never
-        # receive the task or messages that the tool has already taken.
+        # Use the tool's own unread count if it gave one. Tools that claim tasks or read messages do
+        # so, to avoid an await here. During that await, the client could cancel the call, and would
+        # never receive the task or messages that the tool has already taken.
         unread = answer.pop("unread_messages", None)
         if unread is None:
             agent = ctx.holders[0] if ctx.holders else ctx.agent_name(arguments.get("agent", ""))

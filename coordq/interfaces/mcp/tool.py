@@ -75,7 +75,10 @@ class Tool:
         del self.schema["title"]
 
     def check(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
-        """Returns the arguments for the function. Raises InvalidArguments, PayloadTooLarge."""
+        """Validates a call's arguments, and returns them ready to pass to the tool's function.
+
+        Raises InvalidArguments or PayloadTooLarge.
+        """
         known = self.schema["properties"]
         values = dict(arguments)
         for name in values.keys() & known.keys():

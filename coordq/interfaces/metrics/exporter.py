@@ -25,6 +25,7 @@ PING_S: Final = 1.0
 READ_S: Final = 8.0
 """The time limit for a scrape's Redis reads. It is below Prometheus's default timeout of 10 s."""
 _ADDRESS: Final = re.compile(r"([\w.-]+|\[[0-9a-f:.]+\]):\d{1,5}", re.ASCII)
+"""Matches a host and port, such as `worker-1:9100` or `[::1]:9100`."""
 _SHARED_BY_MAX: Final = {
     defined.OLDEST_READY,
     defined.QUEUE_PAUSED,
@@ -231,9 +232,12 @@ class LabelLimit:
 def _busiest(samples: Sequence[Sample]) -> dict[str, set[str]]:
     """Chooses the label values, such as queue names, that get their own time series.
 
-    Returns the `LABEL_VALUES_MAX` busiest values for each label name. Only a metric's first label
-    is considered. A value's rank is the sum of all counters with that value, plus the lag for a
-    consumer group. Full bus channels rank highest, so that an alert can name the channel.
+    Returns the `LABEL_VALUES_MAX` busiest values for each label name. Only the first label of each
+    metric is considered.
+
+    To measure how busy a queue is, for example, all counters for that queue are added up. For a
+    consumer group, its lag is added too. Full bus channels always come first, so that an alert can
+    name them.
     """
     totals: dict[str, Counter[str]] = {}
     for metric, labels, value in samples:

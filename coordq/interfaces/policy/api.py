@@ -46,7 +46,7 @@ SHELL: Final = "shell"
 """The role of agents that run shell commands, and the default name of such an agent's task."""
 DEPENDENCIES_MAX: Final = 1000
 REQUEST_VALUES_MAX: Final = 2 * VALUES_MAX
-"""How many JSON values the arguments of all tasks of one request may have."""
+"""The maximum number of JSON values in task arguments, summed over all tasks in one request."""
 
 
 @dataclass(slots=True)
@@ -107,9 +107,8 @@ class CallerPolicy:
         prepared = await self.prepare(name, args, options)
         is_ttl_given = "result_ttl" in (options or {})
         if not is_ttl_given and not await AsyncCatalogCache(self.client.engine).declarations(name):
-            # No worker has declared this task yet. A later declaration may override any option that
-            # is not in `GivenOptions`. Leave out `result_ttl`, because its value is only the
-            # server's default.
+            # No worker has declared this task yet. List the options that a later declaration must
+            # not override. Leave out `result_ttl`, because its value is only the server's default.
             prepared[UNDECLARED] = GivenOptions(one for one in prepared if one != "result_ttl")
         return await self.client.tasks.enqueue(name, args, **prepared)
 
@@ -245,9 +244,9 @@ class CallerPolicy:
         if self._declared is None:
             self._declared = await self.client.catalog.list()
         has_requirement = bool(requirements_in(routing))
-        # `may_wait` says whether the caller may enqueue this undeclared task before a matching
-        # agent exists. Any agent might claim the task later. So a restricted caller (limited to a
-        # tenant or to certain tasks) needs a token that lists the exact task name.
+        # Decide whether the task may be enqueued now and wait for a matching agent to appear. It is
+        # not known which agent that will be. So a caller that is limited to a tenant or to certain
+        # tasks may do this only if its token lists the exact task name.
         may_wait = not self.caller.is_restricted or name in (self.caller.tasks or ())
         if may_wait and not any(fits(task, routing) for task in self._declared):
             return True

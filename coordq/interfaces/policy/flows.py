@@ -14,7 +14,10 @@ from coordq.work.tasks.model import Task
 
 
 async def get_task_or_flow(policy: CallerPolicy, subject_id: str) -> Task | FlowView:
-    """Returns a task or a flow. Raises TaskNotFound unless the caller may see one with this id."""
+    """Returns the task or flow with this ID.
+
+    Raises TaskNotFound if it does not exist, or if the caller may not see it.
+    """
     caller = policy.caller
     subject_id = as_id(subject_id)
     if task := await policy.find_task(subject_id):

@@ -40,7 +40,8 @@ class CallerMemory:
     def scope(self, wanted: str = "") -> str:
         """Checks that the caller may use a memory scope, and returns the scope's full name.
 
-        The default is the caller's shared scope. Raises Refused for a forbidden scope.
+        The default is the tenant's scope, or `global` for a caller without a tenant. Raises Refused
+        for a forbidden scope.
         """
         if wanted == "agent" and not self._caller.agent:
             raise InvalidOption("The scope 'agent' needs your name as `agent`.", option="scope")

@@ -1,4 +1,7 @@
-"""Checks the task options from a caller, using the `caller` column in `option_table.py`."""
+"""Checks the task options that a caller has sent.
+
+The `caller` column in `option_table.py` defines what a caller may do with each option.
+"""
 
 from __future__ import annotations
 
@@ -94,9 +97,9 @@ def _problem(option: str, value: Any, declared: Mapping[str, Any]) -> str:
     if may == "set" or (option, value) == ("on_full", "reject"):
         return ""
     own_value = declared.get(option, getattr(DEFAULTS, option))
-    # Allow a value that equals the task's declared value, since it changes nothing. Values with a
-    # template, such as "api:{customer}", are an exception. A caller's template is not filled in, so
-    # the same string would select a different limiter.
+    # Allow a value that equals the task's declared value, since it changes nothing. A value with a
+    # placeholder, such as "api:{customer}", is an exception. Placeholders are filled in only in
+    # declared values, so the same string from a caller would select a different limiter.
     is_comparable = option != "backoff" and not templates_in({option: own_value})
     if is_comparable and plain(value) == plain(own_value):
         return ""
@@ -124,8 +127,8 @@ def _headers_problem(headers: Any, declared: Mapping[str, str]) -> str:
     if declared and headers is None:
         return "the task declares headers"
     for header, text in (headers or {}).items():
-        # A quotation mark could make this name pass for another header, because the Lua scripts
-        # find a header by searching the JSON for its quoted name.
+        # Reject a quotation mark in a header name. The Lua scripts find a header by searching the
+        # JSON for its quoted name, so such a name could be mistaken for another header.
         if '"' in header:
             return f"the name of the header {header!r:.60} has a quotation mark"
         if header.lower().startswith(RESERVED_HEADERS) or declared.get(header, text) != text:
@@ -138,7 +141,8 @@ def for_enqueue(
 ) -> dict[str, Any]:
     """Returns the options to enqueue with, including the caller's tenant and server defaults."""
     completed = dict(options)
-    completed.pop("tenant", None)  # an explicit None would remove a declared tenant
+    # Remove the key, because `tenant=None` would override the task's declared tenant.
+    completed.pop("tenant", None)
     if caller.tenant:
         completed["tenant"] = caller.tenant
     effective = merge_options(declared, options)

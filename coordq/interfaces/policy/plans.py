@@ -47,7 +47,8 @@ async def edit_lock(engine: AsyncEngine, plan: str) -> AsyncIterator[None]:
         return bool(await engine.execute(shard, "GET", key) == token)
 
     while not await engine.execute(shard, "SET", key, token, "NX", "PX", LOCK_MS):
-        # An earlier SET took the lock, but its reply was lost and the command was sent again.
+        # Check whether we already hold the lock. If the reply to a successful SET is lost, the
+        # command is sent again, and then fails because of our own key.
         if await is_ours():
             break
         await asyncio.sleep(LOCK_POLL_S)

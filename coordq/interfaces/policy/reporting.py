@@ -34,7 +34,8 @@ _ABOUT_THE_SERVER: Final = (
 )
 """Errors that are hidden from callers, because their messages can reveal addresses and settings.
 
-They must be listed because they inherit from errors in `_ABOUT_THE_REQUEST`, which callers may see.
+They are subclasses of errors in `_ABOUT_THE_REQUEST`, so callers would see them if they were not
+listed here.
 """
 
 _log: Final = logging.getLogger("coordq.access")

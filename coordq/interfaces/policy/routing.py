@@ -42,9 +42,10 @@ def fits(agent: AgentView | TaskDefinition | Declaration, routing: TaskOptions) 
 def other_runners(
     declarations: Sequence[Declaration], options: Mapping[str, Any]
 ) -> list[Declaration]:
-    """Returns the declarations of all other agents that could run a task with these options.
+    """Returns the declarations of the other agents that could also run a task.
 
-    The agent that `choose` selects is left out.
+    Several agents may declare the same task name, and `choose` selects one declaration for a call.
+    The result lists the remaining agents that match the call's agent, role and capabilities.
     """
     if len(declarations) <= 1:
         return []

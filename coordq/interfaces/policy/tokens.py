@@ -83,9 +83,8 @@ class Caller:
         """Returns whether this is the same caller as `earlier`, with at least the same rights."""
         is_same = (self.name, self.tenant) == (earlier.name, earlier.tenant)
         has_scopes = self.can_write >= earlier.can_write and self.can_approve >= earlier.can_approve
-        # Compare the task patterns as plain strings, without expanding wildcards. Replacing an
-        # exact name with `*` can remove a right, because `*` does not cover the tasks of agents
-        # that run shell commands.
+        # Compare the task patterns as plain strings, so `*` does not count as including "deploy".
+        # It really may not: `*` never covers the tasks of agents that run shell commands.
         tasks = {"*"} if self.tasks is None else set(self.tasks)
         earlier_tasks = {"*"} if earlier.tasks is None else set(earlier.tasks)
         return is_same and has_scopes and tasks >= earlier_tasks

@@ -102,7 +102,7 @@ class AsyncClaimedTask(AsyncAPIBase):
 
     @property
     def memory(self) -> AsyncMemoryAPI:
-        """A view of `client.memory` that uses `me` as the author, and this task's tenant."""
+        """A view of `client.memory` for this task's tenant, with the claiming agent as author."""
         return self._client.memory.using(me=self.me, tenant=self._claim.spec.tenant)
 
     async def beat(self, lease: Duration | None = None) -> None:
@@ -156,7 +156,9 @@ class AsyncClaimedTask(AsyncAPIBase):
         )
 
     async def predecessor(self) -> dict[str, Any]:
-        """Returns information left by earlier claims of the task. Call it before `progress`.
+        """Returns information left by earlier claims of the task.
+
+        Call this before `progress`, which overwrites the previous holder's progress report.
 
         Returns:
             A dict without empty values, so it is empty for the first claim. `agent` is the previous
@@ -312,8 +314,8 @@ class AsyncClaimedTask(AsyncAPIBase):
         """Renews the lease. If the task was cancelled or timed out, ends the claim and raises.
 
         Args:
-            accepted_states: If the task is in one of these states, the status is returned even
-                though the claim has ended.
+            accepted_states: Task states in which an ended claim is not an error. The claim's status
+                is then returned as usual.
             units: The amount spent by the run. It is recorded only if this call stops the run.
 
         Raises:
@@ -425,5 +427,5 @@ async def claim_task(
 
 
 async def resume_claim(client: AsyncClient, token: str, me: str) -> AsyncClaimedTask:
-    """Returns the claimed task of a token, for `client.tasks.claimed`."""
+    """Looks up a claimed task by its claim token. This implements `client.tasks.claimed`."""
     return AsyncClaimedTask(client, await from_token(client.engine, token, me))

@@ -64,10 +64,12 @@ class Claimant:
         name, _, requirement = route.partition("@")
         names = self.names
         if name.startswith(RESERVED):
-            names = FLOW_NODES  # the only built-in tasks that a claimant can run
+            # Among the built-in tasks, a claimant may run only the nodes of flows.
+            names = FLOW_NODES
         elif not names and (requirement or self.takes_any):
-            # The claimant has no name filter, so accept this task name. A claimant with a role or
-            # capabilities gets here only if the task requires a role, a capability or an assignee.
+            # The claimant has no name filter, so accept this task name. The condition above has one
+            # more effect: a claimant that filters only by role or capabilities skips tasks without
+            # any requirement.
             names = (name,)
         return can_serve(route, names, self.role, self.capabilities, agent=self.name)
 
@@ -93,7 +95,8 @@ class ReadyRoutes:
     routes: dict[str, list[str]]
     """The routes that have ready tasks in each queue, most urgent first.
 
-    A list may be incomplete, because `ROUTES_PAGE` is divided equally among the queues.
+    A list may be incomplete. One call reads at most `ROUTES_PAGE` routes, and each queue gets an
+    equal share of that limit.
     """
     has_expired_leases: bool
     has_due: bool

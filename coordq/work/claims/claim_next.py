@@ -98,7 +98,8 @@ Each route costs the claim script a lookup, and may wake other waiting agents.
 IDLE_MS: Final = 5000
 """How long an outside agent counts as idle after asking for a task.
 
-While it is idle, agents with a worse track record give it a head start on new tasks.
+During this time, agents with a worse track record wait briefly before claiming a new task, so that
+the idle agent can claim it first.
 """
 ACTIVE_MS: Final = 60_000
 """How long a claimant counts as active after asking for a task."""
@@ -112,8 +113,9 @@ ROUNDS_MAX: Final = 4000
 _FINAL_ERRORS: Final = (*READ_ERRORS, UnrecognizedData, TooFewAnswers, Conflict, StaleClaim)
 """Errors that fail the task being prepared, because a retry would not fix them."""
 _log = logging.getLogger("coordq.client")
-# A claim's token has the form `<task id>.<fence>[.<lease_ms>]`. The internal claim key, `<task
-# id>|<fence>`, is accepted as a token too.
+# Matches a claim token, `<task id>.<fence>[.<lease_ms>]`, such as "<task id>.3.60000". The fence is
+# the fencing token.
+# The internal claim key, `<task id>|<fence>`, is accepted too.
 _TOKEN: Final = re.compile(r"([0-9a-v]{22})[.|]([1-9][0-9]{0,18})(?:\.([1-9][0-9]{2,7}))?")
 
 
@@ -131,9 +133,9 @@ async def claim_next(
         left_s = deadline - monotonic()
         if left_s <= 0:
             return None
-        # Wait for a new task on the next shard, round-robin, and then check that shard first. Redis
-        # wakes only one client for a new task, so if this client claimed from another shard
-        # instead, the new task would be left waiting.
+        # Wait for a new task on the next shard, round-robin, and afterwards check that shard first.
+        # Redis wakes only one waiting client per task. If this client were woken but then claimed
+        # from another shard, no client would come for the new task.
         first = (first + 1) % engine.shards
         await _wait_for_marker(engine, first, claimant, min(left_s, POLL_S))
 
@@ -141,7 +143,7 @@ async def claim_next(
 async def _wait_for_marker(
     engine: AsyncEngine, shard: int, claimant: Claimant, block_s: float
 ) -> None:
-    """Blocks until Redis announces a new ready task on this shard, for at most `block_s`."""
+    """Blocks until Redis announces a new ready task on this shard, or `block_s` has passed."""
     root = keys.root(engine.namespace, shard)
     known = await engine.execute(shard, "SRANDMEMBER", keys.routes(root), MARKERS_MAX)
     candidates = (*claimant.names, *FLOW_NODES, *map(read_route, known))
@@ -249,8 +251,8 @@ async def _maintain_shard(engine: AsyncEngine, shard: int, ready: ReadyRoutes) -
 async def _report_idle(engine: AsyncEngine, shard: int, claimant: Claimant) -> None:
     """Records in Redis that this outside agent is idle, and which tasks it accepts.
 
-    Agents with a worse track record then give it a head start on those tasks. See
-    lua/agents/lib/claim_preference.lua.
+    Agents with a worse track record then wait briefly before claiming those tasks, so that this
+    agent can claim them first. See lua/agents/lib/claim_preference.lua.
     """
     root = keys.root(engine.namespace, shard)
     known = await engine.execute(shard, "SRANDMEMBER", keys.routes(root), MARKERS_MAX)
@@ -293,8 +295,9 @@ async def _prepare(engine: AsyncEngine, granted: Claim) -> Claim | None:
     ended = partial(TaskOutcome, id=granted.id, fence=granted.fence)
     try:
         ready = await with_inputs(engine, granted)
-        # A limit's key may depend on an argument that is another task's result, which is only known
-        # now. Requeue the task with the key filled in, so that the limit applies.
+        # A limit's key, such as "api:{customer}", may use an argument that is another task's
+        # result. That result has only now been loaded. Fill in the key and requeue the task, so
+        # that its next claim respects the limit.
         if ready.spec.limit_templates:
             outcome = with_filled_limits(ready)
         elif ready.name in FLOW_NODES:
@@ -410,7 +413,8 @@ async def active_claimants(engine: AsyncEngine) -> set[Claimant]:
         earlier_texts = await engine.execute(shard, "ZRANGEBYSCORE", key, "-inf", since_ms)
         earlier.update(_read_claimants(earlier_texts))
     if earlier <= recent:
-        # All known agents have asked recently, so there is no need to check who holds a task.
+        # Every known outside agent has asked for a task recently, so all of them are active. Skip
+        # looking up which agents hold a task.
         return recent
     holders = set(await external_holders(engine))
     return recent | {claimant for claimant in earlier if claimant.name in holders}

@@ -87,7 +87,7 @@ class Member(JSONFields):
     since_ms: int
     """When the worker's health last changed, in milliseconds since 1970 on the Redis clock."""
     last_beat_ms: int
-    """The time of the worker's last heartbeat when this entry was stored."""
+    """The time of the worker's last heartbeat, as known when this entry was stored."""
     joined_ms: int
     beat_ms: int
     """The worker's heartbeat interval."""
@@ -101,7 +101,8 @@ class Member(JSONFields):
     def restart_key(self) -> str:
         """A key for recognizing a restarted worker as the replacement of a dead worker.
 
-        The key consists of the zone and the worker's name up to its last dot.
+        The key consists of the zone and the worker's name without its last dotted part, which
+        changes at each start.
         """
         return f"{self.zone} {self.name.rpartition('.')[0]}"
 

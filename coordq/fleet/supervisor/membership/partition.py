@@ -162,7 +162,10 @@ class Partition(JSONFields):
 
 @dataclass(slots=True)
 class DetectorState:
-    """The failure detector's state, apart from the members, that is stored for the next leader."""
+    """The part of the failure detector's state that is not about individual members.
+
+    It is stored so that the next leader can continue from it.
+    """
 
     partitions: dict[str, Partition] = field(default_factory=dict)
     """The current partitions, keyed by zone."""

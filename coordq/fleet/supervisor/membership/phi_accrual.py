@@ -2,14 +2,15 @@
 
 After N. Hayashibara, X. Défago, R. Yared and T. Katayama, "The phi accrual failure detector" (SRDS
 2004). Suspicion is a number that grows with the silence: phi = -log10(P), where P is the
-probability that the next heartbeat comes even later than now. So phi 8 is wrong once in 10^8
-heartbeats. Intervals are taken as normally distributed, with the mean and deviation of the worker's
-recent intervals: a regular worker is suspected early, an irregular one late.
+probability that the next heartbeat comes even later than now. So suspecting a worker at phi = 8
+gives one false alarm in 10^8 heartbeats. Intervals are taken as normally distributed, with the mean
+and deviation of the worker's recent intervals: a regular worker is suspected early, an irregular
+one late.
 
 coordq adds two things. First, the timeouts have lower and upper bounds, so that detection times are
 guaranteed for every worker. The deviation also has a lower bound, a quarter of an interval. Second,
-a worker that repeatedly recovers from suspicion is *flapping*. It is reported only once, and gets
-the longest allowed time until it is stable.
+a worker that repeatedly recovers from suspicion is *flapping*. Such a worker is reported only once,
+and gets the longest timeouts until it is stable again.
 
 This module reads no clock. The caller passes durations measured on the Redis clock.
 """

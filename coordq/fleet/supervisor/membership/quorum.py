@@ -65,9 +65,9 @@ def must_stop(status: QuorumStatus, on_minority: OnMinority, *, replicas_missing
     """Returns whether the fleet must become read-only.
 
     Args:
-        replicas_missing: Whether Redis has lost replicas. If it has, the unreachable workers may be
-            using a promoted replica. If it has not, there can be no second primary, so "auto" keeps
-            the fleet writable.
+        replicas_missing: Whether Redis has lost replicas. A lost replica may have been promoted to
+            a second primary, which the unreachable workers could be using. If no replica is
+            missing, that cannot have happened, so `on_minority="auto"` keeps the fleet writable.
     """
     if on_minority == "continue" or not status.minority:
         return False

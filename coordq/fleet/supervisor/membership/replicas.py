@@ -35,6 +35,7 @@ WRITE_TTL_MS: Final = 1000
 NODE_TIMEOUT_S: Final = 1.0
 
 _ONLINE_REPLICA: Final = re.compile(r"state=online,.*\blag=(\d+)")
+"""Captures a replica's lag from an INFO line such as `...,state=online,offset=42,lag=1`."""
 
 
 async def count_replicas(engine: AsyncEngine) -> tuple[int, ...]:

@@ -193,7 +193,7 @@ def build_status(
 
 
 def _members(data: FleetData) -> list[Member]:
-    """Returns the stored members, and workers that no leader has seen yet."""
+    """Returns the stored member list, plus any workers that a leader has not recorded yet."""
     members = []
     for name in sorted(data.member_list.members.keys() | data.worker_infos.keys()):
         member = data.member_list.members.get(name)
@@ -210,7 +210,10 @@ def _members(data: FleetData) -> list[Member]:
 
 
 def _with_health(member: Member, data: FleetData, *, has_leader: bool) -> TrackedWorker:
-    """Returns a member with its last heartbeat, computing its health if there is no leader."""
+    """Returns a worker's member record together with its last heartbeat.
+
+    Normally the leader determines the worker's health. Without a leader, it is computed here.
+    """
     worker = TrackedWorker(member)
     worker.last_seen_ms = data.beats.get(member.name, member.last_beat_ms)
     if not has_leader and member.health.reachable:

@@ -18,7 +18,11 @@ class TrackedWorker:
         self.last_seen_ms = member.last_beat_ms
         """The time of the worker's last heartbeat."""
         self.silence_from_ms = 0
-        """The worker's silence is measured from this time, unless its last heartbeat is later."""
+        """The earliest time from which the worker's silence is measured.
+
+        It is moved forward after a Redis outage, for example, so that the outage does not count
+        against the worker.
+        """
         self.judge_from_ms = 0
         """The worker cannot be suspected or declared dead before this time."""
         self.heartbeats = HeartbeatStats(member.beat_ms)
@@ -77,7 +81,10 @@ class TrackedWorkers:
 
     @property
     def stored(self) -> int:
-        """The expected size of the member list in Redis, used to detect changes by others."""
+        """The number of members that Redis should have stored.
+
+        A different number in Redis means that another process has changed the member list.
+        """
         return len(self._stored)
 
     @property

@@ -24,7 +24,7 @@ from coordq.work.tasks.shards.api import find_room
 from coordq.work.tasks.shards.calls import room_for
 
 CHECK_S: Final = 1.0
-"""How often to check for a new schedule that is due before all others."""
+"""The longest pause between two checks, so that a newly added schedule is noticed in time."""
 AT_ONCE: Final = 50
 """How many missed occurrences of one schedule are fired before other schedules get a turn."""
 WAIT_MIN_S: Final = 0.05
@@ -143,7 +143,7 @@ class Scheduler(ShardService):
     async def _report_unreadable(
         self, term: LeadershipTerm, shard: int, view: ScheduleView
     ) -> None:
-        """Records an event for a schedule that cannot be read, once in each term."""
+        """Records an event about an unreadable schedule, at most once per leadership term."""
         if (shard, view.name) in self._reported:
             return
         self.counts["unreadable"] += 1

@@ -54,7 +54,10 @@ ROUNDS_PER_BEAT: Final = 4
 ON_TIME_BEATS: Final = 1.25
 """A worker is late after this many heartbeat intervals of silence."""
 CPU_SHARE: Final = 0.05
-"""The maximum fraction of a core that the monitor uses. Very large fleets get fewer rounds."""
+"""The maximum fraction of a CPU core that the monitor uses.
+
+To stay below it, the monitor checks a very large fleet less often.
+"""
 AT_ONCE: Final = 500
 """The maximum number of worker statuses that are fetched in one round."""
 CHANGES_PAGE: Final = 100
@@ -160,9 +163,9 @@ class WorkerMonitor(LeaderService):
         except RedisUnreachable:
             self.counts["unanswered"] += 1
             self._count_replicas_at = float("-inf")
-            # Retry soon, so that the heartbeats are read as soon as Redis is back. A later read
-            # would find fresh heartbeats, and could mistake the Redis outage for a pause of this
-            # leader.
+            # Retry soon, to read the heartbeats as soon as Redis is back. At that moment they are
+            # all stale, which shows that Redis was down. Once the workers have sent new heartbeats,
+            # the outage could be mistaken for a pause of this leader.
             return RETRY_S
         finally:
             await cancel_and_wait(counting)
@@ -300,9 +303,9 @@ class WorkerMonitor(LeaderService):
             answers = await term.run(update_members(term.epoch, page, detector_state=changed_state))
             detector.confirm(answers, result)
             dead = [change.member for change in page if change.verb == "dead"]
-            # Remove the dead workers from the other shards too. A shard does so only if the worker
-            # has sent no heartbeat after the given time. Add one heartbeat interval to that time,
-            # because the same heartbeat reaches those shards slightly later than shard 0.
+            # Remove the dead workers from the other shards too. Each shard is given a time, and
+            # keeps a worker whose last heartbeat is newer. The same heartbeat reaches the other
+            # shards slightly later than shard 0, so add one heartbeat interval as a margin.
             last_beats = {
                 member.name: member.last_beat_ms + member.beat_ms
                 for member in dead

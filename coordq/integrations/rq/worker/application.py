@@ -1,4 +1,4 @@
-"""Imports the modules and classes that the options name, and builds RQ's worker."""
+"""Builds RQ's worker, importing the modules and classes given in the command's options."""
 
 from __future__ import annotations
 
@@ -149,7 +149,10 @@ def known_queue_names(queue_class: type[Queue], connection: Redis) -> set[str]:
 
 
 def warn_of_unknown_queues(worker: ClaimingWorker, shown_url: str) -> None:
-    """Warns of queues that no producer has used: often the name or the Redis URL is wrong."""
+    """Warns about queues to which no job was ever enqueued.
+
+    This often means that the queue name or the Redis URL is wrong.
+    """
     if Path("manage.py").exists() and "django" not in sys.modules:
         _log.warning("Django is not set up. For a Django project, give --django SETTINGS")
     known = known_queue_names(worker.queue_class, worker.connection)

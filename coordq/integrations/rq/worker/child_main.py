@@ -5,7 +5,8 @@ thread runs RQ's work loop. A second thread handles the parent's messages and mo
 a third thread runs the scheduler.
 
 A *horse* is the process that RQ forks for one job. In *burst* mode the worker exits when no job is
-left, so the parent asks in numbered *rounds* whether all children are idle.
+left. To detect that, the parent repeatedly asks all children whether they are idle. Each such poll
+is a numbered *round*.
 """
 
 from __future__ import annotations
@@ -62,7 +63,10 @@ from coordq.work.worker.recycling import RecyclingLimits
 from coordq.work.worker.shared_claim_table import CounterField
 
 RQ_REPLY_TIMEOUT_S: Final = 415.0
-"""The socket timeout, the same as in `rq worker`. It allows for jobs' blocking commands."""
+"""The socket timeout, which is the same as in `rq worker`.
+
+It is long because jobs may run blocking Redis commands.
+"""
 SCHEDULER_INTERVAL_S: Final = 0.5
 REDIS_TIMEOUT_S: Final = 3.0
 """How long the main thread waits for Redis before it checks whether it should stop."""
@@ -107,7 +111,11 @@ class ChildWorker(ClaimingWorker):
         super().heartbeat(timeout, pipeline)
 
     def set_state(self, state: str, pipeline: Pipeline | None = None) -> None:
-        """Sets the worker's state, but reports "idle" only once a claim has found no job."""
+        """Sets the worker's state in RQ.
+
+        The state "idle" is not written between jobs, but only after a claim attempt has found no
+        job.
+        """
         if state != WorkerStatus.IDLE or self.job_run is None:
             super().set_state(state, pipeline)
 
@@ -219,7 +227,8 @@ class RQChildMain:
         self._sqlalchemy_pools = databases.find_sqlalchemy_pools()
         os.register_at_fork(before=self._before_fork)
         self._worker.get_redis_server_version()
-        if start.name.endswith("/0.0"):  # Only the first child process logs these warnings.
+        # Log these warnings only in the worker's first child process, whose name ends with "/0.0".
+        if start.name.endswith("/0.0"):
             application.warn_of_unknown_queues(self._worker, engine.address.shown)
             frameworks.warn_of_own_rqworker()
         self._scheduler = JobScheduler(
@@ -233,13 +242,14 @@ class RQChildMain:
         self._stop_at = float("inf")
         """The monotonic time at which a shutdown interrupts the running job."""
         self._last_cancel: tuple[str, str] = ("", "")
-        """The key of the claim that the parent process cancelled last, and the reason."""
+        """The parent process's most recent cancellation, as (claim key, reason)."""
         self._asked_round = 0
         """The number of the parent process's latest "are you idle?" request, in burst mode."""
         self._checked_round = 0
-        """The number of the parent's last "are you idle?" request before the current claim attempt.
+        """The number of the parent process's latest "are you idle?" request.
 
-        If the attempt finds no job, this process answers that request with "idle".
+        It is recorded just before each claim attempt. If the attempt finds no job, this process
+        answers that request with "idle".
         """
         self._answered_round = 0
 

@@ -69,10 +69,11 @@ POLL_S: Final = 1.0
 Polling is needed because a wake-up notification can be lost, and `rq resume` sends none.
 """
 MISS_PAUSE_S: Final = 0.002
-"""Scales the random pause that a worker takes after it was woken, but did not get the job.
+"""The length of the pause after a worker has lost the race for a job, per other worker.
 
-The longest pause is this value times the number of other workers, but at most POLL_S. Each new job
-wakes all idle workers, so pausing some of them reduces the stampede.
+Each new job wakes all idle workers, but only one of them gets it. To reduce this stampede, the
+others pause for a random time. The longest pause is this value times the number of other workers,
+capped at POLL_S.
 """
 TERM_GRACE_S: Final = 1.0
 """How long the worker waits after a SIGTERM has killed a job's process.
@@ -195,7 +196,8 @@ class ClaimingWorker(_RQWorker):
 
         Args:
             result: The result of the last claim request, or None if it failed or was skipped.
-            has_missed: Whether the last wait was ended by a job that another worker got.
+            has_missed: Whether the last wait was woken by a new job, but another worker claimed
+                that job first.
         """
         if has_missed:
             longest_pause_s = min(POLL_S, MISS_PAUSE_S * (self._worker_count - 1))
@@ -293,7 +295,11 @@ class ClaimingWorker(_RQWorker):
             redo_work_after_commit(queue, job.id)
 
     def _execute_run(self, run: JobRun, queue: Queue) -> bytes:
-        """Lets the worker class run a job. Returns the outcome to use if none was committed."""
+        """Runs a job with the RQ worker class's `execute_job`.
+
+        Returns a fallback outcome for the task, in case the job ends without having stored an
+        outcome.
+        """
         job = run.job
         default = b""
         try:
@@ -342,8 +348,9 @@ class ClaimingWorker(_RQWorker):
     def set_state(self, state: str, pipeline: Pipeline | None = None) -> None:
         """Sets the worker's state.
 
-        Claiming a job adds a temporary entry to RQ's StartedJobRegistry. The state "busy" removes
-        that entry, because RQ adds its own in the same transaction.
+        Claiming a job adds a temporary entry to RQ's StartedJobRegistry. When the state becomes
+        "busy", RQ adds its own entry, so this method removes the temporary entry in the same
+        transaction.
         """
         super().set_state(state, pipeline)
         if state == WorkerStatus.BUSY and pipeline is not None and (run := self.job_run):
@@ -468,7 +475,9 @@ class ClaimingWorker(_RQWorker):
 
     @contextmanager
     def _writing_records(self, outcome: bytes = b"") -> Iterator[None]:
-        """Wraps a block in which RQ writes a job's records, and sets the outcome to store too.
+        """Wraps a block in which RQ writes a job's records to Redis.
+
+        `outcome` is saved on the current run, to be stored together with those records.
 
         If a Redis outage interrupts the block, `redis_failed` is set on the run. The job then runs
         again, whereas plain RQ would mark it as failed.
@@ -491,8 +500,9 @@ class ClaimingWorker(_RQWorker):
     def handle_execution_ended(self, job: Job, queue: Queue, heartbeat_ttl: int) -> None:
         """Records the end of a job's execution, and retries for as long as Redis is unavailable.
 
-        Raises CommitRefused if the claim is lost. The final transaction checks the claim too, but
-        that is too late to stop the job's callbacks and some of RQ's writes.
+        Raises CommitRefused if the claim is lost. RQ's final transaction checks the claim too. But
+        by then the job's callbacks have run and RQ has made other writes, so this earlier check is
+        needed.
         """
         run = self._run_of(job)
         outage = OutageLog(_log, where=f" (job {job.id})")
@@ -525,7 +535,10 @@ class ClaimingWorker(_RQWorker):
             super().handle_job_retry(job, queue, retry, *args, **kw)
 
     def handle_exception(self, job: Job, *exc_info: Any) -> None:
-        """Logs the error and calls RQ's exception handlers, whose own errors are only logged."""
+        """Logs a job's error and calls RQ's exception handlers.
+
+        If an exception handler itself fails, that failure is only logged.
+        """
         if run := self._run_of(job):
             run.error = exc_info[1]
         try:
@@ -543,8 +556,8 @@ class ClaimingWorker(_RQWorker):
     def handle_job_failure(self, job: Job, queue: Queue, *args: Any, **kwargs: Any) -> None:
         """Records a failure, unless the job was only interrupted and may run again."""
         if run := self._run_of(job):
-            # Clear the flag, so that it shows whether this failure gets stored. RQ may have set it
-            # while trying to store a success first.
+            # Reset the flag, so that the check below can tell whether RQ has stored this failure.
+            # The flag may still be set from a failed attempt to store a success.
             run.has_reached_commit = False
             if run.horse_died and self._arrange_rerun(run):
                 return
@@ -610,7 +623,10 @@ class ClaimingWorker(_RQWorker):
         )
 
     def cleanup_execution(self, job: Job, pipeline: Pipeline, *args: Any, **kwargs: Any) -> None:
-        """Adds the task's outcome to RQ's final transaction, which fails if the claim is lost."""
+        """Adds the task's outcome to RQ's final transaction for the job.
+
+        That transaction then fails if this worker has lost its claim.
+        """
         if run := self._run_of(job):
             run.has_reached_commit = True
             self.claims.add_outcome(pipeline, run.outcome)

@@ -45,16 +45,23 @@ EXTEND_ONLY: Final = (
     "handle_job_failure",
     "handle_job_retry",
 )
-"""Methods whose overrides must call `super()`, so that coordq can stop and fence a job."""
+"""The RQ worker methods whose overrides must call `super()`.
+
+Without that call, coordq could not stop a job, or reject the outcome of a job whose claim was lost.
+"""
 _RQ_CLASSES: Final = (BaseWorker, Worker, SimpleWorker, Queue, object)
 _STARTS_PROGRAM: Final = frozenset({"os.exec", "os.posix_spawn", "os.system", "subprocess.Popen"})
 _RQ_WORKER: Final = re.compile(r"\brq(worker|(\.cli)?[', ]+worker)(-pool)?[' ]")
+"""Matches commands such as `rq worker`, `python -m rq.cli worker` and `rqworker-pool`."""
 
 _log = logging.getLogger("coordq.worker")
 
 
 def check_worker_class(worker_class: type[BaseWorker], mixin: type) -> None:
-    """Raises InvalidOption for the first method that would be ignored, or would be unsafe."""
+    """Raises InvalidOption if a custom RQ worker class cannot work under coordq.
+
+    The error names the first overridden method that coordq would never call, or that is unsafe.
+    """
     our_names = set(dir(mixin)) - set(dir(Worker)) - {"__annotations__"}
     for owner, name, method in _overrides(worker_class):
         if name in EXTEND_ONLY and not _calls_inherited(name, method):
@@ -102,7 +109,7 @@ def _overrides(subclass: type) -> Iterator[tuple[str, str, Any]]:
 def _calls_inherited(name: str, method: Any) -> bool:
     """Guesses whether an override calls `super()`, by looking for the method's name in its code.
 
-    RQ's own methods always pass.
+    Always returns True for methods that RQ itself defines.
     """
     method = inspect.unwrap(method)
     if method in (inspect.unwrap(getattr(Worker, name)), inspect.unwrap(SimpleWorker.execute_job)):
@@ -123,7 +130,8 @@ def _refuse_plain_worker() -> NoReturn:
     )
     # Log the reason first, because a SystemExit raised in a thread prints nothing.
     _log.error("the application is stopped: %s", message)
-    raise SystemExit(message)  # A script's `except Exception` retry loop cannot catch this.
+    # Use SystemExit, so that a retry loop with `except Exception` cannot swallow the error.
+    raise SystemExit(message)
 
 
 def _check_command(event: str, args: tuple[Any, ...]) -> None:

@@ -26,10 +26,13 @@ from coordq.work.worker.rq_settings import RQSettings
 
 
 def find_url(settings: RQSettings, given_url: str | None, namespace: str | None) -> str | None:
-    """Returns `given_url`, or else the Redis URL of the first queue, or else None.
+    """Returns the Redis URL that the worker should use for a project's RQ queues.
 
-    Raises InvalidSetting unless all queues are in that database, InvalidOption if the project
-    cannot be loaded, and the errors of `open_engine`.
+    This is `given_url` if set, and otherwise the URL of the first queue. If there is neither, the
+    result is None.
+
+    Raises InvalidSetting if any queue is in another database, and InvalidOption if the project
+    cannot be loaded. Errors from `open_engine` are passed on.
     """
     application.preload(settings)
     option = "--django" if settings.django else "--flask"

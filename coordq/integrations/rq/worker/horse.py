@@ -111,7 +111,10 @@ def timeout_class(death_penalty: Any, *, in_horse: bool) -> Any:
 
 
 def deadline() -> float:
-    """Returns the monotonic time at which a job that ignores its timeout is killed, or 0."""
+    """Returns when the running job will be killed if it ignores its timeout.
+
+    The result is a time on the monotonic clock, or 0 if no deadline is set.
+    """
     return _shared_deadline.value
 
 

@@ -18,7 +18,10 @@ from coordq.integrations.rq.calls import CANCELLED, FAILED, RETRIED, SUCCEEDED
 from coordq.work.tasks.stored_error import error_body
 
 FINISHED: Final = SUCCEEDED + b'{"rq_status":"finished"}'
-"""The outcome of a successful job. The return value may not be JSON, so only RQ stores it."""
+"""The outcome of a successful job.
+
+It omits the job's return value, which need not be valid JSON. Only RQ stores that value.
+"""
 
 
 def failed(error: BaseException) -> bytes:

@@ -22,7 +22,7 @@ from coordq.integrations.rq.connection import Pipeline, RedisError, is_outage
 from coordq.work.tasks.calls.claim import FIRST_CLAIM_VERSION, Claim
 
 STARTED_S: Final = 90
-"""How long an entry of the started registry lasts, as in lua/rq/claim.lua."""
+"""The lifetime of an entry in RQ's StartedJobRegistry. lua/rq/claim.lua uses the same value."""
 WAITING: Final = frozenset({"queued", "scheduled", "deferred", "rate_limited"})
 """The RQ statuses of a job that waits to run.
 
@@ -137,8 +137,9 @@ def _check_still_wanted(job: Job, queue: Queue, args: RQJobArgs) -> None:
     """Raises JobNotWanted if the job was cancelled, re-enqueued, or finished by another run."""
     status = job.get_status(refresh=False)
     when_taken = str_to_date(args.enqueued_at.encode()) if args.enqueued_at else None
-    # The status "finished" alone does not prove that another run finished the job, because a
-    # callback of the interrupted run may have set it. So compare the enqueue times too.
+    # Check whether another run has finished the job. The status "finished" is not enough, because a
+    # callback of the interrupted run may have set it. For another run, the job must also have been
+    # enqueued again, which changes `enqueued_at`.
     another_run_finished = status == JobStatus.FINISHED and job.enqueued_at != when_taken
     if status == JobStatus.CANCELED or another_run_finished:
         raise JobNotWanted(f"its status in RQ is {status.value}")
@@ -161,9 +162,10 @@ def record_lost_run(job: Job, transaction: Pipeline) -> None:
 def _remove_earlier_executions(job: Job, queue: Queue) -> bool:
     """Removes RQ's execution records of the job's earlier runs.
 
-    If such a record expired, RQ would fail the job as abandoned.
+    If left in place, a record would expire, and RQ would then fail the job as abandoned.
 
-    Returns whether a run was lost: its end was never recorded, and the job was not cancelled.
+    Returns True if an earlier run was lost. That means the run's end was never recorded, although
+    the job was not cancelled.
     """
     status = job.get_status(refresh=False)
     is_lost = False

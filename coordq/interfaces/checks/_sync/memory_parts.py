@@ -51,8 +51,8 @@ def read_memory_parts(engine: Engine, shards: Sequence[int], used_bytes: int) ->
         sizes += _sample_keys(engine, shard, max(1, SAMPLE_PAGES // len(shards)))
         sizes += _read_channels(engine, shard)
         sizes["failed messages", ""] += _measure_failed_messages(engine, shard)
-    # Raise each queue's sampled size to at least the queue's own byte counter. Sampling can miss a
-    # few large tasks, and a Redis ACL may forbid it altogether.
+    # Use the queue's own byte counter if it exceeds the size estimated by sampling keys. Sampling
+    # can miss a few large tasks, and a Redis ACL may forbid sampling altogether.
     for queue in read_queues(engine):
         counted = queue.bytes * len(shards) // engine.shards
         sizes["backlog", queue.name] = max(sizes["backlog", queue.name], counted)
@@ -88,7 +88,10 @@ def _count_keys(engine: Engine, shard: int) -> int:
 
 
 def _read_channels(engine: Engine, shard: int) -> Sizes:
-    """Reads the channels' byte counters, since sampling would miss their few large keys."""
+    """Returns the size of each channel, from the channel's own byte counter.
+
+    Channels use a few large keys, which a random sample of keys would probably miss.
+    """
     sizes: Sizes = Counter()
     for offset in range(0, CHANNELS_MAX, SMALL_PAGE):
         channels = engine.run(list_channels(shard, offset=offset, limit=SMALL_PAGE))

@@ -93,7 +93,10 @@ def acl_judge(cli: GlobalOptions, *, name: str, group: str, apply: bool) -> None
 
 
 def _judge_url(url: str, login: str, database: int) -> str:
-    """Returns the Redis URL with the judge's login, leaving out local file paths."""
+    """Returns the Redis URL for a judge to use, with the judge's login.
+
+    The query string is dropped, because it may contain file paths that exist only on this machine.
+    """
     scheme, _, rest = url.partition("://")
     place = rest.partition("?")[0].rpartition("@")[2]
     if not scheme.startswith("redis"):

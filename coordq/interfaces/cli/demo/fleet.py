@@ -60,7 +60,7 @@ class DemoFleet:
             )
 
     def check(self) -> None:
-        """Raises CoordqError if a process has exited that the demo did not kill."""
+        """Raises CoordqError if a process has exited without being killed by the demo."""
         for name, process in self._processes.items():
             if process.poll() is not None:
                 log = (self._folder / f"{name}.log").read_text(errors="replace")

@@ -88,7 +88,7 @@ class Demo:
                 other_zone = self._kill_worker()
                 self._kill_leader()
                 self._freeze(other_zone)
-                self._speed_up()  # the fleet works off its backlog while the partition heals
+                self._speed_up()  # Let the fleet work off its backlog while the partition heals.
                 self._wait_for_report("partition-healed", other_zone)
             else:
                 self._speed_up()

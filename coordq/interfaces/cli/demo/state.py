@@ -32,7 +32,7 @@ class DemoState:
     def __init__(self) -> None:
         self.leader = ""
         self.last_reports: dict[str, str] = {}
-        """The kind of the supervisors' last event about each worker or zone."""
+        """Maps each worker or zone to the kind of the latest supervisor event about it."""
         self.running: dict[str, str] = {}
         """The worker of each running task."""
         self.starts: Counter[str] = Counter()
@@ -41,7 +41,10 @@ class DemoState:
         self._taken_back: dict[str, set[str]] = defaultdict(set)
         """Maps each worker to the IDs of the tasks whose claims it has lost."""
         self._unfinished: dict[str, set[str]] = {}
-        """The IDs of tasks that have not yet succeeded, for each worker that lost all claims."""
+        """The lost tasks that have not succeeded yet, keyed by the worker that lost them.
+
+        A worker is added only once it has lost all its claims.
+        """
         self._seen: set[Event] = set()
         self._newest_ms = 0
 

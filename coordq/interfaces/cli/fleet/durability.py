@@ -21,8 +21,8 @@ def durability_command(cli: GlobalOptions, *, state: str | None) -> None:
     from coordq.engine.durability import skip_replica_wait
     from coordq.interfaces.checks.durability_checks import describe_durability
 
-    # Connect without changing the durability setting. A normal connection turns durability on if
-    # the URL contains ?durability=replicas.
+    # Connect inside `skip_replica_wait`, which leaves the durability setting unchanged. A normal
+    # connection would turn durability on if the URL contains ?durability=replicas.
     with skip_replica_wait():
         engine = cli.client.engine
     if state == "on":

@@ -133,7 +133,7 @@ def rq_worker(cli: GlobalOptions, **options: Any) -> None:
 
 
 def take_rq_settings(options: dict[str, Any]) -> RQSettings:
-    """Removes the options that only RQ's worker has, and returns them as settings."""
+    """Removes the RQ-specific entries from `options`, and returns them as `RQSettings`."""
     from coordq.work.worker.rq_settings import RQSettings
 
     django = options.pop("django")

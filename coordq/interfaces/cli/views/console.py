@@ -12,7 +12,7 @@ from coordq.base.terminal import printable
 
 
 class EscapingConsole(Console):
-    """A console that reads no markup or emoji codes, and escapes control characters."""
+    """A console that escapes control characters and does not interpret markup or emoji codes."""
 
     def __init__(self) -> None:
         super().__init__(markup=False, emoji=False, highlight=False)

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from coordq.work.tasks.events.model import Event
 
 FENCE_AND_WORKER: Final = re.compile(r"\d+ (?P<worker>\S+)\Z")
+"""Matches an event detail with a fencing token and a worker name, such as `17 host.42-ab12`."""
 STYLES: Final = {
     "succeeded": "green",
     "failed": "red",

@@ -65,7 +65,7 @@ def _field_text(field: str, value: Any) -> str:
 
 
 def item_columns(blockers: Mapping[str, str]) -> Columns[PlanItem]:
-    """Returns the columns for items, with one for their blockers if any item waits."""
+    """Returns the table columns for plan items, including a blockers column if one is needed."""
     if not blockers:
         return ITEM_COLUMNS
     return (*ITEM_COLUMNS, Column("Waits for", lambda item: _text(blockers.get(item.id))))

@@ -20,7 +20,10 @@ SHORT_TEXT_MAX: Final = 26
 Longer cells wrap, so that they do not push other columns off the screen.
 """
 NAME_WIDTH: Final = 48
-"""Columns that wrap their text get spare terminal width first, until they are this wide."""
+"""A threshold for sharing out the terminal's spare width.
+
+Columns that wrap their text are widened first, until they reach this many characters.
+"""
 CELL_MAX: Final = 512
 """The maximum number of characters shown in a cell."""
 

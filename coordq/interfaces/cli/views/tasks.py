@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
 
 def state_cell(state: str) -> Cell:
-    """Returns a state or kind of event in its colour."""
+    """Returns a coloured table cell for a task state or an event kind."""
     return Cell(state, STYLES.get(state, ""))
 
 
@@ -211,7 +211,7 @@ def _attempt(task: Task) -> str:
 
 
 def print_approval(request: ApprovalRequest) -> None:
-    """Print a pending approval, with all of its proposal."""
+    """Prints a pending approval request, including the full text of its proposal."""
     fields = {
         "task": f"{request.task_id} ({request.task_name})",
         "approval": one_line(request.key),

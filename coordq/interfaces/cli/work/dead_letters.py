@@ -98,7 +98,8 @@ def dead_letter_requeue(
     """
     from coordq.work.tasks.dead_letters.calls import summarize_refusals
 
-    # Requeueing loses no data, so scripts and explicit IDs need no confirmation.
+    # Skip the confirmation if IDs were given, or if a script runs this command. That is safe,
+    # because requeueing loses no data.
     if ids or not sys.stdin.isatty():
         options["yes"] = True
     selected = _confirmed(cli, "Requeue", ids, **options)

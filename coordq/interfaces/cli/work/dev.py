@@ -88,7 +88,8 @@ def dev_command(
 def _find_targets(targets: tuple[str, ...]) -> tuple[str, ...]:
     """Returns the targets of the worker.
 
-    Raises InvalidInput if a target does not exist, because reloading would never fix that.
+    Raises InvalidInput if a target does not exist. Unlike an error in the code, a wrong target
+    would not be fixed by the automatic reload.
     """
     from coordq.work.worker.child.startup.loader import builtin_workers, source_files
 

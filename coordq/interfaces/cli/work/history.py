@@ -37,7 +37,7 @@ Examples:
 
 
 def _stats_columns(title: str) -> Columns[tuple[str, AttemptStats, str]]:
-    """Returns the columns for rows of a label, its statistics, and a note."""
+    """Returns the columns for a table whose rows are (label, statistics, note) tuples."""
     return (
         Column(title, lambda row: row[0]),
         Column("Runs", lambda row: row[1].runs, right=True),

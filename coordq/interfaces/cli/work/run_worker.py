@@ -108,7 +108,10 @@ def _option_words(option: click.Option, value: Any) -> list[str]:
 
 
 def _agent_targets(agent: Agent) -> list[str]:
-    """Returns a target `module:variable` for each module with tasks or listeners of an agent."""
+    """Returns the worker targets that load an agent, in the form `module:variable`.
+
+    There is one target for each module that defines any of the agent's tasks or listeners.
+    """
     if not handlers_and_listeners(agent):
         raise InvalidOption(f"Agent {agent.name!r} has no tasks. Import their modules first.")
     targets = []

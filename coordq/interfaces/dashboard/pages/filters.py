@@ -14,7 +14,7 @@ from coordq.interfaces.masking import mask_tasks
 from coordq.work.tasks.listing.model import TaskPage
 
 SCANNED_MAX: Final = 10_000
-"""How many tasks are scanned for one page before the user is offered to search further."""
+"""How many tasks are scanned to fill one page. The user can then choose to search further."""
 
 
 def read_filters(params: Params, *extra_names: str) -> dict[str, Any]:
@@ -40,7 +40,10 @@ def task_list(visit: Visit, page: TaskPage, filters: dict[str, Any]) -> Context:
 
 
 def fixed_times(filters: dict[str, Any]) -> dict[str, str]:
-    """Returns the time filters as absolute URL parameters, which do not shift as time passes."""
+    """Returns the `since` and `until` filters as ISO timestamps, for use in a URL.
+
+    Unlike a relative time such as "2h", a timestamp still means the same when the link is clicked.
+    """
     return {name: filters[name].isoformat() for name in ("since", "until") if name in filters}
 
 

@@ -137,11 +137,13 @@ def _find_absent_assignees(client: Client, cards: Sequence[_ItemCard]) -> list[s
 
 
 def _read_shared_budget(client: Client, tasks: Collection[ItemTask]) -> Budget | None:
-    """Returns the budget that covers a plan's tasks, or None.
+    """Returns the budget that a plan's tasks share, or None.
 
-    To find the budget, this compares only the first and the latest task. If they share several
-    nested budgets, the one with the least spending is returned. Its spending can exceed the sum of
-    the items' costs, because it includes running and crashed attempts.
+    Only the budgets of the first task and the latest task are read. If these two tasks share
+    several nested budgets, the budget with the least spending is returned.
+
+    The budget's spending includes running and crashed attempts, so it can exceed the sum of the
+    items' costs.
     """
     task_ids = [task.id for task in tasks if task.has_record and not task.is_claim]
     if not task_ids:

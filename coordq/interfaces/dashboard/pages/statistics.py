@@ -1,4 +1,4 @@
-"""Runs, errors, durations and cost for each task name, and the charts of one name."""
+"""Pages with the runs, errors, durations and cost of each task name, as a table and as charts."""
 
 from __future__ import annotations
 

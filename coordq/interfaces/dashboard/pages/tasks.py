@@ -130,7 +130,10 @@ def _task(visit: Visit) -> Context:
 
 
 def _plan_of(task: Task) -> str:
-    """Returns the name of the plan that a task runs or works for, or ""."""
+    """Returns the name of the plan that a task belongs to, or "" if there is none.
+
+    The task may be the one that runs the whole plan, or the task of one item.
+    """
     if task.name == PLAN and isinstance(task.args, dict):
         return str(task.args.get("plan", ""))
     return task.spec.plan_tasks[-1].partition("@")[0] if task.spec.plan_tasks else ""

@@ -101,7 +101,7 @@ class ClaimedTask(APIBase):
 
     @property
     def memory(self) -> MemoryAPI:
-        """A view of `client.memory` that uses `me` as the author, and this task's tenant."""
+        """A view of `client.memory` for this task's tenant, with the claiming agent as author."""
         return self._client.memory.using(me=self.me, tenant=self._claim.spec.tenant)
 
     def beat(self, lease: Duration | None = None) -> None:
@@ -153,7 +153,9 @@ class ClaimedTask(APIBase):
         return self.progress(last.done, last.total, last.message, unit=last.unit, blockers=blockers)
 
     def predecessor(self) -> dict[str, Any]:
-        """Returns information left by earlier claims of the task. Call it before `progress`.
+        """Returns information left by earlier claims of the task.
+
+        Call this before `progress`, which overwrites the previous holder's progress report.
 
         Returns:
             A dict without empty values, so it is empty for the first claim. `agent` is the previous
@@ -309,8 +311,8 @@ class ClaimedTask(APIBase):
         """Renews the lease. If the task was cancelled or timed out, ends the claim and raises.
 
         Args:
-            accepted_states: If the task is in one of these states, the status is returned even
-                though the claim has ended.
+            accepted_states: Task states in which an ended claim is not an error. The claim's status
+                is then returned as usual.
             units: The amount spent by the run. It is recorded only if this call stops the run.
 
         Raises:
@@ -422,5 +424,5 @@ def claim_task(
 
 
 def resume_claim(client: Client, token: str, me: str) -> ClaimedTask:
-    """Returns the claimed task of a token, for `client.tasks.claimed`."""
+    """Looks up a claimed task by its claim token. This implements `client.tasks.claimed`."""
     return ClaimedTask(client, from_token(client.engine, token, me))

@@ -211,8 +211,8 @@ def _take_message(options: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
         return _parse(read_option_value(body, code="invalid-message"), source), envelope
     fields, extra = read_arguments(pairs, None, {}, option="--body")
     if extra:
-        # An argument such as `id=7` could mean 7 or "7". Send the alternative along with the
-        # message, so that the listener's type hints can decide.
+        # An argument such as `id=7` could mean 7 or "7". The body holds one interpretation. Send
+        # the other along with the message, so that the listener's type hints can choose.
         envelope["other_readings"] = extra["headers"][ambiguous_values.HEADER]
     return fields, envelope
 

@@ -44,6 +44,7 @@ SHOWN_MAX: Final = 20
 IN_MEMORY_MAX: Final = 16 * 1024 * 1024
 _KEYS: Final = {"name", "args", "options"}
 _ARRAY_START: Final = re.compile(rb"\s*\[\s*(\{|$)")
+"""Matches the first line of a JSON array of objects: `[{...`, or `[` alone."""
 
 
 @dataclass(slots=True)
@@ -61,7 +62,11 @@ class CheckedFile:
 
 @dataclass(frozen=True, slots=True)
 class LineParser:
-    """Parses lines into tasks, with the name and options that all of them share."""
+    """Parses the lines of a file into tasks.
+
+    `options` apply to every task. If `name` is set, each line holds only the arguments. Otherwise
+    each line also names its task, and may override the options.
+    """
 
     name: str | None
     options: dict[str, Any]
@@ -127,9 +132,9 @@ def enqueue_file(
         declared = CatalogCache(client.engine)
         parser = LineParser(name, options, builder, declared, client.catalog)
         example, common = apply_quorum(name or "any", options)
-        # Build a sample task, so that an invalid shared option is reported once instead of for each
-        # line. Ignore InvalidArguments: an option may contain a template that needs a line's
-        # arguments.
+        # Build a sample task without arguments, so that an invalid shared option is reported once
+        # instead of for each line. Ignore InvalidArguments, because an option may contain a
+        # placeholder such as "{customer}", which only a line's arguments can fill.
         with suppress(InvalidArguments):
             builder.build(example, {}, declared.resolve(example, common))
         checked = _check(file, parser)
@@ -164,8 +169,9 @@ def _open(path: str) -> Iterator[IO[bytes]]:
 def _check(file: IO[bytes], parser: LineParser) -> CheckedFile:
     checked = CheckedFile()
     for number, line in _numbered(file):
-        # Reject a JSON array outright. Otherwise --skip-invalid would enqueue only its last item,
-        # the only line without a trailing comma.
+        # Reject a file that contains a JSON array instead of JSON Lines. In such a file, every item
+        # but the last ends with a comma and is an invalid line. With --skip-invalid, only the last
+        # item would then be enqueued.
         if number == 1 and _ARRAY_START.match(line):
             raise InvalidInput(
                 "The file is a JSON array, but --file takes one object on each line. "

@@ -227,7 +227,7 @@ def resume_command(
 
 
 def _held_ids(client: Client, name: str) -> list[str]:
-    """Returns the ids of all held tasks with a name. Raises NotFound if there is none."""
+    """Returns the IDs of all held tasks named `name`. Raises NotFound if there are none."""
     page = client.tasks.list(state="held", name=name)
     ids = [task.id for task in page]
     while page.cursor:
@@ -248,7 +248,7 @@ def _preview_and_apply(
     dry_run: bool,
     yes: bool,
 ) -> None:
-    """Prints the previews of all tasks together, asks once, and applies each preview."""
+    """Previews a change to each task, asks for confirmation once, and then applies the changes."""
     previews: dict[str, Preview] = {}
     refusals: dict[str, CoordqError] = {}
     for task_id in dict.fromkeys(ids):

@@ -120,7 +120,10 @@ def read_filters(cli: GlobalOptions, options: dict[str, Any]) -> dict[str, Any]:
 
 
 def until_now(cli: GlobalOptions, filters: dict[str, Any]) -> dict[str, Any]:
-    """Returns filters that leave out tasks that arrive while the user is asked to confirm."""
+    """Returns the filters with `until` set to the current time at the latest.
+
+    This keeps a command from affecting tasks that arrive while the user is confirming it.
+    """
     return read_filters(cli, filters | {"older_than": timedelta()})
 
 
