@@ -1,19 +1,23 @@
 --[[
-a2a/list_tasks: returns the states of about 100 tasks of one A2A caller at one agent.
+a2a/list_tasks: lists the tasks that one A2A caller has started at an agent, with their states.
+
+Each call returns a page of about 100 tasks.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  owner     as in a2a/reserve_task
+ARGV[1]  owner     a digest of the agent and the caller, as passed to a2a/reserve_task
 ARGV[2]  cursor    the ZSCAN cursor; "0" for the first page
 
-Returns  {cursor, {id, name, context, state, version, since_ms, wait}, ...}
+Returns  the next cursor, followed by a row for each task:
+         {cursor, {id, name, context, state, version, since_ms, wait}, ...}
          cursor    "0" after the last page; a task may be on several pages
          context   the context ID, or "" if the message had none
          since_ms  when the task last changed its state, or 0 if it never has
-         wait      a suspended task's wait (see tasks/lib/suspend), otherwise ""
+         wait      what the task is waiting for (see tasks/lib/suspend), or "" if it is not
+                   suspended
 
-It reads only the start of each record, so large results cost nothing. Tasks that are gone or
-unreadable are left out.
+The script reads only the start of each record, so large results cost nothing. Tasks that are gone
+or unreadable are left out.
 ]]
 local HEAD_BYTES = 2000 -- enough for a task record's first line, queue and name
 local page = redis.call('ZSCAN', KEYS[1] .. 'a2a:tasks:' .. ARG.owner, ARG.cursor, 'COUNT', 100)

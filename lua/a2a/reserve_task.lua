@@ -7,9 +7,9 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  owner     a digest of the agent and the caller
 ARGV[2]  message   a digest of the owner, the message's id and its content
-ARGV[3]  id        a new task id, of this shard
-ARGV[4]  context   the message's context id; "" for none
-ARGV[5]  keep_ms   for how long a repeated message is recognised
+ARGV[3]  id        a newly generated task ID that belongs to this shard
+ARGV[4]  context   the message's context ID, or "" if it has none
+ARGV[5]  keep_ms   how long to remember the message, so that sending it again gives the same ID
 
 Returns  the new task ID, or the ID that an earlier call reserved for this message
 

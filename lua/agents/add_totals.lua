@@ -1,20 +1,23 @@
 --[[
-agents/add_totals: idempotently adds runs to the agents' totals; shard 0 only.
+agents/add_totals: adds finished runs to each agent's statistics.
+Call it only on shard 0.
+
+The caller reports cumulative counts, and the script adds only the increase since that caller's
+previous report. A retry therefore counts nothing twice.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  source    ID of the reporter: one worker process, or one claim of an external agent
 ARGV[2]  keep_ms   how long the source's counts are remembered, to make retries idempotent
-ARGV[3...] agents  at most 100, each:
+ARGV[3...] agents  three values for each of up to 100 agents:
          name      the agent's name
          counts    "<succeeded> <failed> <worked_ms>": the source's cumulative counts
          saved     the counts of the source's last acknowledged call, used if Redis no longer
                    remembers the source
 
-Returns  1
+Returns  always 1
 
-Only the difference to the source's last counts is added. The totals of the AGENTS_MAX agents that
-have worked last are kept.
+Totals are kept only for the AGENTS_MAX most recently active agents.
 ]]
 --- @include lib/clock
 local AGENTS_MAX = 10000
@@ -33,8 +36,8 @@ local function count_runs(counts)
   return succeeded + failed
 end
 
--- This script must work when Redis is out of memory. Redis accepts this first write even then, and
--- does not reject a script's later writes.
+-- This script must work at maxmemory. Redis checks its memory limit only on a script's first write,
+-- so begin with a write that needs no memory.
 redis.call('PEXPIRE', source_key, ARG.keep_ms)
 for at = ARG_INDEX.agents, #ARGV, 3 do
   local name, counts_text, saved_text = unpack(ARGV, at, at + 2)

@@ -1,17 +1,19 @@
 --[[
-agents/clear_hosted: removes all agents of a worker; shard 0 only.
+agents/clear_hosted: records that a worker no longer hosts any agents.
+Call it only on shard 0.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  worker    the worker's name
-ARGV[2]  cursor    "" to begin, then what the last call returned; "" again at the end
+ARGV[2]  cursor    "" for the first call, then the cursor that the previous call returned. Repeat
+                   until the returned cursor is "".
 
-Returns  {cursor, {name, ...}} of the agents that no other worker hosts; they stay registered, but
-         are marked offline
+Returns  {cursor, {name, ...}}. The list names the agents that went offline because no other worker
+         hosts them. These agents stay registered.
 ]]
 --- @include agents/lib/agents
--- This script must work when Redis is out of memory. Redis accepts this first write even then, and
--- does not reject a script's later writes.
+-- This script must work at maxmemory. Redis checks its memory limit only on a script's first write,
+-- so begin with a write that needs no memory.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 -- Each call removes the entries that it reads, so the next call simply starts from the beginning.
 -- The cursor holds no position; any non-empty value means "call again".

@@ -1,5 +1,6 @@
 --[[
-agents/expire: marks agents as offline once their workers are gone; shard 0 only.
+agents/expire: marks agents as offline once their workers are gone.
+Call it only on shard 0.
 
 An agent's profile can name stand-ins, which are agents that replace it while it is offline. This
 script also activates those stand-ins.
@@ -8,7 +9,8 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  epoch     the leader's epoch
 ARGV[2]  after_ms  how long an agent must be offline before its first online stand-in takes over
-ARGV[3]  cursor    "" to begin, then what the last call returned; "" again at the end
+ARGV[3]  cursor    "" for the first call, then the cursor that the previous call returned. Repeat
+                   until the returned cursor is "".
 
 Returns  {cursor, {offline}, {stand_ins}}: how many agents went offline, and how many got a stand-in
 ]]
@@ -16,8 +18,8 @@ Returns  {cursor, {offline}, {stand_ins}}: how many agents went offline, and how
 --- @include agents/lib/agents
 --- @include lib/pages
 --- @include lib/clock_gap
--- This script must work when Redis is out of memory. Redis accepts this first write even then, and
--- does not reject a script's later writes.
+-- This script must work at maxmemory. Redis checks its memory limit only on a script's first write,
+-- so begin with a write that needs no memory.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end

@@ -1,20 +1,23 @@
 --[[
-agents/get: returns the registry of agents, or what changed since a revision; shard 0 only.
+agents/get: returns the registry of agents, or what changed since a revision.
+Call it only on shard 0.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  since     the revision of the caller's copy, or 0 if it has no copy
 ARGV[2]  live      1 to include the workers' heartbeat data, otherwise 0
-ARGV[3]  cursor    see supervisor/lib/scan_fleet. The caller keeps the first page's revision, so its
-                   next read includes any changes made while paging
+ARGV[3]  cursor    "" for the first page, then the cursor that the previous call returned. Pass the
+                   first page's revision as `since` in the next read, so that changes made while
+                   paging are not missed.
 
 Returns  {cursor, now_ms, revision, all, records, stand_ins, external, offline, infos, totals}
          revision   a number that grows with each change of the registry
          all        1 if the reply lists all agents, 0 if it lists only changed agents
          records    {name, record, ...}; the record of a deleted agent is false
-         stand_ins  {name, value, ...} from HASH stand-ins
-         external   {name, value, ...} from HASH external-agents
-         offline    {name, since_ms, ...} from HASH offline-agents
+         stand_ins  {name, value, ...}: the agents that another agent replaces (HASH stand-ins)
+         external   {name, value, ...}: the heartbeats of agents that no worker hosts (HASH
+                    external-agents)
+         offline    {name, since_ms, ...}: the offline agents, and when each went offline
          infos      {worker, info, ...}: each worker's status, as in tasks/heartbeat
          totals     {name, totals, ...}: each agent's run counts, see agents/add_totals
 
@@ -43,7 +46,8 @@ local function knows_changes()
   return since ~= 0 and since <= revision and since >= tonumber(oldest or '0')
 end
 
--- Returns {name, record, ...} of the agents that have changed, or nil if they are too many.
+-- Returns the agents that changed since the caller's revision, as {name, record, ...}. Returns nil
+-- if there are too many for one reply.
 local function read_changed()
   local CHANGES_MAX = 200
   if since == revision then return {} end
@@ -73,7 +77,7 @@ local function first_cursors(all)
   return cursors
 end
 
--- Returns a page of totals without the agents that are not registered.
+-- Filters a page of run counts, {name, totals, ...}, so that only registered agents remain.
 local function only_registered(page)
   if not page then return false end
   local totals = {}

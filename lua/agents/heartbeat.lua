@@ -1,19 +1,20 @@
 --[[
-agents/heartbeat: renews the registration of an agent outside workers; shard 0 only.
+agents/heartbeat: keeps an external agent (one that no worker hosts) online.
+Call it only on shard 0.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  name      the agent's name
-ARGV[2]  load      from 0 (idle) to 1 (busy), or "" if unknown
+ARGV[2]  load      how busy the agent is, from 0 (idle) to 1 (busy), or "" if unknown
 
 Returns  the number of milliseconds for which the agent now counts as online, or:
          0         the agent is not registered
-         -1        workers host the agent and send its heartbeats
+         -1        the heartbeat was ignored, because the agent is registered as hosted by workers
 ]]
 --- @include agents/lib/agents
 local name = ARG.name
--- This script must work when Redis is out of memory. Redis accepts this first write even then, and
--- does not reject a script's later writes.
+-- This script must work at maxmemory. Redis checks its memory limit only on a script's first write,
+-- so begin with a write that needs no memory.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local agent = load_agent(name)
 if not agent then return 0 end

@@ -1,18 +1,21 @@
 --[[
-agents/override: sets the fields of an agent's profile that an operator overrides; shard 0 only.
+agents/override: sets the fields of an agent's profile that an operator overrides.
+Call it only on shard 0.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  name      the agent's name
-ARGV[2]  expected  the version that the agent must have
+ARGV[2]  expected  the agent's version as the caller last read it, to detect concurrent changes
 ARGV[3]  override  single-line JSON that replaces the previous override, or {} for none
-ARGV[4]  who       the operator: one word
+ARGV[4]  who       the operator's name, without spaces
 
-Returns  {status, number}
-         ok        number: the agent's new version; unchanged when the override was the same
-         conflict  number: the agent's actual version; nothing was changed
-         unknown   there is no such agent
-         an error WRONGSTORE <url>: that consensus store keeps the overrides
+Returns  one of:
+         {"ok", version}        the override is stored, and this is the agent's version now
+         {"conflict", version}  the agent has this version instead of `expected`, so nothing was
+                                changed
+         {"unknown", 0}         there is no such agent
+         Fails with the error WRONGSTORE <url> if overrides must be changed in the consensus store
+         at that URL instead.
 ]]
 --- @once
 --- @include agents/lib/agents

@@ -1,19 +1,21 @@
 --[[
-agents/register: registers an agent outside workers, or updates its profile; shard 0 only.
+agents/register: registers an external agent (one that no worker hosts), or updates its profile.
+Call it only on shard 0.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  name      the agent's name
-ARGV[2]  profile   JSON on one line
+ARGV[2]  profile   the agent's profile, as single-line JSON
 ARGV[3]  ttl_ms    how long the agent stays online without a heartbeat, see agents/heartbeat
-ARGV[4]  load      from 0 (idle) to 1 (busy), or "" if unknown
-ARGV[5]  expected  the version that the agent must have: 0 for a new agent, "" for any
+ARGV[4]  load      how busy the agent is, from 0 (idle) to 1 (busy), or "" if unknown
+ARGV[5]  expected  the version that the agent must currently have. Pass 0 if the agent must not
+                   exist yet, or "" to skip the check.
 
-Returns  {status, number}
-         ok        number: the agent's version
-         conflict  number: the agent's actual version (0 if unknown); nothing was changed
-         hosted    number: how many workers host the agent; nothing was changed
-         full      the registry is full; nothing was changed
+Returns  {"ok", the agent's version}, or one of these rejections:
+         {"conflict", version}  the agent has this version instead of `expected` (0 if the agent
+                                does not exist)
+         {"hosted", count}      this many workers already host an agent of that name
+         {"full", 0}            the registry is full
 
 If the profile is unchanged, `expected` is ignored, so that a retried call succeeds.
 ]]

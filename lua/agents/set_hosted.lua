@@ -1,16 +1,18 @@
 --[[
-agents/set_hosted: replaces the list of agents that a worker hosts; shard 0 only.
+agents/set_hosted: replaces the list of agents that a worker hosts.
+Call it only on shard 0.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  worker    the name of the worker, which must already have sent a heartbeat
-ARGV[2...] agents  each:
+ARGV[2...] agents  two values for each agent:
          name      the agent's name
-         profile   JSON on one line
-last     cursor    "" to begin, then what the last call returned; "" again at the end
+         profile   the agent's profile, as single-line JSON
+last     cursor    "" for the first call, then the cursor that the previous call returned. Repeat
+                   until the returned cursor is "".
 
-Returns  {cursor, {the number of new or changed agents}}; -1 when the registry is full: nothing
-         was changed
+Returns  {cursor, {count}}, where `count` is the number of new or changed agents. It is -1 if the
+         registry is full, in which case nothing was changed.
 
 When two workers describe an agent differently, the last call wins: this happens while a new
 version of the agent is rolled out.
@@ -20,8 +22,8 @@ local from = tonumber(table.remove(ARGV))
 local worker = ARG.worker
 local names = {}
 local is_hosted = {}
--- This script must work when Redis is out of memory. Redis accepts this first write even then, and
--- does not reject a script's later writes.
+-- This script must work at maxmemory. Redis checks its memory limit only on a script's first write,
+-- so begin with a write that needs no memory.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 for i = ARG_INDEX.agents, #ARGV, 2 do
   names[#names + 1] = ARGV[i]

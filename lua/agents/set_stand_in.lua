@@ -1,5 +1,6 @@
 --[[
-agents/set_stand_in: sets or removes the stand-in for an absent agent; shard 0 only.
+agents/set_stand_in: sets or removes the stand-in for an absent agent.
+Call it only on shard 0.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -17,8 +18,8 @@ Returns  ok         success, even if nothing changed
 local name = ARG.name
 local by = ARG.by
 local who = ARG.who
--- This script must work when Redis is out of memory. Redis accepts this first write even then, and
--- does not reject a script's later writes.
+-- This script must work at maxmemory. Redis checks its memory limit only on a script's first write,
+-- so begin with a write that needs no memory.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 if redis.call('HEXISTS', KEYS[1] .. 'agents', name) == 0 then return 'unknown' end
 if by == '' then

@@ -1,23 +1,26 @@
 --[[
-agents/unregister: marks an external agent as offline, or deletes an offline agent; shard 0 only.
+agents/unregister: marks an external agent as offline, or deletes an offline agent.
+Call it only on shard 0.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  name      the agent's name
 ARGV[2]  forget    1 to delete the agent, 0 to mark it as offline
 
-Returns  {status, number}
-         gone      number: 1 when something was changed, else 0
-         hosted    number: how many workers host the agent; nothing was changed
-         unknown   there is no such agent
-         an error WRONGSTORE <url>: the agent's overrides must first be removed from that store
+Returns  one of:
+         {"gone", changed}  success; `changed` is 0 if the agent was already offline and was not
+                            deleted, and otherwise 1
+         {"hosted", count}  this many workers still host the agent, so nothing was changed
+         {"unknown", 0}     there is no such agent
+         A deletion fails with the error WRONGSTORE <url> if the consensus store at that URL holds
+         an operator's overrides for the agent. Remove the overrides first.
 ]]
 --- @once
 --- @include agents/lib/agents
 --- @include supervisor/lib/election_mode
 local name = ARG.name
--- This script must work when Redis is out of memory. Redis accepts this first write even then, and
--- does not reject a script's later writes.
+-- This script must work at maxmemory. Redis checks its memory limit only on a script's first write,
+-- so begin with a write that needs no memory.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 if redis.call('HEXISTS', KEYS[1] .. 'agents', name) == 0 then
   local is_in_store = ARG.forget == '1'

@@ -5,7 +5,7 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  name      the blob name
 
-Returns  1
+Returns  always 1
 ]]
 --- @include blobs/lib/adopt
 local id = owner_of_blob(ARG.name)

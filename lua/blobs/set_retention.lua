@@ -5,7 +5,7 @@ KEYS[1]  root          prefix of every key of the shard
 
 ARGV[1]  retention_ms  the retention period; with 0, blobs are not kept once they are unused
 
-Returns  1
+Returns  always 1
 ]]
 --- @once
 local key = KEYS[1] .. 'blob-retention'

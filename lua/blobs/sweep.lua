@@ -1,11 +1,13 @@
 --[[
-blobs/sweep: checks the blobs that are due, and returns those whose task is gone.
+blobs/sweep: finds blobs that can be deleted because their task is gone.
 
 A blob is a large value that is stored outside Redis. The caller deletes the returned blobs from the
-blob store, and then calls blobs/forget. Until then, a blob normally comes due every 30 seconds.
+blob store, and then calls blobs/forget. Until then, each blob is normally checked again every 30
+seconds.
 
 A blob is kept for a minute after its task was last seen, because a reader may just have fetched the
-record. When a task continues as new, its earlier blobs count as unused.
+record. When a task restarts with continue_as_new, the blobs from before the restart count as
+unused.
 
 STRING blob-retention is the number of extra milliseconds to keep unused blobs, so that tasks
 restored from a backup still find them. It does not apply if a user deleted the task
@@ -19,7 +21,7 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  limit     the maximum number of blobs to check
 
-Returns  {how many were checked, {name, ...}}
+Returns  {the number of blobs checked, the names of the blobs to delete}
 ]]
 --- @include blobs/lib/adopt
 --- @include lib/clock
@@ -36,7 +38,8 @@ if #due == 0 then return { 0, {} } end
 local retention_ms = tonumber(redis.pcall('GET', KEYS[1] .. 'blob-retention')) or 0
 local unused = {}
 
--- Returns whether a blob that no task uses has to stay for now.
+-- Returns whether an unused blob must still be kept, because it was in use recently or its
+-- retention period has not ended.
 local function is_held(name, id)
   local until_ms, unused_since =
     string.match(redis.call('HGET', holds, name) or '', '^(%d+) ?(%d*)$')

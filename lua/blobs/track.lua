@@ -6,7 +6,7 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  name      the blob name, which begins with the task ID
 ARGV[2]  hold_ms   how long to keep the blob if its task does not exist yet
 
-Returns  1
+Returns  always 1
 ]]
 --- @include lib/reserve
 --- @include lib/clock
@@ -25,8 +25,8 @@ local is_new = redis.call('ZADD', KEYS[1] .. 'blobs', now + FIRST_CHECK_MS, ARG.
 if is_new then redis.pcall('HINCRBY', KEYS[1] .. 'blob-counts', id, 1) end
 redis.call('HSET', KEYS[1] .. 'blob-holds', ARG.name, string.format('%.0f', now + hold_ms))
 local journal = KEYS[1] .. 'journal:' .. id
--- If the task has continued as new, list the blob in its journal. For such a task, blobs/sweep
--- treats every unlisted blob as unused.
+-- If the task has restarted with continue_as_new, list the blob in its journal. blobs/sweep assumes
+-- that unlisted blobs date from before the restart, and treats them as unused.
 if redis.pcall('HGET', journal, 'continued') then
   redis.pcall('HSET', journal, 'b:' .. ARG.name, 1)
 end

@@ -1,20 +1,24 @@
 --[[
-breakers/get: returns circuit breakers; shard 0 only.
+breakers/get: returns the state and statistics of circuit breakers.
+Call it only on shard 0.
 
 KEYS[1]  root      prefix of every key of shard 0
 
-ARGV[1...] subjects  the breakers to read; by default the 1,000 most recently written
-last     cursor    "" to begin, then what the last call returned: the subjects that are left
+ARGV[1...] subjects  the names of the breakers to read. Pass none to read the 1,000 most recently
+                     updated breakers.
+last     cursor    "" for the first page, then the cursor that the previous call returned
 
-Returns  {cursor, {{subject, known, state, forced, wait_ms, since_ms, opened, window, totals, good,
-         trials, own, thresholds, who, why}, ...}}
-         known     0 if the breaker is not stored, and therefore closed
-         window    {calls, failures} in the window
-         totals    {calls, failures, refused} since the breaker was created
-         good      the number of successful probes
-         trials    the number of probes in progress
-         own       1 if the breaker has custom thresholds
-         thresholds see breakers/lib/breaker
+Returns  {cursor, rows}, with this row for each breaker:
+         {subject, known, state, forced, wait_ms, since_ms, opened, window, totals, good, trials,
+         own, thresholds, who, why}
+         known     1 if Redis stores the breaker, or 0 if not, in which case it counts as closed
+         wait_ms   how long until an open breaker allows a call
+         window    {calls, failures} in the current sliding window
+         totals    {calls, failures, rejected calls} since the breaker was created
+         good      the number of successful trial calls while the breaker is half-open
+         trials    the number of trial calls in progress
+         own       1 if the breaker has custom thresholds, or 0 if it uses the defaults
+         breakers/lib/breaker describes the other fields.
 ]]
 --- @include breakers/lib/breaker
 local SUBJECTS_MAX = 1000

@@ -1,15 +1,16 @@
 --[[
-breakers/override: forces a breaker open or closed, or resets it; shard 0 only.
+breakers/override: forces a breaker open or closed, or resets it.
+Call it only on shard 0.
 
 KEYS[1]  root      prefix of every key of shard 0
 
 ARGV[1]  subject   the breaker's name
 ARGV[2]  what      "open" or "closed" forces that state. "reset" closes the breaker, clears its
                    window, and resumes automatic operation
-ARGV[3]  who       the operator, on one line
+ARGV[3]  who       the operator's name, without line breaks
 ARGV[4]  why       a single-line explanation
 
-Returns  1 when something was changed, else 0
+Returns  1 if anything changed, otherwise 0
 ]]
 --- @once
 --- @include breakers/lib/breaker

@@ -1,5 +1,9 @@
 --[[
-breakers/record_calls: counts outcomes of calls, and says whether the next is allowed; shard 0 only.
+breakers/record_calls: reports calls to a circuit breaker, and asks whether another is allowed.
+Call it only on shard 0.
+
+A half-open breaker allows a few trial calls, to test whether the service has recovered. Each trial
+call gets a token, which the caller passes back together with the call's outcome.
 
 KEYS[1]  root      prefix of every key of shard 0
 
@@ -10,14 +14,15 @@ ARGV[4]  failures  how many of them failed
 ARGV[5]  refused   how many calls the breaker rejected
 ARGV[6]  token     the token of a finished trial call, or "" for none
 ARGV[7]  outcome   the trial call's outcome: good, bad, or none if it should not count
-ARGV[8]  ask       1 when the caller wants to make a call now
+ARGV[8]  ask       1 to ask permission for a call now, or 0 to only report
 ARGV[9]  trial_ms  how long a trial call may take before another one may be made
 
 Returns  {state, forced, wait_ms, allowed, token}
-         state     closed, open or half-open; forced: open, closed or ""
-         wait_ms   how long until it is worth asking again; 0 for now
+         state     "closed", "open" or "half-open"
+         forced    "open" or "closed" if an operator has forced that state, otherwise ""
+         wait_ms   how long the caller should wait before asking again
          allowed   1 if the breaker is closed or a trial call was granted, otherwise 0
-         token     if this is a trial call, to be sent with its outcome; else ""
+         token     the token of the granted trial call, or "" if none was granted
 ]]
 --- @include breakers/lib/breaker
 local ASK_AGAIN_MS = 1000

@@ -1,13 +1,14 @@
 --[[
-breakers/set: sets the thresholds of a breaker; shard 0 only.
+breakers/set: sets the thresholds of a breaker.
+Call it only on shard 0.
 
 KEYS[1]  root      prefix of every key of shard 0
 
 ARGV[1]  subject   the breaker's name
-ARGV[2]  text      thresholds, see breakers/lib/breaker, with "-" for those that stay as they are;
-                   "" for the defaults
+ARGV[2]  text      the six thresholds of breakers/lib/breaker, separated by spaces. Write "-" in
+                   place of a threshold to leave it unchanged. Pass "" to restore all defaults.
 
-Returns  1 when something was changed, else 0
+Returns  1 if anything changed, otherwise 0
 
 The window's counters are cleared, because its length may have changed. The breaker keeps its state.
 ]]

@@ -7,38 +7,43 @@ is a message priority. bus/lib/listener_delivery explains routes and deferred me
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  consumer  the consumer's name, which stays the same after a restart
-ARGV[2]  nonce     new for every call, the same when a call is repeated after a lost reply
-ARGV[3]  want      how many messages at most, 0 to 500
+ARGV[2]  nonce     a unique ID for this call, which a retry after a lost reply must reuse
+ARGV[3]  want      the maximum number of messages to deliver, from 0 to 500
 ARGV[4]  join      1 in the first call of a process, otherwise 0. With 1, the messages that the
                    consumer held before its restart are redelivered at once. The digit may be
                    followed by RECEIVE_MODE.PREFETCH, or by a minimum visibility timeout in
                    milliseconds
-ARGV[5]  groups    "group group ...", in order of preference. A worker adds more lines. The first is
-                   1 to wake the worker's own blocking wait for messages, otherwise 0. Then comes
-                   "<want> <route> <want> ..." for each group. The first number is how many of the
-                   group's messages the worker accepts. Each pair says how many deferred messages it
-                   accepts for one listener
-ARGV[6...] settlements  each for entries of one group and stream:
-         kind      a SETTLEMENT
+ARGV[5]  groups    the consumer groups to read, separated by spaces, in order of preference. A
+                   worker appends further lines, which are described below.
+ARGV[6...] settlements  any number of settlements. Each covers entries of one group and one stream,
+                        and consists of these values:
+         kind      what to do with the entries, as a SETTLEMENT code
          group     the group's name
          stream    <lane><channel>, see bus/lib/channel
-         detail    for ACK, the bytes of all headers and bodies; otherwise "<delay_ms> <reason>".
-                   For DEFER, the reason is "<route> <tried>"
-         numbers   "number number ...", one for each entry: for ACK, the bytes of its header and
-                   body; otherwise the `attempt` with which it was delivered
-         amount    how many ids of entries follow, 1 to 500; the id of a session turn is
-                   "<entry> <message id>"
-last     cursor    "" to begin, then what the last call returned; the other arguments stay the same
+         detail    for ACK, the total size of the headers and bodies in bytes. For other kinds,
+                   "<delay_ms> <reason>". For DEFER, the reason is "<route> <tried>".
+         numbers   one number per entry, separated by spaces. For ACK, this is the entry's size in
+                   bytes. For other kinds, it is the `attempt` with which the entry was delivered.
+         amount    the number of entry IDs that follow, from 1 to 500. For a session turn, pass
+                   "<entry ID> <message ID>" as the ID.
+last     cursor    "" for the first call, then the cursor that the previous call returned. Keep the
+                   other arguments the same.
 
 Returns  {cursor} if the call used up its work budget before it could deliver messages; otherwise
          {"", batches, next_due_ms, more, missing}
-         batches      one flat list, see below
-         next_due_ms  from now until a held message is delivered again, -1 when there is none
-         more         1 when there may be more for this consumer right now
-         missing      groups that do not exist
+         batches      the delivered messages, as one flat list in the format below
+         next_due_ms  the time until the next redelivery is due, or -1 if none is pending
+         more         1 if more messages may be available right now, otherwise 0
+         missing      the requested groups that do not exist
 
-A batch begins with "<group> <stream> <attempt> <amount> <width>". For a worker, " <state><tried>"
-of bus/lib/listener_delivery may follow. Then come `width` values for each of `amount` entries:
+A worker's second line in `groups` is 1 to interrupt its own blocking wait for messages, or 0 not
+to. One line per group follows, in the form "<want> <route> <want> ...". The first number is how
+many of the group's messages the worker accepts. Each pair after it names a listener, and how many
+deferred messages the worker accepts for that listener.
+
+Each batch in the reply begins with "<group> <stream> <attempt> <amount> <width>". For a worker,
+" <state><tried>" of bus/lib/listener_delivery may follow. Then come `width` values for each of
+`amount` entries:
 
   2  id, "<header>\n<body>"
   4  id, header, "<expires_ms or nothing> <channel, if it was requeued>", body
@@ -130,7 +135,8 @@ local function entry_of_turn(stream, name)
   return string.sub(fields[2], 7, 6 + #message_id) == message_id and id or nil
 end
 
--- Applies the settlements. Returns "", or the cursor "<index in ARGV> <entries done>".
+-- Applies the consumer's acknowledgements and other settlements. Returns "" when all are done. If
+-- the work budget runs out first, returns the cursor "<index in ARGV> <entries done>".
 local function settle_all(receiver, cursor)
   local FIELDS_BEFORE_IDS = 6
   local at, done = string.match(cursor, '^(%d+) (%d+)$')
@@ -171,7 +177,8 @@ local function settle_all(receiver, cursor)
   return ''
 end
 
--- Returns an inbox (see bus/lib/receiver) for each existing group, and the missing groups' names.
+-- Prepares to read from the named consumer groups. Returns a state table for each existing group
+-- (an "inbox", see bus/lib/receiver), and the names of the groups that do not exist.
 local function open_inboxes(receiver, group_names)
   local WANT_MAX = 500
   local PREFETCH_MS = 100

@@ -9,10 +9,11 @@ ARGV[3]  lease_ms  how long the reservation lasts; 0 releases it
 ARGV[4...] channels  up to 64 channels to check for pending messages
 
 Returns  {holder, status, ...}
-         holder   "", or the other consumer that has reserved the group; then nothing was changed
-         status   for each channel: 1 if the group has unread messages,
-                  2 if messages await redelivery or are held by another consumer,
-                  0 if this consumer has already received all of the group's messages
+         holder    "" on success. If another consumer has reserved the group, this is that
+                   consumer's name, and nothing was changed.
+         status    one number for each of `channels`. 0 means that this consumer has received all of
+                   the group's messages. 1 means that some are unread. 2 means that some await
+                   redelivery or are held by another consumer.
 
 The reservation is advisory: it only excludes other callers of this script. Subscriptions with
 causal order use it, because they must be the only consumer of their group.

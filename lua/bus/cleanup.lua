@@ -4,14 +4,15 @@ bus/cleanup: removes abandoned groups, dead consumers and unused channels, page 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  epoch     the leader's epoch; "" if the caller is not the leader
-ARGV[2]  cursor    "" to begin, "c0" to begin with the channels, then what the last call returned
-ARGV[3]  limit     how many entries to drop at most, 1 to 500
+ARGV[2]  cursor    "" for the first call, then the cursor that the previous call returned. Start
+                   with "c0" instead to skip the search for abandoned groups.
+ARGV[3]  limit     the maximum number of messages to drop, from 1 to 500
 
 Returns  {cursor, dropped, entries, consumers, forgotten}
-         cursor     for the next call; "" when the end was reached
-         dropped    {group, why, entries, ...}: groups that are completely removed, and how many
-                    messages they had not acknowledged
-         entries    messages that this call has dropped
+         cursor     the cursor for the next call, or "" if the cleanup is complete
+         dropped    the groups whose removal this call completed, as a flat list of three values
+                    each: the name, the reason, and the number of unacknowledged messages
+         entries    the number of messages that this call dropped
          consumers  how many dead consumers were removed from the streams, with XGROUP DELCONSUMER
          forgotten  how many channels were deleted, because they were empty for ten minutes or
                     have no groups
@@ -19,8 +20,8 @@ Returns  {cursor, dropped, entries, consumers, forgotten}
 An ephemeral group is removed after a minute without a live consumer. Any other group is removed
 once its messages have waited for abandon_ms without a live consumer. A consumer is alive for a
 minute after its last call. A dead consumer's messages are redelivered immediately, and the consumer
-is removed once it holds none. An empty mailbox that only sessions have needed (see bus/subscribe)
-is removed 30 days after its last session.
+is removed once it holds none. An empty mailbox that was created only for sessions (see
+bus/subscribe) is removed 30 days after its last session.
 ]]
 -- This no-op write is allowed at maxmemory, and makes Redis accept the script's later writes.
 -- The script must run on a full Redis, because it helps to free memory.
@@ -42,7 +43,8 @@ local CONSUMER_MS = 60000
 local EPHEMERAL_MS = 60000
 local SESSION_MAILBOX_MS = 30 * 86400000
 local FORGET_MS = 600000
-local limit, is_first = tonumber(ARG.limit), true -- is_first: this call has not read a channel yet
+-- `is_first` stays true until this call has read its first channel.
+local limit, is_first = tonumber(ARG.limit), true
 local drops = { left = limit }
 local version = redis.call('GET', KEYS[1] .. 'bus:version') or '0'
 local dropped = {}

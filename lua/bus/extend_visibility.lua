@@ -5,11 +5,13 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  consumer  the consumer that holds the messages
 ARGV[2]  hold_ms   the minimum extension, even if the group's visibility timeout is shorter
-ARGV[3...] batches  entries of one group and stream each:
-         group, stream
-         amount    how many ids follow, 1 to 500
+ARGV[3...] batches  any number of batches, each consisting of:
+         group     the consumer group's name
+         stream    the stream that contains the messages; see bus/lib/channel
+         amount    the number of entry IDs that follow, from 1 to 500
 
-Returns  how many were extended; the others were delivered to another consumer, or are settled
+Returns  the number of messages whose timeout was restarted. Messages that the consumer no longer
+         holds are skipped.
 
 Each call also counts as a heartbeat, so an idle consumer calls this script without batches.
 ]]

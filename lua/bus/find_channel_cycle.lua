@@ -1,13 +1,15 @@
 --[[
 bus/find_channel_cycle: records a listener's wait for room in a channel, and looks for a deadlock.
 
+For example, channels A and B are both full, A's listeners wait to publish to B, and B's listeners
+wait to publish to A. Neither channel can then drain.
+
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  source    the channel of the message that the listener is handling
 ARGV[2]  target    the full channel to which the listener wants to publish
 
-Returns  1 when listeners of the target wait for room in the source, directly or through others;
-         else 0
+Returns  1 if there is such a cycle of waits from `target` back to `source`, otherwise 0
 
 ZSET bus:room-waits:<source> scores each target by the time at which a listener last waited for it.
 A waiting listener calls this script at least every two seconds, and its record is valid for five

@@ -1,20 +1,22 @@
 --[[
 bus/find_question_cycle: records a listener's wait for an answer, and looks for a deadlock.
 
-A listener that has asked a question keeps its resources while it waits, such as its share of a
-listener's `concurrency`. Listeners deadlock if each answer needs a resource that another waiting
+A listener that has asked a question keeps its resources while it waits, such as one unit of its
+`concurrency` limit. Listeners deadlock if each answer needs a resource that another waiting
 listener holds. The classes named below are in coordq/work/tasks/calls/question_cycle.py.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  since_ms  what the first call for this wait has returned; 0 in that call
-ARGV[2...] held    JSON for each resource that the listener holds: the fields of QuestionWait and of
-                   HeldResource
+ARGV[1]  since_ms  when the wait began. Pass 0 in the first call, and afterwards the `since_ms` that
+                   the first call returned.
+ARGV[2...] held    one JSON object for each resource that the listener holds, with the fields of
+                   QuestionWait and HeldResource
 
-Returns  {since_ms, {agent, ...}}: the cycle from this agent back to it, or none. With a cycle the
-         wait is removed, so that only one question in the cycle fails.
+Returns  {since_ms, {agent, ...}}. The list names the agents in the deadlock, starting and ending
+         with the caller, and is empty if there is no deadlock. On a deadlock, the script removes
+         the caller's wait, so that only one of the questions fails.
 
-ZSET bus:question-waits:<resource> scores that JSON by the time at which the wait was last
+ZSET bus:question-waits:<resource> scores each `held` object by the time at which the wait was last
 confirmed. A waiting listener confirms its wait by calling this script at least every second.
 
 The search only considers waits that are older than the caller's, and were confirmed since the
@@ -48,6 +50,7 @@ local holders = {}
 -- - the wait is not newer than the caller's own wait.
 local function read_holder(text, kind)
   local wait = cjson.decode(text)
+  -- The concatenation is a type check: it raises an error if a field is missing.
   assert(wait.limit > 0 and wait.run .. wait.agent .. wait.kind .. table.concat(wait.needs))
   for _, other in ipairs(wait.other_kinds) do
     if other == kind then return nil end

@@ -3,12 +3,13 @@ bus/get_group_lags: returns how many messages consumer groups have not finished,
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  group     one group; "" for all
-ARGV[2]  cursor    "" to begin, then what the last call returned; "" again at the end
+ARGV[1]  group     the consumer group's name, or "" for all groups
+ARGV[2]  cursor    "" for the first call, then the cursor that the previous call returned. Repeat
+                   until the returned cursor is "".
 
 Returns  {cursor, {{group, channel, lag, age_ms}, ...}}
-         channel  "" for the stream of events
-         lag      messages of that channel that the group has not read, or still holds
+         channel  the channel's name, or "" for coordq's event stream
+         lag      the number of the channel's messages that the group has not read or acknowledged
          age_ms   the age of the oldest such message
 
 A channel may have several rows for a group, one for each priority. Each has the lag of the whole
@@ -21,7 +22,8 @@ channel, and the age for that priority. A group without a lag has no row.
 local state = read_cursor(ARG.cursor)
 local rows = {}
 
--- Adds a row for a result of bus/lib/lag. Returns true if the next call must resume this channel.
+-- Adds a row to the reply if the group has a backlog. A nil `lag` means that counting ran out of
+-- work budget. The function then returns true, so that the next call resumes with this channel.
 local function add_row(group, channel, lag, oldest_ms)
   if not lag then return true end
   if lag > 0 and oldest_ms then
@@ -36,7 +38,8 @@ local function add_group(group, progress)
   if not settings then return false end
   local is_added = {}
 
-  -- A member is a stream, or "<stream> <entry>".
+  -- Adds the row for one stream. `member` is a stream name from the unread index, or "<stream>
+  -- <entry ID>" from the in-flight index.
   local function add_stream(member, count)
     local stream = string.match(member, '^[^ ]*')
     if is_added[stream] or string.sub(stream, 1, 1) == LANE.EVENTS then return false end

@@ -3,14 +3,16 @@ bus/get_groups: returns consumer groups with their settings, counters and consum
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  group     one group; "" for all
-ARGV[2]  cursor    "" to begin, then what the last call returned; "" again at the end
+ARGV[1]  group     the consumer group's name, or "" for all groups
+ARGV[2]  cursor    "" for the first call, then the cursor that the previous call returned. Repeat
+                   until the returned cursor is "".
 
-Returns  {cursor, {{group, settings, streams, held, {counter, value, ...}, {consumer, seen_ms,
-         ...}}, ...}}
-         settings  see bus/lib/group
-         streams   the number of streams with unread messages
-         held      messages that its consumers hold, or that were returned and wait
+Returns  {cursor, {{group, settings, streams, held, counters, consumers}, ...}}
+         settings   the group's settings, in the format of bus/lib/group
+         streams    the number of streams with unread messages
+         held       the number of messages that consumers hold or that await redelivery
+         counters   the group's counters, as {name, value, ...}
+         consumers  each consumer and the time of its last heartbeat, as {name, seen_ms, ...}
 ]]
 --- @include lib/pages
 local state = read_cursor(ARG.cursor)

@@ -1,13 +1,16 @@
 --[[
 bus/get_listeners: lists the versions of a consumer group that live workers run.
 
+During a deploy, workers may declare different settings or listeners for the same group. Each
+distinct declaration is called a version.
+
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  group     the group's name
 ARGV[2]  left      1 to also list versions whose workers are gone but may be restarting
 
-Returns  {text, ...}: settings and listeners of each version, see bus/lib/group_versions; the live
-         ones first
+Returns  a list with one string per version, which contains its settings and listeners (see
+         bus/lib/group_versions). Versions with live workers come first.
 
 The caller is itself a live worker. So if no version looks live, the leases must have expired during
 a Redis outage. In that case, every version whose workers have not explicitly left is returned.

@@ -1,13 +1,16 @@
 --[[
-bus/get_open_deliveries: reports which of the given groups have not finished with an entry.
+bus/get_open_deliveries: reports which consumer groups have not yet acknowledged a message.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  stream    <lane><channel>, see bus/lib/channel
 ARGV[2]  entry     the entry's ID in the stream
-ARGV[3...] groups  up to 100
+ARGV[3...] groups  the names of up to 100 groups to check
 
-Returns  {group, consumer, deliveries, ...}; consumer is "" if no consumer holds the entry
+Returns  a flat list with three values for each group that has not acknowledged the message:
+         group       the group's name
+         consumer    the consumer that holds the message, or "" if none does
+         deliveries  how many times the message has been delivered to the group
 ]]
 --- @include bus/lib/group
 --- @include bus/lib/listener_delivery

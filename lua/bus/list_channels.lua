@@ -3,18 +3,21 @@ bus/list_channels: returns channels with current or recent messages, most recent
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  names     "channel channel ..."; "" for all
-ARGV[2]  offset    how many to skip
-ARGV[3]  limit     how many, 1 to 500
-ARGV[4]  cursor    "" to begin, then what the last call returned; "" again at the end
+ARGV[1]  names     the channels to return, separated by spaces, or "" for all
+ARGV[2]  offset    the number of channels to skip
+ARGV[3]  limit     the maximum number of channels to return, from 1 to 500
+ARGV[4]  cursor    "" for the first call, then the cursor that the previous call returned. Repeat
+                   until the returned cursor is "".
 
-Returns  {cursor, {{name, used_ms, critical, normal, low, bytes, max_entries, max_bytes, in, out,
-         {group, MEMBERSHIP, ...}, full_ms, is_full, {lag, ...}}, ...}}
-         used_ms   the time of the last publish; 0 for an unused channel that has a capacity setting
-         full_ms   when a publisher that waits for room last found it full; 0 for never
-         is_full   1 or 0, see bus/lib/channel
-         lag       for each group, how many of the messages it has not finished; none if the channel
-                   is empty or a session
+Returns  {cursor, rows}, with this row for each channel:
+         {name, used_ms, critical, normal, low, bytes, max_entries, max_bytes, in, out, groups,
+         full_ms, is_full, lags}
+         used_ms   the time of the last publish, or 0 if the channel is configured but unused
+         groups    the channel's consumer groups, as {group, MEMBERSHIP, ...}
+         full_ms   when a waiting publisher last found the channel full, or 0 if none has
+         is_full   1 if the channel is full now, otherwise 0; see bus/lib/channel
+         lags      each group's number of unfinished messages, in the order of `groups`. The list is
+                   empty for a session or an empty channel.
 
 `critical`, `normal` and `low` count the stored messages of each priority. `in` and `out` count the
 messages that were published and removed. `max_entries` and `max_bytes` are the capacity that the

@@ -1,33 +1,39 @@
 --[[
-bus/publish: publishes up to 500 messages of one shard, to any channels.
+bus/publish: publishes up to 500 messages to channels on one shard.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  nonce     new for every call, the same when a call is repeated after a lost reply. A nonce
-                   that begins with ! is remembered for five minutes. A handler passes
-                   "!<message id>:<channel> <owner>", which is remembered across its retries, see
-                   bus/lib/publish_deduplication
-ARGV[2]  mode      wait | reject | shed | loop: what happens to messages that find no room
-ARGV[3...] batches  each for one channel, lane and audience (see bus/lib/audience):
-         channel   a topic, @<agent>, *, ~<session> or !<group>
-         lane      the priority, a LANE
-         amount    how many follow, each: expires_ms (from now; 0 = never), header, body. A small
-                   message that never expires is cheaper to deliver as: "", "<header>\n<body>", ""
-last     cursor    "" to begin, then what the last call returned; the other arguments stay the same
+ARGV[1]  nonce     a unique ID for this call, which a retry must reuse. Begin it with "!" to have it
+                   remembered for five minutes instead of one. Handlers pass
+                   "!<message id>:<channel> <owner>", so that a retried handler publishes no
+                   duplicates; see bus/lib/publish_deduplication.
+ARGV[2]  mode      what to do if a channel is full: wait, reject, shed or loop (see below)
+ARGV[3...] batches  any number of batches. The messages in a batch share their channel, priority and
+                    recipients. Each batch consists of:
+         channel   a topic name, or another kind of channel (see CHANNEL)
+         lane      the priority, as a LANE code
+         amount    the number of messages that follow
+last     cursor    "" for the first call, then the cursor that the previous call returned. Keep the
+                   other arguments the same.
 
-Returns  {cursor, {text}}. The cursor is "" after the last batch. The text has
-         "<receivers> <taken> ..." for each batch that this call has completed.
-         receivers  how many groups get the batch. With 0, nothing was stored. -1 means that the
-                    mailbox does not exist
+Each message is three values: its time to live in milliseconds (0 for no expiry), its header and its
+body. A small message without an expiry is cheaper to deliver if it is passed as "",
+"<header>\n<body>", "".
+
+Returns  {cursor, {text}}. The cursor is "" once everything is done. `text` contains two numbers for
+         each batch that this call completed, all separated by spaces:
+         receivers  the number of consumer groups that receive the batch. Nothing is stored if this
+                    is 0, or -1, which means that the mailbox does not exist.
          taken      how many messages were accepted, counting from the first
 
-A channel takes low-priority messages up to 80% of its capacity in entries and bytes, normal ones up
-to 100%, and critical ones up to 110%. A single message always fits into an empty channel. Once a
-message has found no room, no later one for that channel and lane is taken. The mode then applies:
+A channel accepts low-priority messages up to 80% of its capacity in entries and bytes, normal ones
+up to 100%, and critical ones up to 110%. An empty channel always accepts one message. If a message
+does not fit, later messages with the same channel and priority are not accepted either. The modes
+differ as follows:
 
-  wait    a token in bus:space:<lane><channel> tells the publisher when there is room
-  reject  nothing more happens
-  shed    low-priority messages that no consumer holds are dead-lettered for higher priorities
+  wait    the publisher can block on bus:space:<lane><channel>, and is woken when there is room
+  reject  the script only reports how many messages it accepted
+  shed    waiting low-priority messages are dead-lettered to make room for higher priorities
   loop    like wait, with 100% extra capacity, for listeners whose own messages fill the channel
 
 In each mode, bus/lib/drop_inactive_groups also tries to make room by removing inactive groups.
@@ -35,8 +41,8 @@ In each mode, bus/lib/drop_inactive_groups also tries to make room by removing i
 A message is stored for all its groups in one call. If there are many groups, further calls notify
 them: see bus/lib/announcement.
 
-The cursor is "<index of a batch in ARGV> <its messages that were taken>[+][ <full stream>...]". The
-+ means that the last call set up the batch's channel, but had no work budget left to publish. If
+The cursor is "<index of a batch in ARGV> <messages accepted from it>[+][ <full stream>...]". The +
+means that the last call set up the batch's channel, but had no work budget left to publish. If
 groups remain to be notified, a second line names the announcement.
 ]]
 --- @include lib/layout
@@ -78,7 +84,7 @@ local function announce(call, channel, stream, ids, skipped)
   end
 end
 
--- Returns the maximum entries and bytes up to which a channel accepts messages of a lane.
+-- Returns a channel's capacity for messages of one priority (`lane`), in entries and in bytes.
 local function lane_capacity(channel, lane)
   local share = 1
   if lane == LANE.CRITICAL then share = 1.1 end
@@ -101,7 +107,8 @@ local function make_room(call, channel, lane, size)
   return result == 'room'
 end
 
--- Adds the messages from ARGV[at] on, until one finds no room. Returns their entry ids and headers.
+-- Appends up to `amount` messages to a channel, starting at ARGV[at], and stops at the first that
+-- does not fit. Returns the entry IDs and headers of the appended messages.
 local function append(call, channel, lane, at, amount)
   local key = KEYS[1] .. 'bus:s:' .. lane .. channel.name
   local ids = {}
@@ -111,7 +118,8 @@ local function append(call, channel, lane, at, amount)
     local expires_ms, header, body = ARGV[at], ARGV[at + 1], ARGV[at + 2]
     local is_compact = expires_ms == ''
     local size = #header + #body + ENTRY_BYTES
-    if is_compact then size = size - 1 end -- the newline does not count
+    -- Do not count the newline between the header and the body.
+    if is_compact then size = size - 1 end
     local fits = channel.entries + 1 <= entries_max and channel.used_bytes + size <= bytes_max
     if not fits then
       mark_full(channel, channel.entries)
@@ -129,9 +137,9 @@ local function append(call, channel, lane, at, amount)
         ENTRY_FIELD.BODY, body,
         ENTRY_FIELD.EXPIRES, string.format('%d', now + expires_ms)
       )
-      -- Make consumers read fewer entries per call, because they may have to dead-letter expired
-      -- messages, which is costly. read_limit derives that number from the channel's largest
-      -- message size, so overstate the size.
+      -- Dead-lettering expired messages is costly, so consumers should read fewer entries per call
+      -- from this channel. Pretend that it contains a large message, which makes read_limit choose
+      -- smaller batches.
       channel.largest = math.max(channel.largest, 16384)
     end
     headers[i] = header
@@ -144,7 +152,8 @@ local function append(call, channel, lane, at, amount)
   return ids, headers
 end
 
--- Keeps copies of `amount` messages from ARGV[at] on, if they go to mailboxes.
+-- If the messages are direct messages or broadcasts, stores copies for later inspection. The
+-- `amount` messages start at ARGV[at].
 local function copy_messages(channel, lane, at, amount)
   local kind = string.sub(channel.name, 1, 1)
   if kind ~= CHANNEL.MAILBOX and kind ~= CHANNEL.BROADCAST then return end
@@ -165,7 +174,8 @@ local function find_receivers(channel, header)
   return #receivers, table.concat(receivers, ','), others
 end
 
--- Publishes `amount` messages from ARGV[at] on. Returns <receivers> and <taken> for the reply.
+-- Publishes `amount` messages, starting at ARGV[at]. Returns the number of receiving groups (-1 if
+-- the mailbox does not exist), and the number of messages that were accepted.
 local function publish_batch(call, channel, lane, at, amount)
   load_groups(channel, call.version)
   local receivers, receiver_names, others = find_receivers(channel, ARGV[at + 1] or '')
@@ -237,8 +247,8 @@ local function prepare(call, channel, lane, amount)
   return nil
 end
 
--- Publishes the batches from ARGV[at] on, without the first `done` messages. Returns the next
--- cursor, and the text for the reply.
+-- Publishes the batches starting at ARGV[at]. Skips the first `done` messages, which an earlier
+-- call has published. Returns the next cursor, and the per-batch results as a string.
 local function publish_all(call, at, done)
   local results = {}
   while at <= #ARGV and work_left > 0 and call.announcement == '' do

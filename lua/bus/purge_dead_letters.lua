@@ -3,7 +3,7 @@ bus/purge_dead_letters: deletes dead letters.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1...] ids     up to 500
+ARGV[1...] ids     the stream entry IDs of up to 500 dead letters
 
 Returns  how many were deleted
 ]]

@@ -1,21 +1,22 @@
 --[[
-bus/register_listeners: records a member of a group, and merges the settings of all members.
+bus/register_listeners: registers a worker with a consumer group, and updates the group's settings.
 
 During a deploy, the workers of a consumer group run different versions of the code. Each version
 has its own settings and topic patterns.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  action    join | renew | leave | quit (leave without expecting a restart)
+ARGV[1]  action    "join", "renew", "leave" if the worker may restart, or "quit" if it will not
 ARGV[2]  worker    the worker's name
 ARGV[3]  group     the group's name
 ARGV[4]  version   a hash of `text`, which identifies the code version
-ARGV[5]  text      settings and listeners, see bus/lib/group_versions
-ARGV[6...] named   for a joining subscription: which settings in `text` it sets explicitly, as
-                   positions counted from 1
+ARGV[5]  text      the group settings and listeners that this version declares; see
+                   bus/lib/group_versions
+ARGV[6...] named   the 1-based positions of the settings in `text` that were set explicitly. Only a
+                   joining subscription passes these.
 
-Returns  the max_deliveries that was set on the group itself (see bus/lib/save_group); 0 if none was
-         set, and for leave and quit
+Returns  the group's explicitly configured max_deliveries (see bus/lib/save_group), or 0 if it has
+         none. "leave" and "quit" always return 0.
 
 The group gets the patterns of all versions, and the largest value of each setting. A listener's
 default never overrides a setting that was set explicitly on the group.
@@ -26,9 +27,9 @@ workers. It extends the other versions' leases by 15 s instead. If a worker join
 have left, its settings replace theirs at once. The old patterns stay, since those workers may come
 back.
 
-A subscription is a member without listeners. It adds patterns, changes only the settings that it
-sets explicitly, and does not recreate a deleted group when it renews. It is removed when its lease
-has ended, or when it is replaced.
+A client's subscription also registers here, like a worker without listeners. It adds patterns,
+changes only the settings that it sets explicitly, and does not recreate a deleted group when it
+renews. It is removed when its lease has ended, or when it is replaced.
 ]]
 -- This no-op write is allowed at maxmemory, and makes Redis accept the script's later writes.
 -- Workers must be able to join a full Redis in order to drain it.

@@ -6,11 +6,11 @@ This is the fast path for groups whose workers all run the same version of the c
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  worker    the worker's name
-ARGV[2...] groups  for each of its groups:
-         group, version
+ARGV[2...] groups  two values for each group: its name, and the code version that the worker passed
+                   to bus/register_listeners
 
-Returns  {group, ...}: the groups that were not renewed. They need bus/register_listeners, which
-         costs six times as many commands
+Returns  the names of the groups that could not be renewed here. The worker must renew these with
+         the slower bus/register_listeners.
 ]]
 -- This no-op write is allowed at maxmemory, and makes Redis accept the script's later writes.
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')

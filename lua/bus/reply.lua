@@ -3,18 +3,19 @@ bus/reply: sends a reply, or a part of one, to the client that made a request.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  nonce     the same for all parts of one answer, and new for each group and each delivery
+ARGV[1]  nonce     a unique ID for this answer, shared by all of its parts
 ARGV[2]  asker     the requester, which reads STREAM bus:replies:<asker>
-ARGV[3]  request   id of the message that is answered
-ARGV[4]  number    from 1; counts the parts of an answer
-ARGV[5]  how       part | last | error
+ARGV[3]  request   the ID of the message that is being answered
+ARGV[4]  number    the position of this part within the answer, starting at 1
+ARGV[5]  how       "part" if more parts follow, "last" for the final part, or "error" for a failure
 ARGV[6]  sender    the name of the replying agent
-ARGV[7]  body      JSON
+ARGV[7]  body      the content of the reply, as JSON
 ARGV[8]  group     the replying consumer group
-ARGV[9]  question  the asker's number for the question; "" when the stream belongs to one question
+ARGV[9]  question  the sequence number that the requester gave its request, or "" if the reply
+                   stream is used for only one request
 ARGV[10] session   the session in which the question was asked; "" for none
 
-Returns  1
+Returns  always 1
 
 The client deletes what it has read; unread replies expire a minute after the last one.
 ]]

@@ -3,13 +3,14 @@ bus/requeue_dead_letters: delivers dead letters again, to their group or their w
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1...] ids     up to 500
-last     cursor    "" to begin, then what the last call returned; "" again at the end
+ARGV[1...] ids     the stream entry IDs of up to 500 dead letters
+last     cursor    "" for the first call, then the cursor that the previous call returned. Repeat
+                   until the returned cursor is "".
 
 Returns  {cursor, {how many were requeued}}; a dead letter is skipped if it or its group is gone
 
 A group's dead letter goes to the channel !<group>, so that no other group gets it again.
-Capacities do not apply here.
+Messages are requeued even if the channel is full.
 ]]
 --- @once
 --- @include bus/lib/dead_letter_index
@@ -17,7 +18,8 @@ Capacities do not apply here.
 local at = tonumber(table.remove(ARGV)) or ARG_INDEX.ids
 local requeued = 0
 
--- Follows the renames of a listener's group, see bus/retire_group.
+-- Returns the current name of a consumer group whose listener may have been renamed since. See
+-- bus/retire_group.
 local function present_name(group)
   local RENAMES_MAX = 10
   for _ = 1, RENAMES_MAX do

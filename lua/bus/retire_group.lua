@@ -3,8 +3,8 @@ bus/retire_group: prevents the group of a removed or renamed listener from block
 
 KEYS[1]  root       prefix of every key of the shard
 
-ARGV[1]  group      a group that the caller's release no longer has
-ARGV[2]  successor  the group of the same listener under its new name; "" if it was removed
+ARGV[1]  group      a consumer group whose listener no longer exists in the calling worker's code
+ARGV[2]  successor  the listener's new group if it was renamed, or "" if it was removed
 
 Returns  in-use     the group has a live member, as in a rolling deploy, and keeps its messages
          retired    the group stays subscribed, since a rollback may bring its listener back
@@ -90,8 +90,8 @@ if not can_hand_over(settings) then
   redis.call('HSET', counters_key, 'retired_until', string.format('%.0f', now + LEASE_MS))
   return 'retired'
 end
--- Record that the old group lacks all messages published until now, since they are about to move to
--- the successor. If the rename is rolled back, this time tells hand_over to move them back.
+-- In case the rename is rolled back, record that the old group no longer has the messages published
+-- before now. hand_over will then move those messages back from the successor.
 redis.call('HSET', counters_key, 'complete_since', now_text)
 local is_empty = move_messages()
 write_channels()

@@ -1,15 +1,18 @@
 --[[
-bus/search_delivery_log: finds the lines about a message in bus/lib/delivery_log.
+bus/search_delivery_log: returns a message's delivery history, from the log in bus/lib/delivery_log.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  id        the message ID
-ARGV[2]  cursor    "" to begin, then what the last call returned
+ARGV[2]  cursor    "" for the first call, then the cursor that the previous call returned. Repeat
+                   until the returned cursor is "".
 
 Returns  {cursor, {line, ...}}
-         cursor  "" when the publication was found, or the log is at its end
-         line    "<entry> <what> <stream> <groups> <reason>", the newest first, back to the
-                 publication
+         cursor  the cursor for the next call, or "" once the search has reached the message's
+                 publication or the oldest log line
+         line    one event in the message's history, newest first. Its form is
+                 "<entry ID> <what> <stream> <groups> <reason>", where <what> is published,
+                 requeued, dead or dropped.
 ]]
 -- For a batch of messages, the log stores the first 20 characters of their IDs (the stem) only
 -- once. The last two characters of each ID follow.

@@ -1,14 +1,13 @@
 --[[
-bus/set_channel_capacity: sets how much a channel may hold, or all channels that match a pattern.
+bus/set_channel_capacity: sets the size limit of a channel, or of all channels matching a pattern.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  channel   a channel, a pattern of topics, or ** for all channels without a capacity of
-                   their own
+ARGV[1]  channel   a channel name, a topic pattern, or "**" to set the default for all channels
 ARGV[2]  entries   the maximum number of unacknowledged messages; 0 deletes the setting
 ARGV[3]  bytes     the maximum total size of those messages
 
-Returns  {entries, bytes} of the setting
+Returns  the resulting limits, as {entries, bytes}
 
 Passing "" for `entries` or `bytes` keeps the current limit.
 ]]

@@ -6,9 +6,11 @@ Each delivery now counts towards its group's delivery limit, and its visibility 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  consumer  the consumer that prefetched the messages, and passes them to a handler now
-ARGV[2...] entries  up to 500, each: group, stream, id, attempt (which delivery this is, from 1)
+ARGV[2...] entries  four values for each of up to 500 messages: the group, the stream, the entry ID,
+                    and the delivery attempt (starting at 1)
 
-Returns  for each entry 1, or 0 when the consumer does not hold it any more
+Returns  a list with one number per message: 1 if the handler may start, or 0 if the consumer no
+         longer holds the message
 ]]
 -- This no-op write is allowed at maxmemory, and makes Redis accept the script's later writes.
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')

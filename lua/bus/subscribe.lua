@@ -1,16 +1,16 @@
 --[[
-bus/subscribe: creates or changes a consumer group; each shard has all groups.
+bus/subscribe: creates or updates a consumer group. Call it on every shard.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  group     the group's name; @<agent> is the group of an agent's mailbox
-ARGV[2]  settings  see bus/lib/group
+ARGV[2]  settings  the group's settings and topic patterns, in the format of bus/lib/group
 ARGV[3]  events    1 if the group also subscribes to events
 ARGV[4]  only_new  1 to leave an existing group unchanged
 ARGV[5]  for_session  1 if the group is a mailbox that is needed only to take part in a session
-ARGV[6...] named   the positions of the settings that differ from the defaults, from 1
+ARGV[6...] named   the 1-based positions of the values in `settings` that differ from the defaults
 
-Returns  1 when the group has these settings now, 0 when it exists with others and was not changed
+Returns  1 on success, or 0 if `only_new` is 1 and the group already exists with different settings
 
 The group receives messages published from now on. In addition to the patterns in `settings`, the
 group keeps those of its live members, and of listeners that may be restarting. If the group loses a

@@ -1,5 +1,5 @@
 --[[
-catalog/add_tasks: stores the declarations of up to 40 tasks of a version.
+catalog/add_tasks: adds up to 40 of an agent's task declarations to the catalog.
 
 KEYS[1]  root      prefix of every key of shard 0
 
@@ -7,7 +7,7 @@ ARGV[1]  version   identifies one version of an agent: a digest of all its decla
 ARGV[2...] tasks   three values per task: its name, JSON with its agent and options, JSON with its
                    schemas
 
-Returns  1
+Returns  always 1
 
 Only the 200 newest versions of each task name are kept. This cap matters only if agent names are
 generated, because each new agent name adds a version.

@@ -4,10 +4,12 @@ catalog/declare: stores declarations on a shard, for tasks that were enqueued wi
 KEYS[1]  root            prefix of every key of the shard
 
 ARGV[1]  keep_ms         how long to keep the declarations
-ARGV[2...] declarations  at most 40, each as three values: the name of the task, and the field and
-                         JSON that catalog/lib/declared_spec describes
+ARGV[2...] declarations  three values for each of up to 40 declarations: the task name, a string
+                         that identifies the declaring agent, and the options as JSON. See
+                         catalog/lib/declared_spec for the formats.
 
-Returns  1 if tasks with these names may still lack their options (call catalog/sweep), otherwise 0
+Returns  1 if the caller should run catalog/sweep, because existing tasks may still lack these
+         options. Otherwise 0.
 
 A *declaration* holds the options that a worker's code defines for a task name. A task that was
 enqueued without them has OPTION.UNDECLARED. After this call, such a task gets the options when it

@@ -6,7 +6,7 @@ KEYS[1]  root           prefix of every key of shard 0
 ARGV[1]  worker         the worker's name
 ARGV[2]  digest         the digest of `manifest`
 ARGV[3]  manifest       JSON with the application's agents, tasks and schedules
-ARGV[4]  last_sequence  the `sequence` of the caller's previous call; 0 in its first call
+ARGV[4]  last_sequence  the `sequence` that the previous call returned, or 0 in the first call
 
 Returns  {sequence, {digest, ...}}
          The digests identify the running applications that were registered after `last_sequence`.

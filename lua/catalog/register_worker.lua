@@ -3,12 +3,13 @@ catalog/register_worker: records that a worker runs a version of an agent.
 
 KEYS[1]  root      prefix of every key of shard 0
 
-ARGV[1]  version   the digest of what the agent declares
+ARGV[1]  version   a digest of the agent's task declarations
 ARGV[2]  agent     the agent name
 ARGV[3]  worker    the worker's name
 
 Returns  {stored, {stopped version, ...}}
-         stored    how many tasks of this version the catalog has; see catalog/add_tasks
+         stored    how many of this version's tasks are already in the catalog. The worker adds
+                   missing tasks with catalog/add_tasks.
          stopped   other versions of the agent, which no worker runs any more
 ]]
 --- @include lib/clock

@@ -1,12 +1,12 @@
 --[[
-catalog/remove_tasks: removes up to 40 tasks of a version that no worker runs.
+catalog/remove_tasks: removes up to 40 task declarations of an agent version that no worker runs.
 
 KEYS[1]  root      prefix of every key of shard 0
 
-ARGV[1]  version   the digest of what the agent declared
+ARGV[1]  version   a digest of the agent's task declarations
 ARGV[2...] names   the names of the tasks
 
-Returns  1, or 0 if a worker runs the version: then nothing was changed
+Returns  1 on success, or 0 if nothing was removed because a worker still runs this version
 ]]
 --- @include catalog/lib/versions
 if catalog.is_live(ARG.version) then return 0 end

@@ -123,7 +123,8 @@ end
 
 local function sweep_queue(queue, state)
   return scan_members('ZSCAN', KEYS[1] .. 'ready-index:' .. queue, state, function(list, inner)
-    -- A ready list is named <priority><name>[@<requirement>][~].
+    -- Extract the task name from the ready list's name, which has the form <priority><task
+    -- name>[@<requirement>][~]. A final "~" means that there is one list per tenant.
     local name = string.match(list, '^.?([^@~]*)')
     -- Always check a flow's map nodes, because they use the options declared for the tasks that
     -- they create.

@@ -5,8 +5,10 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  cursor    "" for the first page, then the cursor from the previous reply, until that is ""
 
-Returns  {cursor, {member, claimant, ...}}
-         member    "id|fence" of a lease that has not expired; it may be in several pages
+Returns  {cursor, {member, claimant, ...}}, with one pair for each unexpired claim. A claim may
+         appear on more than one page.
+         member    the claim, as "<task ID>|<fencing token>"
+         claimant  the name of the agent that holds the claim
 ]]
 --- @include lib/clock
 --- @include tasks/lib/claim_holder

@@ -3,18 +3,22 @@ claims/renew: renews an outside agent's lease, and reports whether its run must 
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  member    "id|fence": the claim
+ARGV[1]  member    the claim, as "<task ID>|<fencing token>"
 ARGV[2]  lease_ms  the new lease duration, counted from now
-ARGV[3]  with_args 1 to include the task's arguments in the returned record, 0 to return {} instead
+ARGV[3]  with_args 1 to include the task's arguments in the returned record, or 0 to replace them
+                   with {}
 ARGV[4]  me        the agent that must hold the claim, or "" for any agent
 
 Returns  {status, record, worker, ran_ms, outcome}
-         status    "held" if the run may continue
-                   "cancelled", "deadline" or "timeout" if it must stop; the lease is still renewed
-                   "ended" if this claim has already stored an outcome; nothing was changed
-         outcome   for "ended", the task's result or last error; otherwise ""
-         {"stale"} the claim is no longer held, or a worker holds it: nothing was changed
-         {"foreign"} the claim belongs to another agent: nothing was changed
+         status    "held" if the run may continue, or "cancelled", "deadline" or "timeout" if it
+                   must stop. In all these cases the lease is renewed. "ended" means that this claim
+                   has already stored an outcome.
+         record    the task's record, without its outcome
+         worker    the name of the claim's holder
+         ran_ms    the time since the task last changed its state
+         outcome   the task's result or last error if the status is "ended", otherwise ""
+         Returns {"stale"} instead if the claim was lost or belongs to a worker, and {"foreign"} if
+         it belongs to another agent. Nothing is changed in either case.
 ]]
 --- @include lib/clock
 --- @include tasks/lib/record
@@ -33,7 +37,9 @@ end
 
 local function load_args(task)
   local args = string.sub(task.text, task.args_start, args_end(task))
+  -- '@' means that the arguments are stored in a separate key.
   if args ~= '@' then return args end
+  -- Unlike GET, MGET does not fail on a key of the wrong type.
   return redis.call('MGET', KEYS[1] .. 'p:' .. task.id)[1] or '@'
 end
 
@@ -42,7 +48,7 @@ local task = load_record(id)
 if not task or task.fence ~= string.sub(ARG.member, LENGTH.ID + 2) then return { 'stale' } end
 local _, is_worker = holder_of(ARG.member)
 if is_worker then return { 'stale' } end
--- A released task has no holder ("-"), so the ownership check does not apply to it.
+-- A task whose claim was released has "-" as its worker. Do not mistake that for another agent.
 if ARG.me ~= '' and task.worker ~= ARG.me and task.worker ~= '-' then return { 'foreign' } end
 local ran_ms = math.max(0, now - tonumber(task.since))
 local first_lines = string.sub(task.text, 1, task.args_start - 1)

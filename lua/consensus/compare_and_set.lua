@@ -1,19 +1,21 @@
 --[[
-consensus/compare_and_set: writes a register if it has the expected version; shard 0 only.
+consensus/compare_and_set: writes a register if it has the expected version.
+Call it only on shard 0.
 
 A register is a named, versioned value of `client.consensus`.
 
 KEYS[1]  root        prefix of every key of the shard
-ARGV[1]  verify      1 to require a single server with an append-only file
+ARGV[1]  verify      1 to reject a Redis server that could lose writes; see
+                     consensus/lib/single_server
 ARGV[2]  name        the register's name
 ARGV[3]  if_version  the expected version; 0 for a register that was never written
-ARGV[4]  data        the encoded register with the next version, with a value of at most 1 MiB
+ARGV[4]  data        the new encoded register, containing the next version and a value of up to 1
+                     MiB
 
 Returns  {refusal, data}
-         refusal     why this Redis server is unsafe for registers, see consensus/lib/single_server;
-                     else ""
-         data        the encoded register after the call
-         an error WRONGSTORE <url>: the fleet uses that consensus store
+         refusal   the reason why `verify` rejected this server, or "" if it did not
+         data      the encoded register after the call, whether or not it was written
+         Fails with the error WRONGSTORE <url> if the fleet uses the consensus store at that URL.
 
 A retry of a successful call finds a later version and writes nothing. The returned data lists the
 IDs of the latest writes, so the caller can tell that its write succeeded. A register is never

@@ -1,15 +1,17 @@
 --[[
-consensus/read_register: returns a register of `client.consensus`; shard 0 only.
+consensus/read_register: returns a register, which is a named, versioned value.
+Call it only on shard 0.
 
 KEYS[1]  root      prefix of every key of the shard
-ARGV[1]  verify    1 to require a single server with an append-only file
+ARGV[1]  verify    1 to reject a Redis server that could lose writes; see
+                   consensus/lib/single_server
 ARGV[2]  name      the register's name
-ARGV[3]  after     a version that the caller has; 0 for none
+ARGV[3]  after     the version that the caller already has, or 0 if it has none
 
 Returns  {refusal, data}
-         refusal   why the server is not used, see consensus/lib/single_server; else ""
-         data      the encoded register; "" unless its version is greater than `after`
-         an error WRONGSTORE <url>: the fleet uses that consensus store
+         refusal   the reason why `verify` rejected this server, or "" if it did not
+         data      the encoded register, or "" if it is not newer than `after`
+         Fails with the error WRONGSTORE <url> if the fleet uses the consensus store at that URL.
 ]]
 --- @include supervisor/lib/election_mode
 --- @include consensus/lib/single_server

@@ -5,9 +5,10 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1...] groups  the names of the consumer groups
 
-Returns  {{waiting, held}, ...} for as many groups as the lib/work budget allows, at least one
-         waiting  messages that a consumer could get now
-         held     messages that consumers hold, or that wait for their next delivery
+Returns  one row {waiting, held} per group, in order. If the work budget (lib/work) runs out, the
+         list is cut short, and the caller must ask again for the remaining groups.
+         waiting  the number of messages that a consumer could receive now
+         held     the number of messages that consumers hold or that await redelivery
 
 Once the budget is used up, each remaining stream counts as one message, so `waiting` can be too
 low for a group that is behind on very many channels.
@@ -21,7 +22,8 @@ local STREAMS_MAX = 50
 
 local function count_held(group, stream)
   local pending = redis.pcall('XPENDING', KEYS[1] .. 'bus:s:' .. stream, group)
-  spend_work(2 + #(pending[4] or {}) / 2) -- The reply also lists the consumers.
+  -- XPENDING lists every consumer, so its cost grows with their number.
+  spend_work(2 + #(pending[4] or {}) / 2)
   return pending[1] or 0
 end
 

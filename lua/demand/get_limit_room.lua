@@ -1,17 +1,21 @@
 --[[
-demand/get_limit_room: returns how much more the limiters allow right now; shard 0 only.
+demand/get_limit_room: returns the remaining capacity of the given limiters.
+Call it only on shard 0.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1...] limiters  the limiter names, see limits/lib/limit_state
 
-Returns  {{is_paused, free_permits, free_starts, quota, spent}, ...} for as many limiters as the
-         lib/work budget allows, at least one
-         is_paused    1 or 0
-         free_permits   how many more tasks may run at once; -1 without a concurrency
-         free_starts  how many tasks the rate limit allows now, up to 1,000; -1 without a rate
-         quota        the units for each period, as a string; "0" without a quota
-         spent        the units of the quota that are used up, as a string
+Returns  one row {is_paused, free_permits, free_starts, quota, spent} per limiter, in order. If the
+         work budget (lib/work) runs out, the list is cut short, and the caller must ask again for
+         the remaining limiters.
+         is_paused     1 if the limiter is paused, otherwise 0
+         free_permits  how many more tasks may run at once, or -1 if there is no concurrency limit
+         free_starts   how many tasks the rate limit allows now (at most 1,000), or -1 if there is
+                       no rate limit
+         quota         the amount that may be spent per period, as a string, or "0" if there is no
+                       quota
+         spent         the amount already spent, as a string
 ]]
 --- @include lib/work
 --- @include limits/lib/limit_state
@@ -21,8 +25,9 @@ local limits = get_limits()
 
 local function free_permits(limiter, limit)
   if limit.concurrency == 0 then return -1 end
-  -- Report at least one free permit unless the policy is QUEUE. The other policies do not wait for
-  -- a permit, but cancel a task, and a worker must claim the new task for that to happen.
+  -- With a policy other than QUEUE, a full limiter cancels a task instead of making the new task
+  -- wait. That only happens once a worker claims the new task. Report at least one free permit, so
+  -- that the task counts as needing a worker.
   local at_least = limit.policy == LIMIT_POLICY.QUEUE and 0 or 1
   return math.max(at_least, limit.concurrency - limits.count_held(limiter))
 end

@@ -1,15 +1,17 @@
 --[[
-demand/read_ready_lists: returns what the tasks in ready lists need from their limits.
+demand/read_ready_lists: reads a page of ready tasks, and returns the limits that apply to each.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  amount    how many entries to read from each list, at most 100
-ARGV[2...] lists   pairs of "<queue>:<list>" (see tasks/lib/ready_lists) and the index to start at
+ARGV[2...] lists   two values for each ready list: its name as "<queue>:<list>" (see
+                   tasks/lib/ready_lists), and the index at which to start reading
 
-Returns  {{length, entries, {{limiters, cost, holds_permits, has_paid}, ...}}, ...} for as many
-         lists as the lib/work budget allows, at least one
+Returns  one row {length, entries, tasks} per list, in order. Later lists are left out if the work
+         budget (lib/work) runs out. `tasks` contains {limiters, cost, holds_permits, has_paid} for
+         each ready task.
          length         the length of the whole list
-         entries        how many entries were read; only those of ready tasks are returned
+         entries        the number of entries read, including those whose task is no longer ready
          limiters       all limiters that the task counts against, separated by spaces
          cost           the quota units that starting the task uses, as a string
          holds_permits  1 if the task still holds permits from a crashed run, or counts as holding

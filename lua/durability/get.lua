@@ -4,8 +4,8 @@ durability/get: returns a shard's durability setting, and how many replicas are 
 KEYS[1]  root      prefix of every key of the shard
 
 Returns  {setting, replicas}
-         setting   replicas | off | "" if it was never set
-         replicas  false if the server does not report its replicas
+         setting   "replicas" if calls wait for replication, "off" if not, or "" if never set
+         replicas  the number of replicas in sync, or false if the server does not report them
 ]]
 --- @include durability/lib/replicas
 local setting, replication_id, expected_offset =

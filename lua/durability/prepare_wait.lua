@@ -1,15 +1,21 @@
 --[[
-durability/prepare_wait: says how many replicas must confirm a call, and makes a write for WAIT.
+durability/prepare_wait: prepares a Redis WAIT, and returns how many replicas it must wait for.
+
+With durability turned on, clients run this script after a call, and then WAIT until the call's data
+has been replicated.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  offset    "" at first; when waiting again for the same call, the replication offset that
-                   this script returned the first time
+ARGV[1]  offset    "" the first time. To keep waiting for the same call, pass the returned `offset`.
 
-Returns  {required, confirmed, offset, replication_id, has_written} | "off" | "unsupported"
-         required     how many replicas must confirm, at least 1
-         confirmed    how many are already known to have reached the offset
-         has_written  0 if the caller may not write; WAIT would then prove nothing
+Returns  {required, confirmed, offset, replication_id, has_written}
+         required        how many replicas must confirm the data, at least 1
+         confirmed       how many replicas are already known to have reached `offset`
+         offset          the replication offset that the replicas must reach
+         replication_id  the primary's replication ID
+         has_written     1 normally, or 0 if the caller may not write, which makes WAIT useless
+         Returns "off" instead if durability is turned off, or "unsupported" if the server does not
+         provide INFO replication.
 
 WAIT only waits until its connection's last write is replicated. A call may have written nothing,
 because it only read, or was a retry whose work was already done. So this script always writes, and

@@ -1,11 +1,11 @@
 --[[
-durability/set: turns the wait for replicas on or off on a shard.
+durability/set: sets whether calls to a shard wait until their writes are replicated.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  setting   replicas | off
+ARGV[1]  setting   "replicas" to wait, or "off" not to
 
-Returns  1
+Returns  always 1
 ]]
 --- @once
 -- At maxmemory, Redis allows a script's writes only if the first needs no memory, like PERSIST.

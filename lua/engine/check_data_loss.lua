@@ -6,7 +6,7 @@ that they saw, and the script checks that it still exists.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  known     a mark that an earlier call has returned; 0 for none
+ARGV[1]  known     the mark to check, as returned by an earlier call, or 0 if the caller has none
 ARGV[2]  marking   1 to add a mark, unless there is a recent one
                    0 to write only if there is a loss to report
                    "last" in the final call of a worker or supervisor that is stopping
@@ -14,11 +14,13 @@ ARGV[3]  kind      the kind of server: "plain", "cluster", "embedded", ...
 ARGV[4]  durable   1 if calls wait for the replicas, else 0
 ARGV[5]  logger    the name of the calling worker or supervisor, which logs the reports that are
                    assigned to it; "" for other callers
-ARGV[6]  repaired_ms  when an embedded server last started from a damaged file; 0 for never
-ARGV[7]  ahead_ms  by how much the time of Redis has outrun the caller's monotonic clock, or 0
+ARGV[6]  repaired_ms  when the embedded server last started from a damaged file, or 0 if it never
+                      has
+ARGV[7]  ahead_ms  how much further Redis's clock has advanced than the caller's monotonic clock, or
+                   0
 
 Returns  {first, last, added, missing, durable, now_ms, step, {report, ...}}
-         first     with durability, the oldest mark; else 0
+         first     the oldest mark if durability is on, otherwise 0
          last      the newest mark; 0 if there is none
          added     1 if this call has added a mark
          missing   1 if the mark `known` was lost
@@ -27,8 +29,9 @@ Returns  {first, last, added, missing, durable, now_ms, step, {report, ...}}
                    `logger`, otherwise false. After a jump, call engine/move_timers. status
                    is "new" if this call found the jump, "pending" if an earlier call did, or
                    "heartbeats" if only workers' heartbeats remain to be corrected
-         report    {since_ms, until_ms, kind, logger, new}, oldest first. since_ms is 0 if all
-                   data was lost. kind is a LOSS. new is 1 if this call has stored it
+         report    one detected problem, as {since_ms, until_ms, kind, logger, new}, oldest first.
+                   The times bound the affected period, and since_ms is 0 if all data was lost.
+                   `kind` is a LOSS code. `new` is 1 if this call created the report.
 
 Redis only loses its most recent writes, so a missing mark proves a loss, and the neighbouring marks
 bound the period. A counter would not work, because a new process could raise it past the lost
@@ -39,8 +42,9 @@ reported too, as a possible loss, unless it looks like a clean restart: see judg
 
   ZSET marks        the first mark and the newest ones, each with itself as its score
   HASH marks:server the server that has written the last mark, see read_server. `watcher` is the
-                    worker or supervisor that did so last, or "" after the fleet has stopped, and
-                    `last_event` the newest event at that stop. See also engine/lib/clock_steps
+                    worker or supervisor that last wrote a mark, or "" after the fleet has stopped.
+                    `last_event` is the newest event at the time of that stop. See also
+                    engine/lib/clock_steps
   LIST data-losses  "<since_ms> <until_ms> <kind> <logger>", oldest first
 
 A Redis user without write permission gets the same reports, but they are not stored.
@@ -112,9 +116,9 @@ local function store(fields)
   end
 end
 
--- Returns the time at which this script stored its last timestamp, `last`. That is normally `last`
--- itself. But these timestamps never decrease, so `last` is in the future after the clock has
--- jumped back. The time in the field `seen` is then used instead.
+-- Returns when the newest loss-detection timestamp, `last`, was written. Normally that is its own
+-- value. If the clock has jumped back, `last` lies in the future, so this returns the clock reading
+-- in the field `seen` instead.
 local function time_of_mark(last)
   return last > now and tonumber(stored.seen) or last
 end
@@ -289,9 +293,9 @@ end
 -- missing. If that process does not call within CONFIRM_MS, a possible loss is reported.
 local function settle_restart(report)
   if report.kind ~= LOSS.UNCONFIRMED_RESTART then return false end
-  -- The restart was clean if the caller stored a timestamp before the restart (ARG.known), and
-  -- Redis still has it. Redis must have it here, since the report would otherwise already be a
-  -- certain loss.
+  -- If the caller saw a timestamp (ARG.known) before the restart, the restart was clean. There is
+  -- no need to look the timestamp up again: had it been lost, find_missing_mark would already have
+  -- turned this report into a certain loss.
   local knows_earlier_mark = ARG.known ~= '0' and tonumber(ARG.known) <= report.since_ms
   if report.logger == ARG.logger and knows_earlier_mark then
     report.kind = LOSS.RESTART

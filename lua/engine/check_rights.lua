@@ -2,8 +2,8 @@
 engine/check_rights: returns the commands that the caller may not run on a key, without trying them.
 
 KEYS[1]  root      prefix of every key of the shard
-ARGV[1]  key       any key; it need not exist
-ARGV[2...] commands  in lower case, such as hset or xgroup|create
+ARGV[1]  key       the key to check the permissions for, which need not exist
+ARGV[2...] commands  the commands to check, in lower case, such as "hset" or "xgroup|create"
 
 Returns  {command, ...}  the denied commands; empty if the server cannot check permissions
 ]]

@@ -3,10 +3,11 @@ engine/hello: returns a namespace's schema version and shard count, which the fi
 
 KEYS[1]  root      prefix of every key of shard 0
 
-ARGV[1]  schema    version of the key space that the caller writes
-ARGV[2]  shards    how many shards the caller wants, 0 for any number (1 when new)
+ARGV[1]  schema    the version of the storage format that the caller uses
+ARGV[2]  shards    the shard count to use if the namespace is new, or 0 for the default of one shard
 
-Returns  {schema, shards, durability}  the stored values; for durability, see durability/get
+Returns  the stored settings, {schema, shards, durability}, which may differ from the arguments.
+         `durability` says whether calls wait for replicas; see durability/get.
 ]]
 local key = KEYS[1] .. 'meta'
 local known = redis.call('HMGET', key, 'schema', 'shards', 'durability')

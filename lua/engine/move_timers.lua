@@ -6,10 +6,11 @@ A clock step is a jump of Redis's clock, for example after a failover.
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  from_ms   the last known time before the step, see engine/lib/clock_steps
-ARGV[2]  step_ms   the size of the step, negative for a step back
-ARGV[3]  which     "all", or "heartbeats" to move only the leases and heartbeats that workers have
-                   written since the step, using the old time
-ARGV[4]  cursor    "" to begin, then what the last call returned; "" again at the end
+ARGV[2]  step_ms   how far the clock jumped, negative if it jumped back
+ARGV[3]  which     "all" to move all affected timers. "heartbeats" moves only workers' leases and
+                   heartbeats, which workers may keep writing with the old time just after a jump.
+ARGV[4]  cursor    "" for the first call, then the cursor that the previous call returned. Repeat
+                   until the returned cursor is "".
 
 Returns  {cursor}
 
@@ -62,6 +63,7 @@ local function moved_timer(at_ms, member)
   if kind == DUE.QUEUE_TIMEOUT or kind == DUE.TOTAL_TIMEOUT or kind == DUE.WAIT_TIMEOUT then
     return nil
   end
+  -- A member without a lowercase prefix is a task ID, and stands for that task's delay or retry.
   if kind ~= '' then return moved_time(at_ms) end
   local task = load_record(member)
   spend_work(task and #task.text / WORK.BYTES_PER_UNIT or 0)

@@ -3,13 +3,14 @@ engine/tick: runs the periodic checks of a worker or a supervisor in one request
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1...] checks  for each check, the number of its arguments and then those arguments. The first
-                   names a read-only Redis command, or one of the scripts embedded below
+ARGV[1...] checks  any number of checks. Each consists of a count, followed by that many values: the
+                   name of a read-only Redis command or an embedded script, and its arguments. An
+                   example is 2, "GET", <key>.
 
-Returns  {durability, {reply}, ...}
-         durability  the namespace's setting, see durability/get; false if there is none
-         reply     each check's reply, omitted if the check failed; send the check alone to
-                   get its error
+Returns  {durability, result, ...}
+         durability  the namespace's durability setting (see durability/get), or false if unset
+         result      {reply} for each check that succeeded, or {} for one that failed. Run a failed
+                     check on its own to see its error.
 
 Do not embed a script that changes tasks, since it may need a call's whole work budget. Do not embed
 a script that takes a nonce or the number of shards either.

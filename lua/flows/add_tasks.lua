@@ -1,44 +1,48 @@
 --[[
-flows/add_tasks: adds tasks and edges to a running flow, from one of its tasks or from outside.
+flows/add_tasks: adds tasks and edges to a running flow.
+
+The caller is one of the flow's tasks, or a client. The script also creates tasks that have
+`depends_on` but belong to no flow.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  flow      the flow ID; "" for tasks with depends_on, which have no flow
-ARGV[2]  member    "id|fence": the claim of the calling task, or "" for a client. For ctx.spawn, a
-                   request as in tasks/lib/spawn; the script may then also reply like tasks/spawn
-ARGV[3]  on_full   as in tasks/enqueue; always "force" for the nodes of a flow. Read-only mode does
-                   not reject a call from a running task
-ARGV[4]  reply_to  "" or the reply list to notify when each new task ends, see
-                   tasks/notify_on_completion
-ARGV[5]  staged    normally "". If the tasks are too many for one call, the ID under which
-                   flows/stage_page has stored them beforehand
-ARGV[6]  graph     JSON as in flows/stage_page, or "" with `staged`
-ARGV[7]  succeeded  concatenated IDs of parents on other shards known to have succeeded
-ARGV[8...] lists   each begins with the number of its items:
-         nodes     see flows/lib/add_flow_tasks; their specs hold no edges
-         pending   the nodes' edge counters, see flows/lib/add_flow_tasks
-         edges     each: parent, child, <on><policy>, n; see flows/lib/edge_rules. If the
-                   child exists already, n is EDGE_MARK.EXISTING
-         joins     only with `staged`, each: an existing child, and how many staged edges lead to it
-         parents   only with `staged`, each: an existing parent, and how many staged edges leave it
+ARGV[1]  flow      the flow ID, or "" for tasks that belong to no flow
+ARGV[2]  member    the calling task's claim, as "<task ID>|<fencing token>", or "" for a client.
+                   ctx.spawn passes a spawn request instead (see tasks/lib/spawn), and may also get
+                   the replies of tasks/spawn.
+ARGV[3]  on_full   what to do if a queue is full, as in tasks/enqueue. Flows always pass "force".
+ARGV[4]  reply_to  the reply list to notify when each new task ends, or "" to notify nobody
+ARGV[5]  staged    normally "". If there are too many tasks for one call, upload them with
+                   flows/stage_page first, and pass the ID of that upload.
+ARGV[6]  graph     the new part of the graph as JSON (see flows/stage_page), or "" with `staged`
+ARGV[7]  succeeded  the concatenated IDs of parents on other shards that are known to have succeeded
+ARGV[8...] lists   the following lists, each preceded by its number of items:
+         nodes     the new tasks, without edges in their specs; see flows/lib/add_flow_tasks
+         pending   how many parents the new tasks wait for; see flows/lib/add_flow_tasks
+         edges     four values per edge: the parent, the child, <on><policy> and n (see
+                   flows/lib/edge_rules). If the child already exists, n is EDGE_MARK.EXISTING.
+         joins     pairs of an existing child and the number of uploaded edges that lead to it
+         parents   pairs of an existing parent and the number of uploaded edges that leave it
 
-With `staged`, the first three lists are empty.
+With `staged`, the first three lists are empty. Without it, the last two are not read.
 
-Returns  {"ok"}    even for a repeated call: existing tasks and edges are skipped
-         {"ok", ENQUEUED.NO_ROOM}, {"full", ...}  as in tasks/enqueue: nothing was changed
-         {"missing"}  there is no such flow
-         {"ended", state}  the flow is not running, or is being cancelled: nothing was changed
-         {"gap"}      nothing is staged under that id any more: nothing was changed
-         {"stale"}    the claim is no longer held: nothing was changed
-         {"different", id}  that id was enqueued with another name or other arguments, see
-                            tasks/lib/given_id
-         {"unknown", id}  there is no such parent, or child: nothing was changed
-         {"late", id, state}  that child no longer waits, or is a fallback: nothing was changed
-         an error STOPPED <who and why>: the fleet is read-only, nothing was changed
-         an error CANNOTORDER <why>: a task has an ordered key, nothing was changed
+Returns  {"ok"} on success. Existing tasks and edges are skipped, so a retry succeeds too. Any other
+         reply means that nothing was added:
+         {"ok", ENQUEUED.NO_ROOM}  a queue is full; see tasks/enqueue
+         {"full", ...}             a queue is full; see tasks/enqueue
+         {"missing"}               there is no such flow
+         {"ended", state}          the flow is not running, or is being cancelled
+         {"gap"}                   the upload named by `staged` is gone or incomplete
+         {"stale"}                 the calling task has lost its claim
+         {"different", id}         this ID belongs to a task with another name or other arguments
+         {"unknown", id}           this parent or child does not exist
+         {"late", id, state}       this child is no longer waiting, or is a fallback
+
+A client's call fails with the error STOPPED <who and why> if the fleet is read-only. Any call fails
+with CANNOTORDER <why> if a new task uses an ordered limit.
 
 An edge from an ended parent is resolved immediately. The parent of a new task may be on another
-shard, see shards/lib/remote_waits; if it does not exist, it counts as cancelled.
+shard (see shards/lib/remote_waits). If such a parent does not exist, it counts as cancelled.
 
 Only a dynamic map adds edges into existing tasks, which must still be waiting. The map's new tasks
 have no parents, so an addition cannot close a cycle, and this script does not search for one.
@@ -55,7 +59,8 @@ local reply_to = ARG.reply_to
 local staged = ARG.staged
 local flow_key = KEYS[1] .. 'flow:' .. flow
 local is_spawn = string.find(ARG.member, ' ', 1, true) ~= nil
-local existing = {} -- id -> the record of an existing task, or false if this shard has none
+-- Caches task records by ID. The value is false if the task is not on this shard.
+local existing = {}
 local is_new = {} -- the set of the ids that this call adds
 -- True if the calling task adds tasks while a flow retry is still resetting the flow's tasks (see
 -- flows/lib/retry_flow). The retry will then count and start the new tasks, so this script must
@@ -161,7 +166,8 @@ local function add_pending_edges(id, amount)
   local child = existing[id]
   local key = KEYS[1] .. 'pending-parents:' .. id
   if not has_flag(child, FLAG.HAS_PENDING_PARENTS) then
-    redis.call('HSET', key, 'of', 1, 'left', 1) -- Count the task's single original edge.
+    -- A task with only one parent has no edge counters yet, so start them at 1.
+    redis.call('HSET', key, 'of', 1, 'left', 1)
     add_flag(child, FLAG.HAS_PENDING_PARENTS)
     redis.call('SET', KEYS[1] .. 't:' .. child.id, format_record(child))
   end
@@ -169,9 +175,10 @@ local function add_pending_edges(id, amount)
   redis.call('HINCRBY', key, 'left', amount)
 end
 
--- Returns whether a task may start before all its parents have ended (the `first=` option). Such a
--- task may have a list of parents to cancel when it starts. If so, its new parents are added to
--- that list. get_ids() returns their concatenated IDs.
+-- Handles new parents of a task that starts once its first few parents are done (`first=`). If the
+-- task cancels its remaining parents when it starts, adds the new parents to those to be cancelled.
+-- get_ids() must return their concatenated IDs. Returns the task's EARLY_START mode, or false if
+-- the task waits for all its parents.
 local function add_rivals(id, get_ids)
   local key = KEYS[1] .. 'pending-parents:' .. id
   local early = redis.call('HGET', key, 'early')

@@ -7,12 +7,15 @@ ARGV[1]  flow      the flow ID
 ARGV[2]  offset    how many tasks earlier calls have processed; 0 in the first call
 ARGV[3]  limit     how many tasks to process, 1 to 1000
 ARGV[4]  reason    the reason to store in the tasks' records
-ARGV[5]  force     as in tasks/cancel_task
+ARGV[5]  force     "1" to end tasks immediately, even if they are running or have clean-up steps.
+                   Otherwise "".
 
-Returns  {"more", offset}  the call should be repeated with that offset
-         {"done", left}    finished; `left` tasks are still running until their workers stop them
-         {"ended", state}  the flow has ended, or is being retried or deleted: nothing was changed
-         {"missing"}
+Returns  one of:
+         {"more", offset}  more tasks remain, so call again with this offset
+         {"done", left}    all tasks were processed, but `left` of them have yet to stop
+         {"ended", state}  nothing was changed, because the flow has ended, or is being retried or
+                           deleted
+         {"missing"}       there is no such flow
 
 After the first call, no tasks can be added to the flow. It will end as cancelled, unless its
 callbacks have already started.

@@ -9,7 +9,8 @@ ARGV[2]  limit     how many tasks to delete, 1 to 1000
 Returns  {tasks, flows, due_in_ms}
          tasks     how many tasks were deleted
          flows     1 if this call finished deleting a flow, otherwise 0
-         due_in_ms the time until the next flow expires; 0 if one has, -1 if none will
+         due_in_ms the time until the next flow expires. It is 0 if a flow has already expired, and
+                   -1 if no flow has an expiry time.
 
 ZSET flows:ended holds the expiry times. A flow expires ttl_s after it ends or, if it was never
 started, an hour after its first page was staged.

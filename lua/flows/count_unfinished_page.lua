@@ -7,11 +7,11 @@ ARGV[1]  flow      the flow ID
 ARGV[2]  from      the cursor: "0" at first, then the previous call's `from`
 
 Returns  {token, from, open, lost}
-         token   changes whenever the flow does; only add up pages with the same token;
-                 "" if the flow is not running or is being retried
+         token   a value that changes whenever the flow changes. Add up the pages' counts only if
+                 their tokens are equal. It is "" if the flow is not running or is being retried.
          from    the cursor for the next page; "" after the last page
          open    how many tasks on this page are unfinished
-         lost    how many records are gone or cannot be read
+         lost    how many of the page's task records are missing or unreadable
 
 tasks/repair_inconsistency uses the sum to correct the flow's `left` counter.
 ]]

@@ -4,10 +4,12 @@ flows/get: returns the state of a flow, and optionally subscribes to its end.
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  flow      the flow ID
-ARGV[2]  reply_to  "" to read only; else a LIST reply-list:<name> for the caller's BLPOP: it
-                   gets "<id>\n<JSON: id, name, state>" when the flow ends
+ARGV[2]  reply_to  the name of a reply list to notify when the flow ends, or "" to only read the
+                   state. The caller waits with BLPOP on reply-list:<name>, and receives
+                   "<flow ID>\n<JSON with id, name and state>".
 
-Returns  {field, value, ...}  see flows/lib/flow_counters; empty when there is no such flow
+Returns  the flow's fields as {field, value, ...} (see flows/lib/flow_counters), or an empty list if
+         there is no such flow
 ]]
 --- @include flows/lib/flow_counters
 local REPLY_LISTS_MAX = 16

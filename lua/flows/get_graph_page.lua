@@ -4,15 +4,15 @@ flows/get_graph_page: returns a page of a flow's graph, with the states of its t
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  flow      the flow ID
-ARGV[2]  page      number of the page, from 0
+ARGV[2]  page      the page number, starting at 0
 
 Returns  {pages, graph, status, spec, outcome, ...}
-         pages     the page count
-         graph     JSON, as given to flows/stage_page
-         status    the first line of a task's record
-         spec      the second line of the record
-         outcome   the outcome in the record, such as an error; "" if the task has succeeded
-         {pages}   the page does not exist; pages is 0 if there is no such flow
+         pages     the total number of pages, or 0 if there is no such flow
+         graph     the page's nodes and edges, as the JSON that was passed to flows/stage_page
+         status    the first line of a task's record, which contains its state
+         spec      the second line of the record, which contains its queue, name and options
+         outcome   the task's stored error, or "" if it has none or has succeeded
+         If the page does not exist, the reply is just {pages}.
 
 status, spec and outcome are repeated for each task on the page, in order. All three are "" if the
 task's record is gone. They are left out if the graph is not valid JSON.

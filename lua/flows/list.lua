@@ -3,10 +3,11 @@ flows/list: returns the flows of the shard, newest first, one page per call.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  offset    flows to skip
-ARGV[2]  limit     flows to read, 1 to 500
+ARGV[1]  offset    the number of flows to skip
+ARGV[2]  limit     the maximum number of flows to read, from 1 to 500
 
-Returns  {looked_at, id, {field, value, ...}, ...}
+Returns  {looked_at, id, fields, id, fields, ...}, with an ID and fields for each flow. `fields` is
+         {field, value, ...}; see flows/lib/flow_counters.
          looked_at  how many flow IDs were read, or 0 after the last page. The count includes
                     deleted flows, which the rest of the reply omits
 ]]

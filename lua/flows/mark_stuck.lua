@@ -5,8 +5,8 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  epoch     the leader's epoch; "" if the caller is not the leader
 ARGV[2]  flow      the flow ID
-ARGV[3]  moved     when the flow last changed, as the caller read it: its score in flows:open
-ARGV[4]  sign      a fingerprint of the reason
+ARGV[3]  moved     the time of the flow's last progress, as the caller read it from ZSET flows:open
+ARGV[4]  sign      a fingerprint of the reason, used to avoid reporting the same reason twice
 ARGV[5]  words     the human-readable reason, on one line
 
 Returns  1 if the event "flow-stuck" was written

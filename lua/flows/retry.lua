@@ -4,17 +4,18 @@ flows/retry: retries a flow's unsuccessful tasks, one page per call.
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  flow      the flow ID
-ARGV[2]  nonce     new for each retry, the same for all its calls
+ARGV[2]  nonce     a unique ID for this retry of the flow. Pass the same value for every page.
 ARGV[3]  limit     how many tasks to process, 1 to 1000
 ARGV[4]  needs     the queue room that the flow needs, see flows/lib/admit_flow
 
-Returns  {"more"}    the call should be repeated
-         {"done", n} the flow is running again; n tasks have not ended
-         {"state", state}  the flow is unfinished, has succeeded, or was already retried:
-                           nothing was changed
-         {"missing"}
-         {"purged", id}  the arguments of this node were deleted: nothing was changed
-         {"no-room", queue, tasks, bytes}  see flows/lib/admit_flow: nothing was changed
+Returns  {"more"} if the caller should call again, or {"done", n} once the flow is running again
+         with n unfinished tasks. The other replies mean that nothing was changed:
+         {"state", state}                  the flow is unfinished, has succeeded, or was already
+                                           retried
+         {"missing"}                       there is no such flow
+         {"purged", id}                    this task cannot run again, because its arguments were
+                                           deleted
+         {"no-room", queue, tasks, bytes}  this queue is too full; see flows/lib/admit_flow
 
 flows/lib/retry_flow does the work. If a client stops halfway, the next call continues its retry,
 even with a different nonce. If no call comes within CALLER_MS, the timer DUE.FLOW_RETRY continues

@@ -12,9 +12,10 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  flow      the flow ID, or the staging ID of an addition
 ARGV[2]  passed    how many pages came before this one
 ARGV[3]  force     "!" to store the page even if the fleet is read-only, else ""
-ARGV[4]  into      "" or the flow that these tasks will be added to; their specs name that flow
-ARGV[5]  needs     the queue room that the flow needs, see flows/lib/admit_flow; "" after the first
-                   page, and for an addition
+ARGV[4]  into      for an addition, the ID of the running flow, which the tasks' specs must name
+                   too. For a new flow, "".
+ARGV[5]  needs     the queue room that the flow needs (see flows/lib/admit_flow). Pass "" except
+                   with the first page of a new flow.
 ARGV[6]  graph     JSON for displaying the flow:
                    {"nodes":[[id,key,name,queue,kind],...],
                    "edges":[[from,to,on,policy,condition text or null],...]}
@@ -22,15 +23,17 @@ ARGV[7...] lists   nodes, pending parents and edge lists, see flows/lib/add_flow
 
 A root task is sent as a child of the flow itself. A parent's edge list must not come in an earlier
 page than the parent. The last page must contain a node. If a child is already in the running flow,
-EDGE_MARK.EXISTING is appended to its edge. If a parent is, the mark is appended to its ID.
+EDGE_MARK.EXISTING is appended to its edge. For a parent that is already in the flow, the mark is
+appended to the parent's ID.
 
-Returns  "ok"      even if the page, or the whole flow, was already stored
-         "gap"     an earlier page is missing; it may have been deleted, because the flow was not
-                   started within an hour
-         "taken"   one of the ids is in use: nothing was changed
-         {"no-room", queue, tasks, bytes}  see flows/lib/admit_flow: nothing was changed
-         an error STOPPED <who and why>: the fleet is read-only, nothing was changed
-         an error CANNOTORDER <why>: a task has an ordered key, nothing was changed
+Returns  "ok" on success, or if the page was already stored. Otherwise nothing is stored, and the
+         reply is one of:
+         "gap"             an earlier page is missing. Pages are deleted if their flow is not
+                           started within an hour.
+         "taken"           one of the task IDs is already in use
+         {"no-room", ...}  a queue is too full; see flows/lib/admit_flow
+         Fails with the error STOPPED <who and why> if the fleet is read-only, or with CANNOTORDER
+         <why> if a task uses an ordered limit.
 
 This script checks for queue room without reserving it, so that a full queue does not fill Redis
 with staged flows. flows/start reserves the room.

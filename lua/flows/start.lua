@@ -1,5 +1,7 @@
 --[[
-flows/start: starts a flow whose pages are complete: tasks that wait for nothing become ready.
+flows/start: starts a flow after flows/stage_page has stored all of its tasks.
+
+The tasks that have no parents become ready.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -7,15 +9,16 @@ ARGV[1]  flow      the flow ID
 ARGV[2]  name      the flow's display name
 ARGV[3]  total     how many tasks the flow has
 ARGV[4]  ttl_s     how long the flow is kept after it ends
-ARGV[5]  about     JSON: description, labels, returns, callbacks
+ARGV[5]  about     a JSON object with the flow's `description`, `labels`, `returns` and `callbacks`
 ARGV[6]  force     "!" to start the flow even if the fleet is read-only, else ""
-ARGV[7]  needs     see flows/lib/admit_flow
+ARGV[7]  needs     the queue room that the flow needs; see flows/lib/admit_flow
 
-Returns  "ok"      even if an earlier call started the flow
-         "missing" there is no such flow; it may have been deleted
-         "gap"     the number of staged tasks differs from `total`
-         {"no-room", queue, tasks, bytes}  see flows/lib/admit_flow: nothing was changed
-         an error STOPPED <who and why>: the fleet is read-only, nothing was changed
+Returns  "ok" on success, or if the flow was already started. Otherwise nothing is changed, and the
+         reply is one of:
+         "missing"         there is no such flow; it may have been deleted
+         "gap"             the number of stored tasks differs from `total`
+         {"no-room", ...}  a queue is too full; see flows/lib/admit_flow
+         Fails with the error STOPPED <who and why> if the fleet is read-only.
 ]]
 --- @once
 --- @include lib/layout

@@ -1,5 +1,6 @@
 --[[
-history/add_deploy: records a deploy if a worker has loaded a new release; shard 0 only.
+history/add_deploy: records a deploy if a worker has loaded a new release.
+Call it only on shard 0.
 
 KEYS[1]  root      prefix of every key of the shard
 

@@ -4,18 +4,21 @@ history/get: finds a task's latest history entry and its earlier runs.
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  id        the task ID
-ARGV[2]  cursor    "" to begin, then what the last call returned; "" again at the end
+ARGV[2]  cursor    "" for the first call, then the cursor that the previous call returned. Repeat
+                   until the returned cursor is "".
 
 Returns  {cursor, summary, earlier_runs}
          summary       the task's history line without the IDs (see history/lib/writer); false if
                        the task has not ended, or is not on the pages that this call read
-         earlier_runs  see history/lib/runs; false if there are none
+         earlier_runs  the timings and errors of the task's earlier runs (see history/lib/runs), or
+                       false if none are stored
 
 The history is searched page by page; see history/lib/pages. It has no index by task ID, because
 updating one would cost more than writing the history itself.
 ]]
 --- @include history/lib/pages
 --- @include tasks/lib/record
+-- Unlike GET, MGET does not fail on a key of the wrong type.
 local earlier_runs = redis.call('MGET', KEYS[1] .. 'earlier-runs:' .. ARG.id)[1]
 local since_ms = history_start_ms()
 local until_ms = 2 ^ 53

@@ -3,17 +3,21 @@ history/list: finds the succeeded and cancelled tasks that match a filter, newes
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  states    STATE.SUCCEEDED, STATE.CANCELLED, or both letters
-ARGV[2]  position  from an earlier reply; "" to begin
+ARGV[1]  states    which tasks to list: STATE.SUCCEEDED, STATE.CANCELLED, or both letters together
+ARGV[2]  position  "" for the first page, then the position that the previous call returned
 ARGV[3]  want      the maximum number of tasks to return
-ARGV[4]  queue     "" for all
-ARGV[5]  name      "" for all
-ARGV[6]  tenant    "" for all
+ARGV[4]  queue     the queue to filter by, or "" for any queue
+ARGV[5]  name      the task name to filter by, or "" for any name
+ARGV[6]  tenant    the tenant to filter by, or "" for any tenant
 ARGV[7]  since_ms  only tasks that ended at this time or later
 ARGV[8]  until_ms  only tasks that ended before this time
 
-Returns  {scanned, position, last_ms, row, ...}, as tasks/list_tasks does
-         row       "<id> <ended_ms> <name>\n<position after it>\n<history line without IDs>"
+Returns  {scanned, position, last_ms, row, ...}
+         scanned   how many history entries were examined
+         position  where the next call should resume, or "" if the search is complete
+         last_ms   the end time of the oldest entry that the search has reached
+         row       one matching task, as three lines: "<id> <ended_ms> <name>", the position at
+                   which to resume after this task, and its history line without the task IDs
 
 A position is "<page number>[ <offset>]". The search resumes backwards from that offset.
 ]]

@@ -6,6 +6,7 @@ KEYS[1]  root      prefix of every key of the shard
 Returns  the number of deleted pages; call again until it is 0
 ]]
 --- @include history/lib/maintain
--- This no-op write lets the script keep writing when Redis is at maxmemory.
+-- This script must work at maxmemory. Redis checks its memory limit only on a script's first write,
+-- so begin with a write that needs no memory.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 return maintain_history()

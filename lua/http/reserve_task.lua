@@ -5,15 +5,14 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  key       a digest of the caller and its Idempotency-Key
 ARGV[2]  request   a digest of the task's name, arguments and options
-ARGV[3]  id        a task id, of any shard
-ARGV[4]  kind      "new": the server is going to enqueue a task with this id
-                   "final": the enqueue returned this id, which may belong to an existing task with
-                   the same unique key
-                   "read": store nothing; `id` is ignored
+ARGV[3]  id        the task ID to store, which may belong to any shard
+ARGV[4]  kind      "new" before the server enqueues a task with this ID. "final" after the enqueue
+                   has returned this ID, which may be that of an existing task with the same unique
+                   key. "read" only looks the key up, and ignores `id`.
 ARGV[5]  keep_ms   for how long the key is remembered
 
-Returns  "<request> <id> <kind>" as stored by the first call; a "final" call replaces a "new" entry
-         nil  for "read", if the key is not known
+Returns  the key's record, "<request> <id> <kind>", or nil if a "read" finds none. The first stored
+         record is kept, except that "final" replaces "new" for the same request.
 
 The HTTP server may crash between storing a "new" ID and enqueuing the task. So a repeated request
 enqueues the task again with the stored ID, which has no effect if the task already exists.

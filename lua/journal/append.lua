@@ -3,14 +3,15 @@ journal/append: adds entries to the journal of a running task, and records the r
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  member    "id|fence": the claim; entries from a stale claim are rejected
-ARGV[2]  write     the label of this write, see journal/lib/writes
-ARGV[3...] entries at most 500 entries, about 256 KiB in total; see journal/lib/entries
+ARGV[1]  member    the run's claim, as "<task ID>|<fencing token>"
+ARGV[2]  write     the write's serial number and the run's spending; see journal/lib/writes
+ARGV[3...] entries the entries to add: up to 500, and about 256 KiB in total; see
+                   journal/lib/entries
 
-Returns  {status, {cap, spent}, ...}
-         status      1 stored, now or by an earlier call; 0 the claim is no longer held;
-                     -1 an earlier write of the run is missing
-         cap, spent  of each budget that the label names, as limits/update_budget returns them
+Returns  {1, {cap, spent}, ...} on success, or if the entries were already stored. Each pair
+         describes one of the budgets named in `write`, as in limits/update_budget. Otherwise:
+         {0}       the run has lost its claim
+         {-1}      Redis has lost one of the run's earlier writes
 
 The script works even if Redis is out of memory, so that results of expensive steps are not lost.
 ]]

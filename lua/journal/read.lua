@@ -3,12 +3,12 @@ journal/read: returns a page of a task's journal.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  id        the task
-ARGV[2]  skip      how many entries the earlier pages had
+ARGV[1]  id        the task ID
+ARGV[2]  skip      the number of entries to skip, because earlier calls have returned them
 
-Returns  {more, lines}  more: 1 when there is another page
-                        lines: the entries, joined with newlines; "?" stands for a missing one
-         {}             there is no such task
+Returns  {more, lines}, or {} if there is no such task
+         more      1 if another page follows, otherwise 0
+         lines     the entries, joined with newlines. A missing entry appears as "?".
 
 A page ends after 1,000 entries, or when it has 256 KiB.
 ]]

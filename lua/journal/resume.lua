@@ -1,12 +1,16 @@
 --[[
 journal/resume: resumes a held task, even though the code does not match its journal.
 
+A task is held when its handler's calls no longer match its journal, usually after a deploy. `coordq
+resume` uses this script to let the task continue with the new code.
+
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  id        the task
+ARGV[1]  id        the task ID
 ARGV[2]  version   the task's expected version
-ARGV[3]  entry     the "pass-over" entry, which lists the calls that later runs may skip
-ARGV[4]  by        who resumed the task, for the event
+ARGV[3]  entry     the "pass-over" entry to append to the journal. It lists the recorded calls that
+                   later runs may skip.
+ARGV[4]  by        who resumed the task, which is recorded in the event
 
 Returns  1  the task was resumed, now or by an earlier call
          0  the task is not held, has another version, or is running: nothing was changed

@@ -3,22 +3,26 @@ journal/rewind: requeues an ended or held task, so that it runs again from one o
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  id        the task
-ARGV[2]  versions  a JSON object with the expected version of the task, and of at most 250 other
-                   tasks that could use its outcome
-ARGV[3]  from      the number of the step's entry in the journal
-ARGV[4]  entry     the "rewind" entry, which tells later runs which entries to ignore
-ARGV[5]  dropped   at most 250 space-separated IDs of children that their flow must ignore
-ARGV[6]  needed    in the same format, the tasks whose records this task must keep alive again,
-                   since it released them when it succeeded
+ARGV[1]  id        the task ID
+ARGV[2]  versions  a JSON object that maps task IDs to their expected versions. It covers this task,
+                   and up to 250 tasks that could use its outcome.
+ARGV[3]  from      the position in the journal of the first step to run again
+ARGV[4]  entry     the "rewind" entry to append to the journal, which tells later runs what to
+                   ignore
+ARGV[5]  dropped   the space-separated IDs of up to 250 child tasks that the rewind discards. Their
+                   flow will ignore their failure.
+ARGV[6]  needed    the space-separated IDs of tasks whose records must be kept for this task again.
+                   The task stopped retaining those records when it succeeded.
 ARGV[7]  changes   the task options to change, see tasks/lib/requeue_task
-ARGV[8]  on_full   as in tasks/requeue_tasks
+ARGV[8]  on_full   what to do if the queue is full, as in tasks/requeue_tasks
 
-Returns  "ok"         the task was rewound, now or by an earlier call
-         "ok <flow>"  for a node whose flow does not resume immediately, see tasks/requeue_tasks
-         "changed"    one of the versions differs, or the outcome was used: nothing was changed
-         "missing"
-         or an ENQUEUED status, as in tasks/requeue_tasks: nothing was changed
+Returns  one of:
+         "ok"         the task was rewound, now or by an earlier call
+         "ok <flow>"  the task was rewound, but its flow does not resume immediately; see
+                      tasks/requeue_tasks
+         "changed"    a task has changed or the outcome has been used, so nothing was done
+         "missing"    the task, or data that it needs, is gone
+         If the queue rejects the task, returns an ENQUEUED status as tasks/requeue_tasks does.
 
 The caller has checked that nothing has used the outcome, and has cancelled the dropped children.
 The script cancels the task's open waits, and deletes any answers that were stored for them.

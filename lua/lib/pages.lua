@@ -1,8 +1,8 @@
 --[[
 lib/pages: reads large keys over several calls, each limited by the work budget of lib/work.
 
-A cursor is "" at the start and at the end. Use scan_members for a SET, HASH or ZSET, and
-read_entries for a STREAM.
+A client passes the cursor "" in its first call, and then each returned cursor, until the script
+returns "" again. Use scan_members for a SET, HASH or ZSET, and read_entries for a STREAM.
 ]]
 --- @include lib/work
 -- Decodes a cursor, which is JSON, into the state table for scan_members.

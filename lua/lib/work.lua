@@ -1,8 +1,9 @@
 --[[
 lib/work: tracks a call's remaining work budget, so that no call blocks Redis for long.
 
-The unit is one command with the Lua around it, which takes 3 to 6 microseconds. The constants in
-WORK (coordq/engine/codes.py) give the cost of copying bytes and of changing a task's state.
+One unit of work is about one Redis command plus the surrounding Lua code, or 3 to 6 microseconds.
+The constants in WORK (coordq/engine/codes.py) give the cost of copying bytes and of changing a
+task's state.
 
 Other files read `work_left`, and change it only with the functions below. When it is 0 or less,
 they leave the rest to a later call, through a cursor or a member of ZSET due.

@@ -1,23 +1,31 @@
 --[[
-limits/end_step: releases a step's ticket or permit, and records its cost; shard 0 only.
+limits/end_step: releases the limits of a step that has ended or has stopped waiting.
+Call it only on shard 0.
+
+The script also records what the step really cost. It can pause a limiter too, for example after an
+external API has rejected the step's request.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  ticket    the ticket of a step that stops waiting, or ""; see limits/lib/step_limits
-ARGV[2]  permit    the attempt's permit name, whether or not it was granted
+ARGV[1]  ticket    the ID under which the step was waiting for a limit, or "" if there is no wait to
+                   cancel; see limits/lib/step_limits
+ARGV[2]  permit    the name under which this attempt requested its permit, even if it was never
+                   granted
 ARGV[3]  fence     the fencing token of the task's claim
 ARGV[4]  queue     the task's queue
-ARGV[5]  spent     JSON: limiter -> actual cost, which replaces the reserved units
-ARGV[6]  paused    a limiter to pause on all shards, or ""
+ARGV[5]  spent     a JSON object that maps each limiter to the step's actual cost. This cost
+                   replaces the estimate that was reserved.
+ARGV[6]  paused    the name of a limiter to pause on all shards, or "" to pause none
 ARGV[7]  pause_ms  the length of the pause
 
-Returns  1
+Returns  always 1
 
 Repeating the call is safe: the cost is recorded once, and the pause only ends slightly later.
 ]]
 --- @include tasks/lib/finalize_task
 --- @include tasks/lib/promote
--- This no-op write lets the script keep writing when Redis is at maxmemory.
+-- This script must work at maxmemory. Redis checks its memory limit only on a script's first write,
+-- so begin with a write that needs no memory.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local limits = get_limits()
 local spent = cjson.decode(ARG.spent)

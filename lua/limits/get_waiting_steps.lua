@@ -1,12 +1,14 @@
 --[[
-limits/get_waiting_steps: returns up to five steps of a task that wait for a limit; shard 0 only.
+limits/get_waiting_steps: returns up to five of a task's steps that are waiting for a limit.
+Call it only on shard 0.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  id        the task ID, from any shard
 
-Returns  {{key, position, ...}, ...}  the step's key, how many steps are before it, and the fields
-         of its limit as limits/get returns them
+Returns  one row per step: {key, position, ...}. `key` identifies the step within its task, and
+         `position` is the number of steps ahead of it. The remaining values describe the limiter,
+         like a row of limits/get.
 ]]
 --- @include limits/lib/limit_state
 local limits = get_limits()

@@ -4,18 +4,20 @@ limits/order_tasks: puts a limit's existing tasks in sequence after the limit be
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  name      the limit name
-ARGV[2]  mode      "give" adds the tasks; "check" is a dry run that treats the limit as ordered
+ARGV[2]  mode      "give" to add the tasks to their sequences, or "check" to only test whether they
+                   could be ordered
 ARGV[3...] ids     up to 50 task IDs; ended, already ordered and unrelated tasks are skipped
 
-Returns  {}             success
-         {id, refusal}  "check" found a task that cannot be ordered; see limits/lib/ordered_keys
+Returns  {} on success. If "check" finds a task that cannot be ordered, returns {task ID, error
+         message}.
 
 Call limits/release_waiting afterwards, because a waiting task may now be first in its sequence.
 ]]
 --- @include limits/lib/ordered_keys
 --- @include tasks/lib/record
 local is_check = ARG.mode == 'check'
--- This no-op write lets the script keep writing when Redis is at maxmemory.
+-- This script must work at maxmemory. Redis checks its memory limit only on a script's first write,
+-- so begin with a write that needs no memory.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 for at = ARG_INDEX.ids, #ARGV do
   local task = load_record(ARGV[at])

@@ -1,22 +1,23 @@
 --[[
-limits/pause: pauses a limit, or one key of it, so that no task that counts against it starts.
+limits/pause: pauses or resumes a limit, or one of its keys.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  limiter   "<limit>" or "<limit>:<key>"; the limit need not exist
-ARGV[2]  ms        the length of the pause; 0 resumes, -1 pauses indefinitely
+ARGV[2]  ms        the length of the pause. Pass -1 to pause indefinitely, or 0 to resume.
 
 Returns  the remaining pause in milliseconds, or -1 if it is indefinite
 
-Running tasks continue. An existing longer pause is not shortened, except by 0. Waiting tasks wake
-when the pause expires. After resuming a whole limit, call limits/release_waiting to wake the tasks
-that wait for its individual keys.
+No task starts under a paused limit, but running tasks continue. A new pause never shortens an
+existing one. Waiting tasks wake when the pause expires. After resuming a whole limit, call
+limits/release_waiting to wake the tasks that wait for its individual keys.
 ]]
 --- @once
 --- @include tasks/lib/finalize_task
 local limiter = ARG.limiter
 local ms = tonumber(ARG.ms)
--- This no-op write lets the script keep writing when Redis is at maxmemory.
+-- This script must work at maxmemory. Redis checks its memory limit only on a script's first write,
+-- so begin with a write that needs no memory.
 redis.call('PERSIST', KEYS[1] .. 'pauses')
 if ms == 0 then
   get_limits().resume(limiter)

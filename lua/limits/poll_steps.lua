@@ -1,5 +1,6 @@
 --[[
-limits/poll_steps: returns a process's waiting steps whose limits now have room; shard 0 only.
+limits/poll_steps: returns a process's waiting steps whose limits now have room.
+Call it only on shard 0.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -12,7 +13,8 @@ If the reply is lost, the steps ask again later on their own. The script also fi
 Claims normally do that, but a worker makes no claims while all its slots hold waiting steps.
 ]]
 --- @include lib/clock
--- This no-op write lets the script keep writing when Redis is at maxmemory.
+-- This script must work at maxmemory. Redis checks its memory limit only on a script's first write,
+-- so begin with a write that needs no memory.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 -- Include the libraries only if a timer is due, because defining their functions takes time.
 if redis.call('ZCOUNT', KEYS[1] .. 'due', '-inf', now) > 0 then

@@ -1,10 +1,11 @@
 --[[
-limits/release_waiting: wakes tasks that a changed limit no longer holds back, in pages.
+limits/release_waiting: wakes the waiting tasks that may start now that a limit has changed.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  name      the limit name
-ARGV[2]  cursor    "" to begin, then what the last call returned; "" again at the end
+ARGV[2]  cursor    "" for the first call, then the cursor that the previous call returned. Repeat
+                   until the returned cursor is "".
 
 Returns  {cursor}
 ]]
@@ -12,7 +13,8 @@ Returns  {cursor}
 --- @include lib/pages
 local name = ARG.name
 local state = read_cursor(ARG.cursor)
--- This no-op write lets the script keep writing when Redis is at maxmemory.
+-- This script must work at maxmemory. Redis checks its memory limit only on a script's first write,
+-- so begin with a write that needs no memory.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local stopped = scan_members('SSCAN', KEYS[1] .. 'limits-with-waiting', state, function(limiter)
   if limiter == name or string.sub(limiter, 1, #name + 1) == name .. ':' then

@@ -1,11 +1,14 @@
 --[[
-limits/set: sets or deletes a limit; limits/release_waiting then checks the tasks that wait for it.
+limits/set: creates, changes or deletes a limit.
+
+Call limits/release_waiting afterwards, to wake the waiting tasks that may now start.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  name      the limit name
-ARGV[2]  text      its definition, see limits/lib/limit_state; "" deletes it
-ARGV[3]  expected  the definition that the caller has read, "" for none, or "*" for any
+ARGV[2]  text      the limit's definition (see limits/lib/limit_state), or "" to delete the limit
+ARGV[3]  expected  the definition that must currently be stored. Pass "" if the limit must not exist
+                   yet, or "*" to skip the check.
 
 Returns  1 if the limit existed before, otherwise 0
          -1 if the stored definition is not `expected`; nothing was changed
@@ -15,7 +18,8 @@ tasks with limits/order_tasks. This lets a later call finish the job after an in
 ]]
 --- @once
 --- @include lib/layout
--- This no-op write lets the script keep writing when Redis is at maxmemory.
+-- This script must work at maxmemory. Redis checks its memory limit only on a script's first write,
+-- so begin with a write that needs no memory.
 redis.call('PERSIST', KEYS[1] .. 'limits')
 local stored = redis.call('HGET', KEYS[1] .. 'limits', ARG.name) or ''
 local is_repeat = stored == ARG.text

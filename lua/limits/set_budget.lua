@@ -3,10 +3,11 @@ limits/set_budget: sets the cap of a task's budget.
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  id        the task that was given the budget
+ARGV[1]  id        the ID of the task that owns the budget
 ARGV[2]  cap       the new cap, in units
 
-Returns  as limits/update_budget
+Returns  the budget's new cap and the amount spent, as the strings {cap, spent}. Returns {} if the
+         task does not exist or has no budget.
 ]]
 --- @once
 --- @include lib/reserve

@@ -1,5 +1,8 @@
 --[[
-limits/start_step: gives an attempt of a step its permit, or lets the step wait; shard 0 only.
+limits/start_step: checks a step's limits, and either lets the step start or queues it.
+Call it only on shard 0.
+
+A worker calls this script before each attempt of a step that has limits.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -11,7 +14,8 @@ ARGV[1]  request   a JSON object with these fields (limits/lib/step_limits expla
          key, cost     the step's key and its declared cost
          queue         the task's queue
          priority      the task's priority, as a digit
-         holders       see limits/lib/step_deadlock
+         holders       the task and enclosing steps that keep permits while this step waits; see
+                       limits/lib/step_deadlock
          needs         a list with one object for each limit
 
          Each object in `needs` has these fields:
@@ -21,20 +25,25 @@ ARGV[1]  request   a JSON object with these fields (limits/lib/step_limits expla
          is_of_holder  whether this limiter has admitted the task or an enclosing step
          is_reserved   whether the task has reserved its own cost from this limiter
 
-Returns  {"granted", limiter, ...}
-           The step may start. The reply lists its limiters that have no limit set.
-         {"wait", limiter, wait_ms, should_stay}
-           wait_ms is an estimate, and may be 0. should_stay is 1 if the worker should not end the
-           run during the wait.
-         {"too-large", limiter, quota}, {"only-for-tasks", limiter}, {"reserved", limiter} or
-         {"deadlock", limiter}
-           The step can never start.
+Returns  one of:
+         {"granted", limiter, ...}         The step may start. The reply lists any of its limiters
+                                           for which no limit is set.
+         {"wait", limiter, wait_ms, stay}  The step must wait. `wait_ms` is an estimate, and may be
+                                           0. `stay` is 1 if the worker should not end the run
+                                           during the wait.
+         The remaining replies mean that the step can never start:
+         {"too-large", limiter, quota}     Its cost exceeds the whole quota.
+         {"only-for-tasks", limiter}       The limit is ordered, or its policy cancels tasks.
+         {"reserved", limiter}             Its task has already reserved a cost from the same
+                                           gradually refilling quota.
+         {"deadlock", limiter}             The holders of the permits are waiting for this step.
 
 Repeating a granted request returns "granted" again, and charges nothing.
 ]]
 --- @include tasks/lib/finalize_task
 --- @include tasks/lib/promote
--- This no-op write lets the script keep writing when Redis is at maxmemory.
+-- This script must work at maxmemory. Redis checks its memory limit only on a script's first write,
+-- so begin with a write that needs no memory.
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local request = cjson.decode(ARG.request)
 local reply = get_limits().steps().start(request)

@@ -3,12 +3,13 @@ limits/update_budget: charges spending to a task's budget, and returns that budg
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  id        the task that was given the budget, as its OPTION.BUDGET
-ARGV[2]  field     "id|fence", a run of this task or of a descendant; or "" to change nothing
+ARGV[1]  id        the ID of the task that owns the budget
+ARGV[2]  field     the run that reports spending, as "<task ID>|<fencing token>". It may be a run of
+                   the owner or of a descendant. Pass "" to only read the budget.
 ARGV[3]  units     the run's total spending so far; only the increase is charged
 
-Returns  {cap, spent}  as strings
-         {}            there is no such task, or it has no budget
+Returns  the budget's cap and the amount spent, as the strings {cap, spent}. Returns {} if the task
+         does not exist or has no budget.
 
 See limits/lib/budget. The task's record, and with it the budget, is kept for as long as any of the
 task's descendants can run; see tasks/lib/spawn.

@@ -1,14 +1,16 @@
 --[[
-memory/bind_store: records the fleet's cold store, unless it has changed meanwhile; shard 0 only.
+memory/bind_store: records which external database (cold store) archives memory entries.
+Call it only on shard 0.
 
 KEYS[1]  root        prefix of every key of the shard
 
 ARGV[1]  epoch       the leader's epoch, or '' for a client
-ARGV[2]  expected    the identity that the caller has read
+ARGV[2]  expected    the recorded store identity as the caller last read it, or '' if there was
+                     none. If it has changed since, the script does nothing.
 ARGV[3]  identity    the identity of the caller's store, or 'redis' if it has none
 ARGV[4]  shown       the store's URL without credentials
 
-Returns  1 if the fleet uses this store now, else 0
+Returns  1 if the fleet now uses the caller's store, otherwise 0
 ]]
 --- @include lib/epoch
 local stale = stale_epoch_error(ARG.epoch)

@@ -1,9 +1,10 @@
 --[[
-memory/expire: removes the metadata of up to 50 expired hot entries; shard 0 only.
+memory/expire: removes the metadata of up to 50 expired memory entries.
+Call it only on shard 0.
 
 KEYS[1]  root        prefix of every key of the shard
 
-Returns  how many were removed; 50 if more may be left
+Returns  the number of entries removed. If it is 50, call again, because more may remain.
 ]]
 --- @include memory/lib/memory
 return memory.expire(50)

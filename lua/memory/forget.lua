@@ -1,5 +1,9 @@
 --[[
-memory/forget: removes an entry and its earlier versions, and leaves tombstones; shard 0 only.
+memory/forget: deletes a memory entry and all of its earlier versions.
+Call it only on shard 0.
+
+Deleted entries leave tombstones, so that copies in the cold store (the external archive) cannot
+bring them back.
 
 An entry with many versions needs several calls with the same nonce. The entry itself is removed
 last, so a caller that stops halfway leaves no unreachable versions behind.
@@ -10,8 +14,10 @@ ARGV[1]  nonce       a unique ID that makes this call idempotent
 ARGV[2]  id          the entry ID
 
 Returns  {found, since_us}
-         found       1 if Redis knew the entry, else 0; -1: call again
-         since_us    a lower bound on the versions of the tombstones written with this nonce
+         found       1 if the entry existed, 0 if it did not, or -1 if the caller must call again to
+                     finish
+         since_us    a time in microseconds before the deletion began. All of its tombstones have a
+                     higher score in ZSET memory:forgotten.
 ]]
 --- @include memory/lib/memory
 local ERASE_MAX = 20

@@ -1,5 +1,6 @@
 --[[
-memory/import: stores an exported entry with its times, counters and successor; shard 0 only.
+memory/import: stores an exported entry with its times, counters and successor.
+Call it only on shard 0.
 
 An entry's successor is the newer entry that supersedes it.
 
@@ -18,7 +19,9 @@ ARGV[6]  expires_ms  the expiry time, or 0 for none
 ARGV[7]  superseded_by  the successor's ID, or ''; ignored if that entry does not exist
 ARGV[8...] addition  the 13 arguments of memory/add
 
-Returns  what memory/add returns; or {'expired'}, or {'known', tier}: nothing was stored
+Returns  the reply of memory/add, or one of these if the entry was not stored:
+         {'expired'}      the entry has already expired
+         {'known', tier}  the entry already exists in this tier
 ]]
 --- @include memory/lib/memory_add
 local addition = read_addition(ARGV, ARG_INDEX.addition)

@@ -1,11 +1,13 @@
 --[[
-memory/list_states: returns a page of the entries whose text is in Redis, by id; shard 0 only.
+memory/list_states: lists the memory entries whose content is in Redis, in order of ID.
+Call it only on shard 0.
 
 KEYS[1]  root        prefix of every key of the shard
 
-ARGV[1]  after       the last ID of the previous page, or ''
+ARGV[1]  after       the last ID of the previous page, or '' for the first page
 
-Returns  {{id, state, bytes}, ...}; none after the last page
+Returns  up to 250 rows {id, state, bytes}, or an empty list after the last page. `state` is the
+         entry's metadata (see memory/lib/memory), and `bytes` is the size of its body and vector.
 ]]
 local PAGE = 250
 local root = KEYS[1] .. 'memory:'

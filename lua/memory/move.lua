@@ -1,18 +1,24 @@
 --[[
-memory/move: removes entries or tombstones from Redis, unless they have changed; shard 0 only.
+memory/move: archives or deletes memory entries, or deletes their tombstones.
+Call it only on shard 0.
+
+An entry is skipped if it has changed since the caller read it. memory/lib/memory explains the tiers
+and the cold store.
 
 KEYS[1]  root        prefix of every key of the shard
 
 ARGV[1]  epoch       the leader's epoch, or '' for a client
-ARGV[2]  identity    the caller's cold store; nothing happens if the fleet uses another
+ARGV[2]  identity    the identity of the caller's cold store. The script does nothing if the fleet
+                     uses a different store.
 ARGV[3]  action      'archive': makes an entry cold, after the caller has copied it to the cold
                      store. Without a cold store (identity 'redis'), its body stays in Redis
                      'drop': deletes an entry that is evicted, or has a tombstone in the cold store
                      'purge': deletes a tombstone that was copied to the cold store
                      'review': removes an entry that the leader has reviewed from memory:review
-ARGV[4...] entries   the ID, version and use count of each entry; at most 50
+ARGV[4...] entries   three values for each of up to 50 entries: the ID, version and use count that
+                     the caller has read
 
-Returns  how many were changed
+Returns  the number of entries to which the action was applied
 ]]
 --- @include lib/epoch
 --- @include memory/lib/memory

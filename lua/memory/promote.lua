@@ -1,14 +1,15 @@
 --[[
-memory/promote: makes a cold entry warm, unless it has changed since it was read; shard 0 only.
+memory/promote: moves an archived (cold) memory entry back into Redis's warm tier.
+Call it only on shard 0.
 
 KEYS[1]  root        prefix of every key of the shard
 
 ARGV[1]  epoch       the leader's epoch
 ARGV[2]  id          the entry ID
-ARGV[3]  version     the version that the caller has read
+ARGV[3]  version     the entry's version as the caller read it, to detect concurrent changes
 ARGV[4]  body        the entry's content, data and author, as JSON
-ARGV[5]  embedder    the embedder's name, or ''
-ARGV[6]  vector      the packed vectors, or ''
+ARGV[5]  embedder    the name of the embedder that computed `vector`, or '' if there is no vector
+ARGV[6]  vector      the entry's packed embedding vectors, or '' if it has none
 
 Returns  1 if the entry was promoted; 0 if it has changed or would exceed memory.limit()
 ]]

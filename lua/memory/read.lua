@@ -1,11 +1,14 @@
 --[[
-memory/read: returns entries by id, until the reply has 256 KiB; shard 0 only.
+memory/read: returns the memory entries with the given IDs.
+Call it only on shard 0.
 
 KEYS[1]  root        prefix of every key of the shard
 
 ARGV[1...] ids       at most 50 entry IDs
 
-Returns  {{id, state, body, vector, embedder}, ...} for the first ids, see memory/lib/memory
+Returns  one row {id, state, body, vector, embedder} per ID, in order; see memory/lib/memory. A
+         value that is not in Redis is ''. The reply stops once it reaches 256 KiB, so the caller
+         may have to ask again for the remaining IDs.
 ]]
 --- @include memory/lib/memory
 local rows = {}

@@ -1,5 +1,6 @@
 --[[
-memory/read_changes: returns the ids of the entries that changed after a cursor; shard 0 only.
+memory/read_changes: returns the ids of the entries that changed after a cursor.
+Call it only on shard 0.
 
 A cursor identifies the last change that the caller has read, by stream ID, entry ID and time. That
 change may since have been trimmed from the stream, or lost in a failover. The caller must then find
@@ -10,7 +11,7 @@ because it makes the entry's earlier version current again.
 
 KEYS[1]  root        prefix of every key of the shard
 
-ARGV[1]  cursor      the cursor that the last call returned, or ''
+ARGV[1]  cursor      the cursor that the previous call returned, or '' in the first call
 
 Returns  {status, cursor, ids}
          status      'done' if there are no further changes

@@ -1,13 +1,17 @@
 --[[
-memory/restore: restores the states of cold store entries that Redis has lost; shard 0 only.
+memory/restore: restores the metadata of archived memory entries after Redis has lost it.
+Call it only on shard 0.
+
+The leader reads the entries from the cold store (the external archive), one page per call.
 
 KEYS[1]  root        prefix of every key of the shard
 
 ARGV[1]  epoch       the leader's epoch
 ARGV[2]  deadline_ms after this time the call does nothing. A tombstone keeps a forgotten entry from
                      being restored, but a late call could arrive after the tombstone is gone
-ARGV[3]  last_id     where the next page begins; '' at the end
-ARGV[4...] entries   id and state of each, see memory/lib/memory; at most 50
+ARGV[3]  last_id     the ID after which the next page begins, which is saved so that the restore can
+                     resume. Pass '' with the last page.
+ARGV[4...] entries   the ID and encoded metadata of each of up to 50 entries; see memory/lib/memory
 
 Returns  how many were restored
 ]]
@@ -24,7 +28,8 @@ for at = ARG_INDEX.entries, #ARGV, 2 do
     local state = memory.read(id)
     if state then
       restored = restored + 1
-      state.counted = nil -- so that memory.write adds the entry to the counters
+      -- The restored entry is not in the counters yet. Clearing this makes memory.write add it.
+      state.counted = nil
       memory.write(id, state)
     else
       redis.call('HDEL', known, id)

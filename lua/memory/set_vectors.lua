@@ -1,10 +1,11 @@
 --[[
-memory/set_vectors: stores the vectors of entries that are still in Redis; shard 0 only.
+memory/set_vectors: stores embedding vectors for memory entries whose content is in Redis.
+Call it only on shard 0.
 
 KEYS[1]  root        prefix of every key of the shard
 
 ARGV[1]  embedder    the embedder's name
-ARGV[2...] vectors   id and vector of each entry; at most 50
+ARGV[2...] vectors   the ID and the packed vector of each of up to 50 entries
 
 Returns  0 on success. If the vectors would exceed the memory limit, stores nothing and returns that
          limit in bytes

@@ -1,5 +1,6 @@
 --[[
-memory/tier_status: returns the fleet's cold store, and how full the warm tier is; shard 0 only.
+memory/tier_status: returns the fleet's cold store, and how full the warm tier is.
+Call it only on shard 0.
 
 KEYS[1]  root        prefix of every key of the shard
 

@@ -1,18 +1,24 @@
 --[[
-memory/use: confirms which results of a search are still valid, and counts their use; shard 0 only.
+memory/use: filters out stale search results, and counts the remaining ones as used.
+Call it only on shard 0.
 
-Client indexes and the cold store can be stale, so this script decides which entries are forgotten,
-superseded or expired.
+A client searches the agents' memory in its local index, or in the cold store (the external
+archive). Both can be out of date. So the client passes its results to this script, which drops the
+entries that have since been forgotten, been replaced or expired.
 
 KEYS[1]  root        prefix of every key of the shard
 
-ARGV[1]  nonce       a unique ID for this call; '' counts no use and writes nothing
-ARGV[2]  limit       the maximum number of results to confirm
-ARGV[3]  superseded  1 confirms superseded entries too, else 0
-ARGV[4]  tiers       the space-separated tiers in which a valid entry may be
-ARGV[5...] results   id, version and tier of each result, best first; at most 50
+ARGV[1]  nonce       a unique ID for this call, so that a retry counts nothing twice. Pass '' to
+                     check the results without counting them as used.
+ARGV[2]  limit       the maximum number of results to return
+ARGV[3]  superseded  1 to include entries that a newer entry has replaced, or 0 to leave them out
+ARGV[4]  tiers       the storage tiers to include, separated by spaces, such as "hot warm"
+ARGV[5...] results   up to 50 search results, best first. Each is three values: the entry's ID,
+                     version and tier.
 
-Returns  {{id, state}, ...}; the state is '' for a cold entry that Redis has lost
+Returns  the results that are still valid, in their original order, as {{id, state}, ...}. `state`
+         is the entry's current metadata (see memory/lib/memory). It is '' if the entry was found in
+         the cold store, but Redis has lost its metadata.
 ]]
 --- @include memory/lib/memory
 local nonce = ARG.nonce

@@ -1,5 +1,6 @@
 --[[
-agents/lib/agents: reads and writes the registry of agents; shard 0 only.
+agents/lib/agents: reads and writes the registry of agents.
+Its keys exist only on shard 0.
 
 HASH agents holds a record for each known agent:
 
@@ -31,7 +32,8 @@ coordq/fleet/agents/calls.py parses agent records by position.
 local AGENTS_MAX = 10000
 local new_revision = nil
 
--- Returns the revision of this call. All changes of one call share it.
+-- Advances the registry's revision number and returns it. The number advances only once per script
+-- call, so all changes in one call share a revision.
 local function next_revision()
   local key = KEYS[1] .. 'agents:revision'
   if not new_revision then
@@ -84,8 +86,8 @@ local function new_agent(name)
   return { version = 0, override = redis.call('HGET', KEYS[1] .. 'agent-overrides', name) or '{}' }
 end
 
--- Stores a profile and an AGENT_KIND. `agent` is nil for a new agent. Returns the agent, and
--- whether it has changed.
+-- Stores an agent's profile and its AGENT_KIND. `agent` is the existing record, or nil for a new
+-- agent. Returns the updated record, and whether anything changed.
 local function set_profile(name, agent, profile, kind, who)
   if agent and agent.profile == profile and agent.kind == kind then return agent, false end
   local is_known = agent ~= nil
@@ -116,7 +118,9 @@ local function has_room_for(names)
   return new == 0 or redis.call('HLEN', KEYS[1] .. 'agents') + new <= AGENTS_MAX
 end
 
--- Returns each <second> of the "<first> <second>" members of a sorted set. `limit` is optional.
+-- Looks up `first` in a sorted set of "<first> <second>" pairs, and returns the second parts. For
+-- example, in ZSET worker-agents it returns the agents of a worker. `limit` optionally caps their
+-- number.
 local function paired_with(key, first, limit)
   -- This range covers all members that start with "<first> ", because '!' follows ' ' in ASCII.
   local from = '[' .. first .. ' '
@@ -154,7 +158,8 @@ local function has_external_heartbeat(name)
 end
 
 local function is_online(name)
-  local first = paired_with(KEYS[1] .. 'agent-workers', name, 1)[1] -- Usually this worker is alive.
+  -- Try one of the agent's workers before counting them all, because it is usually alive.
+  local first = paired_with(KEYS[1] .. 'agent-workers', name, 1)[1]
   if not first then return has_external_heartbeat(name) end
   return is_alive(first) or has_external_heartbeat(name) or count_hosts(name) > 0
 end

@@ -8,9 +8,9 @@ form " <task name>=<better worker>,... ...", and is empty if no other worker is 
 has waited for the head start, any worker may claim it, so tasks never starve.
 
 STRING claim-idle:<worker> exists if the worker still had a free slot after its last claim. It holds
-the queues and routes (task names with their requirements) that the worker asked for. Idle workers
-claim at least every 24 seconds. External agents write the key themselves, and their route * stands
-for any route without requirements.
+the queues and routes (task names with their requirements) that the worker asked for. The key lasts
+30 seconds, which is enough because idle workers claim at least every 24 seconds. External agents
+write the key themselves, and their route * stands for any route without requirements.
 ]]
 --- @include tasks/lib/ready_lists
 -- Returns an object that decides, during one claim call, which tasks `worker` leaves to workers
@@ -28,6 +28,7 @@ local function load_preference(worker, can_serve)
 
   local function is_idle(other, queue, list)
     if not idle[other] then
+      -- Unlike GET, MGET does not fail on a key of the wrong type.
       local text = redis.call('MGET', KEYS[1] .. 'claim-idle:' .. other)[1] or ''
       idle[other] = { string.match(text, '^([^\n]*)\n(.*)') }
     end
@@ -38,9 +39,9 @@ local function load_preference(worker, can_serve)
     return not has_requirement and string.find(served, ' * ', 1, true)
   end
 
-  -- Wakes other workers when the claiming worker leaves a task to a preferred worker. The claiming
-  -- worker may have consumed the task's only wake-up, so the preferred worker could still be
-  -- asleep. Does so only once per task, or the claiming worker would keep waking itself.
+  -- Wakes more workers after the claiming worker has skipped a task in favour of a better worker.
+  -- The task may have woken only the claiming worker, so the better worker could still be asleep.
+  -- This happens only once per task, or the claiming worker would keep waking itself.
   local function pass_on(queue, list, ready_ms)
     local key = KEYS[1]
       .. 'claim-passed:'
@@ -48,17 +49,20 @@ local function load_preference(worker, can_serve)
     if redis.call('SET', key, '', 'NX', 'PX', 20000) then wake_workers(queue, list, 8) end
   end
 
-  -- Returns whether the claiming worker should leave the first task of a ready list, for now, to an
-  -- idle worker with a better track record.
+  -- Returns true if the claiming worker should skip a ready list for now. That is the case if the
+  -- list's first task has only just become ready, and an idle worker has a better track record with
+  -- such tasks.
   function preference.leaves(queue, list)
     if left_to_others[queue .. ' ' .. list] then return true end
+    -- A ready list's name is <priority><task name>, optionally followed by "@..." or "~...".
     local task_name = string.match(list, '^.?([^@~]*)')
     local _, stop = string.find(better_workers or '', ' ' .. task_name .. '=', 1, true)
     if not stop then return false end
     local rank = tonumber(redis.call('ZSCORE', KEYS[1] .. 'ready-index:' .. queue, list))
     local ready_ms = rank - tonumber(ready_rank('', list, get_queue_settings(queue).strict))
-    -- Preferred workers get only a short head start after the task became ready. Use the absolute
-    -- value, so that a producer whose clock is far ahead cannot prolong the head start.
+    -- A task is reserved for preferred workers only for `head_start_ms` after it became ready.
+    -- `ready_ms` can lie in the future if the enqueuing client's clock is ahead. Without math.abs,
+    -- such a task would stay reserved until Redis's clock had caught up.
     if math.abs(now - ready_ms) >= head_start_ms then return false end
     for other in string.gmatch(string.match(better_workers, '^[^ ]*', stop + 1), '[^,]+') do
       if is_idle(other, queue, list) then
@@ -78,8 +82,8 @@ local function load_preference(worker, can_serve)
     if has_room then redis.call('SET', key, ' ' .. queues .. ' \n' .. served, 'PX', IDLE_MS) end
   end
 
-  -- This script must work when Redis is out of memory. Redis accepts this first write even then,
-  -- and does not reject a script's later writes.
+  -- This script must work at maxmemory. Redis checks its memory limit only on a script's first
+  -- write, so begin with a write that needs no memory.
   if better_workers then redis.call('PERSIST', KEYS[1] .. 'lease') end
   return preference
 end

@@ -32,11 +32,11 @@ local THRESHOLDS = '5 0.5 5 60000 30000 3'
 local TENTHS = 10
 local KEPT_MS = 86400000
 
--- Loads the breaker of a subject. Pass read_only if the breaker will not be changed.
+-- Loads the circuit breaker named `subject`. Set `read_only` if the caller will not change it.
 local function load_breaker(subject, read_only)
   local key = KEYS[1] .. 'breaker:' .. subject
-  -- This script must work when Redis is out of memory. Redis accepts this first write even then,
-  -- and does not reject a script's later writes.
+  -- This script must work at maxmemory. Redis checks its memory limit only on a script's first
+  -- write, so begin with a write that needs no memory.
   if not read_only then redis.call('PERSIST', key) end
   local breaker = {}
   local flat = redis.call('HGETALL', key)
@@ -87,7 +87,7 @@ local function load_breaker(subject, read_only)
     breaker.set_fields(field, breaker[field])
   end
 
-  -- Returns the number of probes in progress, and deletes probes that have timed out.
+  -- Returns the number of trial calls in progress, and forgets those that have timed out.
   function breaker.count_probes()
     local live = 0
     for field, till in pairs(breaker) do
@@ -102,7 +102,7 @@ local function load_breaker(subject, read_only)
     return live
   end
 
-  -- Changes the breaker's state, and clears the window and probes of the previous state.
+  -- Changes the breaker's state, and resets its sliding window and its trial calls.
   function breaker.change_state(state, why)
     local obsolete = { 'good', 'until' }
     for field in pairs(breaker) do

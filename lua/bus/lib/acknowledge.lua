@@ -4,8 +4,8 @@ bus/lib/acknowledge: finishes a group's deliveries by acknowledging or dead-lett
 Groups can also read the shard's `events` stream, under names that begin with LANE.EVENTS. Its
 entries are never deleted here, because others read them too.
 
-coordq/fleet/bus/model.py builds the message header in which this library searches for the reply
-address.
+This library searches message headers for a reply address, so it depends on the header format in
+coordq/fleet/bus/model.py.
 ]]
 --- @include bus/lib/channel
 --- @include bus/lib/group

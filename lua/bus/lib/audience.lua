@@ -1,8 +1,9 @@
 --[[
 bus/lib/audience: restricts a broadcast to the mailboxes of its intended recipients.
 
-The audience follows the id in a header, as "n":"+ ada bob " for only these agents, or "n":"- ada "
-for all others. A broadcast without one is for everybody.
+The recipients, called the audience, are stored in the field "n" of the JSON message header, right
+after the ID. "+ ada bob " means only ada and bob, and "- ada " means everyone except ada. A
+broadcast without this field goes to all agents.
 
 All mailboxes read the same stream, so excluded mailboxes must skip the entry. A mailbox that has
 read all earlier entries skips it at publish time. Other mailboxes skip it when they reach it.

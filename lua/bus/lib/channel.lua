@@ -80,7 +80,8 @@ local function count_offered(channel)
   return channel.published - (tonumber(skipped) or 0)
 end
 
--- Returns how much of its capacity a channel uses: at 1, it takes no more normal messages.
+-- Returns the fraction of a channel's capacity that is in use. At 1, the channel accepts no more
+-- normal-priority messages.
 local function fill_level(channel, entries)
   return math.max(
     entries / math.max(1, channel.max_entries),

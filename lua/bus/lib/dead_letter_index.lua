@@ -5,7 +5,7 @@ This keeps a constantly failing group from displacing the few dead letters of ot
 that were *shed* (dropped to make room in a full channel) belong to no group, and are evicted first.
 ]]
 --- @include lib/work
--- The library is loaded on demand, because most calls create no dead letter.
+-- Loads lib/owner_index on demand, because most calls create no dead letter.
 local function get_owner_index()
   --- @include lib/owner_index
   return owner_index

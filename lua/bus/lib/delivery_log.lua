@@ -8,7 +8,7 @@ STRING bus:delivery-log has the newest lines. At 64 KiB, its content moves to an
 bus:delivery-log:older, which keeps 64 entries. Both keys expire a day after their last change, so
 older lines always expire first. A line has these parts:
 
-  \t<message id>\t<entry>                             for each message
+  \t<message id>\t<entry>                             repeated for each message
   \t\r<what> <stream> <group>,<group>... <reason>\n   what: published, requeued, dead or dropped
 
 Messages that were published together usually have consecutive stream entries, and IDs that differ
@@ -24,7 +24,8 @@ local function log_deliveries(what, stream, groups, ids, headers, reason)
   local PAGES_MAX = '64'
   local KEPT_MS = '86400000'
   local REASON_MAX = 200
-  -- A header begins with {"i":"<message id>". The stem is that id without its last two characters.
+  -- These are positions in a message header, which begins with {"i":"<message ID>". The "stem" is
+  -- the message ID without its last two characters.
   local ID_START = 7
   local STEM_END = 26
   local ID_END = 28
@@ -35,8 +36,9 @@ local function log_deliveries(what, stream, groups, ids, headers, reason)
   local last_stem
   for i = 1, #ids do
     local stem = what == 'published' and sub(headers[i], ID_START, STEM_END)
-    -- Abbreviate a message ID that has the same stem as the previous one (see the header). That
-    -- requires consecutive entry IDs, so an entry that starts a new millisecond (-0) is excluded.
+    -- To save space, write only the last two characters of a message ID if the rest equals the
+    -- previous ID. Its entry ID is then omitted too, and readers assume the next sequence number.
+    -- That would be wrong for an entry that starts a new millisecond, whose ID ends in "-0".
     if stem and stem == last_stem and sub(ids[i], -2) ~= '-0' then
       local first_entry = parts[size]
       parts[size] = sub(headers[i], STEM_END + 1, ID_END)

@@ -29,7 +29,8 @@ local function record_dropped(group, stream, ids, entries, reason)
   log_deliveries(kept and 'dead' or 'dropped', stream, group, ids, headers, reason)
 end
 
--- Removes in-flight entries that the group holds. Returns their ids, and the fields of each.
+-- Takes up to `amount` delivered but unacknowledged entries away from a group. Returns their IDs,
+-- and a matching list of their fields.
 local function take_held(group, stream, amount)
   local key = KEYS[1] .. 'bus:s:' .. stream
   local ids = {}

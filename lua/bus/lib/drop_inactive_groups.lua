@@ -50,9 +50,9 @@ local function give_up_oldest(channel, group)
   local drops = { left = amount, reason = 'retired: its listener is gone, and the topic is full' }
   set_work_left(math.max(work_left, 1)) -- Every call must make progress.
   for lane in string.gmatch(channel.lanes, '.') do
-    -- Mark the stream as unread, so that the group's remaining messages can still be found. An
-    -- ordered group's stream is unmarked while a message is in flight, and that message may be
-    -- dropped now.
+    -- An ordered group's stream is left out of the unread index until its in-flight message is
+    -- acknowledged. That message may be dropped below, so put the stream back now. Otherwise the
+    -- remaining messages would not be delivered.
     mark_unread(group, lane .. channel.name, 1)
     drop_from_stream(group, lane .. channel.name, drops)
   end

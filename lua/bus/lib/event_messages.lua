@@ -1,10 +1,10 @@
 --[[
 bus/lib/event_messages: delivers the shard's events as messages to groups that subscribe to them.
 
-A group whose patterns begin with task, flow, fleet, ... is also a consumer group of the `events`
-stream. Writers trim that stream whether or not its entries have been read. GROUP_FIELD.LAST_EVENT
-of bus:g:<group> is the last entry that the group has read, which reveals whether unread entries
-were trimmed. The group then gets a bus.gap message.
+A group that subscribes to event topics, such as "task.*" or "flow.ended", is also a consumer group
+of the `events` stream. Writers trim that stream whether or not its entries have been read.
+GROUP_FIELD.LAST_EVENT of bus:g:<group> is the last entry that the group has read, which reveals
+whether unread entries were trimmed. The group then gets a bus.gap message.
 ]]
 --- @include bus/lib/event_topics
 --- @include bus/lib/receiver

@@ -4,7 +4,8 @@ bus/lib/event_topics: maps the shard's events to the topics that groups subscrib
 --- @include bus/lib/topic
 local SUBJECTS = { flow = true, agent = true, bus = true, session = true, worker = true }
 
--- Returns the topic of an entry: task.succeeded, flow.ended, fleet.leader-elected.
+-- Returns the topic under which an encoded event (see lib/event) is delivered, such as
+-- "task.succeeded", "flow.ended" or "fleet.leader-elected".
 local function topic_of(text)
   local kind, queue = string.match(text, '^([^ ]+) ([^ ]*)')
   if not kind then return nil end

@@ -1,8 +1,9 @@
 --[[
 bus/lib/evict_messages: makes room in a full channel by dead-lettering low-priority messages.
 
-bus/publish uses it in the mode `shed`. The oldest messages go first, but never one that a consumer
-holds. The channel must have been passed to load_groups of bus/lib/match_groups.
+bus/publish uses this library if the publisher chose `shed` as its policy for a full channel. The
+oldest messages are evicted first, except those that a consumer is handling. Call load_groups
+(bus/lib/match_groups) on the channel first.
 ]]
 --- @include bus/lib/channel
 --- @include bus/lib/dead_letter_message

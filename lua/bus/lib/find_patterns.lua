@@ -1,7 +1,11 @@
 --[[
-bus/lib/find_patterns: looks up the groups and the capacity of a channel in bus/lib/pattern_index.
+bus/lib/find_patterns: finds the consumer groups and the size limit that apply to a channel.
+
+Both can be configured with wildcard patterns, such as "orders.*". This library searches the index
+of those patterns, which bus/lib/pattern_index maintains.
 ]]
-local CAPACITY_OWNER = '#' -- Replaces the group name in the index entry of a capacity.
+-- The index has "<pattern> <group>" for a subscription, and "<pattern> #" for a size limit.
+local CAPACITY_OWNER = '#'
 local index_ranges = {} -- Caches index lookups for the duration of this call.
 
 -- Returns the members of bus:pattern-index that begin with `text`. The result is cached.
@@ -50,7 +54,7 @@ local function check_index(version)
   index_ranges = {}
 end
 
--- Returns the set of the groups that get the messages of a channel.
+-- Returns the set of consumer groups that receive a channel's messages.
 local function matching_groups(name)
   local first = string.sub(name, 1, 1)
   local matching = {}

@@ -4,12 +4,12 @@ bus/lib/group: keeps the settings, unread streams and counters of consumer group
 HASH bus:groups maps each group to these settings, separated by spaces:
   visibility_ms  how long a consumer may hold a message before it is delivered again
   deliveries     the number of deliveries after which a message becomes a dead letter
-  ordered        1 if the group gets one message of a stream at a time, or 0
-  ephemeral      1 if the group is removed soon after its last consumer has gone, or 0
+  ordered        1 if the group gets only one message per stream at a time, otherwise 0
+  ephemeral      1 if the group is removed soon after its last consumer leaves, otherwise 0
   abandon_ms     how long messages may wait without a consumer before the group is removed; 0 means
                  no limit
-  events         1 if it reads the stream of events, or 0
-  pattern ...    the topics that it subscribes to, if any
+  events         1 if the group reads coordq's event stream, otherwise 0
+  pattern ...    the topics that the group subscribes to, if any
 
 ZSET bus:unread-index:<group> lists the streams (see bus/lib/channel) that may have unread messages.
 They are sorted by priority, and streams of the same priority take turns.

@@ -1,10 +1,10 @@
 --[[
 bus/lib/group_versions: reads which versions of the code the workers of a consumer group run.
 
-HASH bus:group-versions:<group> maps each version to a text of three lines:
+HASH bus:group-versions:<group> maps each version to a string with three lines:
   1. The group settings that this version wants, see bus/lib/group.
   2. Its listeners, as JSON.
-  3. One digit for each setting that the listeners set explicitly: its position in line 1.
+  3. Which settings the listeners set explicitly. Each digit is the position of a setting in line 1.
 A subscription, which is a consumer without listeners, has only the first line.
 
 ZSET bus:group-members:<group>|<version> scores each worker by the end of its lease, in

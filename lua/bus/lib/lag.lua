@@ -1,12 +1,12 @@
 --[[
-bus/lib/lag: computes a consumer group's unfinished messages, and the age of the oldest.
+bus/lib/lag: counts a consumer group's unfinished messages (its lag), and finds the oldest.
 
-For a topic or a mailbox this is the difference of two counters, see bus/lib/channel, so it costs
-the same for any number of messages. Redis's own `lag` cannot be used: it is missing in Redis 6.2,
-and unknown once an entry has been deleted from the middle of a stream.
+For a topic or a mailbox, the lag is the difference between two counters (see bus/lib/channel), so
+it costs the same for any number of messages. Redis's own `lag` cannot be used: it is missing in
+Redis 6.2, and unknown once an entry has been deleted from the middle of a stream.
 
-Events and the turns of a session are not all meant for the group, so those that it has not read are
-counted one by one.
+The event stream and sessions also contain entries that are not meant for the group. Their unread
+entries are therefore checked and counted one by one.
 ]]
 --- @include bus/lib/acknowledge
 --- @include bus/lib/channel
@@ -43,7 +43,8 @@ local function entry_ms(id)
   return tonumber(string.match(id, '^%d+'))
 end
 
--- Returns how many entries of a stream a group holds, and the id of the first.
+-- Returns the number of entries that a group has received but not acknowledged, and the ID of the
+-- oldest such entry.
 local function held_entries(key, group)
   local pending = redis.pcall('XPENDING', key, group)
   if pending.err then return 0, false end
@@ -129,9 +130,9 @@ local function session_lag(group, stream, count)
     return is_addressed_to(group, fields)
   end
 
-  -- A session turn's stream ID is only its number, so the time is taken from its message ID. A
-  -- system notice such as "joined" has no timestamp there either, and gets the time of the
-  -- session's last change.
+  -- Returns when a session turn was added. A turn's stream ID is just a sequence number, so the
+  -- time is decoded from its message ID. For system notices such as "joined", whose IDs contain no
+  -- time, this returns the time of the session's last change.
   function reader.time_of(id)
     local entry = redis.call('XRANGE', key, id, id)[1]
     local message_id = entry and string.match(entry[2][2] or '', '^{"i":"(%w+)"')

@@ -2,7 +2,7 @@
 bus/lib/listener_delivery: reads which messages are deferred, or suspected of crashing workers.
 
 A *route* identifies a listener in one version of the code. A worker *defers* a message by giving it
-back, to wait for the listener of one route. No consumer holds a deferred message. It stays in
+back unhandled and reserving it for one route. No consumer holds a deferred message. It stays in
 bus:in-flight, so that any consumer gets it if no worker serves its route any more.
 
 ZSET bus:deferred:<group>|<route> has "<stream> <entry>" for each deferred message, sorted by
@@ -13,7 +13,8 @@ bus:delivery-notes:<group> maps "<stream> <entry>" to the note's space-separated
   crashes  how often a consumer vanished while it held the message
   state    a SUSPICION
   route    the route that the message waits for, or ""
-  tried    the comma-separated routes of the listeners that could not read the message
+  tried    the comma-separated routes of the listeners that have tried and failed to parse the
+           message
 
 bus/lib/redelivery writes both keys. They expire a week after their last change.
 ]]

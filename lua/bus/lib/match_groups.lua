@@ -1,10 +1,10 @@
 --[[
 bus/lib/match_groups: finds the groups that get the messages of a channel.
 
-STRING bus:version counts the changes of groups and capacities. Each channel caches its groups along
-with that version. If the cache is outdated, the next publish or cleanup recomputes it. A topic goes
-to the groups with a matching pattern in HASH bus:patterns. CHANNEL lists the other kinds of
-channels.
+STRING bus:version is incremented whenever a subscription or a channel's capacity changes. Each
+channel caches its groups along with that version. If the cache is outdated, the next publish or
+cleanup recomputes it. A topic goes to the groups with a matching pattern in HASH bus:patterns.
+CHANNEL lists the other kinds of channels.
 ]]
 --- @include bus/lib/channel
 -- A channel with more groups than this notifies them in pages, through bus/lib/announcement.
@@ -34,7 +34,8 @@ local function make_matcher()
     end
   end
 
-  -- Adds the matching groups that the channel lacks. Returns false if the next call must resume.
+  -- Attaches newly subscribed groups to a channel. Returns false if the work budget ran out before
+  -- all were attached.
   local function add_groups(channel, groups, matching)
     local added = {}
     local new_groups = {}

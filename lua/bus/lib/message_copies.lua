@@ -1,13 +1,15 @@
 --[[
 bus/lib/message_copies: keeps copies of direct messages and broadcasts, for read-only inspection.
 
-STREAM bus:copies keeps about 2,000 copies, and expires a day after the last write. An entry has one
-field: "<lane><channel> <whole or part>" -> "<header>\n<the start of the body>".
+STREAM bus:copies keeps about 2,000 copies, and expires a day after the last write. Each entry has
+one field, whose value is "<header>\n<body>". The field is named "<lane><channel> whole", or
+"<lane><channel> part" if the body was truncated. <lane> is the message's priority.
 
 coordq/fleet/bus/copies/model.py parses the stored copies by position.
 ]]
 --- @include lib/work
--- Stores a copy of a message. For a compact message, `header` includes the body and `body` is "".
+-- Stores a copy of a message. If the header and body are already joined into one string
+-- (ENTRY_FIELD.COMPACT), pass that string as `header`, and "" as `body`.
 local function add_copy(stream, header, body)
   local COPIES_MAX = '2000'
   local BYTES_MAX = 2048

@@ -15,6 +15,7 @@ If the member for the current version is missing, bus/lib/find_patterns rebuilds
 local function change_patterns(owner, before, after)
   local key = KEYS[1] .. 'bus:pattern-index'
   local version = redis.call('INCR', KEYS[1] .. 'bus:version')
+  -- If the index was already out of date, leave it for bus/lib/find_patterns to rebuild.
   if version > 1 and redis.call('ZREM', key, '#' .. version - 1) == 0 then return end
   for pattern in string.gmatch(before or '', '[^ ]+') do
     redis.call('ZREM', key, pattern .. ' ' .. owner)

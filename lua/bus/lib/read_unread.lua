@@ -1,7 +1,8 @@
 --[[
 bus/lib/read_unread: delivers the messages that a group has not read yet.
 
-`group` is the name of a group, and `settings` are its settings from bus/lib/group.
+In these functions, `group` is a consumer group's name, and `settings` is the result of
+get_group_settings in bus/lib/group.
 ]]
 --- @include bus/lib/receiver
 -- Returns the new entries that have not expired; the others become dead letters.

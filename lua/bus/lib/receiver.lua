@@ -5,17 +5,17 @@ A `receiver` is the state of one call of that script:
 
   consumer    the consumer's name
   room        how many more messages the consumer can accept
-  joins       whether this is the first call of its process
-  prefetches  whether it fetches messages before a handler is free for them
-  hold_ms     the minimum time for which its messages are reserved
-  is_worker   whether it is a worker, which has listeners
+  joins       whether this is the consumer's first call since it started
+  prefetches  whether the consumer fetches messages before a handler is free for them
+  hold_ms     the minimum visibility timeout for the delivered messages
+  is_worker   whether the consumer is a worker rather than a client's subscription
   limits      how many messages a worker accepts, with a line for each group:
               "\n<want> <route> <want> ..."
   batches     the entries for the reply
   receipts    the call's nonce, then the range of entry IDs in each batch. A retried call rebuilds
               its reply from them
 
-An `inbox` is one group, as that call sees it:
+An `inbox` is the state of one consumer group during that call:
 
   name          the group's name
   route_limits  " <route> <want> ...": how many deferred messages each listener takes
@@ -133,7 +133,8 @@ local function refresh(inbox)
   inbox.stale = false
 end
 
--- Returns {name, room} for each listener that has room and deferred messages, or nil for none.
+-- Finds the listeners that have free capacity and for which messages have been set aside. Returns a
+-- list of {name, room}, where `room` is that free capacity, or nil if there are none.
 local function routes_with_messages(inbox)
   local routes
   for name, want in string.gmatch(inbox.route_limits, ' (%w+) (%d+)') do

@@ -1,8 +1,11 @@
 --[[
 bus/lib/redelivery: takes messages back from a consumer, and delivers them again.
 
-Few calls of bus/ack_and_receive need this part. A `member` is "<stream> <entry>", as in ZSET
-bus:in-flight:<group>. Notes and routes are explained in bus/lib/listener_delivery.
+bus/ack_and_receive loads this library on demand, because few calls need it.
+
+A `member` identifies a message as "<stream> <entry ID>", as in ZSET bus:in-flight:<group>. A `note`
+records whether a message is suspected of crashing workers, and which listener (`route`) it is
+reserved for. See bus/lib/listener_delivery.
 ]]
 --- @include bus/lib/receiver
 --- @include bus/lib/pending_entry
@@ -35,9 +38,9 @@ local function count_crash(note, deliveries, deliveries_max)
   return math.max(0, math.min(deliveries, deliveries_max - 1))
 end
 
--- Returns until when consumers keep their messages after a Redis stall (see
--- durability/lib/last_stall). The grace period is the visibility timeout, clamped to 5 to 30 s.
--- With a longer period, recurring stalls could postpone a redelivery indefinitely.
+-- Consumers cannot extend their visibility timeouts while Redis is stalled, so they get a grace
+-- period afterwards. Returns the time at which that period ends. It lasts one visibility timeout,
+-- clamped to 5 to 30 seconds, so that recurring stalls cannot postpone a redelivery indefinitely.
 local function end_of_stall_grace(settings)
   local GRACE_MIN_MS = 5000
   local GRACE_MAX_MS = 30000
@@ -141,9 +144,9 @@ local function read_deferred(receiver, group, settings, lane_end, routes)
   end
 end
 
--- Makes the messages that a restarted consumer held under the same name due immediately. Only the
--- streams of the last 2,000 in-flight messages are searched. Any other message is redelivered after
--- its visibility timeout.
+-- When a consumer restarts, makes the messages that it held before due for immediate redelivery. To
+-- limit the work, this searches only the streams that the last 2,000 in-flight messages belong to.
+-- A message that is missed is redelivered after its visibility timeout.
 local function release_previous(receiver, group)
   local held = KEYS[1] .. 'bus:in-flight:' .. group
   local streams = {}
@@ -174,7 +177,8 @@ local function defer(group, member, target)
   local note = read_note(group, member)
   note.route, note.tried = string.match(target, '^(%w*)[^ ]* ?([%w,]*)')
   local lane, ms, number = string.match(member, '^(.)[^ ]* (%d+)%-(%d+)$')
-  local lane_rank = LANE_RANK[lane] or LANE_RANK[LANE.NORMAL] -- events count as normal
+  -- Events have no priority of their own, so they rank as normal messages.
+  local lane_rank = LANE_RANK[lane] or LANE_RANK[LANE.NORMAL]
   local rank = lane_rank + tonumber(ms) * 1000 + math.min(tonumber(number), 999)
   redis.call('ZADD', deferred_key(group, note.route), string.format('%.0f', rank), member)
   redis.call('PEXPIRE', deferred_key(group, note.route), NOTES_MS)

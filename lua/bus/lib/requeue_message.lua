@@ -1,5 +1,5 @@
 --[[
-bus/lib/requeue_message: stores a message again, ignoring the channel's capacity.
+bus/lib/requeue_message: puts a message back into a channel, even if the channel is full.
 ]]
 --- @include lib/clock
 --- @include bus/lib/channel

@@ -1,11 +1,12 @@
 --[[
 bus/lib/select_groups: finds the groups with the most urgent messages, in pages.
 
-bus/ack_and_receive uses it for a consumer with more groups than one call can serve. Groups that
-read events, or do not exist, are always selected. The cursor is the state of the search, as JSON:
+bus/ack_and_receive uses this library for a consumer with more groups than one call can serve.
+Groups that read events, or do not exist, are always selected. The cursor is the state of the
+search, as JSON:
 
-  at     the position of the next group to look at
-  found  for each urgency, the positions of the groups that have it
+  at     the index of the next group to check, in the consumer's list of groups
+  found  one list of group indexes for each level of urgency
   due    the earliest redelivery time among the groups that have nothing to deliver now
   more   whether a group with messages was left out
 ]]
@@ -31,7 +32,8 @@ local function urgency_of(group, line)
   refresh(inbox)
   spend_work(4)
   if want == '0' then
-    if inbox.head then add_markers(group, 1) end -- another consumer may have room
+    -- This consumer has no capacity for the group's messages, so wake another consumer.
+    if inbox.head then add_markers(group, 1) end
     return nil
   end
   local lane = inbox.head and string.sub(inbox.head, 1, 1)

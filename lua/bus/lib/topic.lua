@@ -1,7 +1,8 @@
 --[[
 bus/lib/topic: matches topics against patterns.
 
-`*` stands for one word, `**` at the end for any number of words, even none.
+Topics consist of words separated by dots. `*` matches one word, and a final `**` matches zero or
+more. For example, "orders.**" matches both "orders" and "orders.eu.paid".
 coordq/work/handlers/topics.py does the same; the two are tested against each other.
 ]]
 local function topic_matches(pattern, topic)

@@ -1,7 +1,10 @@
 --[[
 catalog/lib/declare_task: gives a stored task the options that were declared after its creation.
 
-Call it through apply_declaration of tasks/lib/make_ready. The state and version of the task stay as
+A task can be enqueued before any worker has published its options, such as its timeout, to the
+catalog. This library adds those options later.
+
+Call it through apply_declaration in tasks/lib/make_ready. The state and version of the task stay as
 they are. Declared timeouts start now, so applying a declaration never times out a task.
 ]]
 --- @include catalog/lib/declared_spec
@@ -15,7 +18,7 @@ they are. Declared timeouts start now, so applying a declaration never times out
 --- @include tasks/lib/routes
 local declarations_by_name = {}
 
--- Adds a task to the counters of its queue, or with a `sign` of -1 removes it.
+-- Updates a queue's counters for a task. Pass a `sign` of 1 to add the task, or -1 to remove it.
 local function count_in_queue(task, sign)
   if task.state == STATE.WAITING then
     change_counter(task.queue, 'waiting', sign)
@@ -25,7 +28,7 @@ local function count_in_queue(task, sign)
   change_counter(task.queue, 'bytes', sign * task_bytes(task))
 end
 
--- Starts the timeouts that are not running yet.
+-- Schedules a task's total timeout and queue timeout, unless they are already scheduled.
 local function start_timeouts(task)
   local key = KEYS[1] .. 'due'
   local total_ms = option(task, OPTION.TOTAL_TIMEOUT)

@@ -1,10 +1,11 @@
 --[[
-catalog/lib/take_declared_key: gives a task with OPTION.PARTLY_DECLARED its unique key and delay.
+catalog/lib/take_declared_key: applies a unique key and delay to a task after its enqueue.
 
-This applies to a task that was enqueued before any worker had declared its options. The unique key
-may depend on the arguments, so the first worker to claim the task computes the key and sends
-OUTCOME.SET_UNIQUE. The task is then treated as newly enqueued. If it turns out to be a duplicate,
-it is cancelled. It cannot just be dropped, because the client already has a handle for it.
+This applies to a task that was enqueued before any worker had declared its options. Such a task is
+marked with OPTION.PARTLY_DECLARED. The unique key may depend on the arguments, so the first worker
+to claim the task computes the key and sends OUTCOME.SET_UNIQUE. The task is then treated as newly
+enqueued. If it turns out to be a duplicate, it is cancelled. It cannot just be dropped, because the
+client already has a handle for it.
 
 A task that gets the key moves to the back of its queue. If it ran at once, it could end and free
 the key before the duplicates behind it were detected.

@@ -1,7 +1,8 @@
 --[[
-catalog/lib/versions: the keys of the catalog, which is on shard 0.
+catalog/lib/versions: tracks which versions of each agent's code declare which tasks.
 
-A version is a digest of everything that one agent declares.
+A version is identified by a digest of everything that the agent declares. These keys make up the
+catalog, and exist only on shard 0:
 
 HASH catalog                     task name -> its versions, separated by spaces, oldest first
 HASH catalog-tasks:<version>     task name -> JSON with its agent and options

@@ -11,8 +11,8 @@ local function replication_info()
   return info
 end
 
--- Returns the letters and digits after a label such as 'role:'. A plain search is much faster than a
--- pattern.
+-- Returns the letters and digits after a label such as 'role:'. A plain search is much faster than
+-- a pattern.
 local function info_value(info, label)
   local _, label_end = string.find(info, label, 1, true)
   return label_end and string.match(info, '^%w+', label_end + 1)

@@ -1,18 +1,19 @@
 --[[
-flows/lib/add_flow_tasks: reads new tasks from a script's arguments, and writes them as waiting.
+flows/lib/add_flow_tasks: parses and stores the tasks of a flow, which start out as waiting.
 
 flows/stage_page and flows/add_tasks take lists, each of which begins with the number of its items:
 
-  nodes            the new tasks, each: id, flags, spec, args (a JSON object)
-  pending parents  the counters with which a child waits for its parents, each: child, its number of
-                   edges, want, early, and a list of conditions. `early` is an EARLY_START, except
+  nodes            the new tasks. Each consists of its ID, flags, spec line and JSON arguments.
+  pending parents  what each child waits for. An item consists of the child's ID, its number of
+                   edges, how many must be met (`want`), whether it may start before all parents
+                   have ended (`early`), and a list of conditions. `early` is an EARLY_START, except
                    that CANCEL_REST is sent as the concatenated parent IDs
-  edge lists       each: parent, and a list of edges for LIST children:<parent>
+  edge lists       a parent's ID, followed by the list of edges to store in LIST children:<parent>
 
 flows/lib/edge_rules explains these fields. A child with one plain edge needs no counters. A
 new parent has up to eight edges in its OPTION.EDGES, and an edge list if there are more.
 
-coordq/work/flows/encoding.py builds the pages of tasks by position.
+coordq/work/flows/encoding.py builds these lists, and must use the same order.
 ]]
 --- @include lib/event
 --- @include tasks/lib/admission

@@ -42,7 +42,8 @@ local function admit_flow(needs)
   return nil
 end
 
--- Reserves queue room for those root nodes of a starting flow that later calls will make ready.
+-- A large flow's root tasks become ready over several calls. This reserves queue room for those
+-- that are not ready yet, so that other producers cannot take it in the meantime.
 local function reserve_room(flow, needs)
   for queue, tasks in string.gmatch(needs, NEED) do
     if get_queue_settings(queue).bounded and still_reserved(flow, tonumber(tasks)) > 0 then

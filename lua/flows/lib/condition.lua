@@ -1,16 +1,16 @@
 --[[
 flows/lib/condition: evaluates a condition on the result of a task.
 
-A condition is a JSON tree in prefix form. The result is any JSON; a string that is not JSON counts
-as null.
+A condition is a nested JSON list with the operator first. For example, [">", ["get", "score"], 5]
+holds if the result's field "score" is above 5. A result that is not valid JSON counts as null.
 
   ["and", x, ...] ["or", x, ...] ["not", x]
-  ["==", a, b] ["!=", a, b]              by value, lists and objects as well
+  ["==", a, b] ["!=", a, b]              compares by value, including lists and objects
   ["<", a, b] ["<=", a, b] [">", a, b] [">=", a, b]
-  ["in", a, b]                           element of a list, substring, field of an object
-  ["get", part, ...]                     from the result, by field or by index (-1 is the last)
+  ["in", a, b]                           whether a is an element, a substring or a key of b
+  ["get", part, ...]                     the value at this path in the result (index -1 is the last)
   ["has", part, ...]                     whether the path exists, even if it holds null
-  ["len", x]                             of a list, an object or a string (in characters)
+  ["len", x]                             the length of a list, an object or a string (in characters)
   ["lit", v]                             v itself; scalars need no "lit"
 
 A missing value is null, and null equals only null. Values of different types are never equal. Only
@@ -18,8 +18,8 @@ two numbers (doubles) or two strings (by code point) can be ordered; comparing a
 false. An empty list equals an empty object, because cjson cannot tell them apart. null, false, 0,
 "" and empty lists and objects count as false, all else as true. A tree that is invalid, longer or
 deeper than the limits is false as a whole. A tree that needs more than OPERATIONS_MAX operations
-has no value. Workers evaluate large results with coordq/work/flows/condition_eval.py, which has no
-such limit; the two are tested against each other.
+evaluates to CONDITION.TOO_EXPENSIVE. Workers evaluate large results with
+coordq/work/flows/condition_eval.py, which has no such limit; the two are tested against each other.
 
 Operations count against the budget of lib/work, but an evaluation is never interrupted by it. The
 evaluator is created on first use, so that calls without a condition do not pay for it.
@@ -130,6 +130,7 @@ local function make_conditions()
     if kind == 'list' then return #value end
     if kind == 'string' then
       count_operations(value)
+      -- Count UTF-8 characters, by counting the bytes that are not continuation bytes.
       local _, characters = string.gsub(value, '[^\128-\191]', '')
       return characters
     end
@@ -161,7 +162,8 @@ local function make_conditions()
     return false
   end
 
-  -- Returns the value at the path that `tree` names, or nil.
+  -- Looks up a path in a task's result. For example, the tree ["get", "items", 0] returns the first
+  -- element of result.items. Returns nil if the path does not exist.
   local function follow_path(tree, result)
     local value = result
     for at = 2, #tree do

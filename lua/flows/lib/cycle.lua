@@ -32,7 +32,8 @@ local function each_child(id, text, each, skipped, room)
   if fallback then each(fallback) end
   local edges = redis.call('LRANGE', KEYS[1] .. 'children:' .. id, skipped, skipped + room - 1)
   for _, edge in ipairs(edges) do
-    -- In an encoded edge, the mark follows <child><on><policy>.
+    -- An edge is encoded as the child's ID and two letters. The next character tells whether the
+    -- child is on another shard.
     local mark = string.sub(edge, LENGTH.ID + 3, LENGTH.ID + 3)
     each(string.sub(edge, 1, LENGTH.ID), mark == EDGE_MARK.REMOTE)
   end
@@ -151,7 +152,9 @@ local function search_children(search, id)
   local PATH_MAX = 200
   local key = search.key
   local cycle
-  local function path_back() -- the middle of a long path is left out
+  -- Returns the chain of task IDs from `id` back to the start of the search. A chain longer than
+  -- PATH_MAX is cut short, but still ends with the starting task.
+  local function path_back()
     local ids = {}
     local at = id
     while at and at ~= '' and #ids < PATH_MAX do
@@ -171,6 +174,7 @@ local function search_children(search, id)
     end
     if redis.call('HSETNX', key, child, id) == 1 then redis.call('RPUSH', key .. ':next', child) end
   end
+  -- Unlike GET, MGET does not fail on a key of the wrong type.
   local text = redis.call('MGET', KEYS[1] .. 't:' .. id)[1]
   local room = math.ceil(work_left / WORK_PER_EDGE / 2)
   local may_have_more = is_blocked(text)

@@ -5,8 +5,8 @@ An edge is stored as the string <child id><on><policy>[<n>][!]:
 
   on      the parent outcome that the child waits for, an EDGE_ON
   policy  what happens to the child if the parent fails, an EDGE_POLICY
-  n       missing if the child has no other edge. Otherwise the edge is counted in the HASH below,
-          and n is the number of its condition there, or 0 if it has none
+  n       omitted if this is the child's only edge. Otherwise, the number of the edge's condition in
+          the HASH below, or 0 for an edge without a condition
   !       present if the child may start before all its parents have ended
 
 When its parent ends (see ENDING), an edge has one of these effects:

@@ -86,7 +86,7 @@ Indexes of a shard's flows:
   SET flows:staged  the staged batches
 
 flow_fields_of also returns a field `moved`, which is not stored. It is the time of the flow's last
-progress: `ended`, or else the score in flows:open.
+progress, taken from `ended` if the flow has ended, and otherwise from the score in flows:open.
 ]]
 -- Returns {field, value, ...}; empty when there is no such flow.
 local function flow_fields_of(flow)

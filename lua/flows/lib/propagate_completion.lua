@@ -7,7 +7,7 @@ children), and updates the counters of their flows. It may end further tasks, so
 include each other. It works in rounds, and never recursively.
 
 Pages. If a call uses up its work budget (lib/work), the timer DUE.NEXT_EDGES fires the remaining
-edges later. HASH edge-progress stores how far each parent has come: "<edges done>
+edges later. HASH edge-progress stores each parent's progress, as "<edges done>
 <EDGE_PROGRESS><condition values>". A flow does not end before it is known whether a failure was
 handled, so its field `undecided` counts the failed or cancelled parents that have edges left.
 
@@ -28,11 +28,13 @@ flow's field `callbacks` holds the concatenated IDs. When only callbacks are lef
 
 A `parent` has the fields that flows/lib/resolve_edges lists, and these:
 
-  task          its record; nil if the parent is a flow, whose children are its root tasks
+  task          the parent's record, or nil if the parent is the flow itself, whose children are its
+                root tasks
   edges_done    how many of its edges were fired
   resumed       whether an earlier call started firing the edges
-  late          for late edges, the id of the task whose list has them
-  is_undecided  whether its flow counts it in `undecided`
+  late          set when late edges are fired: the ID of the task whose LIST children:<id> contains
+                them
+  is_undecided  whether the parent is included in its flow's `undecided` counter
 
 flows/lib/flow_counters lists all fields of a flow.
 ]]
@@ -397,7 +399,8 @@ local function make_flows()
         if field == 'left' then left = value end
       end
       if type(left) == 'number' and left < 0 and redis.call('HEXISTS', key, 'state') == 0 then
-        redis.call('UNLINK', key) -- the flow was deleted
+        -- The flow was deleted, and HINCRBY has just recreated its HASH. Delete it again.
+        redis.call('UNLINK', key)
       else
         redis.call('ZADD', KEYS[1] .. 'flows:open', 'XX', now_text, flow)
         if type(left) == 'number' then end_if_done(flow, left) end
@@ -502,8 +505,8 @@ local function make_flows()
   end
 
   -- Loads the saved progress of an ended task whose children have not all been notified yet.
-  -- Returns a `parent` table (see the header), or nil if there is nothing to do now. `task` is nil
-  -- if `id` is a flow that is still starting its root tasks.
+  -- Returns a `parent` table to pass to flows.propagate, or nil if there is nothing to do now.
+  -- `task` is nil if `id` is a flow that is still starting its root tasks.
   function flows.resume(id, task)
     local progress = redis.call('HGET', KEYS[1] .. 'edge-progress', id)
     if not progress then return nil end

@@ -1,5 +1,5 @@
 --[[
-flows/lib/resolve_edges: fires edges, and starts, skips or cancels the tasks that wait.
+flows/lib/resolve_edges: starts, skips or cancels waiting tasks when their parents end.
 
 To fire an edge is to apply an ended parent's outcome to the child that waits for it.
 
@@ -8,18 +8,19 @@ many at once, and then write_released. flows/lib/edge_rules explains edges and t
 
 A `parent` is a table with these fields:
 
-  id, flow          the flow is "" for a task without one
-  ended             an ENDING
+  id, flow          the task's ID, and its flow's ID or "" if it has no flow
+  ended             how the task ended, as an ENDING code
   failed            whether the parent ended with a failure that needs handling
   outcome           its result as JSON, or nil
-  condition_values  "\n<condition>\t<its value>" for the conditions that were last evaluated
+  condition_values  a cache of recently evaluated conditions, each as "\n<condition>\t<value>"
   is_handled        set here if a child handles its failure
   is_passed_on      set here if the failure is passed on to a child
 
 coordq/work/flows/condition_eval.py encodes the results of conditions that a worker has evaluated.
 ]]
 --- @include tasks/lib/finalize_task
--- count_for_flow(flow, field, by) changes a counter of a flow.
+-- Returns an object that applies the outcomes of ended tasks to their children. It calls
+-- count_for_flow(flow, field, by) whenever one of a flow's counters must change.
 local function make_edge_resolver(count_for_flow)
   --- @include flows/lib/edge_rules
   --- @include flows/lib/condition
@@ -39,8 +40,9 @@ local function make_edge_resolver(count_for_flow)
     local entry = '\n' .. tree .. '\t'
     local _, at = string.find(values, entry, 1, true)
     if at then return string.sub(values, at + 1, at + 1) end
-    -- A large result is stored in a separate key, see tasks/lib/outcome.
+    -- '@' means that the result is large and stored in a separate key; see tasks/lib/outcome.
     if string.sub(parent.outcome or '', 1, 1) == '@' then
+      -- Unlike GET, MGET does not fail on a key of the wrong type.
       parent.outcome = redis.call('MGET', KEYS[1] .. 'o:' .. parent.id)[1] or nil
     end
     local value = condition_value(tree, parent.outcome)
@@ -332,7 +334,8 @@ local function make_edge_resolver(count_for_flow)
     local singles, counted = {}, {}
     for _, edge in ipairs(edges) do
       if edge.is_too_expensive then cancel_for_condition(edge) end
-      if string.sub(edge.n, 1, 1) == EDGE_MARK.REMOTE then -- see shards/lib/remote_waits
+      -- The child is on another shard, so send the outcome there; see shards/lib/remote_waits.
+      if string.sub(edge.n, 1, 1) == EDGE_MARK.REMOTE then
         send_to_shard(edge.child, 'ended', string.sub(edge.n, 2), edge.child, edge.parent.ended)
         if edge.policy == EDGE_POLICY.RESUME then edge.parent.is_handled = true end
       elseif edge.n == '' then

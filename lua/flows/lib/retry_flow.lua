@@ -1,5 +1,7 @@
 --[[
-flows/lib/retry_flow: runs tasks of a flow again, in two passes over its tasks, page by page.
+flows/lib/retry_flow: retries a flow's unsuccessful tasks.
+
+A retry makes two passes over all of the flow's tasks. Each pass may take several script calls.
 
 The first pass resets each failed, cancelled or skipped task, so that it waits for all its parents
 again. A failed task is left alone if its fallback has succeeded or is running. During this pass,
@@ -20,7 +22,8 @@ flows/lib/flow_counters lists the fields in which a retry stores its progress.
 --- @include tasks/lib/dead_letters
 --- @include journal/lib/requeue
 --- @include tasks/lib/finalize_task
--- `flows` is what get_flows() of flows/lib/propagate_completion returns.
+-- Returns an object with the functions that retry `flow`. `flows` is the result of get_flows() in
+-- flows/lib/propagate_completion.
 local function make_retry(flow, flows)
   local key = KEYS[1] .. 'flow:' .. flow
   local retry = {}
@@ -57,8 +60,8 @@ local function make_retry(flow, flows)
       return false
     end
     if task.state == STATE.CANCELLED and has_flag(task, FLAG.CANCELLED_WITH_PARENT) then
-      -- This task was cancelled along with the task that spawned it. If that task runs again, this
-      -- task must too.
+      -- This task was cancelled along with the task that spawned it. If the spawning task is
+      -- running again, the spawned task must be reset too.
       local spawner =
         redis.pcall('ZRANGEBYSCORE', KEYS[1] .. 'needed-by:' .. task.id, 0, 0, 'LIMIT', 0, 1)[1]
       spawner = spawner and load_record(spawner)

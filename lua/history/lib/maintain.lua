@@ -1,5 +1,5 @@
 --[[
-history/lib/maintain: closes the newest page of the history, and deletes the oldest ones.
+history/lib/maintain: rotates the pages of the task history, and deletes the oldest pages.
 
 Ended tasks are appended to the newest page. *Closing* that page moves it to a numbered key, so that
 a new page begins.

@@ -67,6 +67,7 @@ end
 
 -- Returns the text of a history page, or '' if it is gone.
 local function read_page(key)
+  -- Unlike GET, MGET does not fail on a key of the wrong type.
   return redis.call('MGET', key)[1] or ''
 end
 

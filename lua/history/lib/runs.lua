@@ -146,6 +146,7 @@ local releases_by_worker = {}
 function task_runs.release_of(claimant)
   local worker = string.match(claimant, '^[^/]*')
   if not releases_by_worker[worker] then
+    -- Unlike GET, MGET does not fail on a key of the wrong type.
     local text = redis.call('MGET', KEYS[1] .. 'worker:' .. worker)[1] or ''
     spend_work(1 + #text / WORK.BYTES_PER_UNIT)
     local is_json, info = pcall(cjson.decode, text)

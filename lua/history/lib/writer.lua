@@ -67,6 +67,7 @@ local function add_to_stats(key, keep_s, field, amount)
   local command = is_cost and 'HINCRBYFLOAT' or 'HINCRBY'
   local text = amount == 1 and '1' or string.format(is_cost and '%.15g' or '%d', amount)
   local total = tonumber(redis.pcall(command, key, field, text))
+  -- The rest is only needed if this increment has created the field.
   if not total or total > tonumber(text) then return false end
   local fields = redis.call('HLEN', key)
   if fields > FIELDS_MAX then
@@ -90,6 +91,7 @@ local function write_task_history()
     local hour_key = KEYS[1] .. string.format('task-stats:h%d', now / 3600000)
     local is_new_minute = false
     for field, amount in pairs(stats_changes) do
+      -- Keep per-minute statistics for 62 minutes, and per-hour statistics for 25 hours.
       if add_to_stats(minute_key, '3720', field, amount) then is_new_minute = true end
       add_to_stats(hour_key, '90000', field, amount)
     end

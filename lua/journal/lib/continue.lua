@@ -54,7 +54,8 @@ local function forget_round(task)
   redis.call('HSET', key, 'forgotten', forgotten, 'needs_left', needed, 'budget_cursor', 0)
   add_flag(task, FLAG.NEEDS_OTHERS)
   get_retention().review(task.id)
-  if needed == 0 then return end -- no other shard retains anything for this task
+  -- A task that keeps no other task's record alive has nothing to clean up on other shards.
+  if needed == 0 then return end
   local shards = tonumber(redis.call('HGET', KEYS[1] .. 'meta', 'shards')) or 1
   local own_shard = tonumber(string.sub(task.id, 10, 11), 32)
   for shard = 0, shards - 1 do

@@ -34,6 +34,7 @@ end
 -- no longer needs. `left` is the number of unchecked tasks, and the new number is returned.
 local function release_ended_tasks(records, holder, left)
   local needs = KEYS[1] .. 'needs:' .. holder.id
+  -- Unlike GET, MGET does not fail on a key of the wrong type.
   local args = redis.call('MGET', KEYS[1] .. 'p:' .. holder.id)[1] or holder.text
   -- Use only half of the work budget, since tasks/lib/retention must then check whether each
   -- released record can be deleted.

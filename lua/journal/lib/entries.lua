@@ -2,12 +2,13 @@
 journal/lib/entries: adds entries to the journal of a task.
 
 HASH journal:<id> lives as long as the task's record, and exists only with FLAG.HAS_JOURNAL:
-  <n>         entry n, from 1: two lines of JSON, see coordq/work/tasks/journal/README.md
+  <n>         the nth entry, counting from 1, as two lines of JSON; see
+              coordq/work/tasks/journal/README.md
   length      how many entries there are
   largest     the size of the largest entry in bytes, which journal/read uses to size its pages
   has_steps   1 if any entry is a step; the task's result is then kept longer, and cancelling the
               task replays it
-  last_write  see journal/lib/writes
+  last_write  the fencing token and serial number of the last write; see journal/lib/writes
   signals     a copy of the checkpoint's `signals` field, since success deletes the checkpoint
 For further fields, see tasks/lib/clean_up_run and journal/lib/continue.
 

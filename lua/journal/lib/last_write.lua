@@ -1,6 +1,7 @@
 --[[
-journal/lib/last_write: reads the serial number of a run's last stored write, see
-journal/lib/writes.
+journal/lib/last_write: reads the serial number of a run's last stored write.
+
+Runs number their writes so that lost writes can be detected; see journal/lib/writes.
 ]]
 -- Returns the serial number of the last journal write that a claim ("id|fence") has stored, or 0.
 -- Also returns whether any claim of the same task has stored a write.

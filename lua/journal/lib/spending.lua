@@ -1,5 +1,7 @@
 --[[
-journal/lib/spending: records the spending reported in a write's label, see journal/lib/writes.
+journal/lib/spending: charges a run's spending to its quotas and budgets.
+
+A run reports its total spending along with its other writes. See journal/lib/writes for the format.
 ]]
 -- Records the spending total that a run sent along with a write, even if the run has lost its
 -- lease. Returns {cap, spent} for each budget in `write.owners`. See journal/lib/writes.

@@ -5,7 +5,7 @@ A failover can lose the last writes of a run while its lease survives. Without t
 would continue and leave a hole in its journal or its output.
 
 A run sends one write at a time, with the label "<serial> <previous> <total> <owners>":
-  serial    counts the writes that the run has sent, from 1; 0 means that this write is not counted
+  serial    the write's number within the run, starting at 1, or 0 for an unnumbered write
   previous  the serial of the last write that Redis has confirmed to the run, or 0
   total     what the run has spent so far, or "-" if the last write had the same total
   owners    the comma-separated IDs of the tasks on this shard whose budgets are charged
@@ -15,9 +15,10 @@ The field last_write of journal:<id> is "<fence> <serial>" of the last write tha
 coordq/work/tasks/journal/model.py builds the fields of a write by position.
 ]]
 --- @include journal/lib/last_write
--- Parses the label that a run sends with each write (see the header). In the result, `follows_hole`
--- means that an earlier write was lost, so this write must be rejected. `is_repeat` means that this
--- write or a later one is already stored.
+-- Parses the label "<serial> <previous> <total> <owners>" that a run sends with each write, and
+-- compares it with the last stored write. In the result, `follows_hole` means that an earlier write
+-- was lost, so this write must be rejected. `is_repeat` means that this write or a later one is
+-- already stored.
 local function read_write(member, label)
   local serial, previous, total, owners = string.match(label, '^(%d+) (%d+) (%S+) (%S*)$')
   local last, has_written = last_write_of(member)

@@ -1,5 +1,8 @@
 --[[
-limits/lib/append_places: puts tasks at the end of an ordered key, see limits/lib/ordered_keys.
+limits/lib/append_places: adds tasks to the end of an ordered limiter's sequence.
+
+An ordered limiter starts its tasks in the order in which they were enqueued. See
+limits/lib/ordered_keys.
 ]]
 --- @include lib/clock
 --- @include limits/lib/ordered_keys

@@ -12,7 +12,8 @@ local function charge_spending(claim, run_total)
   --- @include tasks/lib/record
   local task = load_record(string.sub(claim, 1, LENGTH.ID))
   if not task then return end
-  -- This no-op write lets the script keep writing when Redis is at maxmemory.
+  -- This script must work at maxmemory. Redis checks its memory limit only on a script's first
+  -- write, so begin with a write that needs no memory.
   redis.call('PERSIST', KEYS[1] .. 'lease')
   local flags = task.flags
   get_limits().charge_run(task, string.sub(claim, LENGTH.ID + 2), run_total)

@@ -40,9 +40,12 @@ local function get_admission()
   local limits = get_limits()
   local admission = {}
   admission_module = admission
-  local refused_until = {} -- limiter -> when to retry, for limiters that reject every task
-  local held_back = {} -- limiter -> the rejected tasks, buffered until write_held_back
-  local admitted = {} -- id -> a task that this call starts, whose record is not written yet
+  -- Maps each limiter that currently rejects all tasks to the time at which to retry.
+  local refused_until = {}
+  -- Maps each limiter to the tasks that it has rejected, until write_held_back stores them.
+  local held_back = {}
+  -- The tasks that this call is starting, by ID. Their stored records are not updated yet.
+  local admitted = {}
   local cancelled_ids = {} -- the tasks that a policy has cancelled in this call
   local has_steps = {} -- the limiters for which steps wait
   local charged = {} -- the limiters that this call has charged

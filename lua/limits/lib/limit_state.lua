@@ -5,8 +5,9 @@ HASH limits maps each limit name to a definition in this format, where 0 means n
 
   <rate> <period_us> <burst> <LIMIT_WINDOW> <concurrency> <LIMIT_POLICY> <quota> <quota_ms> <JSON>
 
-The JSON has the settings, for clients. For several shards, see limits/lib/shared_limits. A task
-counts against the limits in its OPTION.LIMITS, "<limit>" or "<limit>:<key>", and always against
+Only clients read the JSON part. For namespaces with several shards, see limits/lib/shared_limits.
+
+A task counts against each "<limit>" or "<limit>:<key>" in its OPTION.LIMITS, and always against
 queue:<queue>, task:<name> and tenant:<tenant>. Each of these strings names a limiter with its own
 state. A limiter uses the limit with the same name, or else the limit named by the part before the
 first colon.
@@ -15,7 +16,7 @@ first colon.
   STRING bucket:<limiter>       when the rate's token bucket is full again, in microseconds
   LIST window:<limiter>         the times of the last <rate> starts, in microseconds
   STRING spent:<limiter>        see limits/lib/quota
-  ZSET limit-waiting:<limiter>  entries of ready lists that may not start yet, lowest rank first
+  ZSET limit-waiting:<limiter>  the ready tasks that this limiter holds back, lowest rank first
   SET limits-with-waiting       limiters for which tasks or steps wait
   ZSET pauses                   limiter or limit -> the end of its pause, in milliseconds
 
@@ -162,7 +163,8 @@ local function get_limits()
     return until_ms > now and until_ms or nil
   end
 
-  -- Returns how many permits are taken. `task` is the one that wants a permit, if that is known.
+  -- Returns how many of a limiter's permits are taken. The optional `task` is the task asking for a
+  -- permit, and is passed so that it does not wait for its own unique key.
   function limits.count_held(limiter, task)
     local held = read_or_nil('ZCARD', key('permits:', limiter)) or 0
     held = held + (read_or_nil('SCARD', key('step-permits:', limiter)) or 0)
@@ -175,7 +177,7 @@ local function get_limits()
     return earlier and not has_ended(earlier) and 1 or 0
   end
 
-  -- Returns the units that a task's start takes from quotas.
+  -- Returns the cost that is charged to a task's quotas when the task starts.
   function limits.cost_of(task)
     if has_flag(task, FLAG.REPORTED_SPENDING) and not task.is_remote then
       return budget_field(task, 'reserved') or 0
@@ -241,20 +243,22 @@ local function get_limits()
     return comparable_rank(entry, ready_list_of(task), get_queue_settings(task.queue).strict)
   end
 
-  -- Returns the first member of a ZSET of waiting tasks or steps and its rank; nil if it is empty.
+  -- Returns the first member of a ZSET of waiting tasks or steps, and that member's score. Returns
+  -- nil if the ZSET is empty.
   local function first_with_rank(zset_key)
     local member, rank = unpack(read_or_nil('ZRANGE', zset_key, 0, 0, 'WITHSCORES') or {})
     return member, rank and tonumber(rank)
   end
 
-  -- Returns the rank of the first step that waits for a limiter, or nil.
+  -- Returns the sort score (rank) of the first step that waits for a limiter, or nil if no step
+  -- waits. Lower ranks go first.
   function limits.first_step_rank(limiter)
     local _, rank = first_with_rank(key('step-queue:', limiter))
     return rank
   end
 
-  -- Returns the lowest rank among a limiter's waiting tasks from all shards, or FOREVER if none
-  -- wait.
+  -- Returns the sort score (rank) of the first task that waits for a limiter, across all shards.
+  -- Returns FOREVER if no task waits.
   function limits.first_task_rank(limiter)
     local _, local_rank = first_with_rank(key('limit-waiting:', limiter))
     local _, remote_rank = first_with_rank(key('limit-remote:', limiter))
@@ -410,7 +414,8 @@ local function get_limits()
     return math.max(0, at_ms - now)
   end
 
-  -- Returns when the next task or step may start; FOREVER if another one must end first.
+  -- Returns the time at which a limiter lets its next task or step start. Returns FOREVER if a
+  -- running task or step must end first.
   local function next_start(limiter)
     local step_ms = limits.first_step_rank(limiter) and limits.steps().next_start(limiter)
     if step_ms then return step_ms end
@@ -449,7 +454,8 @@ local function get_limits()
     return moment < others or moment == others and entry < other
   end
 
-  -- Puts an entry near the head of its ready list, behind any older entries.
+  -- Returns a task to its ready list after it has waited for a limit. The task goes near the head,
+  -- behind older tasks only, so that waiting does not cost it its place.
   function limits.push_by_age(task, entry)
     local AHEAD_MAX = 100
     apply_declaration(task, true)
@@ -535,7 +541,7 @@ local function get_limits()
     return redis.call('EXISTS', key('limit-waiting:', limiter)) == 0 or limits.order().wake(limiter)
   end
 
-  -- Puts waiting tasks that may run now back into their ready lists, lowest rank first.
+  -- Moves as many waiting tasks as the limiter now allows back to their ready lists, in order.
   function limits.wake(limiter)
     if wake_steps(limiter) or wake_in_order(limiter) then return end
     if limiter == '~asking' or (limits.get(limiter) or {}).is_shared then

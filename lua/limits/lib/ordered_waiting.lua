@@ -7,7 +7,7 @@ limit, so listings, purges and audits find them there. They go there when they b
 claims never have to skip them. When a task ends, the next one moves to its ready list. Claims check
 the order again, for tasks that reached a ready list in other ways.
 
-limits/lib/limit_state includes this, and creates it on first use.
+limits/lib/limit_state loads this library on first use, as limits.order().
 ]]
 --- @include lib/clock
 --- @include lib/work
@@ -15,7 +15,8 @@ limits/lib/limit_state includes this, and creates it on first use.
 --- @include limits/lib/ordered_keys
 --- @include tasks/lib/queue
 --- @include tasks/lib/record
--- `limits` is the table of limits/lib/limit_state, and `internals` are its private parts.
+-- Returns the functions that enforce ordered limits. `limits` and `internals` contain the public
+-- and the private functions of limits/lib/limit_state.
 local function make_ordered_waiting(limits, internals)
   local key = internals.key
   local read_or_nil = internals.read_or_nil

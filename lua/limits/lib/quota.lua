@@ -1,5 +1,5 @@
 --[[
-limits/lib/quota: counts the units that were taken from the quota of a limit.
+limits/lib/quota: tracks how much of a limit's quota has been spent.
 
 A quota with a period under a day is a token bucket that refills evenly, like the rate limits of
 model providers. Longer periods are fixed windows aligned to the Unix epoch (UTC). Both kinds can be

@@ -1,9 +1,10 @@
 --[[
 limits/lib/set_filled_limits: replaces the OPTION.LIMIT_TEMPLATES of a task with real limits.
 
-A key such as "account:{account}" is normally filled by the client. It cannot do that if it does not
-know the task's declaration yet, or if the argument is the result of another task. Then the worker
-that claims the task fills the key, and releases the task so that its limits can admit it.
+A limit key may refer to a task's arguments, as in "account:{account}". The client normally fills in
+the value. It cannot do that if it does not know the task's declaration yet, or if the argument is
+the result of another task. Then the worker that claims the task fills the key, and releases the
+task so that its limits can admit it.
 
 If the key belongs to an ordered limit, the task is inserted into that key's order by its creation
 time. While the key is still unknown, limits/lib/ordered_waiting lets no younger task of any ordered
@@ -11,10 +12,12 @@ key start.
 ]]
 --- @include limits/lib/ordered_keys
 --- @include tasks/lib/replace_spec
--- Puts `limits` into the task's spec line. The caller must release the task's permits first, and
--- write the record afterwards.
+-- Replaces a task's limit templates, such as "account:{account}", with the filled-in `limits`. The
+-- caller must release the task's permits first, and write the record afterwards.
 local function set_filled_limits(task, limits)
-  local value = string.match(limits, '^%S*') -- a space or a newline would damage the record
+  -- Cut the value at the first space or newline, because those separate the fields of a task
+  -- record.
+  local value = string.match(limits, '^%S*')
   local without_templates = with_option(spec_of(task), OPTION.LIMIT_TEMPLATES, '')
   replace_spec(task, with_option(without_templates, OPTION.LIMITS, value))
 

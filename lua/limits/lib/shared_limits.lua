@@ -31,20 +31,21 @@ that each concurrency permit is still in use (DUE.PERMIT_CHECK).
                                   `checks_holders`
   On other shards
   STRING permit-request:<id>      "<ticket> <entry> <the limiter that it waited for, or ->"
-  ZSET limit-waiting:~asking      entries of tasks whose request is on its way, scored by when it
-                                  counts as lost
-  STRING limit-refused:<limiter>  exists while tasks wait without asking
+  ZSET limit-waiting:~asking      the tasks that await an answer from shard 0, scored by when their
+                                  request times out
+  STRING limit-refused:<limiter>  caches a recent rejection, so that later tasks need not ask
   On all shards
   ZSET limit-invited:<limiter>    ids of invited tasks, scored by when the invitation expires
 
-limits/lib/limit_state includes this, and creates it on first use.
+limits/lib/limit_state loads this library on first use, as limits.shared().
 ]]
 --- @include lib/clock
 --- @include shards/lib/outbox
 --- @include tasks/lib/queue
 --- @include tasks/lib/ready_lists
 --- @include tasks/lib/record
--- `limits` is the table of limits/lib/limit_state, and `internals` are its private parts.
+-- Returns the functions that enforce limits across shards. `limits` and `internals` contain the
+-- public and the private functions of limits/lib/limit_state.
 local function make_shared_limits(limits, internals)
   local key = internals.key
   local read_or_nil = internals.read_or_nil
@@ -58,7 +59,8 @@ local function make_shared_limits(limits, internals)
   local INVITED_MS = 1000 -- how long a limiter's capacity stays reserved for a woken task
   local ASK_AGAIN_MS = 5000 -- how long until an unanswered or rejected request is repeated
   local CHECK_MS = 10000 -- how often to check that a permit is still in use
-  local KEPT_MS = 60000 -- how long limit-remote:<limiter> outlives the last refusal
+  -- How long shard 0 remembers the waiting tasks of other shards after the last rejection.
+  local KEPT_MS = 60000
   local ASKING = '~asking' -- a pseudo-limiter for tasks that await a decision from shard 0
   local handlers = {}
   local shared = { handlers = handlers, requests = {} }
@@ -266,8 +268,8 @@ local function make_shared_limits(limits, internals)
     if (load_record(id) or {}).state == STATE.READY then handlers.invite(id, limiter) end
   end
 
-  -- Releases a task's permit if it was requested before the time `before`, in microseconds. A newer
-  -- permit belongs to the task's next run.
+  -- Releases a task's permit, but only if the permit was requested earlier than `before` (in
+  -- microseconds). This message may arrive late, and must not release the permit of a later run.
   function handlers.release(id, before)
     local permit = shared.load_permit(id)
     if not permit or tonumber(permit.ticket) >= tonumber(before) then return end

@@ -11,7 +11,8 @@ of a waiting inner step has two more fields:
 local function make_step_deadlock(limits, internals, load_step)
   local key = internals.key
   local read_or_nil = internals.read_or_nil
-  local READS_MAX = 500 -- cycles that need more reads go undetected
+  -- The search gives up after reading this many steps, so larger deadlocks go undetected.
+  local READS_MAX = 500
   local TICKETS_MAX = 10 -- the maximum number of waiting steps to read per task
   local deadlock = {}
 
@@ -20,7 +21,9 @@ local function make_step_deadlock(limits, internals, load_step)
     return limit and limit.concurrency > 0 and limits.count_held(limiter) >= limit.concurrency
   end
 
-  -- Sets `holders` and `full_limiter` on a waiting step. The caller saves the step.
+  -- Records what deadlock detection needs to know about a waiting step: which enclosing task and
+  -- steps hold permits (`holders`), and which limiter has no permit left for it (`full_limiter`).
+  -- The caller must save the step.
   function deadlock.note_wait(step, request)
     if #request.holders == 0 then return end
     step.holders = {}

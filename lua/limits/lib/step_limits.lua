@@ -21,19 +21,19 @@ counts as one of the permits of each concurrency limit for which the step has `n
 
   On shard 0
   STRING step:<ticket>            JSON of a waiting step, see below
-  STRING step:<permit>            JSON of an attempt that runs: fence, needs, granted_ms, is_counted
+  STRING step:<permit>            a running attempt, as JSON: fence, needs, granted_ms, is_counted
                                   (whether it counts against a concurrency limit)
   ZSET step-queue:<limiter>       "<ticket> <units> <needs_permit> <is_of_holder>" by rank, see
                                   `needs` of limits/start_step
   SET step-permits:<limiter>      the permits that count against its concurrency
-  SET step-invitations:<process>  tickets that should ask again
+  SET step-invitations:<process>  the tickets of a worker process's invited steps
   HASH waiting-steps:<id>         ticket -> the key of the step, for `coordq why`
   On the task's shard
   STRING step-turn:<id>           "parked <fence>", or "invited <fence>" once a step has room
 
 A waiting step has the fields of limits/lib/step_deadlock, and these:
 
-  fence          the fencing token of the run that asked
+  fence          the fencing token of the run that requested the permit
   rank           the step's score in the queues; the lowest goes first
   entries        maps each limiter to the step's member of step-queue:<limiter>
   obstacle       the limiter with the longest wait
@@ -41,10 +41,10 @@ A waiting step has the fields of limits/lib/step_deadlock, and these:
   invited_ms     when the step was invited
   was_late       true if the step has missed an invitation
   keeps_turn_ms  until when the other limiters keep room for the step while it waits for `obstacle`
-  kept_since_ms  since when they have kept that room, see has_patience
-  patience_ms    for how long they may keep it
+  kept_since_ms  when the other limiters began to keep that room; see has_patience
+  patience_ms    the maximum time for which they may keep that room
 
-limits/lib/limit_state includes this, and creates it on first use.
+limits/lib/limit_state loads this library on first use, as limits.steps().
 ]]
 --- @include lib/clock
 --- @include lib/work
@@ -52,7 +52,8 @@ limits/lib/limit_state includes this, and creates it on first use.
 --- @include shards/lib/outbox
 --- @include tasks/lib/ready_lists
 --- @include tasks/lib/record
--- `limits` is the table of limits/lib/limit_state, and `internals` are its private parts.
+-- Returns the functions that apply limits to steps. `limits` and `internals` contain the public and
+-- the private functions of limits/lib/limit_state.
 local function make_step_limits(limits, internals)
   local key = internals.key
   local read_or_nil = internals.read_or_nil
@@ -350,10 +351,10 @@ local function make_step_limits(limits, internals)
   end
 
   -- Checks whether a step's limiters let it start. `request.needs` has one entry per limiter. On
-  -- each entry that blocks the step, sets `room_ms` to the time at which to retry. Returns:
-  -- 1. The entry with the longest wait, or nil if the step can start.
-  -- 2. Whether the step is first in line at every blocking limiter, and no wait exceeds
-  -- NEXT_MAX_MS.
+  -- each entry that blocks the step, sets `room_ms` to the time at which to retry.
+  --
+  -- Returns the entry with the longest wait, or nil if the step can start. The second result is
+  -- true if the step is first in line at every blocking limiter, and no wait exceeds NEXT_MAX_MS.
   local function find_obstacle(request, step)
     local obstacle, is_next = nil, true
     for _, need in ipairs(request.needs) do

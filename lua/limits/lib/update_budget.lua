@@ -9,7 +9,8 @@ local function update_budget(id, field, units)
   local task = load_record(id)
   if not task or not option(task, OPTION.BUDGET) then return {} end
   if field ~= '' then
-    -- This no-op write lets the script keep writing when Redis is at maxmemory.
+    -- This script must work at maxmemory. Redis checks its memory limit only on a script's first
+    -- write, so begin with a write that needs no memory.
     redis.call('PERSIST', KEYS[1] .. 'lease')
     local flags = task.flags
     if field == 'cap' then

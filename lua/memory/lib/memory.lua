@@ -1,5 +1,6 @@
 --[[
-memory/lib/memory: reads and changes the entries of the agents' memory; shard 0 only.
+memory/lib/memory: reads and changes the entries of the agents' memory.
+Its keys exist only on shard 0.
 
 An entry's ID is a digest of the entry. Its *body* is the JSON of its immutable fields, and its
 *state* is the FIELDS below, separated by spaces. A state's `bytes` is the size of the body and

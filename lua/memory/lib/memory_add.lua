@@ -1,7 +1,8 @@
 --[[
 memory/lib/memory_add: stores one entry, for memory/add and the scripts that take its arguments.
 
-An `addition` holds the arguments of memory/add by name. memory/lib/memory describes a `state`.
+In these functions, `addition` is a table of memory/add's arguments, keyed by name. `state` is an
+entry's metadata, as described in memory/lib/memory.
 ]]
 --- @include memory/lib/memory
 -- stylua: ignore
@@ -19,7 +20,8 @@ local function read_addition(arguments, first)
   return addition
 end
 
--- Returns the state of an entry, after removing successors that have expired or were lost.
+-- Returns an entry's metadata. If the entry was superseded by a newer one that has since expired or
+-- been lost, first removes that newer entry, so that it no longer hides this one.
 local function without_lost_successors(id)
   local state = memory.live(id)
   for _ = 1, 10 do
