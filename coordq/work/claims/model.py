@@ -97,7 +97,8 @@ def make_claimant(
 ) -> Claimant:
     """Validates claim options and builds a Claimant. Raises InvalidInput or InvalidOption."""
     check_name("claimant", name)
-    # Reject ":", because it is the separator in a claim's stored holder, `<name>:<nonce>`.
+    # Reject ":". Redis stores a claim's holder as `<name>:<nonce>`, so a colon in the name would be
+    # ambiguous.
     if ":" in name:
         raise invalid_name("claimant", name, "leave out ':'")
     task_names = _selected_names("names", "task", names)

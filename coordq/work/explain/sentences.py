@@ -701,7 +701,7 @@ def explain_suspended(task: Task, fields: Mapping[str, bytes], *, now_ms: int) -
     """Explains what a suspended task waits for, since when and until when.
 
     Args:
-        fields: The fields of HASH checkpoint:<id>.
+        fields: The fields of the Redis hash `checkpoint:<id>`.
     """
     wait = read_wait(task, fields)
     duration = f"for {format_duration(max(0, now_ms - task.since_ms))}"

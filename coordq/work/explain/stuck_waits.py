@@ -95,7 +95,8 @@ class StuckWaitReader(WaitGraphReader):
         waits = await self._engine.run(get_waiting_steps(task_id))
         limiters = {encode_limit_name(wait.view.limiter) for wait in waits.values()}
         needs = [await self._all_holders(limiter) for limiter in limiters]
-        # A task that already holds a permit is not blocked: its steps can use the permit in turn.
+        # Leave out the limiters of which the task already holds a permit. They cannot block the
+        # task, because its steps can take turns with that permit.
         return [need for need in needs if need is not None and task_id not in need.ids]
 
     async def _limiter_need(self, shard: int, limiter: str) -> Need | None:
@@ -126,8 +127,8 @@ class StuckWaitReader(WaitGraphReader):
     async def _awaited_by(self, wait: Mapping[str, Any], needed: Sequence[str]) -> list[str]:
         awaited = await super()._awaited_by(wait, needed)
         kind = wait.get("kind")
-        # The handler is streaming other tasks' progress or output. Count it as blocked by any stuck
-        # task among them, because a stuck task's stream never ends.
+        # The handler is streaming the progress or output of other tasks. If one of those tasks is
+        # stuck, its stream never ends, so count the handler as waiting for that task.
         if kind == FOLLOWING:
             return awaited + [one for one in needed if one in self._stuck]
         for resource, holders in self._holders.items():

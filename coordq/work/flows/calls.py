@@ -308,8 +308,7 @@ def _check_addition(reply: Any, flow_id: str) -> None:
                 "another shard.",
                 id=facts[0],
             )
-    # The only other reply is "late": an edge was to be added to a task that has already left the
-    # state `waiting`.
+    # The only other reply is "late": a task was to get a new parent, but is no longer waiting.
     state = BY_LETTER[facts[1]].value
     raise Conflict(
         f"Task {facts[0]} is {state}: it cannot wait for another task any more.",

@@ -174,9 +174,9 @@ class FlowCompiler:
         edges = self.edges[node]
         if self._is_skippable(spec, edges):
             self.skippable.add(node)
-        # With `need`, only some parents must succeed. But a parent that creates a map's tasks at
-        # run time must always succeed, because its result lists those tasks. So such parents get
-        # the policy "fail", and are added to `need`.
+        # With the option `need`, only some parents must succeed. But a node that creates a map's
+        # tasks must always succeed, because its result lists those tasks. So give each such parent
+        # the policy "fail", and increase `need` by one for it.
         maps = [parent for parent in edges if self._represents_group(parent)] if spec.need else []
         parents = tuple(
             Edge(

@@ -102,8 +102,9 @@ def all_of(conditions: Iterable[Condition]) -> Condition:
 
 
 def _as_operand(condition: Condition) -> str:
-    """Returns a condition's source as an operand of `and`, parenthesized unless it is negated."""
-    # Check the tree too, because "not (a) or b" has the same prefix but is not a negation.
+    """Returns a condition's text for use in an `and`, with parentheses unless it is a negation."""
+    # Check the parsed tree as well as the text. "not (a) or b" also begins with "not (", but as a
+    # whole it is an `or`, which needs parentheses.
     is_negation = condition.text.startswith("not (") and condition.tree[0] == "not"
     return condition.text if is_negation else f"({condition.text})"
 
@@ -189,8 +190,8 @@ class _ConditionParser:
             _refuse(self.text, 0, "it cannot be read: make it shorter, with fewer levels")
 
     def _hint(self, message: str) -> str:
-        # Remove the valid comparison operators, so that their "=" and "!" are not reported as
-        # mistakes. Keep "===", which has its own hint.
+        # Remove the valid operators !=, <=, >= and ==, so that the loop below does not report their
+        # "=" or "!" as a mistake. Keep "===", which has its own hint.
         bare = re.sub(r"!=|<=|>=|(?<!=)==(?!=)", " ", self.text)
         for operator, better in _OTHER_OPERATORS.items():
             if operator in bare:

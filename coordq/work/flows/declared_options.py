@@ -72,7 +72,7 @@ async def prepare_nodes(
 
 
 async def _follow_mapped_task(catalog: AsyncCatalogCache, node: CompiledNode) -> TaskTemplate:
-    """Returns the template of the node that creates a map's tasks at run time.
+    """Returns the options of the node that creates a map's tasks at run time.
 
     The node gets the queue, priority and tenant of those tasks, as declared in the catalog.
     """
@@ -83,8 +83,9 @@ async def _follow_mapped_task(catalog: AsyncCatalogCache, node: CompiledNode) ->
     mapped = template.spec
     tenant = mapped.tenant or node.template.spec.tenant
     spec = replace(node.template.spec, queue=mapped.queue, priority=mapped.priority, tenant=tenant)
-    # The mapped task is not in the catalog yet. Record which task it is, so that the Lua scripts
-    # can move this node to the right queue once a worker declares that task.
+    # The task that this map runs is not in the catalog yet, so its queue is unknown. Record the
+    # task's route, so that the Lua scripts can move this node to the right queue once a worker
+    # declares the task.
     if mapped.given_options is not None:
         spec = replace(spec, given_options=mapped.given_options, mapped_route=mapped.route)
     return template.with_spec(spec)
@@ -93,7 +94,7 @@ async def _follow_mapped_task(catalog: AsyncCatalogCache, node: CompiledNode) ->
 async def _declared(
     catalog: AsyncCatalogCache, key: str, template: TaskTemplate
 ) -> tuple[TaskTemplate, int]:
-    """Applies the catalog's options to a template. Also returns the declared delay in ms."""
+    """Adds the catalog's options to a task's options. Also returns the declared delay in ms."""
     spec = template.spec
     declarations = await catalog.declarations(spec.name)
     if not declarations:

@@ -137,7 +137,10 @@ async def _enqueue_in_turn(
 def prepare(
     builder: TaskBuilder, name: str, args: Mapping[str, Any] | None, options: Mapping[str, Any]
 ) -> tuple[TaskRequest, int]:
-    """Returns a request and its delay in milliseconds. Raises InvalidInput and its subclasses."""
+    """Builds the request for a task with `depends_on`. Also returns the task's delay in ms.
+
+    Raises InvalidInput and its subclasses.
+    """
     own = {
         option: value for option, value in options.items() if option not in (DEPENDS_ON, "delay")
     }

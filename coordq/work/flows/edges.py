@@ -22,7 +22,7 @@ from coordq.work.flows.node import (
 from coordq.work.tasks.result_refs import Mark
 
 _IF_FAILED: Final = POLICIES[:3]
-"""The allowed values of `if_failed`. The policy `ignore` is only set implicitly."""
+"""The allowed values of `if_failed`. They exclude `ignore`, which only coordq itself sets."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,8 +63,9 @@ class EdgeBuilder:
                 self.edges[node] = self._edge(self.options.on or _implied_on(marks), None)
             takes_error = bool(marks & {Mark.ERROR, Mark.SETTLED})
             if takes_error and self.edges[node].on == "always":
-                # The node receives the parent's error, so it counts as handling the failure.
-                # Replace the policy "ignore", under which the failure would still fail the flow.
+                # The node receives the parent's error, so it handles the failure. With the policy
+                # "ignore", the flow would fail anyway, so switch to "fail", which lets the failure
+                # count as handled.
                 self.edges[node].policy = "fail"
         self._add_condition()
         return self.edges

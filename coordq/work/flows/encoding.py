@@ -43,7 +43,10 @@ NODE_BYTES_MIN: Final = PAGE_BYTES_MAX // PAGE_NODES_MAX + 1
 With this minimum, a page of tiny nodes reaches PAGE_BYTES_MAX after PAGE_NODES_MAX nodes.
 """
 EDGE_BYTES: Final = 300
-"""The bytes that an edge counts toward PAGE_BYTES_MAX, so a page has at most about 400 edges."""
+"""The size that is assumed for an edge when a page is filled up to PAGE_BYTES_MAX.
+
+A page thus has at most about 400 edges.
+"""
 SPEC_EDGES_MAX: Final = 8
 """The maximum number of outgoing edges that are stored inline in a task's spec.
 
@@ -96,8 +99,8 @@ def edges_into(node: CompiledNode, *, counted: bool = False) -> Iterator[tuple[s
     """Yields (parent ID, encoded edge) for each edge into a node.
 
     Args:
-        counted: Pass True if Redis counts the node's pending parents even if there is just one
-            unconditional edge. By default, such an edge is encoded for a node without a counter.
+        counted: A node with just one unconditional edge normally has no counter of pending parents.
+            Pass True if this node has a counter anyway.
     """
     if node.callback_on:
         return
@@ -206,7 +209,7 @@ def _size_of(part: CompiledNode | _EdgeInto) -> int:
 
 
 def _counts_parents(node: CompiledNode) -> bool:
-    """Returns whether Redis has to count the edges into a node to know when it starts."""
+    """Returns whether Redis needs a counter of pending parents to know when this node can start."""
     return bool(node.parents) and not node.callback_on and not has_single_edge(node)
 
 

@@ -221,8 +221,9 @@ class Flow:
             nodes.append(self.task(task, item_args, key=f"{prefix}.{index}", **options))
         if nodes:
             return NodeGroup(self, nodes)
-        # There are no items. If `over` is an empty group, put it in the arguments anyway, so that
-        # the nodes after this map still wait for everything before `over`.
+        # There are no items, so the map becomes a placeholder node. If `over` is an empty group,
+        # pass it to that node as an argument. That keeps the order: nodes after this map still wait
+        # for the nodes before `over`.
         if isinstance(over, NodeGroup):
             args = self._map_item_args(prefix, over, args, into or "item")
         return self._empty_group(prefix, options, args)
@@ -265,15 +266,15 @@ class Flow:
             "tenant": item_task.template.spec.tenant or None,
         }
         if item_task.hooks and task.handler.hooks.overrides("after_enqueue"):
-            # The node that creates the map's tasks also runs their `after_enqueue` hook, so it
-            # needs a worker that has the task's code. Requiring the task's name as a role selects
-            # such a worker. See `can_serve`.
+            # The node that creates the map's tasks also runs their `after_enqueue` hook. That node
+            # must therefore run on a worker that has the task's code. For this kind of node,
+            # `can_serve` reads the role as the name of a task that the worker must have.
             shared["role"] = task.name
         template, _ = self._tasks.template(label, EXPAND, shared)
         template = inherit_on_full_force(template, item_task.template.on_full)
         inputs = {"over": over.result if isinstance(over, Node) else over}
-        # The `expander` node creates one task per item, and those tasks start immediately. So the
-        # expander itself must wait for their inputs.
+        # The `expander` node creates one task per item, and those tasks start immediately. So make
+        # the expander wait for every node whose result those tasks need.
         awaited = (*all_inputs_of(item_task.inputs), *item_task.also_awaited)
         expander = CheckedTask(EXPAND, template, 0, b"{}", inputs, awaited, item_task.hooks)
         node = self._add_node(expander, self._map_key(key, task, dynamic=True), edge_options)
@@ -372,9 +373,9 @@ class Flow:
         nodes: list[Node] = []
         for part in parts:
             if isinstance(part, NodeGroup):
-                # Take the group's nodes, plus the placeholder node that stands for an empty group.
-                # If `part` is a map over a task's result, its nodes do not exist yet, and `*part`
-                # raises InvalidFlow.
+                # Take the group's nodes. An empty group has a placeholder node instead, so take
+                # that too. A map over a task's result cannot be grouped: its nodes do not exist
+                # yet, so `*part` raises InvalidFlow.
                 existing = [*part, *filter(is_placeholder, part.awaited_nodes)]
             elif isinstance(part, Node):
                 existing = [part]

@@ -145,7 +145,7 @@ class CompiledFlow:
 
 
 def inherit_on_full_force(template: TaskTemplate, on_full: object) -> TaskTemplate:
-    """Copies a task's `on_full` option to its node's template, but only if the value is "force".
+    """Copies a task's `on_full` option to its flow node, but only if the value is "force".
 
     For any other value, the flow's own `on_full` decides what happens when a queue is full.
     """

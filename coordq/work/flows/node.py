@@ -246,7 +246,10 @@ class NodeGroup(Sequence[Node]):
         into: str = "parts",
         **options: Unpack[JoinNodeOptionsDict],
     ) -> Node:
-        """Adds a task that gets all results as the list `into`. Options as for `Flow.task`."""
+        """Adds a task that gets the list of the group's results in its parameter named `into`.
+
+        The options are the same as for `Flow.task`.
+        """
         return self.flow.join(task, self, args, into=into, **options)
 
     def __len__(self) -> int:
@@ -309,9 +312,9 @@ def placeholders_in(values: Iterable[Any]) -> tuple[NodeResult, ...]:
     The task must wait for these nodes.
     """
     return tuple(
-        # For `group.settled`, use OPTIONAL instead of SETTLED. With either mark, the task runs even
-        # after a failure. But SETTLED would also count the failure as handled, which is wrong here:
-        # an empty group passes no error to the task.
+        # With `group.settled`, the task must run even after a failure. Both OPTIONAL and SETTLED
+        # allow that, but SETTLED also counts the failure as handled. An empty group passes no error
+        # for the task to handle, so use OPTIONAL.
         NodeResult(node, Mark.OPTIONAL if group.mark == Mark.SETTLED else Mark.RESULT)
         for group in values
         if isinstance(group, NodeGroup)

@@ -193,9 +193,9 @@ def synthesize(
         answers: The answer of each agent by its name, such as `{"ada": "ship", "bo": "hold"}`.
             Answers are JSON values. To add evidence or a model, give a list of `AgentAnswer`.
         asked: Agents that were asked; those without an answer are silent.
-        same: Returns a key for a value, such as `str.casefold` for strings. Answers with equal keys
-            are equal. It is a key function rather than a comparison, because similarity is not
-            transitive, and groups built on it would show an agreement that does not exist.
+        same: A key function, such as `str.casefold`. Answers with equal keys count as equal.
+            Comparing pairs of answers is not supported: if A resembles B, and B resembles C, then A
+            and C may still disagree.
 
     Raises:
         InvalidInput: An answer is not an AgentAnswer or has no agent, or `same` fails.

@@ -184,15 +184,15 @@ class CheckedTaskBuilder:
         not_final: list[str],
         on_full: object,
     ) -> tuple[TaskTemplate, int, bytes]:
-        """Returns the template of a task, its delay in ms, and its arguments as JSON."""
+        """Returns a task's encoded options, its delay in ms, and its arguments as JSON."""
         if self._parent:
             options = with_tenant(options, self._parent.tenant)
         if not FLAT.issuperset(map(type, values.values())):
             values, options = reveal(values, options)
         if AmbiguousValue in map(type, values.values()):
             values, options = split_readings(values, options)
-        # Fill in the key templates, unless the task has a unique key. Flows do not allow unique
-        # keys, so `self.template` below will reject such a task anyway.
+        # Fill in the placeholders in limit keys, such as "api:{customer}". Skip that for a task
+        # with a unique key, which flows do not allow: `self.template` rejects such a task below.
         if options.get("unique") is None:
             # If there is no tenant yet, leave the tenant placeholder in keys unfilled. An outer
             # flow, or the handler that submits the flow, may still set the tenant.
@@ -231,7 +231,10 @@ class CheckedTaskBuilder:
         return CheckedTask(name, template, delay_ms, self.dump(name, args, key), inputs)
 
     def _defaults_of(self, name: str) -> Mapping[str, Any]:
-        """Returns the flow's default options, without agent routing if the task is built in."""
+        """Returns the flow's default options for a task.
+
+        A built-in task runs without an agent, so it gets no `assignee`, `role` or `capabilities`.
+        """
         if not str(name).startswith(RESERVED):
             return self._defaults
         of_agents = ("assignee", "role", "capabilities")
@@ -246,7 +249,7 @@ class CheckedTaskBuilder:
             raise error from None
 
     def template(self, key: str, name: str, options: Mapping[str, Any]) -> tuple[TaskTemplate, int]:
-        """Returns the template for a task, and its delay in ms.
+        """Validates a task's options, and returns them as a `TaskTemplate` and a delay in ms.
 
         Raises InvalidOption, InvalidFlow.
         """
@@ -263,8 +266,9 @@ class CheckedTaskBuilder:
         delay = options.get("delay", 0)
         if delay:
             options = {name: value for name, value in options.items() if name != "delay"}
-        # Bypass the cache if a limit's key is a template, such as "api:{customer}". A template
-        # compares equal to the same plain string, so the cache would confuse the two.
+        # Bypass the cache if a limit has a placeholder to fill in, as in "api:{customer}". Such a
+        # limit compares equal to a literal limit with the same text, so the cache would confuse the
+        # two.
         make = template_of_call if has_templates(options.get("limits")) else self._templates.get
         return make(name, options), math.ceil(to_seconds("delay", delay) * 1000)
 
@@ -311,7 +315,7 @@ class CheckedTaskBuilder:
         return nodes or None
 
     def _refuse_nested_node(self, key: str, values: Mapping[str, Any]) -> None:
-        """Raises InvalidFlow if an argument is not JSON because it contains a node."""
+        """Raises InvalidFlow if a node is nested in an argument, where it cannot be serialized."""
         for name, value in values.items():
             path = _find_node(value, name, 0)
             if path:

@@ -32,7 +32,8 @@ class AwaitCheck:
         self.unstarted: dict[object, str] = {}
         """The method name of each `ctx` call that has not been awaited yet.
 
-        The keys are placeholder objects, so that the coroutines can still be garbage collected.
+        Each key is a plain object that stands for one call. Using the call's coroutine as the key
+        would keep the coroutine from being garbage collected.
         """
         self.dropped = ""
         """The method name of the first call that was garbage collected without being awaited."""
@@ -80,8 +81,8 @@ def not_awaited(method: str) -> InvalidInput:
 class _WatchedCall(Coroutine[Any, Any, Any]):
     """A coroutine that reports when it is started, cancelled, closed or dropped.
 
-    An `async def` wrapper could not tell a dropped call from one whose asyncio task was cancelled
-    before it began, since none of its code runs in either case.
+    A call that the handler forgot to await is an error. A call that was cancelled before it began
+    is not. An `async def` wrapper runs no code in either case, so telling them apart needs a class.
     """
 
     __slots__ = ("__weakref__", "_call", "_check", "_token")

@@ -144,7 +144,8 @@ def _pydantic_json_schema(core_schema: Any, mode: Any) -> dict[str, Any]:
         ignored_warning_kinds = {"skipped-choice", "non-serializable-default"}  # noqa: RUF012
 
         def handle_invalid_for_json_schema(self, schema: Any, error_info: str) -> dict[str, Any]:
-            # Use an empty schema, so that one unusual type does not hide the other parameters.
+            # This type has no JSON Schema. Return an empty schema instead of raising, so that the
+            # other parameters are still described.
             return {}
 
     # Use field names instead of aliases, to match how workers serialize models.

@@ -161,7 +161,7 @@ class Context(Generic[ClientT]):
 
     An async handler declares `ctx: Context`, and awaits the methods that use Redis. A sync handler
     declares `ctx: SyncContext`, whose methods are the same but block. Only type checkers see a
-    difference: at run time, the context follows the kind of the handler.
+    difference: at run time both are the same class, which adapts to whether the handler is async.
 
     `deadline` is the time at which the run is stopped, as a `time.monotonic()` value, or None if
     the run has no time limit.
@@ -347,8 +347,8 @@ class Context(Generic[ClientT]):
         task's tenant, even in a thread that the handler starts.
         """
         client: Any = self.client
-        # "" means no tenant. A batch without a common tenant passes None instead, which makes the
-        # memory API reject a mix of tenants.
+        # Pass "" if the task has no tenant. For a batch whose tasks have no common tenant, pass
+        # None instead, so that the memory API raises an error if their tenants differ.
         tenant = self.tenant or (None if self._tasks else "")
         return client.memory.using(me=self.agent or None, tenant=tenant)
 
@@ -533,7 +533,8 @@ class Context(Generic[ClientT]):
                 'ctx.step takes a key, a function and its arguments: write ctx.step("plan", plan, '
                 "topic), not plan(topic)."
             )
-        # A key built from a file name may contain surrogates, which are not valid UTF-8.
+        # Escape surrogates, which are not valid UTF-8. A key built from a file name may contain
+        # them.
         key = key.encode(errors="backslashreplace").decode()
         # Shorten a long key, such as a URL or a prompt. The appended hash keeps the key unique.
         if len(key) > KEY_MAX:
@@ -753,8 +754,8 @@ class Context(Generic[ClientT]):
         self._refuse_inside_step("run_plan")
         arguments = {"plan": check_name("plan", name), "again": bool(again)}
         options.setdefault("queue", self._claim.queue)
-        # Keep the record of the child task that runs the plan. This task's timeline needs that
-        # record to find the plan's items.
+        # The plan is run by a child task. Keep that child's record for a day, because this task's
+        # timeline finds the plan's items through it.
         options.setdefault("result_ttl", "1d")
         driver = self.spawn(PLAN, arguments, key=f"plan.{name}", **options)
         if not self._is_awaited():
@@ -994,7 +995,8 @@ class Context(Generic[ClientT]):
             raise invalid_time(
                 "when", f"{when!r:.80} is not a datetime. For a duration, use ctx.sleep."
             )
-        # Under an InlineRunner, use the local clock, which the test may have frozen.
+        # Use Redis's clock, except under an InlineRunner. There the test may have frozen the local
+        # clock, so use that clock instead.
         now_ms = clock.redis_now_ms() if inline.runner is None else clock.now_ms()
         left_ms = to_unix_ms(when, "when") - now_ms
         wait = self._wait("sleep_until", key, timeout=None)
@@ -1095,8 +1097,8 @@ class Context(Generic[ClientT]):
             return self._any_client.engine.run(claim.reply(body, how))
 
         async def send_reply() -> Any:
-            # Call `claim.reply` inside this coroutine, because it marks the message as answered. If
-            # the handler forgets the `await`, the message must not count as answered.
+            # `claim.reply` marks the message as answered, so call it only once this coroutine runs.
+            # If the handler forgets the `await`, the message must not count as answered.
             return await self._any_client.engine.run(claim.reply(body, how))
 
         return self._must_be_awaited("reply", send_reply())
@@ -1148,8 +1150,8 @@ class Context(Generic[ClientT]):
             claim: Any = self._claim
             owner = claim.id if self.message is None else claim.note_published(message_id)
             envelope |= {"id": message_id, "once": NonceOwner(owner)}
-            # Set the publication time explicitly. The timestamp in this message's ID comes from the
-            # task or message being handled, so it is too old.
+            # Set the publication time explicitly, because it cannot be read from this message's ID.
+            # The ID has the older timestamp of the task or message that is being handled.
             envelope["published_ms"] = clock.redis_now_ms()
         call = self._any_client.bus.publish(topic, body, **envelope)
         return self._must_be_awaited(sending_method(topic), call)
@@ -1222,8 +1224,9 @@ class Context(Generic[ClientT]):
         claim: Any = self._claim
         message = self.message
         correlation = claim.spec.flow if message is None else message.correlation_id
-        # The bus uses the current span by default, but in a batch that span may belong to another
-        # task. In that case, use the trace context stored with this task.
+        # A message normally continues the trace of the current span. But in a batch, the current
+        # span may belong to another task. In that case, use the trace context stored with this
+        # task.
         in_own_span = tracing.tracer is not None and list(current_claims.get()) == [claim]
         trace, trace_headers = tracing.as_envelope({} if in_own_span else tracing.context_of(claim))
         return {
@@ -1355,7 +1358,10 @@ class Context(Generic[ClientT]):
         return caller is not None and caller.get_loop() is self._main_task.get_loop()
 
     def _is_awaited(self) -> bool:
-        """Returns whether calls must be awaited: in an async handler, except in a step's thread."""
+        """Returns whether the caller must await the methods of `ctx`.
+
+        True in an async handler, except inside a step that runs in a thread.
+        """
         return self._asynchronous and (self._step is None or running_task() is not None)
 
     def _durable_run(self, method: str, *, is_clean_up: bool = False) -> DurableRun:
@@ -1427,8 +1433,8 @@ class Context(Generic[ClientT]):
             return call
         if self._await_check is None:
             self._await_check = AwaitCheck()
-        # Raise if an earlier call was never awaited, but not from inside a step. A running step
-        # should finish first, so that its possibly expensive result is stored.
+        # Raise if an earlier `ctx` call was never awaited. Inside a step, postpone the error, so
+        # that the step can finish and store its result, which may have been expensive.
         if self._await_check.dropped and self._step is None:
             call.close()
             raise not_awaited(self._await_check.dropped)
@@ -1470,8 +1476,9 @@ def _dump_proposal(key: str, proposal: object) -> tuple[str, str]:
     from coordq.work.tasks.type_codec import dump_json
 
     text = dump_json(f"The proposal of {key!r}", proposal, PROPOSAL_MAX, exact=False).decode()
-    # Hash both the Python value and its JSON, because only the JSON includes the output of custom
-    # serializers. Sort the JSON's tokens first, because sets are serialized in arbitrary order.
+    # Hash the JSON as well as the Python value, because only the JSON shows the output of custom
+    # serializers. A set is serialized in arbitrary order, so split the JSON at its punctuation and
+    # sort the pieces. For example, [2,1] and [1,2] then have the same hash.
     json_words = re.findall(r"[^][{},:]+", text)
     return text, digest(value_digest(proposal), sorted(json_words))
 

@@ -24,7 +24,7 @@ class ContextSource(Protocol):
     """An executor that can look up the contexts of its running handlers."""
 
     def context_of(self, claim: Any) -> Context | None:
-        """Returns the context of a claim that runs here, or None."""
+        """Returns the `ctx` of the handler that this executor is running for a claim, or None."""
 
 
 sources: Final[WeakSet[ContextSource]] = WeakSet()
@@ -33,8 +33,8 @@ _given: Final[ContextVar[tuple[ref[Context[Any]] | None, object]]] = ContextVar(
 )
 """The `ctx` set by `as_current`, and the value of `current_claims` at that time.
 
-The reference is weak, so that the `ctx` can be freed when a batch ends. A connection that the batch
-has opened may outlive the batch, and keeps a copy of this variable.
+A connection that a batch handler opens keeps a copy of this variable, and may outlive the batch.
+The reference to the `ctx` is weak, so that such a connection does not keep the `ctx` alive.
 """
 
 
@@ -126,7 +126,7 @@ def as_current(ctx: Context[Any]) -> Iterator[None]:
     try:
         yield
     finally:
-        # The reset fails if the garbage collector closes the coroutine in another `contextvars`
-        # context.
+        # Ignore a failed reset. The garbage collector may close an abandoned coroutine in a
+        # different `contextvars` context, where the token is not valid.
         with suppress(ValueError):
             _given.reset(token)

@@ -1,4 +1,4 @@
-"""Finds the function that the user has written behind its decorators."""
+"""Unwraps a decorated handler, to find the function that the user wrote."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ from typing import Any, Final
 from coordq.base.signatures import read_signature
 
 _LAYERS_MAX: Final = 100
-"""A bound on unwrapping, because a mock has a `__wrapped__` attribute at every depth."""
+"""The maximum number of decorators to unwrap.
+
+Without a limit, unwrapping a mock would never end, since it has `__wrapped__` at every depth.
+"""
 _VARIADIC: Final = inspect.CO_VARARGS | inspect.CO_VARKEYWORDS
 
 
@@ -57,7 +60,10 @@ def signature_of(fn: Callable[..., Any]) -> inspect.Signature:
 
 
 def takes_keywords(fn: Callable[..., Any]) -> bool:
-    """Returns False if a wrapper of `fn` has `*args` without `**kwargs`."""
+    """Returns whether keyword arguments can pass through all of `fn`'s decorators.
+
+    They cannot pass through a wrapper that has `*args` but no `**kwargs`.
+    """
     wrappers = filter(inspect.isfunction, layers_of(fn)[:-1])
     return all(wrapper.__code__.co_flags & _VARIADIC != inspect.CO_VARARGS for wrapper in wrappers)
 
@@ -90,8 +96,9 @@ def _may_be_wrapped(value: Any, wrapper: Any) -> bool:
         return callable(value) and "__wrapped__" in getattr(value, "__dict__", ())
     if value is wrapper or value.__name__ == "<lambda>":
         return False
-    # A function defined in the same scope as the wrapper is a helper, not the wrapped function,
-    # unless the same decorator was applied twice.
+    # A decorator may define helper functions next to its wrapper. Do not mistake such a helper for
+    # the wrapped function. But if `value` has the same code as the wrapper, the decorator was
+    # applied twice, so `value` may well be wrapped.
     is_neighbour = _scope_of(value) == _scope_of(wrapper)
     return not is_neighbour or value.__code__ is wrapper.__code__
 

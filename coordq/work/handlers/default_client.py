@@ -44,17 +44,21 @@ The pytest fixture `coordq_client` sets this, so that a test never reaches the a
 
 _sync_clients: Final[dict[None, Client]] = {}
 _async_clients: Final[dict[None, AsyncClient]] = {}
-"""Holds at most one client. A dict lets concurrent callers agree on one with `setdefault`."""
+"""The default async client, stored under the key None.
+
+This is a dict so that `setdefault` can give the same client to callers that race to create it.
+"""
 
 
 def configure(url: str | AnyUrl | None = None, *, namespace: str | None = None) -> None:
-    """Sets the Redis that `delay`, `get_client` and `connect` without a URL use.
+    """Sets the default Redis URL and namespace of this process.
 
         coordq.configure(url=settings.redis_url, namespace="shop")
 
-    Call it in a module that both your service and your worker import. It does not connect. It
-    takes precedence over the environment and Django's settings, but not over the test fixtures. A
-    second call replaces the first.
+    `delay` and `get_client` use these values. So does `connect`, unless you pass it a URL. Call
+    `configure` in a module that both your service and your worker import. The call does not
+    connect. Its values take precedence over the environment and Django's settings, but not over the
+    test fixtures. A second call replaces the first.
 
     A worker that was started without a URL or namespace uses the ones that are set here.
 
@@ -64,7 +68,8 @@ def configure(url: str | AnyUrl | None = None, *, namespace: str | None = None) 
 
     Raises:
         InvalidInput: The URL or namespace is not valid (`invalid-url`, `invalid-name`), or this
-            process belongs to a worker that was given another one (`url-conflict`).
+            process belongs to a worker that was given a different URL or namespace
+            (`url-conflict`).
     """
     url = None if url is None else str(url)
     parse(url, namespace=namespace)  # Report an invalid URL now instead of at the first `delay`.
@@ -78,7 +83,9 @@ def configure(url: str | AnyUrl | None = None, *, namespace: str | None = None) 
 
 
 def check_worker_address(url: str | None, namespace: str | None) -> None:
-    """Raises InvalidInput (url-conflict) in a worker that uses another Redis or namespace.
+    """Checks that the application's Redis URL and namespace match the worker's.
+
+    Raises InvalidInput (url-conflict) if they differ. Does nothing outside a worker.
 
     Args:
         url: The URL that the application has set, or None.
@@ -192,9 +199,9 @@ def connect_defaults() -> dict[str, Any]:
 
 
 def _uses_default_url(options: dict[str, Any]) -> bool:
-    """Returns whether to warn that no URL is configured, so that the default URL is used.
+    """Returns whether to warn that the default URL is used because none is configured.
 
-    It returns False in Kubernetes, because there `connect` gives its own warning.
+    Returns False in Kubernetes, because `connect` gives its own warning there.
     """
     is_chosen = options.get("url") or settings.get("URL")
     return not is_chosen and not settings.is_in_kubernetes()

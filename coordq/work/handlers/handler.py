@@ -161,7 +161,7 @@ class Handler:
         self.declared_options = with_key_templates(
             declared_options or {}, self.signature, names or {}
         )
-        """The options set explicitly by the decorator or agent, with key templates parsed."""
+        """The options that the decorator or agent sets, with keys like "user:{id}" parsed."""
         self.bind_json: Callable[[bytes], dict[str, Any]] = self.signature.bind_json
         """Reads and validates arguments. Raises InvalidArguments."""
         self.dump_result: Callable[[Any], bytes] = self.signature.dump_result
@@ -220,7 +220,7 @@ class HandlerTable(dict[str, Handler]):
             for name, by_agent in by_name.items()
             if len(by_agent) > 1
         }
-        """Maps each task name that several agents define to those agents."""
+        """For each task name that several agents define, the agents that define it."""
         for name, by_agent in by_name.items():
             for agent, handler in by_agent.items():
                 self[f"{name} {agent}" if name in self.shared else name] = handler

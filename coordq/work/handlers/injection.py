@@ -118,7 +118,8 @@ def resolve_hint(
         if not imports or not error.name or error.name in names:
             raise HintMissing(str(error)) from error
         missing_name = error.name
-    # A hint such as `module.Name` fails this way during a circular import.
+    # During a circular import, a hint such as `module.Name` raises AttributeError, because the
+    # module has not defined the name yet.
     except AttributeError as error:
         raise HintMissing(str(error)) from error
     except Exception as error:

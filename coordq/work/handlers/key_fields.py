@@ -1,4 +1,7 @@
-"""Checks the templates in a task's `unique=` and `limits=` against its parameters."""
+"""Checks that placeholders in `unique=` and `limits=` match the task's parameters.
+
+For example, `unique="user:{user_id}"` needs a parameter named `user_id`.
+"""
 
 from __future__ import annotations
 

@@ -171,9 +171,10 @@ class Listener(Handler):
         if not name:
             return ""
         fields = from_json(body)
-        # Decide whether the body is the model, or contains it under the parameter's name. For a
-        # parameter `event`, {"event": {...}} contains the model. But {"event": "created"} must be
-        # the model itself, since a string or number cannot be one.
+        # The body may be the model itself, or may hold the model under the parameter's name. For
+        # example, take a parameter named `event`. In {"event": {...}}, the inner object is the
+        # model. In {"event": "created"}, the whole body is the model, because a string cannot be a
+        # model.
         value = fields.get(name, "") if isinstance(fields, dict) else ""
         has_field = not isinstance(value, str | int | float)
         return "" if has_field else name

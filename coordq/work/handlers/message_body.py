@@ -51,7 +51,8 @@ def _write_model(model: Any) -> Any:
         raise invalid_body(f"{'.'.join(map(str, first['loc']))}: {first['msg']}") from error
     except ValueError as error:
         raise invalid_body(str(error)) from error
-    # Reject secrets, because they are masked when a task is displayed, but not when a message is.
+    # Reject secrets. coordq masks them in a task's arguments, but a message's body is shown
+    # unmasked.
     if holds_secret(model):
         raise invalid_body(f"{name} holds a secret, which all readers would see. Send its name")
     return written

@@ -160,9 +160,9 @@ async def on_error(ctx: Context, error: Exception, *, reopen: bool = False) -> N
     run = ctx._run
     if run is None:
         return
-    # Check whether the error shows that the code does not match the journal. With `reopen` it is
-    # too early to tell, because middleware hooks still have to run. The remaining journal entries
-    # may be their steps.
+    # The error may mean that the code no longer matches the journal, so check for that. Skip the
+    # check with `reopen`: middleware hooks still have to run then, and the unread journal entries
+    # may belong to their steps.
     if not reopen:
         run.order.note_error(error)
     await run.scope.finish()
@@ -217,12 +217,12 @@ async def on_return(ctx: Context) -> None:
 async def store_note(ctx: Context, key: str, value: Any) -> None:
     """Writes a value to the journal in the form of a succeeded step, without running anything.
 
-    This is safe to call while an error is being handled. A real step would count as a clean-up
-    there, and the task would no longer be retried for that error.
+    This is safe to call while an error is being handled. A real step is not: it would count as a
+    clean-up step, and a task that has cleaned up after an error is not retried.
     """
     run = ctx._durable_run("step")
-    # Turn off the check for journal mismatches. No run repeats the notes of earlier runs, so those
-    # notes would look like steps that the handler has skipped.
+    # Turn off the check for journal mismatches. Entries that this function stored in earlier runs
+    # are never replayed, so they would look like steps that the handler has skipped.
     run.order.expect_nothing()
     writer = run.writer
     ended_ms = clock.redis_now_ms()

@@ -68,7 +68,10 @@ async def as_async_handle(handle: Any) -> Any:
 
 
 async def call_hooks(handler: Handler, call: Callable[..., T], *args: Any) -> T:
-    """Runs enqueue hooks, in a thread under Django, whose ORM cannot be used on an event loop."""
+    """Runs enqueue hooks from async code.
+
+    Under Django, the hooks run in a thread, because Django's ORM cannot be used on an event loop.
+    """
     if not handler.hooks.has_enqueue_hooks or "django.db" not in sys.modules:
         return call(*args)
     from asgiref.sync import sync_to_async
@@ -92,8 +95,9 @@ def inherited_transaction_marker() -> None:
 def _mark_inherited_transactions() -> None:
     """Marks the Django transactions that a forked process has inherited from its parent.
 
-    Tasks enqueued in the fork must not wait for those transactions to commit. This function is not
-    in the Django integration, because that may not be imported until after the fork.
+    Tasks enqueued in the fork must not wait for those transactions to commit. This function must be
+    registered before the fork. It is defined here because coordq's Django integration may be
+    imported only later.
     """
     connections = getattr(sys.modules.get("django.db"), "connections", None)
     if connections is None or not sys.modules["django.conf"].settings.configured:

@@ -168,7 +168,10 @@ def _restores_values(hint: Any) -> bool:
 
 
 def _hint_could_restore(value: object) -> bool:
-    """Returns whether adding a type hint would let this value be sent. No hint helps a NaN."""
+    """Returns whether a value that was rejected could be sent if its parameter had a type hint.
+
+    This is False for NaN, for example.
+    """
     try:
         check_json(value, exact=False)
     except NotJSONSerializable:
@@ -273,8 +276,8 @@ class Signature:
                 ignores_extra=self.ignores_extra,
             )
         except InvalidInput as error:
-            # For a listener, do not add the advice about `check_hints`. Only tasks have that
-            # option.
+            # `ignores_extra` means that this is a listener. Listeners have no `check_hints` option,
+            # so raise the error without the advice to use that option.
             if self.ignores_extra:
                 raise
             message = f"{error.message.rstrip('.')}. {_IF_WRONG}"
@@ -473,8 +476,8 @@ class Signature:
                 raise self._invalid(name, "it is provided by the worker and cannot be sent")
             if name not in self.parameters and self.extra is _EMPTY:
                 raise self._invalid(name, no_such_parameter(self.parameters))
-        # Reuse the full codec if all `deferred` arguments (those supplied later) are optional. That
-        # codec already accepts calls that omit optional arguments.
+        # `deferred` names the arguments that are supplied later. If all of them are optional, the
+        # codec for the full signature already accepts a call without them, so reuse that codec.
         if not deferred & self.required:
             return full_codec
         if deferred not in self._partial:

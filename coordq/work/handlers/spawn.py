@@ -140,16 +140,17 @@ def key_reused(child: SpawnRequest, first_id: str) -> InvalidInput:
 
 
 def spawn_digest(child: SpawnRequest) -> str:
-    """Returns a digest of a child task's name and arguments that is the same in every process."""
+    """Returns a digest of a child task's name and arguments. Every process gets the same digest."""
     return value_digest([_name_of(child), child.args or {}])
 
 
 def value_digest(value: Any) -> str:
-    """Returns a digest of a value that is the same in every process."""
+    """Returns a value's digest. Every process computes the same digest for the same value."""
     try:
         text = _canonical(value)
     except Exception:  # noqa: BLE001 - the arguments of a step may be any objects
-        # Do not raise here. If the value has to be stored, serializing it gives a clearer error.
+        # Use a constant digest for a value that cannot be serialized. If the value has to be stored
+        # later, that attempt raises a clearer error.
         text = b""
     return hashlib.blake2b(text, digest_size=12).hexdigest()
 

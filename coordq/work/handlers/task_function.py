@@ -261,8 +261,8 @@ class TaskFunction(Generic[P, R]):
     def schedule_item(self, arguments: object) -> tuple[str, dict[str, Any], dict[str, Any]]:
         """Returns a (name, arguments, options) tuple for a schedule. Raises InvalidArguments.
 
-        `before_enqueue` hooks do not run, because they add data for a single task, such as a trace
-        ID, while a schedule reuses this tuple for all its tasks.
+        A schedule reuses this tuple for all its tasks. `before_enqueue` hooks are therefore not
+        run, because they add data that belongs to a single task, such as a trace ID.
         """
         if not isinstance(arguments, Mapping):
             raise InvalidArguments(f"task {self.name!r}: args={arguments!r:.80} is not a mapping.")
@@ -367,8 +367,8 @@ class TaskFunction(Generic[P, R]):
                 raise
             advice = f"For the option, write {self.__name__}.options({name}=...).delay(...)."
             raise InvalidArguments(f"{error.message} {advice}", **error.facts) from None
-        # Fill in templates such as `unique="user:{id}"`. A flow does that later, because only the
-        # flow knows the final arguments.
+        # Fill in placeholders, as in `unique="user:{id}"`. For a flow node, leave that to the flow,
+        # which alone knows the final arguments.
         options = self._options if in_flow else fill_keys(self.name, arguments, self._options)
         task = OutgoingTask(self._name_of_call(), arguments, dict(options))
         if signature.secret_names or self.handler.hooks.has_end_hooks:

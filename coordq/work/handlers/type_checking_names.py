@@ -34,7 +34,10 @@ def load_name(name: str, module_globals: Mapping[str, Any]) -> Any:
 
 
 def _type_checking_statements(module: ast.Module) -> Iterator[ast.stmt]:
-    """Yields the statements in `if TYPE_CHECKING:` blocks, splitting `from` imports by name."""
+    """Yields the statements in `if TYPE_CHECKING:` blocks.
+
+    `from a import B, C` is yielded as two statements, one for each name.
+    """
     for block in module.body:
         if not isinstance(block, ast.If) or not _is_type_checking(block.test):
             continue

@@ -55,7 +55,7 @@ LIMITS_MAX: Final = 8
 PERIOD_MIN_S: Final = 0.001
 PERIOD_MAX_S: Final = 366 * 86_400.0
 _STORED_QUOTA: Final = "budget"
-"""The name of the quota in the stored JSON of a limit."""
+"""The key under which a limit's stored JSON holds the quota."""
 
 _UNITS: Final = {
     "ms": 0.001,

@@ -176,7 +176,10 @@ def end_step(request: StepRequest, spent: Mapping[str, float], pause: Pause) -> 
 
 
 def withdraw_step(request: StepRequest) -> Call[None]:
-    """Withdraws a step that will not start, releasing its ticket or its newly granted permit."""
+    """Withdraws the request of a step that will not start.
+
+    The step gives up its place in line, or its permit if that has just been granted.
+    """
     nothing = to_json({need.limiter: 0 for need in request.needs})
     arguments = (request.ticket, request.permit, request.fence, request.queue, nothing, "", 0)
     return Call("limits/end_step", LIMITS_SHARD, arguments, lambda _: None)
@@ -188,7 +191,11 @@ def park_steps(fence: int, tickets: Sequence[str]) -> Call[None]:
 
 
 def poll_steps(process: str) -> Call[list[str]]:
-    """Pops the tickets of this process's steps that should request their permits again."""
+    """Asks which of this process's waiting steps should request their permits again.
+
+    The reply lists their tickets (the IDs of their requests). Redis removes the tickets that it
+    returns.
+    """
 
     def read(reply: list[bytes]) -> list[str]:
         return [ticket.decode(errors="replace") for ticket in reply]

@@ -60,14 +60,17 @@ def set_on_parent_exit(parent_pid: int, limit_s: float) -> None:
 def set_on_peer_exit(sock: socket.socket, limit_s: float) -> None:
     """Exits about `limit_s` after the peer closes a socket. The peer must send no data.
 
-    Use this in a forked process that must not outlive a process other than its parent. On Linux,
-    the kernel also sends SIGUSR2 when the socket closes. The signal handler, inherited from
-    `set_alarm_on_parent_exit`, then ends the process even if C code is holding the GIL.
+    This ties a forked process's lifetime to a process that is not its parent.
+
+    A thread watches the socket, but cannot run while C code holds the GIL. So on Linux, the kernel
+    also sends SIGUSR2 when the socket closes. The signal handler from `set_alarm_on_parent_exit`,
+    which the fork has inherited, then ends the process.
     """
 
     def watch() -> None:
-        # Wait with `poll`. During a blocking `recv`, the kernel would not send the SIGUSR2 that is
-        # requested below.
+        # Wait with `poll` instead of `recv`. The `fcntl` calls below ask the kernel to send SIGUSR2
+        # when the socket closes, but the kernel skips that signal while a thread is blocked in
+        # `recv`.
         poller = select.poll()
         poller.register(sock, select.POLLIN)
         poller.poll()
@@ -103,9 +106,11 @@ def set_after(limit_s: float) -> None:
 def set_alarm_on_parent_exit() -> None:
     """Ends this process after its parent dies, even if C code is holding the GIL.
 
-    The kernel sends SIGUSR2 when the parent dies. The signal handler is the C library's `alarm`,
-    which interprets the signal number as seconds, so SIGALRM ends the process 12 seconds later.
-    SIGKILL would leave a healthy child no time to release its claims.
+    1. The kernel sends SIGUSR2, which is signal number 12, when the parent dies.
+    2. The signal's handler is the C library's `alarm`, so this calls `alarm(12)` without the GIL.
+    3. SIGALRM ends the process 12 seconds later.
+
+    The delay gives a healthy process time to release its claims, which SIGKILL would not.
     """
     if sys.platform == "linux":
         with suppress(ImportError, OSError):  # Python may lack ctypes or be statically linked.

@@ -1,4 +1,7 @@
-"""Connects a worker or supervisor to gossip, which is imported only with `--gossip`."""
+"""Connects a worker or supervisor to the gossip protocol.
+
+The protocol's implementation is imported only if `--gossip` is given.
+"""
 
 from __future__ import annotations
 

@@ -133,7 +133,8 @@ class HealthServer:
     async def _answer(self, target: str) -> Answer:
         """Returns the status and body for `target`, which is a request's path and query."""
         path, _, query = target.partition("?")
-        if path.startswith(f"{self._path_prefix}/"):  # A proxy may already have removed the prefix.
+        # Strip the path prefix, unless a proxy has already done so.
+        if path.startswith(f"{self._path_prefix}/"):
             path = path.removeprefix(self._path_prefix)
         if path in {"/healthz", "/readyz"}:
             facts = self._facts()

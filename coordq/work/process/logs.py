@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 Format = Literal["text", "json"]
 TASK_LOGGER: Final = "coordq.task"
-"""The name of the logger for tasks that end, and for failed attempts."""
+"""The name of the logger that reports ended tasks and failed attempts."""
 _LEVELS: Final = {"WARNING": "warning: ", "ERROR": "error: ", "CRITICAL": "error: "}
 _STANDARD_ATTRIBUTES: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime"}
 _NO_TASK: Final = dict.fromkeys(("task_id", "task_name", "attempt", "trace_id", "span_id"))
@@ -91,9 +91,9 @@ def trace_fields() -> dict[str, str]:
 
 
 def add_trace_fields(record: logging.LogRecord) -> bool:
-    """Adds `trace_fields` to a record, as a logging filter that lets every record pass.
+    """A logging filter that adds the trace and span IDs to a record, and always returns True.
 
-    A filter is used because logging's `extra=` raises if a record already has one of the fields.
+    Passing the IDs with `extra=` would raise if the record already had a field with the same name.
     """
     for name, value in trace_fields().items():
         vars(record).setdefault(name, value)
@@ -101,7 +101,7 @@ def add_trace_fields(record: logging.LogRecord) -> bool:
 
 
 def mask_record(record: logging.LogRecord) -> bool:
-    """Masks the running task's secrets in a record, as a filter that lets every record pass."""
+    """A logging filter that masks the running task's secrets, and always returns True."""
     secrets = current_secrets() if current_claims.get() else ()
     if not secrets:
         return True
@@ -115,7 +115,9 @@ def mask_record(record: logging.LogRecord) -> bool:
         trace = logging.Formatter().formatException(record.exc_info)
         if (masked := mask_texts(trace, secrets)) != trace:
             record.exc_text = masked
-            record.exc_info = None  # Otherwise a formatter could print the unmasked exception.
+            # Drop the exception object, so that no formatter can print it with its secrets
+            # unmasked.
+            record.exc_info = None
     return True
 
 
@@ -152,7 +154,7 @@ class TextFormatter(logging.Formatter):
     """Formats a record as one line with control characters escaped, followed by any traceback.
 
     Args:
-        who: The name of the process. Without it, the process is left out.
+        who: The name of the process. If it is not given, the output does not name the process.
         role: The kind of the process.
     """
 
@@ -207,7 +209,7 @@ class JSONFormatter(logging.Formatter):
     """Formats a record as a JSON object on one line, with its task and the fields of `extra=`.
 
     Args:
-        who: The name of the process. Without it, the process is left out.
+        who: The name of the process. If it is not given, the output does not name the process.
         role: The kind of the process.
     """
 
@@ -330,9 +332,9 @@ _batch: Final[ContextVar[dict[_DefaultHandler, list[logging.LogRecord]] | None]]
 def log_together(logger: logging.Logger, records: Sequence[logging.LogRecord]) -> None:
     """Logs one-line records of `TASK_LOGGER` that have the same level.
 
-    The application's filters and handlers receive the records one by one, as usual. The default
-    handler writes them at the end, because one write per record would take longer than a short
-    task.
+    The application's filters and handlers receive the records one by one, as usual. coordq's
+    default handler writes them together at the end. A separate write for each record would cost
+    more time than running a short task.
     """
     batch: dict[_DefaultHandler, list[logging.LogRecord]] = {}
     token = _batch.set(batch)
@@ -364,9 +366,11 @@ def only_text_handler(logger: logging.Logger) -> _DefaultHandler | None:
 
 
 def _is_left_to_default(record: logging.LogRecord) -> bool:
-    # Use the default handler only if none of the application's handlers takes the record. For a
-    # record below the worker's log level, ignore those handlers' levels. Otherwise an application
-    # with loggers at DEBUG and a handler at INFO would get its debug records printed by coordq.
+    # coordq's default handler writes a record only if none of the application's handlers takes it.
+    #
+    # A record below the worker's log level counts as taken even if those handlers filter it out by
+    # level. For example, an application may have loggers at DEBUG and a handler at INFO. It does
+    # not want coordq to print its debug records.
     worker_level = getattr(logging, configured.get("level", "info").upper())
     return not _without_default(_handlers_of(record, muted=record.levelno < worker_level))
 
@@ -384,7 +388,8 @@ def _writes_nothing(handler: logging.Handler) -> bool:
 def _handlers_of(record: logging.LogRecord, *, muted: bool = False) -> Iterator[logging.Handler]:
     """Yields the handlers that would write a record. With `muted`, their levels are ignored.
 
-    Filters are not called, because a deduplicating filter would later drop the record as a repeat.
+    The handlers' filters are not called. A filter that removes duplicates would otherwise see the
+    record twice, and drop it when it is really logged.
     """
     logger: logging.Logger | None = logging.getLogger(record.name)
     while logger is not None:
@@ -410,8 +415,8 @@ class _ProtectedLogger(logging.Logger):
             return
         handlers = list(_handlers_of(record))
         is_taken = any(handler.filter(record) for handler in _without_default(handlers) or handlers)
-        # Write the error to stderr if no handler has taken it. Avoid a duplicate: if the logger is
-        # enabled but has no handlers at all, Python has already called `lastResort`.
+        # Write the error to stderr if no handler has taken it. But do not write it twice: for an
+        # enabled logger without any handlers, Python has already called `lastResort`.
         if not is_enabled or (self.hasHandlers() and not is_taken):
             logging.lastResort.handle(record)
 
@@ -423,9 +428,9 @@ def _without_default(handlers: Iterable[logging.Handler]) -> list[logging.Handle
 def _basic_config(**options: Any) -> None:
     """A replacement for `logging.basicConfig` that works despite coordq's default log handler.
 
-    The original does nothing if the root logger has a handler. This version first removes the
-    default handler, but only if an option other than `level` is given. The handler thus survives
-    when `logging.info` calls `basicConfig()` implicitly.
+    The original does nothing if the root logger has a handler, so this version removes coordq's
+    handler first. It does so only if an option other than `level` is given. Otherwise a plain
+    `logging.info`, which may call `basicConfig()` implicitly, could remove the handler too.
     """
     root = logging.getLogger()
     if options.keys() - {"level"}:
@@ -436,7 +441,7 @@ def _basic_config(**options: Any) -> None:
 
 
 def rename(who: str) -> None:
-    """Sets the process name in the logs of a child that was forked from a `--preload` template.
+    """Changes the process name in the logs, for a child that was forked with `--preload`.
 
     Use this instead of calling `configure` again, which would undo the application's logging
     configuration.
@@ -463,8 +468,8 @@ def configure(
     formatter = JSONFormatter(who, role) if form == "json" else TextFormatter(who, role)
     logger = logging.getLogger() if everything else logging.getLogger("coordq")
     logger.handlers[:] = _without_default(logger.handlers)
-    # Unless `everything` is set, keep the log level if the application has configured logging. For
-    # example, Django's manage.py may already have applied the LOGGING setting.
+    # Set the log level if `everything` is set, or if the application has not configured logging.
+    # Otherwise keep the application's level, for example from Django's LOGGING setting.
     is_configured = logger.level or logger.hasHandlers()
     if everything or not is_configured:
         logger.setLevel(level.upper())

@@ -20,9 +20,10 @@ from coordq.work.process import exit_deadline
 
 REAP_EVERY_S: Final = 0.5
 UNKNOWN_EXIT: Final = 256
-"""The exit code reported for a forked child whose `--preload` template process has died.
+"""The exit code that is reported if a child's real exit code cannot be read.
 
-Only the template, as the child's parent, could have read the real exit code.
+With `--preload`, children are forked from a process that has already imported the application. Only
+that process can read their exit codes, so the codes are lost if it dies.
 """
 
 awaited_pids: Final[set[int]] = set()
@@ -52,8 +53,9 @@ def main_runner(
 ) -> Iterator[asyncio.Runner]:
     """Yields an `asyncio.Runner` for the main thread, whose event loop may handle signals.
 
-    On exit, this unregisters the loop's signal wakeup socket before the loop closes. asyncio itself
-    closes the socket first, so a signal at that moment would print a traceback.
+    On exit, this unregisters the loop's signal wakeup socket before the loop closes. asyncio would
+    close the socket first and unregister it afterwards. A signal that arrived in between would
+    print a traceback.
     """
     with asyncio.Runner(loop_factory=loop_factory) as runner:
         try:

@@ -18,7 +18,7 @@ from coordq.base.process_table import signal_each
 
 
 def lead_own_group() -> None:
-    """Makes this process the leader of a group. Call it before any of the user's code runs."""
+    """Makes this process the leader of a process group. Call it before any user code runs."""
     if os.getpgrp() != os.getpid():
         os.setpgid(0, 0)
     _leave_job_control()
@@ -38,9 +38,9 @@ def _leave_job_control() -> None:
 def kill_group_at_exit() -> None:
     """Makes Linux kill the process group when this process exits, even if the parent is dead.
 
-    Only this process holds the two ends of a pipe. When the kernel closes one end, it signals the
-    owner of the other end. The owner is set to the process group, and the signal to SIGKILL. See
-    F_SETSIG in fcntl(2).
+    This uses a pipe that no other process has open. When one end of the pipe is closed, the kernel
+    signals the owner of the other end. We make the process group the owner, and SIGKILL the signal.
+    The pipe closes when this process exits, which kills the group. See F_SETSIG in fcntl(2).
     """
     if sys.platform == "linux":
         ends = list(os.pipe())

@@ -51,9 +51,9 @@ async def _watch(engine: AsyncEngine, shard: int) -> None:
         except CoordqError as error:
             _log.debug("cannot check shard %d for lost writes, will retry: %s", shard, error)
         else:
-            # Check less often while another process monitors the shard. A check writes a marker
-            # only if there is no recent one, so two checks in a row without a write suggest another
-            # writer. One check is not enough, since the recent marker may be our own.
+            # Check less often if another process is monitoring the shard too. A check writes a
+            # marker only if there is no recent marker. After one check without a write, that marker
+            # may still be our own. After two in a row, it is probably another process's.
             pause_s = PAUSE_S if has_marked or had_marked else min(2 * pause_s, PAUSE_MAX_S)
             had_marked = has_marked
         await asyncio.sleep(until_tick(pause_s))
@@ -81,8 +81,8 @@ async def check_and_follow_clock(engine: AsyncEngine, shard: int) -> bool:
     watch = engine.loss_detector.clock
     has_marked = await engine.check_data_loss(shard, marking=True)
     if shard in watch.ahead_ms:
-        # This process has noticed, against its own clock, that Redis's clock jumped forward. Call
-        # the script again to pass it the size of the jump.
+        # By comparison with its own clock, this process has noticed that Redis's clock jumped
+        # forward. Run the data loss check again, to tell its script the size of the jump.
         await engine.check_data_loss(shard)
     step = watch.steps.pop(shard, None)
     if step is None:

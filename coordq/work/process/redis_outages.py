@@ -39,8 +39,8 @@ class OutageLog:
     def failed(self, error: BaseException) -> None:
         """Logs the first failure of an outage. Denied access is logged even during an outage."""
         problem = "denies access" if isinstance(error, RedisAccessDenied) else "does not answer"
-        # Detect a full Redis by the message. Writes made by the RQ library raise redis-py's error
-        # rather than coordq's RedisFull.
+        # Recognize an out-of-memory error by its message instead of its class. The RQ library's
+        # writes raise redis-py's error, and not coordq's RedisFull.
         if "used memory > 'maxmemory'" in str(error):
             problem = "is full"
         if self._logged not in (problem, "denies access"):
@@ -58,7 +58,8 @@ class OutageLog:
 class RefusalBackoff:
     """Pauses a loop after each failed call, and logs a series of failures only once.
 
-    An error reply is logged even if it follows an outage, because waiting will not fix it.
+    If Redis was unreachable and then answers with an error, that error is logged too. Unlike an
+    outage, it will not go away by itself.
     """
 
     def __init__(self, log: logging.Logger) -> None:

@@ -50,7 +50,8 @@ async def flush(engine: AsyncEngine) -> None:
 
 
 def _write(logger: logging.Logger, text: bytes) -> None:
-    # Lua may have truncated the message in the middle of a UTF-8 character.
+    # Replace invalid bytes, because Lua may have cut the message in the middle of a UTF-8
+    # character.
     entry = parse_object(text.decode(errors="replace"))
     fields: dict[str, object] = {name: entry[name] for name in _FIELDS if name in entry}
     logger.error("%s", printable(str(entry.get("message", text))), extra=fields)

@@ -1,8 +1,8 @@
 """The stages of a worker's shutdown. A worker never returns to an earlier stage.
 
 1. Running: children claim and run tasks.
-2. Draining, after the first TERM or INT or at the end of a burst: children stop claiming, and
-   finish their running tasks.
+2. Draining, after the first TERM or INT or when a `--burst` worker is done: children stop claiming,
+   and finish their running tasks.
 3. Stopping, after the second TERM or INT or the drain timeout: children cancel their running tasks
    and release the claims.
 4. Killed, after the third TERM or INT, after QUIT, or if a child does not stop in time: the parent
@@ -41,7 +41,7 @@ class ShutdownStage(IntEnum):
 
 
 class Shutdown:
-    """The current stage, and the signals and timeouts that lead to the next one.
+    """Moves a process through the stages of its shutdown, on signals and timeouts.
 
     Args:
         on_stage: Called with each new stage.
@@ -91,7 +91,11 @@ class Shutdown:
         self._on_stage(stage)
 
     def _explain_wait(self, reason: str) -> str:
-        """Returns the sentences that say what this stage waits for, or "" if it does not wait."""
+        """Returns log text that says what the current shutdown stage is waiting for.
+
+        The text continues a log message, so it begins with ". ". It is empty if there is nothing to
+        wait for.
+        """
         if self.stage is ShutdownStage.KILLED or not (work := self._describe_work()):
             return ""
         limit = format_duration(self._limits_s[self.stage] * 1000)

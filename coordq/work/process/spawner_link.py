@@ -1,12 +1,15 @@
-"""Notifies a process when its spawner (`coordq fleet up`) no longer needs it, or has died.
+"""Tells a process when its spawner (`coordq fleet up`) has died or no longer needs the process.
 
-The process inherits two pipes. When the spawner scales, it writes SURPLUS or NEEDED to the first
-pipe. When the spawner exits, even through SIGKILL, the process reads end-of-file there, finishes
-its tasks and exits. The death of a spawner therefore interrupts no work and leaves no orphans.
+A process that a spawner has started inherits two pipes.
 
-The spawner reads the process's output from the second pipe. Without a reader, `print` would fail in
-the middle of a handler. The process therefore also holds the read end, and discards its own output
-once the spawner has died.
+The first pipe carries notices from the spawner. The spawner writes SURPLUS when it scales down, and
+NEEDED if it wants to keep the process after all. If the spawner dies, even through SIGKILL, the
+process reads end-of-file. The process then finishes its tasks and exits, so it is not orphaned.
+
+The second pipe carries the process's output to the spawner. Writing to a pipe without a reader
+fails, so the spawner's death would make `print` raise in a running handler. To prevent that, the
+process keeps the read end open too. Once the spawner has died, the process reads its own output and
+discards it.
 """
 
 from __future__ import annotations
@@ -60,10 +63,12 @@ class SpawnerLink:
     def report_ready(self) -> None:
         """Tells the spawner that this process is ready.
 
-        Only judge processes may call this, because other processes cannot write to the spawner.
+        Only a judge's process may call this method. Its link to the spawner works in both
+        directions, whereas other processes can only read from theirs.
         """
         if self.fds:
-            # Ignore a dead spawner here. `watch` detects its death.
+            # The write fails if the spawner has died. Ignore the error, because `watch` detects and
+            # handles that case.
             with suppress(ConnectionError):
                 os.write(self.fds[0], READY)
 

@@ -150,7 +150,10 @@ def list_schedules(shard: int, *, offset: int = 0) -> Call[SchedulePage]:
 
 
 def get_schedule(shard: int, name: str) -> Call[SchedulePage]:
-    """Reads a page with one schedule and the current states of its runs, or an empty page."""
+    """Reads one schedule and the current states of its runs.
+
+    The reply is a page with only that schedule. The page is empty if there is no such schedule.
+    """
     return Call("schedules/get", shard, ("one", name, 0, 1), _read_page)
 
 

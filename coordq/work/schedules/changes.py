@@ -14,8 +14,8 @@ def change_call(
     """Builds the call that replaces `old` with `schedule`. Runs that are already due stay due."""
     anchor = anchor_of(schedule, old, now_ms)
     due = still_due(schedule, old, now_ms)
-    # For a cron schedule with fixed times, continue after the last fired occurrence. If the clock
-    # was set back, that occurrence is in the future and would otherwise fire again.
+    # After the clock is set back, an occurrence that has already fired can be in the future again.
+    # A fixed time such as 09:00 must not fire twice, so search from the last fired occurrence.
     after_ms = now_ms
     if old and schedule.cron and occurrences.has_fixed_times(schedule.cron):
         after_ms = max(now_ms, old.last_ms or 0)

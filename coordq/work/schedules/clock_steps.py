@@ -56,14 +56,15 @@ def new_plan(view: ScheduleView, step: ClockStep, *, now_ms: int) -> tuple[int, 
     schedule = view.schedule
     back_ms = -step.step_ms
     anchor_ms = view.anchor_ms
-    # Make the next run earlier by at most the size of the clock's jump, plus a margin for the error
-    # in measuring it.
+    # The clock has jumped back by `back_ms`, so move the next run earlier by at most that much.
+    # STEP_MIN_MS is a margin, because the jump cannot be measured exactly.
     after_ms = max(now_ms, view.next_ms - back_ms - CLOCK.STEP_MIN_MS)
     if schedule.every_ms:
         if view.next_ms - now_ms <= schedule.every_ms:
             return None
         intervals_back = back_ms // schedule.every_ms + 1
-        # The extra 1 ms keeps the new run times distinct from those that have already fired.
+        # Move the schedule's start time back by whole intervals. Add 1 ms, so that the new run
+        # times differ from those that have already fired.
         anchor_ms += 1 - intervals_back * schedule.every_ms
     elif has_fixed_times(schedule.cron) or back_ms < CRON_WAITS_MS:
         after_ms = max(now_ms, view.last_ms or 0)

@@ -3,9 +3,9 @@
 The cronsim library evaluates cron expressions here without a time zone. This module handles clock
 changes, such as daylight saving time, by two rules:
 
-- An expression has "fixed times" if neither its minute nor its hour begins with `*`, as in `30 2 *
-  * *`. It fires exactly once for each time that it names. If the clock skips that time, it fires
-  right after the jump. If the clock repeats that time, it fires only the first time.
+- An expression such as `30 2 * * *` has "fixed times", because neither its minute nor its hour
+  begins with `*`. It fires exactly once for each time that it names. If the clock skips that time,
+  it fires right after the jump. If the clock repeats that time, it fires only the first time.
 - Any other expression, such as `*/15 * * * *`, follows the clock. Skipped times do not fire, and
   repeated times fire twice, so the intervals stay equal.
 
@@ -36,7 +36,10 @@ if TYPE_CHECKING:
 MISSED_MAX: Final = 1000
 """The maximum number of missed occurrences to consider. Older occurrences are ignored."""
 ON_TIME_MS: Final = 60_000
-"""An occurrence counts as missed once it is this late. A leader failover takes less time."""
+"""An occurrence counts as missed once it is this late.
+
+This is longer than a leader failover takes, so a failover does not cause missed runs.
+"""
 CRON_MAX: Final = 200
 DAY_S: Final = 86_400
 ALIASES: Final = {
@@ -102,7 +105,7 @@ def check_cron(text: object) -> str:
 
 
 def explain_cron(expression: str) -> str:
-    """Returns a valid cron expression in words: At 09:00 on Monday through Friday."""
+    """Describes a valid cron expression, such as "At 09:00 on Monday through Friday"."""
     return CronSim(expression, datetime(2000, 1, 1)).explain()  # noqa: DTZ001 - only for its text
 
 
@@ -169,7 +172,11 @@ def time_zone(name: str) -> ZoneInfo:
 
 
 def has_fixed_times(expression: str) -> bool:
-    """Returns whether neither the minute nor the hour of a cron expression begins with `*`."""
+    """Returns whether a cron expression fires at fixed times of day.
+
+    That means that neither its minute nor its hour begins with `*`. For example, "0 9 * * *" has
+    fixed times, but "*/5 9 * * *" does not.
+    """
     minute, hour, *_ = expression.split()
     return not minute.startswith("*") and not hour.startswith("*")
 
@@ -189,8 +196,8 @@ def _next_fixed(expression: str, tz: ZoneInfo, after_s: int) -> int | None:
     start = _clock_time(after_s, _offset_s(after_s, tz))
     for minute in CronSim(expression, start):
         next_s = _first_shown_s(minute, tz)
-        # Skip a match that has already passed. That can happen when the clock repeats an hour,
-        # because only the first pass through the hour counts.
+        # Skip a match that is in the past. For example, when the clock repeats an hour, 02:30 comes
+        # twice. Only the first 02:30 counts, and that one may already have passed.
         if next_s > after_s:
             return next_s
     return None
@@ -216,7 +223,11 @@ def _next_by_clock(expression: str, tz: ZoneInfo, after_s: int) -> int | None:
 
 
 def _first_shown_s(minute: datetime, tz: ZoneInfo) -> int:
-    """Returns when a clock in the zone first shows `minute`, or when it jumps over it."""
+    """Converts a local time in the zone `tz` to Unix time.
+
+    Daylight saving time can repeat or skip a local time. For a repeated time, this returns the
+    first occurrence. For a skipped time, it returns the moment at which the clock jumps.
+    """
     before = round(minute.replace(tzinfo=tz, fold=0).timestamp())
     if _clock_time(before, _offset_s(before, tz)) == minute:
         return before
@@ -345,7 +356,8 @@ def _latest_occurrences(
 ) -> list[int]:
     """Returns the last MISSED_MAX occurrences after `after_ms`, up to `until_ms`.
 
-    The search looks back over growing spans, so a long outage does not make it slow.
+    After a long outage, listing every occurrence would be slow. So the search starts with a short
+    period before `until_ms`, and widens that period until it has found enough.
     """
     span_ms = MISSED_MAX * (schedule.every_ms or 60_000)
     while True:

@@ -167,8 +167,8 @@ class AsyncTasksAPI(AsyncAPIBase):
         self._batcher = per_loop(lambda: AsyncBatcher(engine, EnqueueCalls()))
         self._completions = per_loop(lambda: AsyncCompletionWaiter(engine, TASKS))
         self._poller = AsyncTaskPoller(engine, TASKS)
-        # Holds one `AsyncOutputStreams`, created on first use. A dict is used because `setdefault`
-        # gives concurrent threads the same instance without a lock.
+        # Holds one `AsyncOutputStreams`, created on first use. It is kept in a dict so that threads
+        # that race to create it all get the same instance from `setdefault`, without a lock.
         self._streams: dict[str, AsyncOutputStreams] = {}
 
     @classmethod
@@ -276,8 +276,8 @@ class AsyncTasksAPI(AsyncAPIBase):
         return await enqueue_after(self._engine, self._builder, items, options, hooks)
 
     async def _enqueue(self, request: TaskRequest) -> EnqueueResult:
-        # Skip the enqueue in a dry run, which replays a handler without side effects. Do not raise
-        # an error, because a valid handler may enqueue outside a step and so get here in every
+        # A dry run replays a handler without side effects, so skip the enqueue. This is not an
+        # error: a handler may enqueue a task outside a step, and then repeats that call in every
         # replay.
         if run := dry_run.current():
             run.skipped_tasks.add(request.id)
@@ -289,8 +289,8 @@ class AsyncTasksAPI(AsyncAPIBase):
             if result.no_room:
                 result = await self._enqueue_when_room(request)
         except NotReplicated as error:
-            # Add the task ID to the error. The task may have been stored, and repeating the call
-            # with this ID cannot create a duplicate.
+            # Add the task ID to the error. The task may already be stored, so the caller needs this
+            # ID to repeat the call without creating a duplicate.
             raise with_ids(error, [request.id]) from None
         enqueue.check_duplicate(request, result)
         return result
@@ -311,11 +311,14 @@ class AsyncTasksAPI(AsyncAPIBase):
         """Enqueues `(name, args)` or `(name, args, options)` items, in batches for each shard.
 
         Returns the handles in order. Items with an ordered or a unique key reach Redis in the order
-        of the list. With on_full="reject", each batch (500 items or 256 KiB) is
-        all or nothing, so other batches may be enqueued despite QueueFull. Raises the errors of
-        `enqueue`. QueueFull and NotReplicated list the `ids` of all items in order, so that you can
-        repeat the call without creating duplicates. `depends_on` applies to all items, and each
-        item is then sent as a separate batch.
+        of the list.
+
+        A batch has up to 500 items or 256 KiB. With on_full="reject", each batch is all or nothing,
+        so other batches may be enqueued despite QueueFull. `depends_on` applies to all items, and
+        each item is then sent as a separate batch.
+
+        Raises the errors of `enqueue`. QueueFull and NotReplicated list the `ids` of all items in
+        order, so that you can repeat the call without creating duplicates.
         """
         task_name = None
         if tracing.tracer is not None:
@@ -343,7 +346,8 @@ class AsyncTasksAPI(AsyncAPIBase):
         self, items: Iterable[Item], common: Mapping[str, Any], hooks: HookedBulk
     ) -> builtins.list[TaskRequest]:
         requests: builtins.list[TaskRequest] = []
-        # Templates are cached because most items have the same name and options.
+        # Cache the validated and encoded options, because most items have the same name and
+        # options.
         templates: dict[object, TaskTemplate] = {}
         common_id = common.get("id")
         for name, args, own in split_items(items):
@@ -361,8 +365,9 @@ class AsyncTasksAPI(AsyncAPIBase):
                 options = with_current_tenant(options)
                 filled = fill_keys(name, args, options)
                 template = self._builder.template(name, filled)
-                # Cache the template only if `fill_keys` changed nothing. Otherwise the template
-                # contains values from this item's arguments, and would be wrong for other items.
+                # Cache the encoded options only if `fill_keys` changed nothing. If it filled in a
+                # placeholder, they contain this item's arguments, and would be wrong for other
+                # items.
                 if filled is options:
                     templates[key] = template
             requests.append(self._builder.request(template, args, own.get("id", common_id)))
@@ -404,7 +409,9 @@ class AsyncTasksAPI(AsyncAPIBase):
         if hooks:
             name, args, given = hooks.before()
         resolved = await self._catalog.resolve(name, given)
-        # Check before enqueuing, so that no task is created if the wait is not allowed.
+        # A task that blocks on another task of its own tenant can deadlock on the tenant's
+        # concurrency limit. Check for that before enqueuing, so that a rejected call creates no
+        # task.
         if own_tenant := current_tenant():
             tenant = with_tenant(resolved, own_tenant)["tenant"]
             await check_tenant_permit(self._engine, f"task {name!r}", tenant)
@@ -1175,8 +1182,8 @@ class AsyncTasksAPI(AsyncAPIBase):
             task_name, args, options = hooks.before()
         resolved = await self._catalog.resolve(task_name, options)
         calls.check_receiver_options(resolved)
-        # Let a task send a signal to itself. Without "return", using the unique key that the
-        # calling task holds would raise DuplicateTask.
+        # A task may send a signal to itself, by giving its own unique key. By default, that would
+        # raise DuplicateTask, so ask for the existing task to be returned instead.
         resolved = {**resolved, "on_duplicate": "return"}
         with tracing.sending("enqueue", resolved.get("queue", "default"), task_name) as note:
             request = self._builder.build(task_name, args, resolved)

@@ -46,7 +46,8 @@ def _describe(error: ErrorDetails, parameters: Iterable[str], secret_names: Coll
         return error["msg"]
     given = error["input"]
     is_secret = any(is_secret_name(part, secret_names) for part in error["loc"])
-    # If the task takes secrets, any invalid value could be a misplaced secret, so never show it.
+    # Leave the invalid value out of the message if it may be a secret. In a task that takes
+    # secrets, any value may be one, since the caller may have mixed up the arguments.
     if is_secret or secret_names or any(find_secrets(given)):
         secrets = secret_texts({"input": given}, [ALL_NAMES] if is_secret else secret_names)
         return str(mask_texts(error["msg"], secrets))  # a validator may quote its input

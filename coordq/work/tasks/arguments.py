@@ -77,7 +77,10 @@ def check_selection(ids: tuple[object, ...], *, any_filter: bool, everything: bo
 
 
 def reject_for_get(args: tuple[object, ...], kwargs: Mapping[str, object]) -> None:
-    """Raises InvalidOption if `handle.get` is given arguments, like Celery's blocking `get`."""
+    """Raises InvalidOption if `handle.get` is given arguments.
+
+    Celery users may write `get(timeout=5)` to wait for a result, but coordq's `get` does not wait.
+    """
     if args or kwargs:
         raise InvalidOption(
             "handle.get() takes no arguments, and returns the current state without waiting. To "

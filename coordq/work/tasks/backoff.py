@@ -9,8 +9,9 @@ Each policy has a maximum delay for the attempt that just failed (1, 2, 3, ...):
 Jitter chooses a random delay up to that maximum, so that tasks that failed together do not retry
 together. "full" uses the whole range, "equal" the upper half, and "none" always the maximum.
 
-A task's record holds its policy as a string (`e:1000:2:600000:f`), because the worker that reads it
-may not have the code of the task.
+A task's record holds its policy as a string because the worker that reads it may not have the
+task's code. For example, `e:1000:2:600000:f` means exponential, with a base of 1,000 ms, a factor
+of 2, a maximum of 600,000 ms and full jitter.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ _JITTER_OF: Final[dict[str, Jitter]] = {"f": "full", "e": "equal", "n": "none"}
 
 
 def _seconds(name: str, value: object) -> float:
-    """Converts to seconds, rounded to milliseconds as in the record."""
+    """Converts a duration to seconds, rounded to the milliseconds that a task's record stores."""
     number = as_seconds(value)
     if not is_number(number, 0, DELAY_MAX_S):
         raise InvalidOption(
@@ -86,7 +87,8 @@ class Backoff:
         kind: Kind = "exponential",
         delays: Sequence[Duration] = (),
     ) -> None:
-        if isinstance(delays, str):  # Iterating over "30" would give the delays 3 and 0.
+        # Reject a string. Iterating over "30" would give the delays 3 and 0.
+        if isinstance(delays, str):
             raise InvalidOption(f"backoff delays={delays!r}: give a list.", option="delays")
         values = {
             "base": _seconds("base", base),

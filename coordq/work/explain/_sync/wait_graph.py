@@ -126,7 +126,8 @@ class WaitGraphReader:
         waiters: dict[str, Waiter] = {}
         seen: set[str] = set()
         most = TASKS_MAX + 4 * len(ids)
-        # Search depth first, so that one task with many children cannot exhaust the limit.
+        # Search depth first. The search reads at most `most` tasks, and a breadth-first search
+        # could spend them all on the children of one task.
         stack = list(ids)
         while stack and len(seen) < most:
             page = {one for one in stack[-PAGE:] if one not in seen and self._is_known_id(one)}
@@ -261,8 +262,8 @@ class WaitGraphReader:
         ids = list(filter(self._is_known_id, needed))
         if wait.get("kind") != FOLLOWING:
             return ids
-        # The handler is streaming these tasks' progress or output, and may stop reading after any
-        # update. So it is certainly blocked only by the tasks that have not started.
+        # Count only the tasks that have not started. The handler is streaming the tasks' progress
+        # or output, so any update from a running task could end its wait.
         return [other for other in ids if self._has_not_started(other)]
 
     def _has_not_started(self, subject: str) -> bool:

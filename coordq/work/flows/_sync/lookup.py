@@ -45,7 +45,7 @@ def _with_nodes(engine: Engine, view: FlowView) -> FlowView:
     node = returned_node(whole)
     if node is None or view.state != TaskState.SUCCEEDED or node.state != TaskState.SUCCEEDED:
         return whole
-    # Add the node's result, unless its task record has expired since the nodes were read.
+    # Add the node's result. Skip that if the task's record has expired in the meantime.
     record = (blobs.read_records(engine, [node.id]))[node.id]
     return replace(whole, result=read_task(node.id, record).result) if record else whole
 

@@ -57,7 +57,9 @@ def submit_flow(
     except (QueueFull, InvalidInput) as error:
         is_refused = isinstance(error, QueueFull) or error.code == "cannot-order"
         if is_staged and is_refused:
-            with suppress(Conflict):  # another caller has started the same compiled flow
+            # Delete the pages that were already stored. A Conflict means that another caller has
+            # started the same compiled flow meanwhile, so the flow must stay.
+            with suppress(Conflict):
                 delete_flow(engine, flow.id)
         raise
 

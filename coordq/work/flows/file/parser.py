@@ -300,10 +300,11 @@ class _FlowFileParser(FieldReader):
     def _split_input(self, place: str, text: str) -> tuple[str, str, tuple[str, ...]]:
         """Splits an input such as `fetch.pages.0?` into a task key, a suffix and a path.
 
-        The suffix is `?`, `!`, `=` or empty. It may also follow the key, as in `fetch?.pages`. Keys
-        may contain dots, so the longest matching key is used.
+        The suffix selects the result (no suffix), an optional result (`?`), the error (`!`), or
+        whichever of result and error there is (`=`). The suffix may also follow the key, as in
+        `fetch?.pages`. Keys may contain dots, so the longest matching key is used.
         """
-        # Limit the dots, because the loop below takes quadratic time in their number.
+        # Reject an input with too many dots, because the loop below takes quadratic time.
         if text.count(".") > _INPUT_DOTS_MAX:
             self.refuse(place, f"it has more than {_INPUT_DOTS_MAX} dots: write a shorter path")
         text = text.strip()

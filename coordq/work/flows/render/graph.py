@@ -43,7 +43,10 @@ _STATE_ORDER: Final = (
     "waiting",
     "cancelled",
 )
-"""A collapsed node shows the first state in this list that any of its tasks is in."""
+"""The order of precedence of states, for drawing several tasks as one node.
+
+The node shows the earliest listed state that occurs among its tasks.
+"""
 
 
 @dataclass(frozen=True, slots=True)

@@ -180,7 +180,8 @@ def causing_nodes(view: FlowView) -> list[NodeView]:
             parent_id = view.effective_node(parent).id
             if never_ran:
                 needed.add(parent_id)
-            # A clean-up node (on="always") does not handle its parent's failure.
+            # A child that ran has handled its parent's failure, unless the child is a clean-up node
+            # (on="always"). The edge to such a node has the policy "ignore".
             elif edge.on == "success" or edge.policy != "ignore":
                 handled.add(parent_id)
     unused = unused_fallback_ids(view)

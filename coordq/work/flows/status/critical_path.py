@@ -1,9 +1,9 @@
 """Forecasts when a flow will end, with its critical path and its bottlenecks.
 
-Durations come from tasks of the same name in earlier flows (HASH task-durations), or from the
-caller. The forecast assumes that every task starts as soon as it can, so a busy fleet will finish
-later. It also assumes that conditions hold and that nothing else fails: fallbacks and tasks that
-run after a failure are left out until a failure happens.
+Durations come from tasks of the same name in earlier flows (the Redis hash `task-durations`), or
+from the caller. The forecast assumes that every task starts as soon as it can, so a busy fleet will
+finish later. It also assumes that conditions hold and that nothing else fails: fallbacks and tasks
+that run after a failure are left out until a failure happens.
 """
 
 from __future__ import annotations
@@ -89,7 +89,10 @@ def _rounded(values: dict[str, Any]) -> dict[str, Any]:
 
 
 def read_durations(fields: Mapping[bytes, bytes]) -> dict[str, float]:
-    """Mean durations in ms by task name, from HASH task-durations. Invalid fields are ignored."""
+    """Parses the Redis hash `task-durations` into mean durations in ms, by task name.
+
+    Invalid fields are ignored.
+    """
     sums: dict[str, dict[str, float]] = {}
     for field, value in fields.items():
         name, _, measure = field.decode(errors="replace").rpartition(":")

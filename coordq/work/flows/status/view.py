@@ -200,7 +200,7 @@ def returned_node(flow: FlowView) -> NodeView | None:
 
 
 def last_nodes(flow: FlowView) -> dict[str, NodeView]:
-    """Returns, by key, the flow's final nodes: those that no node follows on success.
+    """Returns the flow's final nodes by key. A node is final if its success starts no other node.
 
     If a fallback has replaced a node, it appears under that node's key. Callbacks are left out, as
     are the helper nodes for maps and empty groups.
@@ -239,7 +239,7 @@ def _count_succeeded(texts: Mapping[str, bytes]) -> int:
 
 
 def _read_blocker(texts: Mapping[str, bytes]) -> str | None:
-    """Returns the reason for being stuck that lua/flows/mark_stuck.lua stored on the flow.
+    """Returns why the flow is stuck, as recorded by lua/flows/mark_stuck.lua.
 
     Returns None if there is no such reason, or if it is outdated because a node has ended since.
     """
@@ -249,7 +249,7 @@ def _read_blocker(texts: Mapping[str, bytes]) -> str | None:
 
 
 def read_flow(flow_id: str, fields: Mapping[bytes, bytes]) -> FlowView:
-    """Reads the fields of HASH flow:<id>. Raises UnrecognizedData if coordq did not write it."""
+    """Parses the Redis hash `flow:<id>`. Raises UnrecognizedData if coordq did not write it."""
     texts = {name.decode(): value for name, value in fields.items()}
     try:
         return FlowView(

@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from coordq.work.handlers.replay.order.dry_replay import DryReplay
 
 IGNORED_ENDS_MAX: Final = 2
-"""The number of `ctx` calls after a suspension at which the handler is interrupted.
+"""How many `ctx` calls a suspended handler makes before coordq interrupts it.
 
 A handler that keeps making calls is probably catching `Suspended` in a loop.
 """
@@ -80,7 +80,7 @@ class DurableRun:
         self.branches = branches
         self.context_type = context_type
         self.watch = LoopWatch()
-        """The record of the handler's asyncio tasks and timeouts, set by each top-level call."""
+        """Records the handler's asyncio tasks and timeouts. `Scope.open` sets this attribute."""
         self.journal: ParsedJournal = claim.journal or ParsedJournal()
         self.began_at = clock.monotonic()
         self.is_stopped = False
@@ -108,10 +108,11 @@ class DurableRun:
         self._is_held: bool = getattr(claim, "is_held", False)
         self._patches = {name: read_json(one.body) for name, one in self.journal.patches.items()}
         self._unconfirmed_patches = self.journal.patches_without_calls()
-        """The patches that an earlier run enabled, but after which it stored no call.
+        """The names of the patches that may have been rolled back before they had any effect.
 
-        "Enabled" means that `ctx.patched` returned True. This run confirms a patch by calling
-        `ctx.patched` with the same name. `before_new_call` discards the unconfirmed patches.
+        For each of them, `ctx.patched` returned True in an earlier run, but no step, spawn or wait
+        was stored afterwards. This run confirms such a patch by calling `ctx.patched` again.
+        `before_new_call` discards the patches that remain unconfirmed.
         """
         self._replayed_checkpoint: tuple[bytes, int] | None = None
         """A checkpoint that the handler made while replaying, and its position in the journal.
@@ -196,18 +197,19 @@ class DurableRun:
         if self.scope.is_closed:
             return
         while self._unconfirmed_patches:
-            # Forget that `ctx.patched` returned True in an earlier run. The current code has not
-            # made that call, perhaps because of a rollback, so it is taking the old path. If the
-            # patched code is deployed again, its replay must take the old path too.
+            # An earlier run got True from `ctx.patched`, but this run has not made that call,
+            # perhaps because the deploy was rolled back. This run is therefore taking the old path.
+            # Discard the stored True, so that replays take the old path too if the patch is
+            # deployed again.
             name = self._unconfirmed_patches.pop()
             del self._patches[name]
             self.writer.add(Entry(PATCH, name))
         if self._replayed_checkpoint is not None:
             body, entries = self._replayed_checkpoint
             await self.replace_checkpoint(body, entries=entries)
-        # End the task's hold, since the replay has shown that the code matches the journal. Do so
-        # before the step runs, as it may take hours. Keep the hold if the step has nested calls in
-        # the journal, because those have not been checked yet.
+        # The replay has shown that the code matches the journal, so the task is no longer held.
+        # Record that now, because the step may take hours. But if the step has nested calls in the
+        # journal, keep the task held, since those calls have not been checked yet.
         if self._is_held and call.kind == STEP and not self.order.has_inner_calls(call):
             self._is_held = False
             await self.backend.end_hold(self.claim)
@@ -219,7 +221,8 @@ class DurableRun:
             is_new_place = await self.order.is_at_end()
             if self.scope.is_closed:
                 raise await self.scope.unwind()
-            # Parallel code may have called `patched` with this name during the await.
+            # Check again, because parallel code may have called `patched` with this name during the
+            # await.
             if name not in self._patches:
                 self._patches[name] = is_new_place
                 self.writer.add(Entry(PATCH, name, body=to_json(is_new_place)))
@@ -275,8 +278,9 @@ class DurableRun:
         await self.spawns.replace_lost_children()
         body = self.checkpoints.with_completed(state)
         if unread := self.order.first_unread():
-            # The handler is still replaying, so Redis may hold a later checkpoint. Do not overwrite
-            # it until the code is known to match the whole journal.
+            # The handler is still replaying, so Redis may hold a later checkpoint. Keep this
+            # checkpoint in memory, and save it only once the code is known to match the whole
+            # journal.
             self._replayed_checkpoint = body, unread.number - 1
         else:
             await self.replace_checkpoint(body)

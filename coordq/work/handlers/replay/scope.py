@@ -41,9 +41,10 @@ if TYPE_CHECKING:
     from coordq.work.handlers.replay.run import DurableRun
 
 CANCEL_MARGIN_S: Final = 1.0
-"""Extra time for a replayed handler to cancel a call that it cancelled in an earlier run.
+"""Extra time for a replay to repeat a cancellation.
 
-The replay waits as long as the earlier run took, plus this margin, before it starts the call.
+Suppose that an earlier run cancelled a step after 5 seconds. The replay then waits 5 seconds plus
+this margin for the handler to cancel the step again. Only after that does the step start.
 """
 CALLS_PER_ROUND: Final = 200
 """The number of replayed calls after which a replay yields to the event loop.
@@ -77,8 +78,8 @@ class DurableCall:
         self.is_in_branch = False
         """Whether the call is awaited outside the scope's main asyncio task or thread.
 
-        This can be true even if `caller` is the main one, because `asyncio.gather` wraps each call
-        in a new asyncio task.
+        This can be true even if the main asyncio task made the call. For example, `asyncio.gather`
+        awaits each call in a new asyncio task.
         """
         self.is_after_stop = False
         """Whether this call is a clean-up step of a task that has been told to stop."""
@@ -152,7 +153,10 @@ class Scope:
         self.handling: BaseException | None = None
         """The error being handled, if the scope's step was called in `except` or `finally`."""
         self.outside_error: BaseException | None = None
-        """The error being handled when this scope's step was called, if not from the journal."""
+        """The error that was being handled when this scope's step was called.
+
+        It is None if that error came from the journal. See `DurableCall.outside_error`.
+        """
         self.order = order
         self.open_calls: set[DurableCall] = set()
         self.running: set[DurableCall] = set()
@@ -257,9 +261,10 @@ class Scope:
         await self.run.before_new_call(call)
         await self.run.cancellation.before_start(call)
         if not self.is_alone(call):
-            # Let the handler's parallel code run first, for two reasons:
-            # - A just-delivered error may still end the handler. It must not be marked as handled.
-            # - This call may have lost a race, and be about to be cancelled.
+            # Let the handler's other asyncio tasks react before this call starts:
+            # - One of them may just have received an error that will end the handler. Starting this
+            #   call would wrongly mark that error as handled.
+            # - One of them may be about to cancel this call, because the call has lost a race.
             await self.order.settle()
         call.after = self.last_received if self._has_had_branches else ""
         failures = dict(self._unhandled)
@@ -300,9 +305,9 @@ class Scope:
                 await self.order.wait(call.turn)
                 break
             except asyncio.CancelledError:
-                # Ignore the cancellation if an earlier run received this outcome, because the
-                # replay must receive it too. In that case one of the handler's timeouts has fired
-                # only because the replay is slower than the earlier run.
+                # A replay may be slower than the earlier run, so one of the handler's timeouts may
+                # now cancel a call that originally finished in time. The replay must get the same
+                # outcomes, so ignore the cancellation if an earlier run received this outcome.
                 was_received = 0 < entry.number <= self.run.journal.received.get(self.step_id, 0)
                 if not was_received or self._is_ending():
                     raise
@@ -379,7 +384,11 @@ class Scope:
             self._unhandled.pop(name, None)
 
     def _refuse_swapped_steps(self, call: DurableCall) -> None:
-        """Fails the run if steps that share a key may have been replayed in a different order."""
+        """Fails the run if steps that share a key may have received each other's results.
+
+        Such steps are told apart only by their order ("fetch#1", "fetch#2"). That is unsafe once
+        the replay has delivered parallel outcomes in a different order than the journal's.
+        """
         # Detect a stored call that comes too late. If the replay has given up waiting for this
         # call, later outcomes were delivered first, so the order differs from the journal.
         self._is_out_of_order |= call.name == self.order.given_up
@@ -408,9 +417,10 @@ class Scope:
             raise
 
     async def _await_cancellation(self, call: DurableCall, after_s: float) -> None:
-        """Waits for the handler to cancel a call, as it did in an earlier run.
+        """Replays a call that the handler cancelled in an earlier run.
 
-        Returns if no cancellation comes, in which case the call starts normally.
+        Waits for the handler to cancel the call again. If that does not happen, this method
+        returns, and the call starts normally.
         """
         assert call.turn is not None
         await self.order.wait(call.turn)
@@ -419,8 +429,9 @@ class Scope:
         await asyncio.sleep(after_s + CANCEL_MARGIN_S)
         task = running_task()
         if task is not None and task.cancelling():
-            # The handler cancelled this asyncio task while an earlier call was being replayed, and
-            # `deliver` suppressed the error. Raise it now.
+            # Raise a cancellation that is still pending. The handler cancelled this asyncio task
+            # during the replay of an earlier call, but `deliver` suppressed the CancelledError
+            # then.
             raise asyncio.CancelledError
         self.release_turn(call)
         call.stored = None

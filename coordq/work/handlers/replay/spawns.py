@@ -125,7 +125,10 @@ class Spawns:
         return task_id
 
     async def _confirm(self, child: SpawnRequest, entry: Entry) -> bytes:
-        """Sends a stored spawn again, which revives a child that was cancelled with this task."""
+        """Repeats a spawn that is already in the journal.
+
+        If the child was cancelled together with this task, repeating the spawn revives the child.
+        """
         await self._send_again(replace(child, key=from_json(entry.body)["key"]), entry)
         return entry.body
 
@@ -157,8 +160,8 @@ class Spawns:
         self._waiting[spawn.call] = spawn
         try:
             async with self._sending:
-                # Wait for any batch that is still being sent on behalf of a spawn that was
-                # cancelled.
+                # Wait for any batch that is still being sent. A batch continues even if the spawn
+                # that started it is cancelled.
                 await self._shared_call.wait()
                 if len(self._next_batch()) > 1:
                     # Send the batch from a separate asyncio task. The other spawns in the batch
@@ -194,8 +197,8 @@ class Spawns:
         for spawn in left_over:
             spawn.call.scope.release_turn(spawn.call)
         if run.writer.last_number == last_number:
-            # Take back the unused entry numbers, which would count towards the journal's size
-            # limit.
+            # Take back the entry numbers of the spawns that were not stored. They would otherwise
+            # count towards the journal's maximum length.
             run.writer.last_number -= len(left_over)
         return len(ids)
 

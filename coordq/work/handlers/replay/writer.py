@@ -77,8 +77,8 @@ class RunWriter:
     def continue_after(self, serial: int) -> None:
         """Continues the serial numbers after the writes that another process made for this run."""
         self.confirmed = max(self.confirmed, serial)
-        # Skip one serial number, which the handler's isolated process may have used for a write
-        # that was never confirmed.
+        # The other process may have sent one more write that was never confirmed. Skip that write's
+        # serial number, so that no number is used twice.
         self._serial = max(self._serial, serial + 1)
 
     def continue_with(self, claim: Any) -> None:
@@ -133,8 +133,9 @@ class RunWriter:
 
     async def _send_entries(self) -> None:
         page = next(chunks(self._unsent, size_of=lambda entry: len(entry.body)))
-        # Send the buffered output before the journal entries, so that no step's result is stored
-        # without its output. `page` is chosen first to exclude steps that end during this await.
+        # Send the buffered output first, so that no step's result is stored without its output.
+        # More steps may end during this await, and their output may still be unsent. That is why
+        # `page` was chosen before the await.
         await self._send_chunks()
         await self._send(lambda label: self._backend.append(self._claim, label, page))
         # Remove the entries only after the write, so that they are resent if this caller is
@@ -183,8 +184,8 @@ class RunWriter:
         was_writing = self._open_chunk_write is not None
         await asyncio.sleep(0)
         if self._open_chunk_write is not None and not was_writing:
-            # Yield once more, so that the write that the sender has just begun goes out to Redis. A
-            # separate asyncio task transmits it, in the next event loop iteration.
+            # The sender has just begun a write, which another asyncio task transmits in the next
+            # event loop iteration. Yield once more, so that the write goes out to Redis now.
             await asyncio.sleep(0)
 
     def _note_running_loop(self) -> None:
@@ -204,8 +205,8 @@ class RunWriter:
         self._background.cancel()
         if not self._chunks or not may_write:
             return
-        # Write from a separate asyncio task. If the claim has been lost, the writing asyncio task
-        # is cancelled, and that must not cancel our caller.
+        # Write from a separate asyncio task. A write that finds the claim lost cancels the asyncio
+        # task that made it, and our caller must not be cancelled.
         self._background.start(self._try_flush_chunks())
         await self._background.wait()
         if self._chunk_error:

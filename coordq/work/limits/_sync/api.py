@@ -125,7 +125,7 @@ class LimitsAPI(APIBase):
             self._engine.execute(LIMITS_SHARD, "SREM", key, limiter)
 
     def _order_tasks(self, limiter: str) -> None:
-        """Puts in line the tasks that were enqueued before the limit got `ordered=True`."""
+        """Puts existing tasks in line after their limit was changed to `ordered=True`."""
         for ids in self._scan_task_ids(LIMITS_SHARD):
             self._engine.run(calls.order_tasks(limiter, ids))
 
@@ -174,9 +174,9 @@ class LimitsAPI(APIBase):
         known = False
         for shard in range(self._shards):
             known |= self._engine.run(calls.delete_limit(shard, limiter))
-        # Put existing tasks in line if an ordered limit now applies. For example, deleting
-        # `api:acme` makes `api` apply, which may have `ordered=True`. Check even if nothing was
-        # deleted, because an earlier `delete` call may have been interrupted at this point.
+        # Deleting `api:acme` makes the general limit `api` apply instead. If that limit has
+        # `ordered=True`, the existing tasks must now be put in order. Check this even if nothing
+        # was deleted, in case an earlier `delete` call was interrupted here.
         if self._is_ordered(limiter):
             self._order_tasks(limiter)
         self._wake(limiter)

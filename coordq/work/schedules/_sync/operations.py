@@ -118,8 +118,9 @@ def list_schedules(engine: Engine) -> list[ScheduleView]:
     for shard in range(engine.shards):
         views += list_on_shard(engine, shard)
     for index, view in enumerate(views):
-        # Reread a schedule that seems to be blocked by a run that has ended. The listing shows only
-        # the state recorded when the run ended, and its task may have been requeued since.
+        # The schedule seems to be blocked by a run that has already ended. That run's task may have
+        # been requeued since, which the listing does not show. Read the schedule on its own to get
+        # the task's current state.
         if any(run.state is not None and run.id == view.blocked_by for run in view.runs):
             with suppress(NotFound, UnrecognizedData):
                 views[index] = get(engine, view.name)
@@ -182,7 +183,8 @@ def add(
 
 
 def _is_update(new: Schedule, old: Schedule) -> bool:
-    # Schedule names are shared, so a tenant must not replace another tenant's schedule by accident.
+    # All tenants share one set of schedule names. Compare the tenants too, so that one tenant does
+    # not replace another's schedule by accident.
     return new.task == old.task and new.options.get("tenant") == old.options.get("tenant")
 
 

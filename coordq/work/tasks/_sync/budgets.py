@@ -81,10 +81,10 @@ def set_budget(engine: Engine, task: Task, cap: float, *, leave: Collection[str]
 
 
 def _find_waiting_parent(engine: Engine, task: Task) -> str:
-    """Returns the ID of the task's parent.
+    """Returns the ID of the nearest ancestor that may be waiting for this task.
 
-    In a flow, a node can add a task and then succeed without waiting for that task. Such a parent
-    is skipped, and the search continues with its own parent.
+    Normally that is the task's parent. But in a flow, a node can add a task and then succeed
+    without waiting for it. The search skips such a node and continues with the node's parent.
     """
     with suppress(TaskNotFound):
         while task.spec.flow and task.spec.parent:

@@ -1,4 +1,4 @@
-"""Audits a shard by comparing its task records with its indexes and counters, and repairs them.
+"""Checks a shard's indexes and counters against its task records, and repairs any errors.
 
     records   Each task must appear in the right indexes and ready list.
     indexes   Each index entry (lease, due time, dead letter, cancellation) must match its task.
@@ -229,8 +229,8 @@ class Audit:
     async def _recount_queues(self, queues: Sequence[str]) -> None:
         """Recounts each queue's tasks, and corrects its counters.
 
-        A dry run skips this if it has found inconsistencies. They remain unrepaired, and would
-        distort the counts.
+        A dry run does not repair the inconsistencies that it finds, and those would distort the
+        counts. So a dry run skips the recount if it has found any.
         """
         if self.dry_run and self.report.findings:
             return
@@ -380,9 +380,9 @@ class DependencyAudit:
         self._scan = calls.WaitGraphScan()
 
     async def begin(self) -> list[Suspect]:
-        """Returns the ended tasks that are still notifying their dependents.
+        """Starts the scan by finding the ended tasks that are still notifying their dependents.
 
-        They are returned as suspects, so that the repair script checks them.
+        Returns a `Suspect` for each of those tasks, so that the repair script checks it.
         """
         propagating: list[bytes] = await self._command("HKEYS", keys.edge_progress(self._root))
         self._scan.notifying = {task_id.decode(errors="replace") for task_id in propagating}
@@ -393,7 +393,10 @@ class DependencyAudit:
         self._scan.read(ids, records)
 
     async def read_edge_lists(self, parents: Sequence[str]) -> list[Suspect]:
-        """Reads the lists of these tasks' dependents, and reports each list whose task is gone."""
+        """Reads each task's Redis list of dependents.
+
+        Returns a `Suspect` for each list that belongs to a task that no longer exists.
+        """
         orphaned: list[Suspect] = []
         for chunk in chunks(parents):
             records = await self._records(chunk)
@@ -406,7 +409,7 @@ class DependencyAudit:
         return orphaned
 
     async def suspects(self, reported_ids: set[str]) -> list[Suspect]:
-        """Returns the waiting tasks that nothing seems to wake, each with its dependencies.
+        """Returns the waiting tasks that seem to be stuck forever, with their dependencies.
 
         Skips the tasks in `reported_ids`, for which the audit already has a finding.
         """

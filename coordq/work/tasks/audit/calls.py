@@ -73,15 +73,19 @@ _STATES_OF_INDEX: Final = {
     "waiting": STATES.BLOCKED,
 }
 COUNTED_MAX: Final = 250
-"""The largest flow, in tasks, counted in one call. Larger flows use `count_unfinished_page`."""
+"""The maximum number of a flow's tasks that one call counts.
+
+Larger flows are counted in pages, with `count_unfinished_page`.
+"""
 KNOWN_MAX: Final = 200_000
-"""The most task IDs (about 40 MB) that the search for stuck tasks holds before it gives up."""
+"""The search for stuck tasks gives up if it collects more task IDs than this (about 40 MB)."""
 _CALLBACK: Final = re.compile(
     rf" {OPTION.CALLBACK}=[{CALLBACK.ON_SUCCESS}{CALLBACK.ON_FAILURE}]".encode()
 )
 """Matches the stored options of a flow's success or failure callback.
 
-Such a task waits for the whole flow, so it is not stuck even though it has no dependencies.
+A waiting task without dependencies is normally stuck. A callback is not, because it waits for the
+whole flow.
 """
 
 
@@ -152,8 +156,8 @@ def read_records(
     """Reads a page of task records, and returns the index entries that should exist for them.
 
     Args:
-        routes: The routes that require a role or capabilities and that workers can find. Each has
-            the form `<queue> <route>`.
+        routes: The members of the Redis set `routes`, each as `<queue> <route>`. Workers can find a
+            task that requires a role or capabilities only if its route is in this set.
     """
     expected = ExpectedEntries()
     for task_id, record in zip(ids, records, strict=True):
@@ -184,7 +188,7 @@ def _add_unfinished(
     start: re.Match[bytes],
     routes: frozenset[str],
 ) -> None:
-    """Adds the index entries that a scheduled, ready or running task requires to `expected`."""
+    """Records in `expected` which indexes must list a scheduled, ready or running task."""
     state = start["state"].decode()
     flags = (start["flags"] or b"").decode(errors="replace")
     # Pass every task that holds permits to the repair script, because permits cannot be checked
@@ -236,7 +240,7 @@ def _add_queued(
 
 
 def _options(start: re.Match[bytes]) -> dict[str, str]:
-    """Returns the options of a record that the audit checks."""
+    """Parses a task record's priority, requirement, total timeout and tenant."""
     return dict(_OPTION.findall(start["options"].decode(errors="replace")))
 
 
@@ -356,7 +360,7 @@ def recount_queue(
 
 @dataclass(frozen=True, slots=True)
 class QueuePage:
-    """The count of one page of a large queue."""
+    """The number and size of the tasks in one page of a large queue."""
 
     token: str
     """A value that changes whenever the queue does.
@@ -397,7 +401,7 @@ def count_queue_page(
 
 @dataclass(frozen=True, slots=True)
 class FlowPage:
-    """The count of one page of a large flow."""
+    """The task counts for one page of a large flow."""
 
     token: str
     """A value that changes whenever the flow does, or "" if the flow was not counted.
@@ -507,7 +511,10 @@ def leading_ids(entries: Iterable[bytes]) -> Iterator[str]:
 
 
 def may_notify_children(record: bytes) -> bool:
-    """Returns whether a task is unfinished, or has a fallback that may notify its dependents."""
+    """Returns whether the tasks that depend on this task may still be notified.
+
+    True if the task has not ended, or if it has a fallback that may run in its place.
+    """
     has_ended = state_letter(record) in STATES.ENDED
     return not has_ended or f" {OPTION.FALLBACK}=".encode() in spec_line(record)
 
@@ -541,7 +548,10 @@ class WaitGraphScan:
         self.with_parent.update(leading_ids(edges))
 
     def suspects(self) -> list[str]:
-        """Returns the tasks that are still waiting but have no unfinished dependency."""
+        """Returns the tasks that seem stuck: they are waiting, but have no unfinished dependency.
+
+        Returns an empty list if the scan has given up because it found more than KNOWN_MAX tasks.
+        """
         if len(self.waiting) + len(self.with_parent) > KNOWN_MAX:
             return []
         return [task_id for task_id in self.waiting if task_id not in self.with_parent]
@@ -566,7 +576,10 @@ class DependencyEdges:
                 self.parents[child].add(parent)
 
     def add_edges(self, parent: str, edges: Iterable[bytes]) -> None:
-        """Records `parent` as a dependency of the tasks in `edges`, its raw edge list in Redis."""
+        """Records that `parent` is a dependency of each task in `edges`.
+
+        `edges` holds the raw entries of the parent's Redis list of dependents.
+        """
         self.read(parent, leading_ids(edges))
 
     def subject(self, task_id: str, edges: bytes | None) -> str:

@@ -98,8 +98,8 @@ async def store(
     track = Call("blobs/track", shard, (name, round((HOLD_S + wait_s) * 1000)), bool)
     await engine.run(track)
     await _use_store(engine, lambda blobs: blobs.put(f"{engine.namespace}/{name}", body))
-    # Track the blob again. Tracking protects a new blob from deletion only for a limited time,
-    # which a slow upload may have used up.
+    # A tracked blob is safe from deletion only for a limited time, which a slow upload may have
+    # used up. Track the blob again to restart that time.
     await engine.run(track)
     return write_reference(name, len(body), await run_in_thread(lambda: _sha256(body)))
 

@@ -1,8 +1,8 @@
 """The reference that Redis holds in place of a large value.
 
-A reference is JSON, so scripts and listings treat it like any other value. It begins with a space
-after the brace, which the compact JSON of arguments and results never does. So no user value can be
-mistaken for a reference, whatever its keys are.
+A reference is JSON, so scripts and listings treat it like any other value. A reference has a space
+after its opening brace. Arguments and results are compact JSON, which never has a space there. So
+no user value can be mistaken for a reference, whatever its keys are.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ from coordq.errors import InvalidSetting, missing_extra
 
 T = TypeVar("T")
 S3_RETRIES: Final[Any] = {"max_retries": 1, "retry_timeout": timedelta(seconds=5)}
-"""obstore retries only once, because the callers repeat a failed request themselves."""
+"""The retry settings of the S3 client. One retry is enough, because our callers also retry."""
 
 
 class FolderStore:
@@ -84,7 +84,8 @@ class S3Store:
         self._call(lambda: self._bucket.delete(path))
 
     def _call(self, request: Callable[[], T]) -> T:
-        # obstore's threads do not survive a fork, so the request would hang.
+        # Reject the request if a parent process used S3 before it forked this process. The S3
+        # client's threads do not survive a fork, so the request would hang.
         if _first_s3_process() != os.getpid():
             raise InvalidSetting(
                 f"COORDQ_BLOB_URL={self.shown} cannot be used in a process that was forked after "

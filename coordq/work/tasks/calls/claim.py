@@ -36,7 +36,10 @@ LEASE_MS: Final = 10_000
 FIRST_CLAIM_VERSION: Final = 2
 """The value of `Task.version` at the first claim of a task that was ready when enqueued."""
 WORKERS_ONLY: Final = "+:worker"
-"""The route suffix that hides a task from outside agents because a worker has already begun it."""
+"""A route suffix that hides a task from outside agents.
+
+It is used for a task that a worker has already begun.
+"""
 
 
 # Not frozen, because frozen dataclasses are slow to create.
@@ -168,7 +171,10 @@ class ClaimResult:
 
     claims: tuple[Claim, ...]
     next_due_ms: int | None
-    """The time until the shard's next timer, such as a scheduled task, is due; else None."""
+    """The time until the shard's next timer is due, or None if there is no timer.
+
+    A scheduled task is an example of a timer.
+    """
     more: bool
     """Whether more tasks may be available to this claimant right now."""
     routes_version: int
@@ -188,7 +194,7 @@ class ClaimResult:
 
 
 def sharing_with(peers: str, served: str, *, is_idle: bool, refill: int = 0) -> str:
-    """Appends a marker to `served` that makes a claim leave a fair share for idle processes.
+    """Returns `served` with a marker that tells Redis to leave some tasks for idle processes.
 
     Args:
         peers: A hash that is equal for worker processes that serve the same queues and tasks.
@@ -389,5 +395,5 @@ def claim_one(
 
 
 def read_route(key: bytes) -> str:
-    """Returns the route in a member of SET `routes`, which is "<queue> <route>"."""
+    """Extracts the route from a member of the Redis set `routes`, which is "<queue> <route>"."""
     return key.decode(errors="replace").partition(" ")[2]

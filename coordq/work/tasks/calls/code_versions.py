@@ -30,8 +30,8 @@ def register_code_version(
 ) -> Call[int]:
     """Records that a worker runs this code version, along with the worker's queues and agents."""
     info = json.dumps({"code_version": version, "queues": queues, "agents": agents})
-    # Keep the version for at least RESTART_S after the worker stops. Add two renewal intervals,
-    # because by then the last renewal may be more than one interval old.
+    # Keep the version for at least RESTART_S after the worker stops. The expiry counts from the
+    # last renewal, which may be more than RENEW_S before the stop. So add RENEW_S twice.
     keep_ms = (RESTART_S + 2 * RENEW_S) * 1000
     return Call("tasks/register_code_version", 0, (info, keep_ms), int)
 
@@ -42,7 +42,7 @@ def add_deploy(release: str, agents: Iterable[str]) -> Call[bool]:
 
 
 def list_code_versions() -> Call[list[WorkerView]]:
-    """Reads the recent code versions, representing each as a WorkerView of a worker running it."""
+    """Reads the recent code versions. Each is returned as a `WorkerView` with that version."""
     return Call("tasks/list_code_versions", 0, (), _read_versions)
 
 

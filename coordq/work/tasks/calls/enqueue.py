@@ -94,8 +94,8 @@ def enqueue_many(requests: Sequence[TaskRequest], *, on_full: str) -> Call[list[
             as many as fit are enqueued, and the others are marked `no_room`.
     """
     args: list[Argument] = [on_full_argument(on_full, requests[0].template)]
-    # Consecutive requests with the same template and reply_to are sent as one group, whose header
-    # ends with the number of tasks.
+    # Group consecutive requests that have the same name, options and `reply_to`. Each group sends
+    # those values once, followed by its number of tasks.
     template = None
     reply_to = ""
     count = 0
@@ -224,9 +224,9 @@ def _refusal_of_own_key(template: TaskTemplate, holder_id: str) -> DuplicateTask
     if not template.spec.unique:  # Without a unique key, the duplicate was detected by task ID.
         return None
     advice = 'To run the new task after this one, pass on_duplicate="keep-last".'
-    # If the key's holder is the parent that is spawning this task, always return the error: the
-    # parent would otherwise become its own child. A plain enqueue can avoid the error by passing
-    # on_duplicate="return".
+    # A task that spawns a child with its own unique key always gets the error, because it would
+    # become its own child. A plain enqueue gets the error only if the calling task holds the key
+    # and has not passed on_duplicate="return".
     if holder_id != template.spec.parent:
         is_caller = any(claim.id == holder_id for claim in current_claims.get())
         if not is_caller or template.may_return_caller:

@@ -136,7 +136,7 @@ def finish(
 ) -> Call[FinishResult]:
     """Commits outcomes, and claims new tasks as specified by `request`.
 
-    The call is idempotent. `release` names the code that has run the tasks.
+    The call is idempotent. `release` is the name of the deployed release that ran the tasks.
     """
     args: list[Argument] = [*(request or NO_CLAIM).args, release or "-"]
     for outcome in outcomes:

@@ -48,7 +48,10 @@ class HeartbeatReply:
     """Redis's reply to a heartbeat."""
 
     known: bool
-    """False if the worker was declared dead and must rejoin with its next heartbeat."""
+    """Whether Redis still lists the worker.
+
+    If False, the worker was declared dead, and must rejoin with its next heartbeat.
+    """
     lease_expires_in_ms: int | None
     """The time until the shard's next lease expires, for any worker. None if there are none."""
     lost: tuple[str, ...]
@@ -71,7 +74,10 @@ class ReclaimResult:
     count: int
     """The number of claims that were reclaimed."""
     grace_ms: int
-    """The time left in the grace period after a Redis outage, in which nothing is reclaimed."""
+    """How much of the grace period after a Redis outage is left.
+
+    Expired leases are not reclaimed during that period.
+    """
     lease_expires_in_ms: int | None = None
     """The time until the next lease can be reclaimed, or None if nothing is claimed."""
 

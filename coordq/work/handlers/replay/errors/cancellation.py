@@ -85,9 +85,9 @@ class RunCancellation:
         If the handler is still replaying and `may_retry` is set, the clean-up may be left to the
         next run instead.
         """
-        # If the run is stopped partway through a replay, leave the clean-up to the next run,
-        # provided there can be one. The handler has not yet replayed all the steps that created
-        # resources, so it would clean up only some of them.
+        # A handler that is stopped partway through a replay has not yet seen all the resources that
+        # its steps created. It would clean up only some of them. So leave the clean-up to the next
+        # run, provided that there can be one.
         needs_another_run = may_retry and not self.earlier_reason and self.is_replaying()
         self._is_allowed = not needs_another_run
         self.may_retry = may_retry
@@ -102,8 +102,9 @@ class RunCancellation:
                 for call in (step, *_calls_inside(step)):
                     call.is_after_stop = True
         if self._spared_steps:
-            # `_note_stop` sets the clean-up deadline, after which the executor no longer cancels
-            # the handler. Defer the call, so that the executor cancels the handler first.
+            # Defer `_note_stop`, so that the executor cancels the handler first. `_note_stop`
+            # starts the clean-up period, and from then on the executor would not cancel the
+            # handler.
             asyncio.get_running_loop().call_soon(self._note_stop)
             callers = (step.task for step in self._spared_steps)
             self._cleaning_branches.update(filter(self._is_branch, callers))
@@ -112,7 +113,7 @@ class RunCancellation:
     def may_keep_result(self) -> bool:
         """Whether the handler's result may be kept, although the task was told to stop.
 
-        That is so if the handler returned right after its last wait and never saw the cancellation.
+        True if the handler returned right after its last wait and never saw the cancellation.
         """
         if self._run.order.first_open_wait() is not None:
             # Discard the result. The handler returned without reaching a wait that an earlier run
@@ -319,8 +320,8 @@ class RunCancellation:
         in_threads = self._run.steps.in_threads
         in_scope = [step for step in in_threads.copy() if step.id.startswith(prefix)]
         interrupted = {step for step in in_scope if not step.is_after_stop}
-        # Do not wait for the whole clean-up period. The thread may be blocked on a resource that
-        # only the clean-up step will close.
+        # Wait for the threads, but only for part of the clean-up period. A thread may be blocked on
+        # a resource, and unable to finish until the clean-up step closes that resource.
         while interrupted & in_threads and self.seconds_left() > CLEAN_UP_S * (1 - _THREADS_SHARE):
             await asyncio.sleep(_POLL_S)
             if not self.is_open:
@@ -343,8 +344,9 @@ class RunCancellation:
         await order.wait(call.turn)
         if not run.is_stopped:
             run.backend.stop(run.claim, self.earlier_reason)
-        # Yield to the event loop, so that the CancelledError caused by stopping the run is raised
-        # here. If it arrived later, it would interrupt the handler's clean-up code.
+        # Stopping the run cancels the handler. Yield to the event loop, so that the resulting
+        # CancelledError arrives now. If it arrived later, it would interrupt the handler's clean-up
+        # code.
         await order.settle()
         raise asyncio.CancelledError
 

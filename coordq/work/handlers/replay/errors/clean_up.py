@@ -85,9 +85,10 @@ class CleanUp:
         return True
 
     def raise_missed_error(self, call: DurableCall | None = None) -> None:
-        """Raises the error that an earlier run began to clean up after, if it has not recurred.
+        """Raises an error from an earlier run that has not recurred in this run.
 
-        Otherwise the handler would continue with resources that the clean-up has deleted.
+        For example, the earlier run hit an error and deleted its sandbox in an `except` block.
+        Without the error, this run would skip that block and continue with the deleted sandbox.
         """
         if self._stored is None or self._is_reached:
             return
@@ -97,8 +98,9 @@ class CleanUp:
 
     def may_exceed_budget(self) -> bool:
         """Returns whether a clean-up step may start although a budget is used up."""
-        # Once one clean-up step has spent beyond the budget, allow no more. Steps in an `except`
-        # block may be fallbacks to another LLM, which would keep spending.
+        # Once one clean-up step has spent beyond the budget, allow no more. Every step in an
+        # `except` block counts as clean-up, but it may really be a fallback that spends more on
+        # another LLM.
         if self.has_overspent:
             return False
         if self._over_budget_since is None:
@@ -114,19 +116,24 @@ class InnerCleanUps:
     error does not recur in a replay, the branch that repeats A gets the stored error from its next
     call.
 
-    A branch that made no earlier call cannot be recognized. The error is then raised when the
-    enclosing handler or step makes a call of its own, or returns.
+    If the branch made no call before the error, a replay cannot tell which branch it was. The
+    stored error is then raised when the enclosing handler or step makes a call of its own, or
+    returns.
     """
 
     def __init__(self, journal: ParsedJournal, writer: RunWriter) -> None:
         self._writer = writer
         self._missed = dict(journal.inner_clean_ups)
-        """The errors that earlier runs began to clean up after, and this run has not hit yet.
+        """The errors from earlier runs that have not recurred in this run yet.
 
-        Each key is the name of the first step or spawn of that clean-up.
+        Each error was stored because it led to a clean-up. Its key is the name of the first step or
+        spawn of that clean-up.
         """
         self._open: dict[tuple[Scope, object], str] = {}
-        """The first call of each clean-up in progress, keyed by scope and caller."""
+        """The clean-ups in progress, which are `except` or `finally` blocks with steps or spawns.
+
+        Maps a scope and an asyncio task or thread to the name of the block's first call.
+        """
 
     def note_call(self, call: DurableCall) -> None:
         """Records that the handler has reached a call, whether it is replayed or new."""
@@ -158,9 +165,10 @@ class InnerCleanUps:
         return True
 
     def missed_error(self, step_id: str) -> Exception | None:
-        """Returns an error that an earlier run began to clean up after, if it has not recurred.
+        """Returns an error from an earlier run that has not recurred in this run, or None.
 
-        Only errors inside the step `step_id` count, or those outside all steps if it is "".
+        Only errors that had led to a clean-up step or spawn are stored. This looks inside the step
+        `step_id`, or outside all steps if `step_id` is "".
         """
         for entry in self._missed.values():
             if entry.parent == step_id:
@@ -168,9 +176,11 @@ class InnerCleanUps:
         return None
 
     def raise_missed_error(self, call: DurableCall) -> None:
-        """Raises an error that an earlier run began to clean up after, if it has not recurred.
+        """Raises an error from an earlier run that has not recurred in this run.
 
-        Does nothing while another asyncio task or thread of the handler may still hit that error.
+        The earlier run has already begun to clean up after that error, so the handler must not
+        continue without it. Does nothing while another asyncio task or thread of the handler may
+        still hit the error.
         """
         if call.handling is not None or call.name in self._missed:
             return

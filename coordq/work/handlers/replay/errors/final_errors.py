@@ -51,10 +51,10 @@ def mark_replayed(error: E) -> E:
 
 
 def mark_refuses_outcome(error: BaseException) -> None:
-    """Marks an error that an agent framework raised because it rejects a step's stored outcome.
+    """Marks an error as meaning that an agent framework has rejected a step's stored outcome.
 
-    If an earlier run accepted the same outcome, the code must have changed. The task is then held
-    instead of failed.
+    If an earlier run accepted the same outcome, the code must have changed since. The task is then
+    held instead of failed.
     """
     vars(error)[_REFUSES_OUTCOME] = True
 
@@ -74,8 +74,8 @@ def is_final(error: BaseException, *, ignoring: BaseException | None = None) -> 
 
     Args:
         error: The exception raised by a step or a handler.
-        ignoring: The error that was being handled when the step began. Python makes it the context
-            of the step's own errors, although it has not caused them.
+        ignoring: An error that must not count as a cause. If a step is called in an `except` block,
+            Python chains the caught error to the step's errors, although they are unrelated.
     """
     if unrepairable_cause(error, ignoring) is not None:
         return True

@@ -1,4 +1,4 @@
-"""Stores an exception as JSON, and rebuilds it for every run, the first one included.
+"""Stores an exception as JSON, and rebuilds it. Even the first run gets the rebuilt exception.
 
 Stored data is never trusted: nothing is unpickled or imported, and no constructor of an exception
 class is called. The rebuilt error has its original class if the process has already loaded that
@@ -33,7 +33,10 @@ TEXT_MAX: Final = 16 * 1024
 DEPTH_MAX: Final = 4
 """The maximum depth to which nested exceptions are stored."""
 ATTACHMENT: Final = "_coordq_attachment"
-"""The exception attribute in which an integration can store JSON of any size with a step error."""
+"""The name of an exception attribute for integrations.
+
+An integration can put JSON of any size there, which is then stored with the step's error.
+"""
 _HTTP_CLIENTS: Final = ("httpx", "httpx2", "requests")
 _COLLECTIONS: Final[dict[str, Any]] = {
     "list": list,
@@ -146,13 +149,15 @@ def _pack_as_text(value: object) -> list[Any]:
 
 
 def _try_pack(value: object, depth: int) -> list[Any] | None:
-    # Skip the value on any error. It can be any object, even one that contains itself.
+    # Skip a value that cannot be packed, whatever the error. The value can be any object, such as a
+    # list that contains itself.
     with suppress(Exception):
         packed = pack_value(value, depth)
         text = json.dumps(packed)
         if len(text) <= VALUE_MAX:
-            # Skip a value that is nested too deeply for the JSON parser. Test with 50 extra levels,
-            # because the value will be stored inside the records of chained errors.
+            # Check that the value can be parsed again, and skip it if it is nested too deeply. The
+            # 50 extra levels leave room for the records of chained errors, which will enclose the
+            # value.
             read_json("[" * 50 + text + "]" * 50)
             return packed
     return None
@@ -222,7 +227,8 @@ def _rebuild(record: dict[str, Any]) -> Exception:
             # ancestry matches the stored one.
             namesakes = (sub for sub in kind.__subclasses__() if _lineage(sub) == record["classes"])
             kind = next(namesakes, kind)
-            # An extension type may require its own constructor, so fall back to a base class.
+            # Exceptions are rebuilt without calling their constructors, which a class from a C
+            # extension may reject with TypeError. Try its base class in that case.
             with suppress(TypeError):
                 return _with_message(kind, record)
     return _with_message(Exception, record)
@@ -235,7 +241,9 @@ def loaded_class(name: str, base: type) -> Any:
     kind = getattr(sys.modules.get(module_name), "__dict__", {}).get(class_name)
     if isinstance(kind, type) and issubclass(kind, base):
         return kind
-    # The class may be nested in a class or function. If several have the name, the newest wins.
+    # The class is not at the top level of its module, so search all subclasses of `base`. That
+    # finds a class that is nested in a class or function. If several have the name, the newest
+    # wins.
     pending: list[type] = [base]
     while pending:
         kind = pending.pop()

@@ -79,7 +79,8 @@ async def of_handler(waiting: Collection[object]) -> Activity | None:
         if watch.is_handler_running:
             found.append(of_tasks(watch, waiting))
 
-    # Inspect from a callback, because a running coroutine does not expose its `with` blocks.
+    # Inspect the handler from an event loop callback, when all its coroutines are paused. The
+    # `with` blocks of a running coroutine cannot be seen.
     asyncio.get_running_loop().call_soon(look)
     await asyncio.sleep(0)
     return found[0] if found else None
@@ -101,8 +102,9 @@ def of_tasks(watch: LoopWatch, waiting: Collection[object]) -> Activity:
         has_timeout_around_wait=bool(tasks.timed & (awaiting_waits - awaiting_work)),
         has_timeout=bool(tasks.timed & leading_to_calls),
         awaits_lock=any(names[-1].endswith(".acquire") for names in tasks.stacks.values()),
-        # Check only the asyncio tasks that started or await a step or wait. A lock held by a
-        # library's background task does not matter to other runs.
+        # Look for held locks and connections only in the asyncio tasks that started or await a step
+        # or wait. This leaves out a library's background tasks, whose locks do not matter to other
+        # runs.
         holds_resource=any(
             holds_resource(task) for task in leading_to_calls if isinstance(task, asyncio.Task)
         ),
@@ -163,7 +165,8 @@ def _is_internal_task(task: object, function: str) -> bool:
 def _is_synchronizing(stack: list[str]) -> bool:
     """Returns whether an asyncio task waits for an event, lock, queue or anyio task group."""
     if any(".SocketStream." in name for name in stack):
-        # This is network I/O, although anyio (used by httpx) implements it by waiting for an event.
+        # The task is doing network I/O. It only seems to wait for an event, because that is how
+        # anyio (used by httpx) implements its sockets.
         return False
     return stack[-1].startswith(_SYNCHRONIZATION) or ".TaskGroup." in stack[-1]
 

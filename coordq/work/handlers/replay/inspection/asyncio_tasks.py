@@ -1,8 +1,8 @@
 """Reads the frames and private attributes of asyncio tasks.
 
 Python has no public way to ask what a task is waiting for, or which tasks are waiting for it.
-Private attributes are read with a default, so a Python version that lacks one only hides
-information. `tests/work/handlers/waits` shows whether that has happened.
+If a Python version lacks one of the private attributes, this module returns less information
+instead of raising. The tests in `tests/work/handlers/waits` detect that.
 """
 
 from __future__ import annotations
@@ -81,7 +81,8 @@ def waiters_of(future: object) -> Iterator[object]:
         elif isinstance(callback, partial):
             yield from callback.args
         elif isinstance(callback, FunctionType) and callback.__module__ == "asyncio.tasks":
-            # `asyncio.gather`, `shield` and `wait` add closures, which hold the future to wake.
+            # `asyncio.gather`, `shield` and `wait` use a closure as their callback. Its variable
+            # `outer` or `waiter` holds the future that the callback wakes.
             cells = zip(callback.__code__.co_freevars, callback.__closure__ or (), strict=True)
             yield from (cell.cell_contents for name, cell in cells if name in {"outer", "waiter"})
         else:
@@ -109,7 +110,8 @@ def as_completed_groups(futures: Iterable[object]) -> list[set[object]]:
 
 def errors_handled_by(task: asyncio.Task[Any]) -> list[BaseException]:
     """Returns the errors that a paused asyncio task is handling, innermost last."""
-    # The exception being handled is the last of a coroutine's garbage collector referents.
+    # Python has no public way to ask which exception a paused coroutine is handling. But
+    # `gc.get_referents` lists that exception last.
     last_values = [gc.get_referents(coroutine)[-1] for coroutine, _ in stack_of(task)]
     return [value for value in last_values if isinstance(value, BaseException)]
 

@@ -56,14 +56,14 @@ def _has_open_resource(coroutine: object, depth: int = 0) -> bool:
 
 
 def _open_managers(coroutine: object) -> Iterator[object]:
-    """Yields the context managers whose exit methods a coroutine or generator is holding."""
+    """Yields the context managers of the `with` blocks that a coroutine or generator is in."""
     values = gc.get_referents(coroutine)
     for value, following in zip_longest(values, values[1:]):
         if type(value) is MethodType and _is_exit(value.__func__, value.__self__):
             yield value.__self__
         elif type(value) is FunctionType and _is_exit(value, following):
-            # Since Python 3.14, the frame holds the unbound exit method, followed by its context
-            # manager.
+            # Since Python 3.14, a `with` block stores the unbound `__exit__` function and its
+            # context manager as two consecutive values. So the next value is the context manager.
             yield following
 
 
@@ -72,7 +72,7 @@ def _is_exit(function: object, manager: object) -> bool:
 
 
 def _is_resource(manager: Any) -> bool:
-    """Returns whether other tasks may have to wait while the block of a context manager is open."""
+    """Returns whether a context manager holds something that other tasks may need, like a lock."""
     if type(manager).__module__ == "contextlib" and hasattr(manager, "gen"):
         frame = getattr(manager.gen, "ag_frame", None) or getattr(manager.gen, "gi_frame", None)
         return frame is not None and function_name(frame).startswith(_RESOURCE_PACKAGES)

@@ -81,8 +81,8 @@ class LoopWatch:
         self.task = None
         try:  # noqa: SIM105 - every async task passes here, and `suppress` is slow
             _current.reset(self._token)
-        # `reset` fails if the garbage collector closes the handler's coroutine from another
-        # `contextvars` context.
+        # Ignore a failed reset. The garbage collector may close the handler's coroutine in a
+        # different `contextvars` context, where the token is not valid.
         except ValueError:
             pass
 

@@ -19,7 +19,11 @@ from coordq.work.handlers.replay.inspection.loop_watch import InheritedError, cu
 
 @dataclass(slots=True)
 class OuterErrors:
-    """The errors being handled by the code that started or awaits an asyncio task or thread."""
+    """The errors that are being handled around an asyncio task or thread.
+
+    For example, in `finally: await asyncio.gather(close(a), close(b))`, each `close` runs in its
+    own asyncio task. The error that led to the `finally` block is an outer error of those tasks.
+    """
 
     errors: list[BaseException] = field(default_factory=list)
     reaches_handler: bool = False
@@ -29,7 +33,11 @@ class OuterErrors:
 
 
 def inherited_by(branch: object) -> list[InheritedError]:
-    """Returns the errors that were being handled when an asyncio task started, and still are."""
+    """Returns the errors that an asyncio task has inherited from the code that started it.
+
+    A task that is started in an `except` or `finally` block inherits that block's error. The error
+    counts only until the block is left, unless it is a CancelledError.
+    """
     return [
         inherited
         for inherited in current_watch().inherited.get(branch, ())
@@ -41,7 +49,10 @@ def inherited_by(branch: object) -> list[InheritedError]:
 
 
 def inside_step(branch: object) -> OuterErrors:
-    """Returns the errors being handled by the code that started an asyncio task inside a step."""
+    """Like `around_task`, for an asyncio task that was started inside a step.
+
+    Only the errors that were being handled when the asyncio task started are considered.
+    """
     return OuterErrors([inherited.error for inherited in inherited_by(branch)])
 
 
@@ -89,7 +100,8 @@ def around_thread(main_thread: threading.Thread) -> OuterErrors:
     if error is None:
         return OuterErrors(reaches_handler=True)
     if threads.is_leaving_pool(main_thread, error):
-        # The main thread is waiting for a thread pool to shut down. The pool's jobs were submitted
-        # before the error, so they are not cleaning up after it.
+        # The main thread is leaving a thread pool's `with` block because of the error, and is
+        # waiting for the pool's jobs. Those jobs were submitted before the error, so do not treat
+        # them as clean-up.
         return OuterErrors()
     return OuterErrors([error], reaches_handler=True, of_handler=error)

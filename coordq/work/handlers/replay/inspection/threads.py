@@ -26,20 +26,23 @@ def activity_of(thread: threading.Thread, waiting_count: int) -> Activity:
     call = innermost
     for frame, _ in traceback.walk_stack(innermost):
         if not function_name(frame).startswith(("concurrent.futures.", "threading.", "queue.")):
-            # A thread that is blocked in coordq's own code counts as busy. Either the handler is in
-            # a coordq call, or it has ended and the worker has taken the thread back.
+            # Count a thread that is blocked in coordq's own code as busy. Such a thread is not
+            # waiting for the handler's other threads: it is inside a coordq call, or the handler
+            # has ended and the thread is back with the worker.
             activity.is_busy |= function_name(frame).startswith("coordq.")
             break
         call = frame
     if not activity.is_busy and not function_name(call).startswith(("selectors.", "asyncio.")):
         activity.has_timeout = call.f_locals.get("timeout") is not None
-        # Report FIRST_COMPLETED as a race, so that the `ctx` wait is rejected. A thread whose wait
-        # loses a race cannot be cancelled, so its thread pool could never shut down.
+        # With FIRST_COMPLETED, the handler is racing its threads. Report that, so that a `ctx` wait
+        # in one of them is rejected. If such a wait lost the race, its thread could not be
+        # cancelled, and the thread pool would never shut down.
         return_when = call.f_locals.get("return_when")
         activity.races_work = return_when == concurrent.futures.FIRST_COMPLETED
         if call.f_code is concurrent.futures.as_completed.__code__:
-            # Assume a race against a timer if some running future is not blocked in a `ctx` call.
-            # That future's thread is not inspected, and may be sleeping to implement a timeout.
+            # If more futures are running than are blocked in `ctx` calls, some thread is doing
+            # something else. That thread is not inspected. It may be sleeping to implement a
+            # timeout, so assume a race against a timer.
             running_count = sum(future.running() for future in call.f_locals.get("pending", ()))
             activity.is_busy = activity.races_timer = running_count > waiting_count
     return activity

@@ -59,8 +59,8 @@ class DryReplay(DryRun):
     def note_mismatch(self, problem: str, *, is_of_open_wait: bool = False) -> None:
         """Records a mismatch between code and journal, unless one is already recorded.
 
-        A mismatch is recorded even after the run has ended, since one of the handler's threads may
-        reach the mismatching call only then.
+        This also works after the run has ended, because a slow thread of the handler may still
+        reach a call that does not match.
         """
         if not self.mismatch:
             self.mismatch = problem
@@ -98,7 +98,7 @@ class DryReplay(DryRun):
             await self._end()
 
     def after_checkpoint_was_read(self) -> None:
-        """Ends the run if the checkpoint covers all remaining journal entries."""
+        """Ends the dry replay if the checkpoint lets the handler skip all remaining entries."""
         scope = self.run.scope
         if self.run.order.first_unread() is None and not scope.open_calls:
             raise self._close()
@@ -110,8 +110,8 @@ class DryReplay(DryRun):
             stored = [call.stored for call in scope.open_calls if call.stored is not None]
             return scope.is_closed or all(entry.status == CANCELLED for entry in stored)
 
-        # Let parallel steps finish replaying first, because their stored results may turn out not
-        # to match their return types.
+        # Let parallel steps finish replaying before the check ends. One of them may still reveal a
+        # mismatch, if its stored result does not match its return type.
         await scope.wait_until(are_all_replayed)
         self._close()
         branch = running_task()

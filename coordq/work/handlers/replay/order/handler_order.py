@@ -56,10 +56,10 @@ class HandlerOrder(OutcomeOrder):
         self._end = run.journal.length + 2
         """A position in the delivery order that comes after every outcome of earlier runs."""
         self._inside: dict[str, set[str]] = defaultdict(set)
-        """Maps a step's name to the parent steps of all journal entries nested in that step.
+        """Maps a step's name to the steps at or below it that have a nested call in the journal.
 
-        If step A called step B, and B called a step whose outcome is stored, then A maps to {B}. If
-        B's own outcome is stored too, A maps to {A, B}.
+        Suppose that step A called step B, and B called step C. If C's outcome is stored, A maps to
+        {B}. If B's outcome is stored too, A maps to {A, B}.
         """
         self._open_waits = _read_open_waits(run)
         super().__init__(self._read_expected(), run.is_skipped)
@@ -100,8 +100,8 @@ class HandlerOrder(OutcomeOrder):
         None if a replay may skip `inner`, or if an enclosing step has ended. `own` holds the
         entries of the top-level calls that have ended.
         """
-        # A nested step's ID looks like "outer#1/inner#1". A step key may itself contain "#1/", so
-        # treat every match as a possible end of the outermost step's ID.
+        # A nested step's ID looks like "outer#1/inner#1". Find the end of the outermost step's ID,
+        # which is a "#" and a number. A step key may itself contain "#1/", so try every match.
         ends = re.finditer(r"#\d+(?=/|$)", inner.parent)
         outer_calls = [f"{STEP} {inner.parent[: end.end()]}" for end in ends]
         for call in outer_calls:
@@ -163,8 +163,9 @@ class HandlerOrder(OutcomeOrder):
         """
         if self.is_caught_up or self._run.scope.is_closed:
             return
-        # If an earlier run was cancelled, catch up only to that point (`stopped_at`). The later
-        # entries are clean-up steps, which the handler reaches only once it is cancelled again.
+        # If the task was cancelled in an earlier run, wait only for the entries before the
+        # cancellation (`stopped_at`). The later entries are clean-up steps, which the handler
+        # cannot reach until it gets the CancelledError again.
         turn = self.reserve(self._run.journal.stopped_at or self._end, call)
         try:
             is_alone = call is None or call.scope.is_alone(call)
@@ -187,7 +188,8 @@ class HandlerOrder(OutcomeOrder):
             try:
                 await self.wait(turn)
             finally:
-                # Turns with the same number compare equal, so `remove` could drop the wrong one.
+                # Remove the turn by identity. `list.remove` compares turns by their number, so it
+                # could drop a different turn.
                 self._asking_for_end = [one for one in self._asking_for_end if one is not turn]
                 self.release(turn)
         return self.first_unread() is None and self.first_open_wait() is None
@@ -197,9 +199,11 @@ class HandlerOrder(OutcomeOrder):
         return next((one for one in self._open_waits.values() if not self._is_skipped(one)), None)
 
     def missing_before(self, turn: OutcomeTurn) -> Entry | None:
-        """Returns a stored call that the handler must repeat before `turn` can proceed, if any.
+        """Returns the stored call that is blocking `turn`, or None.
 
-        If `is_at_end` reserved the turn, the unanswered waits of earlier runs count too.
+        A turn is an outcome's position in the order of delivery. It is blocked until the handler
+        has repeated the stored calls before it. A turn that `is_at_end` has reserved is also
+        blocked by the unanswered waits of earlier runs.
         """
         missing = super().missing_before(turn)
         if missing is None and any(asking is turn for asking in self._asking_for_end):
@@ -227,9 +231,9 @@ class HandlerOrder(OutcomeOrder):
         if the replay is not stalled, or if an async handler is busy outside steps.
         """
         wait_s = self.patience_s()
-        # A busy async handler gets no extra time, but a sync handler always does. For a sync
-        # handler, `_is_busy` also sees other tasks' threads, which must not make this task time
-        # out.
+        # A handler that is busy outside steps gets no extra time. Apply that rule only to async
+        # handlers. For a sync handler, `_is_busy` may be True because of another task's thread,
+        # which must not make this task time out.
         is_async = self._run.main_task is not None
         return 0.0 if wait_s and is_async and self._is_busy() else wait_s
 
@@ -243,8 +247,9 @@ class HandlerOrder(OutcomeOrder):
             self._expected.clear()
             self._count_rounds()
         elif is_of_handler and not missing.parallel:
-            # The handler has skipped a stored call that originally ran on its own. No parallel code
-            # can still make that call, so do not wait for it.
+            # The handler's main code has skipped a stored call. Stop waiting for that call at once:
+            # it did not run in parallel originally, so no other asyncio task or thread will make
+            # it.
             self._give_up(missing, turn)
         else:
             super()._wait_for_call(missing, turn)
@@ -272,8 +277,8 @@ class HandlerOrder(OutcomeOrder):
         """Returns whether the handler's parallel code may still make a step, spawn or wait call."""
         if self._run.is_stopped or self._run.scope.is_closed:
             return False
-        # Always return True for a sync handler. `_is_busy` would miss a thread that has yet to
-        # start, or that is just entering a `ctx` call.
+        # Assume that a sync handler may always make the call. `_is_busy` is not reliable for
+        # threads: it misses a thread that has yet to start, or is just entering a `ctx` call.
         return self._run.main_task is None or self._is_busy()
 
     def _stop_asking_for_end(self) -> None:
@@ -282,10 +287,13 @@ class HandlerOrder(OutcomeOrder):
                 asking.granted.set_result(None)
 
     def _replace_proposals(self, missing: Entry) -> bool:
-        """Matches new approvals to stored answers that have the same key but another proposal.
+        """Handles approvals whose proposals have changed since they were answered.
 
-        Returns whether `missing` was one of those answers. Matching by key alone is a last resort,
-        since two parallel approvals may share a key and differ only in their proposals.
+        Each new approval is paired with a stored answer that has the same key, so that the replay
+        stops expecting that answer. Returns whether `missing` was one of those answers.
+
+        This is a last resort, because two parallel approvals may share a key and differ only in
+        their proposals.
         """
         for turn in self._turns:
             call = turn.call

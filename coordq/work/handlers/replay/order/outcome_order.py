@@ -1,9 +1,9 @@
 """Delivers the outcomes of parallel calls to a handler one at a time, in journal order.
 
-Which of two steps wins a race depends on what the handler does between their outcomes. So in every
-run, including the first, the handler gets one outcome and then time to react before the next. Each
-call reserves a *turn* (a position in the delivery order) with the number of its journal entry,
-waits for the turn, and releases it afterwards.
+A handler may race two steps, and every replay must get the same winner. So in every run, including
+the first, the handler gets one outcome and then time to react before the next. Each call reserves a
+*turn* (a position in the delivery order) with the number of its journal entry, waits for the turn,
+and releases it afterwards.
 
 asyncio cannot report when a group of asyncio tasks is idle, so the time to react is a fixed number
 of event loop iterations, called *rounds*. This makes the order independent of the machine's speed.
@@ -57,7 +57,7 @@ class OutcomeOrder:
     """Orders the outcomes of calls inside one step. `HandlerOrder` extends it for top-level calls.
 
     Args:
-        expected: The stored outcomes that later ones have to wait for, by ascending number.
+        expected: The journal entries whose calls the handler is expected to repeat, in order.
         is_skipped: Returns whether the handler is known to skip the call of an entry.
     """
 
@@ -180,8 +180,8 @@ class OutcomeOrder:
             PATIENCE_S,
         )
         self.given_up = missing.call
-        # Stop waiting for all calls that a replay may skip, not only this one. Otherwise each call
-        # that was removed from the code would cost another `PATIENCE_S`.
+        # Give up on all optional calls, not only this one. Otherwise the replay would wait another
+        # `PATIENCE_S` for each call that was removed from the code.
         self._expected = deque(filter(self._is_required, self._expected))
 
     def _is_required(self, entry: Entry) -> bool:

@@ -102,7 +102,8 @@ class StepCaller(Generic[ClientT]):
             max_attempts: How often the function is called before the handler gets its error. The
                 attempts count for this step alone.
             backoff: The delays between the attempts.
-            retry_on: Only these exceptions are retried. With `()`, only `coordq.Retry` is.
+            retry_on: Only these exceptions are retried. With an empty tuple, the step is retried
+                only if it raises `coordq.Retry`.
             no_retry_on: These exceptions reach the handler at once.
             timeout: The time after which an attempt fails with TimeoutError, counted from the start
                 of the function. A plain function then runs in another thread. A thread cannot be

@@ -40,12 +40,16 @@ if TYPE_CHECKING:
     from coordq.work.handlers.replay.steps.steps import StepCall
 
 LONG_WAIT_S: Final = 2.0
-"""A task frees its slot once a step has waited this long for a limit, or is expected to."""
-PARK_PER_STEP_S: Final = 0.1
-"""A task suspends for a limit only if the wait is at least this long per waiting step.
+"""After a step has waited this long for a limit, its task frees its slot.
 
-With 100 waiting steps, that is 10 seconds. Suspending costs more with many steps, because each step
-must request its permit again in the replay.
+The task frees the slot at once if the wait is expected to take this long.
+"""
+PARK_PER_STEP_S: Final = 0.1
+"""The minimum wait for a limit, per waiting step, that makes it worth suspending a task.
+
+For example, a task with 100 waiting steps suspends only for a wait of 10 seconds or more.
+Suspending costs more with many steps, because each step must request its permit again in the
+replay.
 """
 INVITATION_S: Final = 0.25
 """How long a task avoids suspending after one of its steps has released a permit.
@@ -59,9 +63,9 @@ This is a safety net, since a failover may have dropped the step from the limite
 """
 PARKED_MIN_S: Final = 60.0
 PARKED_MAX_S: Final = 3600.0
-"""The longest that a task stays suspended for a step's limit before requesting the permit again.
+"""The maximum time that a task stays suspended while one of its steps waits for a permit.
 
-The interval is long because each such request costs a replay.
+The task then runs again to repeat the request. That costs a replay, which is why the time is long.
 """
 TICK_S: Final = 0.05
 
@@ -96,13 +100,15 @@ class LimitedAttempt:
         """Whether the task may be suspended while this step waits for its permit."""
         if self.wait is None or self.wait.should_stay or self.is_invited:
             return False
-        # Do not suspend while handling an error that was raised outside steps. The error may not
-        # recur in the replay, which would then never reach this step.
+        # Do not suspend if the step is in an `except` or `finally` block for an error from outside
+        # steps. Such an error may not recur in the replay, so the handler might never get back to
+        # this step.
         return self.step.outside_error is None
 
     def waits_for(self, seconds: float, *, since: float = 0.0) -> bool:
-        """Returns whether the step has waited `seconds` for its permit, or has that long to go.
+        """Returns whether the step's wait for its permit lasts at least `seconds`.
 
+        True if the step has already waited that long, or is expected to wait that much longer.
         Waiting time before `since` is not counted.
         """
         if self.wait is None:
@@ -128,10 +134,10 @@ class StepLimits:
         Each is a (holder, limiter) pair.
         """
         self._used_cost = sum(entry.cost for entry in run.journal.outcomes.values())
-        """How much of the task's declared `cost` its steps have already taken.
+        """How much of the task's declared `cost` its steps have already used.
 
-        This is the spending of earlier runs, plus the estimates of steps that have not reported
-        their actual cost.
+        This is the sum of the actual spending in earlier runs and the estimated costs of steps that
+        have not reported their spending.
         """
         self._unanswered: set[asyncio.Future[None]] = set()
         self._counted_until = 0.0
@@ -193,7 +199,8 @@ class StepLimits:
 
     async def _ask(self, attempt: LimitedAttempt) -> bool:
         attempt.wait = None
-        # Redis must first see the spending and released permits of earlier steps.
+        # Wait until Redis knows what earlier steps have spent and which permits they have released.
+        # Both affect whether this step gets a permit.
         await self.wait_for_redis()
         attempt.asked_at = clock.monotonic()
         attempt.is_invited = False
@@ -217,7 +224,7 @@ class StepLimits:
             units,
             needs_permit=limiter not in attempt.borrowed,
             is_of_holder=is_of_task or holder is not None,
-            # A cost of 1 is the default, so it does not count as a reservation.
+            # The task has reserved units only if it declares a `cost` above the default of 1.
             is_reserved=is_of_task and self._run.claim.spec.cost > 1,
         )
 
@@ -248,7 +255,8 @@ class StepLimits:
     def must_stop(self, step: StepCall) -> bool:
         """Returns whether a step must stop waiting, because its run or enclosing step is ending.
 
-        This is polled, because a step in a thread gets no CancelledError.
+        A step that was called from a thread gets no CancelledError, so waiting steps poll this
+        method.
         """
         outer = step.parent
         while outer is not None:
@@ -410,7 +418,8 @@ class StepLimits:
         attempt = step.limited
         assert attempt is not None
         run = self._run
-        # The step timed out or was cancelled, but keeps its permit until its thread finishes.
+        # The step has timed out or was cancelled, but its thread is still running. Keep the permit
+        # until the thread finishes, and check again shortly.
         if step in run.steps.in_threads:
             loop = asyncio.get_running_loop()
             loop.call_later(TICK_S, self.release, step, context=contextvars.Context())
@@ -428,8 +437,8 @@ class StepLimits:
             self._progress_at = clock.monotonic()
         spent = dict.fromkeys(step.options.limits, 0.0) if is_refused else {}
         for limiter, units in attempt.spent.copy().items():
-            # Report 0 if the task's own `limits` include this limiter. Such a limiter is charged
-            # for all of the task's spending, so the step would be counted twice.
+            # Report 0 if the task's own `limits` include this limiter. The limiter is then already
+            # charged for everything that the task spends, including this step.
             spent[limiter] = 0.0 if limiter in run.claim.spec.limits else units
         pause = Pause()
         if isinstance(error, RateLimited):

@@ -72,7 +72,8 @@ def _dump_unvalidated(step: StepCall, value: Any) -> bytes | None:
     codec = codec_of(step.function)
     if codec is None or type(value) is not codec.model:
         return None
-    # If this fallback fails too, the caller reports the original error.
+    # This is a second attempt to serialize the model. If it fails too, return None, so that the
+    # caller reports the first error.
     with suppress(Exception, ResultMismatch):
         text: str = value.model_dump_json(by_alias=True, exclude_unset=True, warnings=False)
         body = text.encode()
@@ -108,8 +109,8 @@ def load_result(step: StepCall, body: bytes, *, check: bool = False) -> Any:
 def is_untyped(step: StepCall, body: bytes) -> bool:
     """Returns whether a step's new result does not match its function's return annotation.
 
-    Replays do not type-check such a result. The check would fail, which would wrongly suggest that
-    a deploy has changed the return type.
+    A replay normally checks each stored result, to detect that a deploy has changed the return
+    type. A result that never matched would raise a false alarm, so replays skip the check for it.
     """
     return_type = _return_type_of(step.function)
     if not isinstance(return_type, SchemaValidator):
@@ -129,7 +130,11 @@ def codec_of(fn: Any) -> type_codec.ResultCodec | None:
 
 
 def _return_type_of(fn: Any) -> type_codec.ResultCodec | SchemaValidator | None:
-    """Returns a codec for the return type, a validator if it is plain JSON, or None if unusable."""
+    """Returns the object that converts or validates a function's results.
+
+    That is a validator if the return type is plain JSON, and a codec for other types. Returns None
+    if the return annotation is missing or cannot be used.
+    """
     while isinstance(fn, partial):
         fn = fn.func
     try:

@@ -221,14 +221,15 @@ class Steps:
     def __init__(self, run: DurableRun) -> None:
         self._run = run
         self._last_failed: dict[tuple[Scope, str], tuple[StepCall, str]] = {}
-        """The latest step with each scope and key, if it failed, and a digest of its arguments.
+        """Maps a scope and a step key to the latest such step, if that step has failed.
 
-        `identify` uses this to recognize a handler that retries a step in its own loop.
+        Each value also has a digest of the step's arguments. `identify` uses this map to recognize
+        a handler that retries a step in its own loop.
         """
         self.latest_retry: StepRetry | None = None
         """The pending step retry with the longest delay."""
         self.in_threads: set[StepCall] = set()
-        """The steps whose function runs in a thread of its own, which cancellation cannot stop."""
+        """The steps that are running in their own threads. Cancellation cannot stop them."""
         self.timeouts: dict[StepCall, asyncio.Timeout] = {}
         """The timeouts of the running steps."""
         self._loop_of_timeouts: asyncio.AbstractEventLoop | None = None
@@ -387,8 +388,8 @@ class Steps:
         cannot start new steps first.
         """
         try:
-            # Only ResultMismatch, which is not an Exception, matters here. Any other error is
-            # raised again when the step's caller loads the result.
+            # Suppress ordinary errors, which are raised again when the step's caller loads the
+            # result. ResultMismatch still gets through, because it is not a subclass of Exception.
             with suppress(Exception):
                 load_result(step, outcome.body, check=not outcome.untyped)
         except ResultMismatch:
@@ -573,7 +574,8 @@ class Steps:
         run = self._run
         if isinstance(result, bytes):
             if run.is_stopped and not step.is_after_stop and _has_lost_subprocesses():
-                # Discard the result. The step's subprocesses were killed, so it may be incomplete.
+                # Discard the result, which may be incomplete because the step's subprocesses were
+                # killed.
                 return asyncio.CancelledError()
             return await self._succeed(step, result)
         may_continue = run.cancellation.is_open if step.is_after_stop else not run.is_stopped
@@ -731,7 +733,7 @@ def set_temporarily(variable: ContextVar[Any], value: object) -> Iterator[None]:
     try:
         yield
     finally:
-        # The reset fails if the garbage collector closes the coroutine in another `contextvars`
-        # context.
+        # Ignore a failed reset. The garbage collector may close an abandoned coroutine in a
+        # different `contextvars` context, where the token is not valid.
         with suppress(ValueError):
             variable.reset(token)

@@ -43,8 +43,9 @@ class InMemoryWaits:
 
     def may_wait(self, wait_s: float) -> bool:
         """Returns whether the worker would cache the run for a wait of at least `wait_s`."""
-        # Do not cache the run for a wait outside the handler, such as in middleware. The run cache
-        # needs to know the run's asyncio tasks and timers, which are tracked only in the handler.
+        # Do not use the run cache for a wait outside the handler, such as in middleware. The cache
+        # needs to know the run's asyncio tasks and timers, and those are tracked only while the
+        # handler runs.
         if not current_watch().is_handler_running:
             return False
         run = self._run
@@ -100,8 +101,8 @@ def can_be_repeated(call: partial[Any], context_type: type) -> bool:
     replay can recreate that input.
     """
     function = call.func
-    # Accept only plain functions. In the failed attempt, a method may have modified its object, and
-    # a closure may have modified the handler's variables.
+    # Only a plain function can be called again without a replay. In the failed attempt, a method
+    # may have modified its object, and a closure may have modified the handler's variables.
     if not isinstance(function, FunctionType) or function.__closure__:
         return False
     defaults = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]

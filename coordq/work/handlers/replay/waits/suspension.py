@@ -40,10 +40,10 @@ if TYPE_CHECKING:
     from coordq.work.handlers.replay.waits.waits import WaitCall
 
 BUSY_MAX_S: Final = 2.0
-"""How long a pending wait lets the handler's work outside steps continue.
+"""How long a wait holds off suspending the run while the handler is busy outside steps.
 
-After that, either the run is suspended or the wait is rejected. The time is limited because such
-work may be an endless loop.
+After that time, either the run is suspended or the wait is rejected. There has to be a limit,
+because the handler may be in an endless loop.
 """
 POLL_S: Final = 0.05
 RACE_CHECK_S: Final = 1.0
@@ -60,15 +60,16 @@ That is the case while steps are running, or if all pending waits seem to have l
 """
 ANSWER_CHECK_AFTER_STEPS: Final = 3
 TIMED_LOOP_MAX_S: Final = 30.0
-"""How long a loop of steps may keep a parallel wait pending before the wait is rejected.
+"""How long a wait may stay pending beside a loop of steps that has an asyncio timeout.
 
-This applies only under an asyncio timeout. There the run cannot be suspended, so the wait cannot
-receive its result. A loop that polls for that result would never see it.
+A run under such a timeout cannot be suspended, so the wait can never get its result. A loop that
+polls for that result would never see it. The wait is therefore rejected after this time.
 """
 LOOP_MIN_STEPS: Final = 100
-"""After this many steps beside a pending wait, the handler is assumed to be in a loop.
+"""The number of steps after which a handler with a pending wait is assumed to be looping.
 
-This detects loops that give each step a different key.
+A loop is usually recognized by a repeated step key. This count also catches loops that give each
+step a different key.
 """
 WORK_PER_REPLAY: Final = 4
 """How long a run must work before it checks for signals, as a multiple of its replay time.
@@ -138,9 +139,9 @@ class Suspension:
         self._has_new_background_work = False
         """Whether this run has found background work that earlier runs did not have."""
         self._opened_signals: set[str] = set()
-        """The IDs of the signal waits that this run registered in Redis early, to miss no signal.
+        """The IDs of the signal waits that this run registered in Redis while it was busy.
 
-        See `_mark_new_signal_waits`.
+        Registering them early keeps their signals from being lost. See `_mark_new_signal_waits`.
         """
         self._answer_count = 0
         """How many times the run has resumed after waiting in memory."""
@@ -148,8 +149,8 @@ class Suspension:
     async def before_step(self, step: DurableCall) -> None:
         """Briefly suspends the run if a series of steps has delayed a parallel wait too long.
 
-        A wait can only receive its signal or approval through a suspension. Without one, a loop
-        that runs steps until the wait ends would never finish.
+        For example, a handler may run steps in a loop until a signal arrives. Redis delivers
+        signals and approvals only when the run suspends, so that loop would otherwise never finish.
         """
         if self._first_step_at is None:
             self._first_step_at = clock.monotonic()
@@ -167,7 +168,8 @@ class Suspension:
         handler = await self._activity(call)
         if not self._blocked:
             return
-        # Do not suspend under an asyncio timeout, which would restart in each run and never fire.
+        # Suspend briefly to fetch signals and approvals, unless an asyncio timeout or timer is
+        # running. Each replay would restart that timer, so it might never fire.
         if not handler.has_timeout and not handler.races_timer:
             raise await step.scope.end_with(self._answer_check())
         if not handler.awaits_wait and self._may_be_polled(call, step):
@@ -176,7 +178,8 @@ class Suspension:
     def _may_be_polled(self, call: WaitCall, step: DurableCall) -> bool:
         if call not in self._blocked or self._run.waits.was_overtaken(call):
             return False
-        # Do not reject the wait while steps are running, because that would cancel them.
+        # Do not reject the wait while steps are running. Rejecting it ends the run, which would
+        # cancel those steps.
         if step.scope.running or step.scope.is_closed:
             return False
         repeats_key = int(step.id.rpartition("#")[2]) > ANSWER_CHECK_AFTER_STEPS
@@ -195,8 +198,8 @@ class Suspension:
     def open_before_parking(self) -> Suspended | None:
         """Returns a zero-length suspension that registers new signal and approval waits in Redis.
 
-        Returns None if no such suspension is needed. This is called before the task is suspended
-        because a step must wait for a permit.
+        Returns None if no such suspension is needed. `StepLimits` calls this method when it is
+        about to suspend the task for a step that waits for a permit.
         """
         # Never suspend twice in a row just to register waits. An approval whose proposal differs in
         # each run always looks unregistered, so the task would suspend and replay forever.
@@ -242,8 +245,9 @@ class Suspension:
         answer_count = self._answer_count
         try:
             async with self._deciding:
-                # If the run was suspended and resumed while we waited for the lock, this wait may
-                # have an outcome now. Return, so that the caller checks.
+                # Decide whether to suspend, unless the run was suspended and resumed while we
+                # waited for the lock. In that case this wait may already have an outcome, which the
+                # caller must check first.
                 if answer_count == self._answer_count:
                     await self._decide(call)
         except asyncio.CancelledError:
@@ -307,7 +311,9 @@ class Suspension:
         cancels a wait with its own timer often makes its next `ctx` call before that error arrives.
         """
         caller = running_task()
-        if caller is None:  # The caller is a thread, and sync handlers are never cached.
+        # The caller is a thread. Sync handlers never wait in the run cache, so there is nothing to
+        # check.
+        if caller is None:
             return
         cancelled = (call for call in self._blocked if _is_being_cancelled(call.task))
         call = next(cancelled, None)
@@ -340,11 +346,12 @@ class Suspension:
         return True
 
     async def _wait_until_idle(self, call: WaitCall) -> _WaitAction | str:  # noqa: C901 - one loop, with its exits
-        """Waits until the handler has nothing to do besides its waits.
+        """Waits until the handler has no work left and is only waiting.
 
         Returns:
-            SUSPEND, OPEN_SIGNALS, or the reason for rejecting the waits. It also returns SUSPEND
-            if the scope is closed, which the caller must check.
+            The next action, which is SUSPEND or OPEN_SIGNALS, or a string that says why the waits
+            are rejected. SUSPEND is also returned if the scope has closed meanwhile, so the caller
+            must check `scope.is_closed`.
         """
         scope = call.scope
         busy_since = clock.monotonic()
@@ -397,8 +404,8 @@ class Suspension:
             return _RACE
         if handler.has_timeout_around_wait:
             return _TIMER
-        # Do not reject the wait at once. The parallel sleep may be a short pause in other work,
-        # rather than a timeout for the wait.
+        # The wait is racing against a sleep. That sleep may be just a short pause in other work,
+        # and not a timeout for the wait. So reject the wait only if the race lasts too long.
         if handler.races_timer:
             return _RACE if is_overdue else _WaitAction.KEEP_POLLING
         if handler.is_busy and not handler.awaits_wait:
@@ -491,8 +498,9 @@ class Suspension:
             return threads.activity_of(run.main_thread, len(call.scope.open_calls))
         waits = (other for other in call.scope.open_calls if other.kind == WAIT)
         handler = await activity.of_handler({getattr(wait, "task", None) for wait in waits})
-        # `handler` is None if no handler is running. The wait then comes from middleware, or from
-        # an asyncio task that has outlived the handler.
+        # `handler` is None if the wait comes from middleware, or from an asyncio task that has
+        # outlived the handler. There is no handler to inspect then, so a default `Activity` is
+        # returned.
         has_lost = run.waits.was_overtaken(call) or run.next_arguments is not None
         is_left_behind = call.is_in_branch and has_lost
         return handler or Activity(awaits_wait=True, is_busy=is_left_behind)
@@ -525,8 +533,9 @@ class Suspension:
         waits = [call.wait for call in self._blocked]
         first = waits[0]
         waits[:0] = own_waits
-        # Fill `open_waits` even for a single wait if earlier runs have left waits registered in
-        # Redis. This wait may be one of them, and must then keep its stored deadline or outcome.
+        # A single wait normally needs no `open_waits`. But an earlier run may already have
+        # registered this wait in Redis. Fill `open_waits` then, so that the wait keeps its stored
+        # deadline or outcome.
         has_state = first.kind != "tasks" or first.timeout_s is not None
         may_have_begun = has_state and self._run.checkpoints.saved.has_open_waits
         if len(waits) > 1 or first.alternatives or may_have_begun:

@@ -95,8 +95,9 @@ class Waits:
     def bypassed_rejection(self, *, is_in_branch: bool) -> CoordqError | None:
         """Returns a rejected approval's error if the handler is about to bypass that approval.
 
-        A task that is retried by hand asks for a rejected approval again. If another wait wins a
-        race against that approval, the earlier rejection must still apply.
+        Suppose that a person has rejected an approval, and the task is then retried by hand. The
+        handler asks for the approval again, and may race it against a timer. If the timer wins, the
+        handler must not continue as if nobody had objected.
 
         Args:
             is_in_branch: Whether the caller is an asyncio task or thread that the handler has
@@ -144,9 +145,9 @@ class Waits:
 
     async def _value_of(self, call: WaitCall) -> Any:
         is_zero_sleep = call.wait.kind == "time" and not call.wait.timeout_s
-        # Return at once from a zero-length sleep, unless the journal has an entry for it to replay.
-        # Such an entry exists if the duration is computed from the clock, and was positive in an
-        # earlier run.
+        # Return at once from a zero-length sleep, unless the journal has an entry to replay. For
+        # example, a sleep until 09:00 had to wait in the first run, but has length zero in the
+        # replay.
         if is_zero_sleep and call.name not in self._run.journal.outcomes:
             call.scope.order.note_call(call)
             if self._run.dry_replay is not None:
@@ -247,7 +248,8 @@ class Waits:
         failed = [task_id for task_id, state in states.items() if state in {"failed", "cancelled"}]
         unfinished = [task_id for task_id, state in states.items() if state not in _ENDED]
         if failed and run.claim.spec.flow:
-            # As a side effect, `keep_tasks` tells the flow that this task handles these failures.
+            # Tell the flow that this task handles these failures. `keep_tasks` does that as a side
+            # effect.
             await run.backend.keep_tasks(run.claim, failed)
         if unfinished:
             call.wait.ids = tuple(unfinished)

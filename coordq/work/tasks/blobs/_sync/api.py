@@ -95,8 +95,8 @@ def store(engine: Engine, task_id: str, body: bytes, what: str, *, wait_s: float
     track = Call("blobs/track", shard, (name, round((HOLD_S + wait_s) * 1000)), bool)
     engine.run(track)
     _use_store(engine, lambda blobs: blobs.put(f"{engine.namespace}/{name}", body))
-    # Track the blob again. Tracking protects a new blob from deletion only for a limited time,
-    # which a slow upload may have used up.
+    # A tracked blob is safe from deletion only for a limited time, which a slow upload may have
+    # used up. Track the blob again to restart that time.
     engine.run(track)
     return write_reference(name, len(body), run_in_thread(lambda: _sha256(body)))
 
