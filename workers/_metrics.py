@@ -17,7 +17,7 @@ COMPLEX: Final = 25
 
 @dataclass(frozen=True, slots=True)
 class FunctionMetrics:
-    """The name of a function or method in its file, its first line, and its complexity."""
+    """A function's or method's name, first line number and complexity."""
 
     name: str
     line: int
@@ -91,7 +91,7 @@ class RankedFile:
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """The sums of the metrics of many files, with rankings of bounded length."""
+    """The summed metrics of many files, with short lists of the top files and functions."""
 
     files: int = 0
     lines: int = 0

@@ -106,7 +106,8 @@ class FetchResult:
 _IPV6_GLOBAL: Final = ip_network("2000::/3")
 # IPv4-mapped and NAT64 addresses both embed an IPv4 address.
 _IPV4_IN_IPV6: Final = (ip_network("::ffff:0:0/96"), ip_network("64:ff9b::/96"))
-_NOT_PUBLIC: Final = (  # Some Python versions report these networks as `is_global`.
+# Networks that are not public, although some Python versions report them as `is_global`.
+_NOT_PUBLIC: Final = (
     ip_network("168.63.129.16/32"),  # the platform services of Azure
     ip_network("192.0.0.0/24"),  # This range is reserved for IETF protocol assignments.
     ip_network("224.0.0.0/4"),  # This range is reserved for multicast.
@@ -211,7 +212,7 @@ class Host:
 
 @dataclass(slots=True)
 class HTTPClient:
-    """The HTTP client of a child process, with the limits of its hosts."""
+    """A child process's HTTP client, together with its per-host limits."""
 
     client: Any
     per_host: int = 4
@@ -339,7 +340,8 @@ async def fetch(
         request = _Request(method, headers or {}, timeout_s, max_bytes)
         response, body = await _follow(client, request, url)
     except (InvalidURL, UnicodeError) as error:
-        reason = "" if "@" in url else f": {error}"  # The error may quote part of the password.
+        # Omit the error text if the URL may contain a password, because the error could quote it.
+        reason = "" if "@" in url else f": {error}"
         raise Reject(f"{_without_login(url)[:200]!r} is not an address{reason}") from None
     # Hide the original error, because it quotes the header, which may contain a secret.
     except LocalProtocolError:
@@ -474,5 +476,5 @@ def _text(response: httpx.Response, body: bytes) -> str | None:
 
 
 _UNSAFE_CODECS: Final = ("punycode", "idna", "unicode-escape", "raw-unicode-escape", "utf-7")
-"""Codecs that take quadratic time, or produce strings that cannot be stored."""
+"""Response charsets to avoid. They decode in quadratic time, or yield unstorable strings."""
 _TEXTUAL: Final = ("json", "xml", "javascript", "yaml", "x-www-form-urlencoded")

@@ -270,7 +270,7 @@ def _describe_exit(code: int | None) -> str:
 
 
 class _Output(asyncio.SubprocessProtocol):
-    """Splits the output of a command into lines, logs the first ones and keeps the last ones.
+    """Reads a command's output, logging the first lines and keeping the last lines.
 
     This uses asyncio's protocol API to learn when the command exits. `Process.wait` would also wait
     for any of the command's child processes that keep its pipes open.

@@ -40,9 +40,11 @@ class ControlException(Exception):
 
 
 class Retry(ControlException):
-    """Try the task again `after` a delay such as 30 or "5m", or by default after its backoff.
+    """Try the task again later.
 
-    This counts as an attempt. If it was the last one, the task becomes a dead letter.
+    `after` is the delay, in seconds or as a string such as "5m". By default, the task's backoff
+    applies. The current run counts as an attempt. If it was the last one, the task becomes a dead
+    letter.
 
     With `raise Retry(...) from error`, logs, lists and hooks report `error`.
     """
@@ -54,7 +56,10 @@ class Retry(ControlException):
 
 
 class Snooze(ControlException):
-    """Run the task again after a time such as 30 or "5m". This does not count as an attempt."""
+    """Run the task again after a delay, without using up an attempt.
+
+    The delay is a number of seconds, or a string such as "5m".
+    """
 
     def __init__(self, seconds: Duration) -> None:
         self.seconds = _to_seconds("Snooze", seconds)
@@ -68,7 +73,7 @@ class RateLimited(ControlException):
 
     Args:
         key: A limit, such as `openai` or `openai:gpt-4`, that is paused for the whole fleet
-            meanwhile. By default the step's first limit, or else the task's first limit.
+            meanwhile. By default, this is the step's first limit, or else the task's first limit.
     """
 
     def __init__(self, retry_after: Duration, key: str = "") -> None:
@@ -116,22 +121,25 @@ class Suspended(BaseException):
         occurrence: int = 1,
     ) -> None:
         self.kind = kind
-        """The kind of wait: "tasks", "approval", "signal", "time" or "first" (`ctx.wait_first`).
+        """The kind of wait.
 
-        A step that waits for its next attempt uses "retry", and one that waits for a permit
-        "limit". The kind "refusal" is not a real wait: `WaitRefused` uses it to fail the task, and
-        `JournalMismatch` to hold the task.
+        - "tasks", "approval", "signal" or "time": The thing that the handler is waiting for.
+        - "first": The handler is in `ctx.wait_first`.
+        - "retry": A step is waiting for its next attempt.
+        - "limit": A step is waiting for a permit.
+        - "refusal": Not a real wait. `WaitRefused` uses it to fail the task, and `JournalMismatch`
+          uses it to hold the task.
         """
         self.key = key
         """The human-readable name of this wait within the task."""
         self.occurrence = occurrence
         """The wait's number among the task's waits for the same thing, counting from 1."""
         self.subject = subject
-        """Identifies what the handler waits for, with the same string in every replay.
+        """A string that identifies what the handler waits for, and is the same in every replay.
 
-        It usually consists of the kind, the signal name or a digest of what is awaited, and the key
-        that the handler passed. Waits with the same subject are told apart by `occurrence`. The
-        kinds "retry", "limit" and "refusal" have the subject "".
+        It usually has three parts: the kind of wait, the signal name or a hash of the awaited
+        value, and the key that the handler passed. `occurrence` distinguishes waits that have the
+        same subject. The subject is empty if `kind` is "retry", "limit" or "refusal".
         """
         self.id = f"{subject}#{occurrence}" if subject else key
         """The ID of the wait's journal entry."""
@@ -152,9 +160,12 @@ class Suspended(BaseException):
         Normally empty for a single wait, which this exception itself describes.
         """
         self.interrupted = ""
-        """A human-readable description of the work outside steps that the wait interrupted."""
+        """A description of the concurrent work that this wait interrupted, outside any step."""
         self.cancellation: Entry | None = None
-        """The journal entry to write if the handler cancelled this wait while in the run cache."""
+        """The journal entry that records the handler's cancellation of this wait, if any.
+
+        A handler can cancel a wait while it is kept in memory by the run cache.
+        """
         self.name = name
         """The name of the signal or limit being waited for."""
         self._timeout_s = None if timeout is None else _to_seconds(f"the wait {key!r}", timeout)

@@ -1,8 +1,8 @@
 """Marks tasks whose agent's `on_end` hooks must run, however the task ends.
 
-The marker is a header among the task's declared options, so every way of enqueuing adds it. When
-the task ends, lua/tasks/lib/end_notice.lua creates a *notice*: a built-in task for that agent,
-whose handler is in `worker/child/running/end_hooks.py`.
+The marker is a header. It is stored with the task's declared options, so it is added no matter how
+the task is enqueued. When the task ends, lua/tasks/lib/end_notice.lua creates a *notice*: a
+built-in task for that agent, whose handler is in `worker/child/running/end_hooks.py`.
 """
 
 from __future__ import annotations

@@ -36,7 +36,7 @@ class KeyField(NamedTuple):
     kind: str
     """The parameter's type in the handler: `int`, `uuid` or `str`."""
     default: str | None
-    """The parameter's default as it appears in a key, if it has one."""
+    """The parameter's default value, formatted for use in a key. None if there is no default."""
 
 
 class KeyTemplate(str):  # noqa: SLOT000 - a subclass of str cannot have slots for its fields
@@ -57,7 +57,7 @@ class KeyTemplate(str):  # noqa: SLOT000 - a subclass of str cannot have slots f
         return split_template(self)
 
     def fill(self, values: Mapping[str, str]) -> str:
-        """Returns the key. Different values always give different keys."""
+        """Returns the key with its placeholders filled in. Different values give different keys."""
         key = ""
         previous_value = ""
         for literal, name in self.parts:
@@ -76,13 +76,15 @@ class KeyTemplate(str):  # noqa: SLOT000 - a subclass of str cannot have slots f
 
 
 class TenantKey(str):  # noqa: SLOT000 - a subclass of str cannot have slots for its fields
-    """A key that was filled from a template with `{tenant}`."""
+    """A key whose format string contains `{tenant}`. The format string is kept in `template`."""
 
     template: KeyTemplate
 
 
 def split_template(text: str) -> list[tuple[str, str]]:
-    """Returns pairs of literal text and the field after it. The last field may be "".
+    """Splits a key template into (literal text, field name) pairs.
+
+    For example, "user:{id}:x" gives `[("user:", "id"), (":x", "")]`.
 
     Raises:
         ValueError: The text is not a valid template.
@@ -113,7 +115,7 @@ def has_templates(limits: object) -> bool:
 
 
 def templates_in(options: Mapping[str, Any]) -> list[KeyTemplate]:
-    """Returns the templates among the options of a task."""
+    """Returns the keys with placeholders, such as `user:{user_id}`, in a task's options."""
     unique = options.get("unique")
     limits = options.get("limits")
     keys = [unique, *limits] if isinstance(limits, tuple | list) else [unique]
@@ -132,11 +134,13 @@ def _template_of(key: object) -> KeyTemplate | None:
 def fill_keys(
     task: str, args: Any, options: Mapping[str, Any], *, deferred: Collection[str] = ()
 ) -> Mapping[str, Any]:
-    """Returns the options with templates filled, or the same object if nothing was filled.
+    """Fills in placeholders such as `{user_id}` in the unique key and limits of `options`.
+
+    Returns the new options, or the same object if there was nothing to fill in.
 
     Args:
-        deferred: Parameters that get their values when the task runs; "*" stands for all. Limits
-            that name one of them stay templates, which a worker fills.
+        deferred: The parameters whose values are not known until the task runs, with "*" meaning
+            all. Limits that use these parameters are left for the worker to fill in.
 
     Raises:
         InvalidArguments: An argument is missing, or cannot be part of a key.
@@ -166,7 +170,9 @@ def fill_keys(
 def filled_limits(
     spec: TaskSpec, args: Any, *, deferred: Collection[str] = ()
 ) -> tuple[str, ...] | None:
-    """Returns a task's limits with placeholders filled, or None if one names a `deferred` argument.
+    """Returns a task's limits with their placeholders filled in from its arguments.
+
+    Returns None if a limit uses an argument in `deferred`, whose value is not known yet.
 
     Raises:
         InvalidArguments: An argument is missing, or cannot be part of a key.
@@ -189,8 +195,9 @@ def check_same_limits(spec: TaskSpec, limits: Any, old_args: Any, new_args: Any)
     try:
         old_limits = fill_keys(spec.name, old_args, options)["limits"]
     except InvalidArguments:
-        # The old arguments cannot fill the decorator's limit templates. The task must have been
-        # enqueued with explicit limits, which do not depend on its arguments.
+        # Skip the check. The decorator's limit keys, such as "api:{customer}", cannot be filled in
+        # from the old arguments. So the task must have been enqueued with explicit limits, which do
+        # not depend on its arguments.
         return
     new_limits = fill_keys(spec.name, new_args, options)["limits"]
     for limit in old_limits:

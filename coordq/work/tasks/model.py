@@ -90,7 +90,7 @@ class Task(JSONFields):
     """The last error: type, message, traceback, reason."""
     progress: dict[str, Any] | None = None
     position: int | None = None
-    """The number of tasks ahead of this task in its ready list.
+    """The number of tasks ahead of this task in the Redis list where it waits.
 
     None if the task is not ready, or if more than 1,000 tasks are ahead.
     """
@@ -226,7 +226,8 @@ def _read_task(task_id: str, record: bytes, args: bytes | None, extra: dict[str,
     state_and_version = fields[StatusField.STATE_AND_VERSION]
     state = BY_LETTER[state_and_version[0]]
     spec = read_spec(spec_line)
-    # A line that begins with "@" stands for a large value, which has a key of its own.
+    # A line that begins with "@" is a placeholder for a large value that is stored in a separate
+    # Redis key.
     outcome = None if last_line is None else _json(inline_part(last_line))
     if state is TaskState.SUCCEEDED and last_line and last_line[:1] == b"@":
         outcome = BlobReference({"$result": task_id})

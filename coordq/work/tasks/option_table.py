@@ -109,7 +109,10 @@ class TaskOptions:
         caller="set-unless-declared",
         flag=("--queue -q NAME", "The queue. Default: the one that the task declares, or default."),
     )
-    """The queue in which the task waits. A worker serves the queues that its tasks name."""
+    """The queue in which the task waits.
+
+    By default, a worker serves all queues that its tasks declare.
+    """
     priority: str = option(
         default="normal",
         choices=PRIORITIES,
@@ -186,7 +189,7 @@ class TaskOptions:
         caller="lower",
         flag=("--max-attempts N", "How often it may run. Default: 9, within two to four minutes."),
     )
-    """How often the task is tried, including the first attempt. Defaults to 9."""
+    """How many times the task is tried, including the first attempt. Defaults to 9."""
     backoff: Backoff | None = option(
         default=None,
         check=check_backoff,
@@ -194,7 +197,7 @@ class TaskOptions:
         caller="set-unless-declared",
         flag=("--backoff", "Delays between attempts, such as 1s,10s,5m."),
     )
-    """The delays between attempts. Without it, they double from about one second."""
+    """The delays between attempts. By default, they start at about one second and double."""
     timeout: Duration = option(
         default=0,
         stored=StoredAs("timeout_ms", OPTION.RUN_TIMEOUT, fast_path=True),
@@ -321,7 +324,10 @@ class TaskOptions:
         stored=StoredAs("cost", OPTION.COST, fast_path=True),
         flag=("--cost UNITS", "Units it uses of a limit's quota. Default: 1."),
     )
-    """The units that the task takes from quotas, until `ctx.spend` reports the real number."""
+    """How many units the task is assumed to take from quotas.
+
+    This estimate applies until the handler reports the real number with `ctx.spend`.
+    """
     tenant: str | None = option(
         default=None,
         check=check_name,
@@ -427,7 +433,10 @@ INSTEAD_OF: Final = {
     "track_started": "leave it out; a task that has started always has the state 'running'",
     "trail": "leave it out; only the tasks of ctx.spawn are recorded as children",
 }
-"""Advice for unsupported option names, mostly Celery's, where "did you mean" would mislead."""
+"""Error hints for unsupported option names, most of which come from Celery.
+
+For these names, suggesting a similarly spelled option would be misleading.
+"""
 
 
 def _refuse_unknown(options: Mapping[str, Any]) -> None:

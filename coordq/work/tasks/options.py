@@ -140,7 +140,7 @@ def merge_options(declared: Mapping[str, Any], given: Mapping[str, Any]) -> dict
 def current_tenant() -> str:
     """Returns the tenant of the handler that has made this call, or "" if there is none.
 
-    Tasks, messages and the memory all get their tenant from this function.
+    This function supplies the tenant for new tasks, messages and accesses to agent memory.
 
     Raises:
         Refused: The caller belongs to a tenant that cannot be determined (`unknown-tenant`).
@@ -325,7 +325,7 @@ class TaskTemplate:
 
     spec: TaskSpec
     spec_line: str
-    """The line of the record that holds the options."""
+    """The task's queue, name and options, encoded as the line of text that Redis stores."""
     delay: str
     on_full: str
     on_full_timeout_s: float
@@ -334,14 +334,20 @@ class TaskTemplate:
     force: bool = False
     """Whether to enqueue the task even while the fleet is read-only."""
     on_duplicate: str = ""
-    """The `UNIQUE_MODE` that says how to update a waiting task with the same unique key, or ""."""
+    """How this enqueue updates an existing task with the same unique key, as a `UNIQUE_MODE`.
+
+    An empty string leaves the existing task unchanged.
+    """
     may_be_ordered: bool = False
     """Whether the task's options are not in the catalog yet, and might name an ordered limit.
 
     Ordered limits work only on shard 0, so such a task is placed there.
     """
     may_return_caller: bool = False
-    """Whether the calling task's own handle may be returned if that task holds the unique key."""
+    """Whether a running task that enqueues its own unique key gets its own handle back.
+
+    If False, such an enqueue raises DuplicateTask.
+    """
 
     def with_spec(self, spec: TaskSpec) -> TaskTemplate:
         """Returns this template with another spec."""
@@ -350,8 +356,8 @@ class TaskTemplate:
     def with_field(self, letter: str, value: object, **changes: Any) -> TaskTemplate:
         """Returns a copy with `<letter>=<value>` appended to `spec_line`.
 
-        `changes` must make the equivalent change to the parsed `spec`. `with_spec` rebuilds the
-        whole line instead, and so loses any field that TaskSpec has no attribute for.
+        `changes` must make the equivalent change to the parsed `spec`. Unlike `with_spec`, this
+        does not rebuild the line, and so keeps the fields that TaskSpec cannot represent.
         """
         line = f"{self.spec_line} {letter}={value}"
         return replace(self, spec=replace(self.spec, **changes), spec_line=line)

@@ -87,7 +87,7 @@ def make_progress(
     Raises InvalidInput if a number is not finite, or if `unit` or a blocker is not a string.
 
     Args:
-        remaining: The time until the end.
+        remaining: The estimated time until the task finishes.
         secrets: Values to mask. Strings are masked before truncation, which could otherwise leave
             part of a secret.
     """

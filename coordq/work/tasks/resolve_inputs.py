@@ -1,14 +1,14 @@
 """Finds the results that are the inputs of a task, before it runs.
 
-`resolve` is a generator that asks for the records of tasks and is sent them, so that a worker can
-fetch the records for all tasks that it has claimed in one request:
+`resolve` does no I/O. It is a generator that yields the IDs of the tasks it needs, and the caller
+sends back their records. A worker can thus fetch the records for many claims in one request:
 
     resolver = resolve(claim.args)
     ids = next(resolver)                   # the tasks whose records are needed
     ids = resolver.send({id: record})      # and so on; StopIteration has the new arguments
 
-Most tasks need one request. Each fallback of a task that failed needs an extra request, and so do
-the tasks of a map over a result.
+Most tasks need one request. Extra requests are needed to follow a failed task to its fallback, and
+to read the tasks that a flow's map node has created.
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ def resolve_outcomes(
 
 
 def read_outcome(record: bytes) -> tuple[ParentOutcome, str]:
-    """Returns how a task ended, and the id of the fallback that runs in its place, or "".
+    """Parses a task's record into its outcome and the ID of its fallback task ("" if none).
 
     Raises InvalidArguments for a record that coordq did not write.
     """

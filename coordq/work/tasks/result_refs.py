@@ -163,7 +163,7 @@ def listed_ids(inputs: Mapping[str, Any], outcomes: Mapping[str, ParentOutcome])
 def fill(
     args: Mapping[str, Any], inputs: Mapping[str, Any], outcomes: Mapping[str, ParentOutcome]
 ) -> dict[str, Any]:
-    """Returns the arguments together with the values of all inputs.
+    """Returns `args` plus `inputs`, with each reference to a task replaced by its result.
 
     Args:
         outcomes: The outcomes of the tasks in `ids_in` and `listed_ids`, or of their fallbacks. A
@@ -204,7 +204,8 @@ def _value(name: str, ref: Ref, outcomes: Mapping[str, ParentOutcome]) -> Any:
     if ref.mark == Mark.EACH_SETTLED:
         ids = _task_ids(ref, outcome)
         of_each = [outcomes.get(task_id, _UNKNOWN) for task_id in ids]
-        # If the map node itself did not succeed, report its outcome instead of the items'.
+        # If the map node itself did not succeed, return its own outcome instead of the outcomes of
+        # its tasks.
         every = of_each if _succeeded(outcome) else [outcome]
         return [_part(name, ref, _outcome(item)) for item in every]
     if not _succeeded(outcome):

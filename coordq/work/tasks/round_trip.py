@@ -30,7 +30,7 @@ _SEQUENCES: Final = (list, tuple, deque)
 
 
 class ValueChanged(ValueError):
-    """A value would not arrive as it was sent."""
+    """Serializing a value to JSON and reading it back would give a different value."""
 
     def __init__(self, location: Location, problem: str) -> None:
         self.location = location
@@ -72,8 +72,9 @@ class RoundTrip:
         try:
             return self._dump_as(converted, expected=converted)
         except ValueChanged as error:
-            # Try sending the original value instead. The receiver runs the validators too, and
-            # running them on an already converted value may change it a second time.
+            # The converted value would arrive changed, so try sending the original value instead.
+            # The receiver also runs the validators, which may change an already converted value a
+            # second time.
             try:
                 return self._dump_as(value, expected=converted)
             except ValueChanged:
@@ -200,11 +201,13 @@ def _kind(kind: Any) -> Any:
 
 
 def _compare(sent: Any, received: Any, location: Location, *, objects_only: bool = False) -> None:
-    """Raises ValueChanged at the first difference. Avoids models' `==`, which may skip fields.
+    """Raises ValueChanged at the first difference between two values.
+
+    Models are compared field by field, because their own `==` may skip fields.
 
     Args:
-        objects_only: Compare only the models and dataclasses within `sent`, which are already
-            valid.
+        objects_only: Compare only the models and dataclasses within `sent`. They are already valid,
+            so validation should not change them.
     """
     sent_parts = _parts(sent)
     if sent_parts is None:
@@ -217,8 +220,8 @@ def _compare(sent: Any, received: Any, location: Location, *, objects_only: bool
     received_parts = _parts(received)
     kind = _kind(sent.__class__)
     is_object = kind is not list and kind is not dict
-    # Validation may convert plain data, but must not change an object that already has the hinted
-    # class. Compare everything inside such an object.
+    # Validation may convert plain data, such as a dict to a model. But it must not change an object
+    # that already has the hinted class, so compare everything inside such an object.
     is_kept_object = is_object and isinstance(sent, type(received))
     objects_only = objects_only and not is_kept_object
     is_same_kind = kind is _kind(received.__class__)

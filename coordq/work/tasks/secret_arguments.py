@@ -1,8 +1,8 @@
 """Sends arguments of the type `SecretStr`, and tracks which arguments are secret.
 
 Redis holds their real values, since the handler needs them. A header lists the secret fields for
-any code that displays the task. The header is among the options that a task declares, so every way
-to enqueue adds it. `base/masking.py` does the masking.
+any code that displays the task. The header is stored with the task's declared options, so it is
+added no matter how the task is enqueued. `base/masking.py` does the masking.
 """
 
 from __future__ import annotations

@@ -5,7 +5,8 @@ the default. `coordq.engine.codes.OPTION` names and explains the letters.
 
 `write_spec` is not the only writer: flows (`work/flows/encoding.py`), plans and Lua scripts append
 options to its line. `TaskSpec` has no field for some of them, such as `OPTION.CALLBACK` and
-`OPTION.PLAN`. So a line that was read and written again must never replace the stored one.
+`OPTION.PLAN`. Parsing and re-encoding a line would lose those options, so never use the result to
+overwrite the stored line.
 """
 
 from __future__ import annotations
@@ -99,7 +100,10 @@ class TaskSpec:
     delay_ms: int = 0
     """How long the task waits to start after its dependencies have ended."""
     waits_for: str = ""
-    """What a node without a handler waits for: `a` (approval), `s:<signal>` or `t` (timer)."""
+    """What a flow node waits for: `a` (approval), `s:<signal>` or `t` (timer).
+
+    Set only for nodes that have no handler.
+    """
     depends_on: tuple[str, ...] = ()
     """The IDs of the task's dependencies, for a task outside a flow."""
     estimate_ms: int = 0
@@ -122,7 +126,7 @@ class TaskSpec:
     Once they have been applied, this field is None.
     """
     partly_declared: tuple[str, ...] | None = None
-    """The names of the options passed at enqueue, while a unique key or delay is still pending.
+    """The names of the options that the caller set, if the declared options are half applied.
 
     If a task is enqueued before it is in the catalog, the options in `@agent.task` are applied
     later, in two stages. Redis applies most of them. A worker then applies the unique key and the
@@ -223,7 +227,7 @@ def read_requirement(text: str) -> tuple[str, tuple[str, ...], str]:
 
 
 def route(name: str, role: str = "", capabilities: tuple[str, ...] = (), assignee: str = "") -> str:
-    """Returns a task's route, which is `name` or `name@requirement`."""
+    """Returns a task's route, such as `review`, or `review@editor` if it requires a role."""
     required = requirement(role, capabilities, assignee)
     return f"{name}@{required}" if required else name
 

@@ -5,7 +5,8 @@ Scripts search this JSON as text instead of decoding it, so its layout is part o
 - No space follows a comma or a colon.
 - "reason" comes directly after "traceback". tasks/lib/finalize_task finds the end of a large
   traceback that way, to keep it out of the record.
-- What a list of tasks shows comes before "traceback", where tasks/list_tasks cuts the error off.
+- Fields that appear in task listings come before "traceback", because tasks/list_tasks truncates
+  the error there.
 - "code" and "reason" contain no escapes. tasks/finish reads a reason up to the next quote.
 """
 
@@ -40,7 +41,8 @@ A replayed exception uses the attribute to carry the fields of the original exce
 _PACKAGE_FOLDER: Final = str(Path(__file__).parents[2]) + os.sep
 _TRACEBACK_HEADING: Final = re.compile(r"^[ |]*Traceback \(most recent call last\):$", re.MULTILINE)
 _FRAME: Final = re.compile(
-    # In an exception group, each line begins with "|".
+    # Matches a traceback frame, such as `File "app.py", line 3, in main`, and its line of code. The
+    # margin allows for the "|" that begins each line in an exception group.
     r'^(?P<margin>[ |]*)File "(?P<path>.*)", (?P<place>line \d+, in .*)'
     r"(?:\n(?P=margin)  (?P<code>.*))?",
     re.MULTILINE,
@@ -70,10 +72,11 @@ def error_body(error: BaseException, reason: str, **facts: Any) -> bytes:
 
 
 def error_fields(error: BaseException) -> dict[str, Any]:
-    """Returns the "type", "message" and "traceback" of the `reported_error` for an exception.
+    """Returns the fields to store for an exception, after unwrapping it with `reported_error`.
 
-    A CoordqError also has its "code". The error of a step has its "step" and "attempt", and
-    the traceback of that attempt.
+    These always include "type", "message" and "traceback". A CoordqError adds "code". If the
+    exception came from a step, "step" and "attempt" are added, and the traceback is from that
+    attempt.
     """
     reported = reported_error(error)
     code = str(reported.code) if isinstance(reported, CoordqError) else ""
@@ -89,7 +92,7 @@ def error_fields(error: BaseException) -> dict[str, Any]:
 
 
 def _facts_for_readers(error: BaseException) -> dict[str, Any]:
-    """Returns the error details that coordq reads later, so that it need not parse the message."""
+    """Returns the error details that coordq needs later, to be stored as separate fields."""
     if isinstance(error, InvalidArguments) and error.facts.get("validator_crashed"):
         return {"validator_crashed": True}
     if not isinstance(error, TaskFailed):
@@ -126,8 +129,8 @@ def short_error(body: bytes) -> bytes:
     try:
         fields = read_json(body)
         if not fields["traceback"]:
-            # Keep the full message of an error without a traceback. An agent may have written it
-            # deliberately, with advice for the next attempt.
+            # Do not shorten an error that has no traceback. An agent may have written its message
+            # deliberately, as advice for the next attempt.
             return body
         fields["message"] = short_message(fields["message"])
         fields["traceback"] = short_traceback(fields["traceback"])

@@ -69,7 +69,10 @@ def _as_condition(condition: Suspended, call: Suspended) -> dict[str, Any]:
 
 
 def open_conditions(wait: Mapping[str, Any]) -> list[Mapping[str, Any]]:
-    """Splits a task's stored wait into one wait for each thing that is still being awaited."""
+    """Splits a task's stored wait into the parts that are still unanswered.
+
+    For example, a wait for a signal and two tasks becomes three separate waits.
+    """
     conditions = wait.get("conditions")
     if not isinstance(conditions, list):
         return [wait]

@@ -88,7 +88,7 @@ class TaskBuilder:
         reply_to: str = "",
         near: str = "",
     ) -> TaskRequest:
-        """Returns the request for one task of a template. See `build` for the other arguments."""
+        """Builds one task's request from a `TaskTemplate`. See `build` for the other arguments."""
         name = template.spec.name
         try:
             text = dump_args(name, args, VALUE_MAX)
@@ -99,15 +99,15 @@ class TaskBuilder:
             template, text = _dump_with_secrets(template, args)
         if tracing.tracer is not None or current_claims.get():
             template = self._inherit(template)
-        # The client makes the id, so that Redis recognizes a call that is repeated after a lost
-        # reply. The id also names the shard.
+        # Generate the task ID on the client, so that Redis can recognize an enqueue that is resent
+        # after a lost reply. The ID also encodes the task's shard.
         if not task_id and self.shards == 1:
             return TaskRequest(new_id(0), template, text, reply_to)
         if task_id:
             task_id = as_id(task_id)
             check_given_id(task_id, template.spec, self.shards)
-            # The digest lets Redis distinguish a retried call from a different task with the same
-            # ID.
+            # Store a hash of the task's name and arguments. If the ID already exists, the hash
+            # tells Redis whether this is a retried call or a different task.
             line = f"{template.spec_line} I={digest(name, read_json(text))}"
             template = replace(template, spec_line=line)
         else:
@@ -136,9 +136,9 @@ class TaskBuilder:
 
 
 def _dump_with_secrets(template: TaskTemplate, args: Any) -> tuple[TaskTemplate, bytes]:
-    """Writes arguments that contain a `SecretStr` or a lazy translation.
+    """Serializes arguments that contain a `SecretStr` or a lazy Django translation.
 
-    Raises InvalidArguments for other objects.
+    Raises InvalidArguments if they contain any other object that is not JSON.
     """
     from coordq.work.tasks.secret_arguments import reveal
     from coordq.work.tasks.text_values import translate_lazy_texts
@@ -212,8 +212,9 @@ def split_into_batches(requests: Sequence[TaskRequest], shards: int) -> list[Bat
             lane = shard, on_full, template.force
         positions = open_batches.get(lane)
         if positions is not last_batches.get(lane[0]) and request.template.is_order_sensitive:
-            # Start a new batch to preserve the task order. The open batch is not the shard's
-            # newest, so joining it would put this task ahead of earlier tasks.
+            # Start a new batch to preserve the task order. A newer batch has been started for this
+            # shard, so joining the older batch would put this task ahead of tasks that came before
+            # it.
             positions = None
         if positions is None or costs[lane] >= BULK_MAX or sizes[lane] >= PAGE_BYTES:
             positions = open_batches[lane] = last_batches[lane[0]] = []
@@ -286,7 +287,7 @@ def _shared_mode(on_full: str) -> str:
     """Returns the `on_full` mode for a script call that batches several callers' tasks.
 
     "reject" becomes "wait", because "reject" would fail the whole batch if one task did not fit.
-    With "wait", the script reports each task that did not fit separately.
+    With "wait", the script returns a separate status for each task.
     """
     return "wait" if on_full == "reject" else on_full
 

@@ -330,7 +330,7 @@ def _write_with_secrets(
 
 @cache
 def _serializer(typed_dict: Any) -> Any:
-    """Builds the serializer for a handler's arguments on first use, as workers do not need it.
+    """Builds the serializer for a handler's arguments. Called lazily, since workers need none.
 
     The TypedDict is wrapped in a list because pydantic accepts no config for a bare TypedDict, and
     ignores the TypedDict's own config when serializing it directly.
@@ -490,7 +490,7 @@ def holds_secret(value: object) -> bool:
 
 
 def check_result(body: bytes) -> None:
-    """Raises NotJSONSerializable for JSON text with NaN, infinity or too many levels.
+    """Raises NotJSONSerializable if the JSON contains NaN or infinity, or is nested too deeply.
 
     Raises ValueError for an integer that is too long to be read.
     """
@@ -510,8 +510,8 @@ def check_nulls(value: Any, body: bytes) -> None:
     try:
         fields = _any_serializer().to_python(value, warnings=False)
         with_constants = to_json(fields, bytes_mode="base64", serialize_unknown=True)
-    # Skip the check if the value cannot be converted. For example, a set of models would become a
-    # set of dicts, which are not hashable.
+    # Skip the check for NaN and infinity if pydantic cannot convert the value to plain Python
+    # types. For example, a set of models would become a set of dicts, which are not hashable.
     except (TypeError, ValueError):
         return
     check_result(with_constants)

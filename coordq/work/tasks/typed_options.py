@@ -34,15 +34,18 @@ class CommonOptionsDict(TypedDict, total=False):
     """The options that every task takes, also inside a flow."""
 
     queue: str | None
-    """The queue in which the task waits. A worker serves the queues that its tasks name."""
+    """The queue in which the task waits.
+
+    By default, a worker serves all queues that its tasks declare.
+    """
     priority: Priority | None
     """`critical`, `high`, `normal` or `low`. Tasks gain priority as they wait, so none starves."""
     delay: Duration | None
     """How long to wait before the task may start."""
     max_attempts: int | None
-    """How often the task is tried, including the first attempt. Defaults to 9."""
+    """How many times the task is tried, including the first attempt. Defaults to 9."""
     backoff: Backoff | None
-    """The delays between attempts. Without it, they double from about one second."""
+    """The delays between attempts. By default, they start at about one second and double."""
     timeout: Duration | None
     """How long one attempt may run. With 0, there is no limit."""
     expires: Duration | None
@@ -66,7 +69,10 @@ class CommonOptionsDict(TypedDict, total=False):
     a name such as `openai`, or a name with a key, such as `openai:gpt-4`. In a decorator, the key
     may name parameters and the tenant, as in `openai:{model}` or `chat:{tenant}:{chat_id}`."""
     cost: float | None
-    """The units that the task takes from quotas, until `ctx.spend` reports the real number."""
+    """How many units the task is assumed to take from quotas.
+
+    This estimate applies until the handler reports the real number with `ctx.spend`.
+    """
     tenant: str | None
     """The customer for whom the task runs. Tenants share a queue by their weights. A task that a
     handler spawns or enqueues inherits the handler's tenant."""

@@ -24,7 +24,7 @@ Counts = dict[str, int]
 
 @dataclass(frozen=True, slots=True)
 class RecentAgentStats(JSONFields):
-    """An agent's activity in the last minute, as measured by the leading supervisor."""
+    """An agent's activity in the last minute, as measured by the elected supervisor."""
 
     ended_s: float
     """Runs that ended per second."""
@@ -110,8 +110,9 @@ def summarize(
             for counter, amount in agent_counts.get(name, {}).items():
                 total.counts[counter] += amount
     for name, stored_totals in (stored or {}).items():
-        # The stored totals already include the runs of live workers, but lag behind. Use the larger
-        # of the two instead of their sum.
+        # There are two sources: the counters of live workers, and the totals stored in Redis. The
+        # stored totals include the live workers' runs, but lag behind. Use the larger value,
+        # because the sum would count runs twice.
         live = sums.setdefault(name, _Totals()).counts
         live_totals = AgentTotals(live["succeeded"], live["failed"], live["worked_ms"])
         live.update(most_runs(stored_totals, live_totals)._asdict())

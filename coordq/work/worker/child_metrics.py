@@ -25,8 +25,8 @@ class ChildMetrics:
 
     def announce(self, tasks: Collection[str]) -> None:
         """Initializes the tasks' counters to 0, so that Prometheus sees their first increase."""
-        # Skip this if there are more task names than a metric label may have values. Tasks that
-        # never run would otherwise use up the allowed values.
+        # A metric label may have only LABEL_VALUES_MAX distinct values. With more task names than
+        # that, do not initialize any counters, or tasks that never run would use up the limit.
         if len(tasks) <= metrics.LABEL_VALUES_MAX:
             outcomes = ("succeeded", "retry", "failed")
             zeros: list[metrics.Change] = [

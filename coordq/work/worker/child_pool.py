@@ -55,16 +55,19 @@ STABLE_S: Final = 10.0
 """How long a child must live for its restart backoff to be reset."""
 RESTART_MAX_S: Final = 10.0
 LATE_GRANTS_S: Final = 0.3
-"""How long the last request of a dead child may take to reach Redis."""
+"""How long to allow for a request that a child sent just before dying to reach Redis."""
 DUMP_TURN_S: Final = 0.25
 """The delay between the stack dumps of two children, so that their lines do not interleave."""
 EARLY_DEATHS_MAX: Final = 4
-"""How often a child is restarted before the worker gives up, if no child has ever become ready."""
-STUCK_CHILDREN_MAX: Final = 4
-"""How many children may wait to exit because of a stuck run, that is, a run that won't stop.
+"""How many times a child is restarted before the worker gives up.
 
-Such a child normally lets its other runs finish first. Children beyond this number interrupt them.
-If the `processes` setting is larger, it is used instead.
+This applies only while no child has ever started successfully.
+"""
+STUCK_CHILDREN_MAX: Final = 4
+"""The maximum number of children that may stay alive with a run that cannot be stopped.
+
+Such a child normally lets its other runs finish before it exits. Beyond this number, children
+interrupt those runs instead. If the `processes` setting is larger, that is the maximum.
 """
 
 _log = logging.getLogger("coordq.worker")
@@ -245,7 +248,10 @@ class ChildPool:
             self.on_message(child, message)
 
     def _reserve_slots(self, index: int) -> None:
-        """Tells the child at `index` how many slots its draining predecessors still occupy."""
+        """Tells the child at `index` how many of its slots it cannot use yet.
+
+        Those slots are still occupied in the draining children that it replaces.
+        """
         children = [child for child in self.children if child.index == index]
         reports = [child.slots_report for child in children if child.slots_report]
         tasks = sum(report["tasks"] for report in reports)
@@ -257,12 +263,14 @@ class ChildPool:
                 child.send({"do": "reserve", "tasks": tasks, "listeners": listeners})
 
     def _limit_stuck_children(self) -> None:
-        """Limits how many children with a stuck run may stay alive to finish their other runs.
+        """Stops children that have a stuck run, if keeping them alive would do harm.
 
-        If there are too many such children, the most recently stuck are stopped.
+        A run is stuck if it cannot be stopped. Its child normally stays alive until its other runs
+        have finished. There are two exceptions:
 
-        If stuck runs fill all of the worker's slots, no new work can start. Any such child with a
-        handler that is waiting for other work is then stopped too.
+        - If there are too many such children, those that became stuck most recently are stopped.
+        - If stuck runs fill all of the worker's slots, no new work can start. A handler that waits
+          for other work could then wait forever, so its child is stopped.
         """
         reports = {child: child.slots_report or {} for child in self.children}
         lingering = [child for child, report in reports.items() if report.get("neighbours")]
@@ -296,7 +304,8 @@ class ChildPool:
         child.close()
         self.children.remove(child)
         if self.closing:
-            # Notify the worker first, because releasing the claims can wait for Redis indefinitely.
+            # Notify the worker of the exit before releasing the child's claims, because the release
+            # blocks for as long as Redis is down.
             self.on_change()
         for call in child.calls_after_exit:
             await self.call_until_answered(call)
@@ -350,9 +359,9 @@ class ChildPool:
     ) -> None:
         """Releases a dead child's claims, and counts a crash for the claim keys in `suspects`.
 
-        The suspects must be released first. The calls for the other claims also release whatever
-        Redis last granted to the child. That could include a suspect, whose crash would then go
-        uncounted.
+        The suspects must be released first. Releasing the other claims also releases the claims
+        that Redis most recently granted to the child, without counting a crash. A suspect could be
+        among those.
         """
         claimants = claimant_names(child.name)
         for shard in range(self.engine.shards):
@@ -426,7 +435,7 @@ class ChildPool:
         self._close(_finish)
 
     def resume(self) -> None:
-        """Starts new children after `finish`. They share slots with children still draining."""
+        """Undoes `finish` by starting new children, which get slots as the old children drain."""
         self._end = None
         self._restarts.start(self.start())
 

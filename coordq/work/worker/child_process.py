@@ -76,7 +76,10 @@ class ChildProcess:
         self.retry_rules: dict[str, dict[str, str]] = {}
         """How the child's tasks are retried after a timeout. See `blocked_timeouts.py`."""
         self.stuck_since = 0.0
-        """When the child first reported a stuck run among healthy runs, in monotonic seconds."""
+        """When the child first reported an unstoppable run while its other runs were healthy.
+
+        The unit is monotonic seconds.
+        """
         self.exit_announced = False
         """Whether the child has sent "bye", which shows that an exit code of 0 is intentional."""
         self.cancels_sent: set[tuple[str, str]] = set()
@@ -153,10 +156,10 @@ class ChildProcess:
         self._ipc.end_messages()
 
     def cancel(self, claim: ClaimRecord, reason: str) -> None:
-        """Tells the child to stop a handler, once per reason, if it still holds the claim.
+        """Tells the child to stop a claim's handler. Each reason is sent only once.
 
-        Does nothing if the child has exited, which can happen before the heartbeat reply that
-        requests the stop arrives.
+        Does nothing if the child no longer holds the claim, or has exited. Stop requests come from
+        heartbeat replies, which may arrive after the exit.
         """
         if self.phase is ChildPhase.EXITED:
             return
@@ -261,7 +264,11 @@ def _environment(worker: WorkerSettings) -> dict[str, str]:
 def start_process(
     command: list[str], inherited: tuple[int, ...], worker: WorkerSettings
 ) -> subprocess.Popen[bytes]:
-    """Starts a process without asyncio, whose child watchers differ by version and loop."""
+    """Starts a process with `subprocess.Popen`.
+
+    asyncio's subprocess API is avoided, because the way it detects exits differs between Python
+    versions and event loops.
+    """
     return subprocess.Popen(command, pass_fds=inherited, env=_environment(worker), process_group=0)
 
 
@@ -301,7 +308,7 @@ async def _wait_in_thread(process: subprocess.Popen[bytes]) -> None:
 
 
 def describe_exit(exit_code: int) -> str:
-    """Returns how a process ended, as a predicate: "exited with 1", "was killed by SIGKILL"."""
+    """Describes how a process ended, such as "exited with 1" or "was killed by SIGKILL"."""
     if exit_code == UNKNOWN_EXIT:
         return "has ended"
     if exit_code >= 0:

@@ -28,7 +28,7 @@ class ChildStart:
 
 
 def start_child(argv: list[str]) -> ChildStart | None:
-    """Reads the settings, and sets up signals and the log. Returns None if the parent is gone.
+    """Reads the settings, and sets up signals and logging. Returns None if the parent is gone.
 
     Args:
         argv: The program, the child's name, and the descriptors of its socket and its claim table.
@@ -44,7 +44,7 @@ def start_child(argv: list[str]) -> ChildStart | None:
 
 
 def set_up_process(sock: socket.socket) -> WorkerSettings | None:
-    """Reads the settings, and sets up signals and logging in a child or template process.
+    """Reads the settings, and sets up signals and logging in a process that the parent started.
 
     Returns None if the parent is gone.
     """

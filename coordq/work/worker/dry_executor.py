@@ -86,8 +86,8 @@ class _NoSpending(SpendingRecorder):
 class _DryBackend(ContextBackend):
     """The backend for dry replays, which discards all writes.
 
-    These writes only repeat earlier ones, because a dry replay ends before any new step, spawn or
-    wait.
+    Nothing is lost, because a dry replay only repeats what is already in the journal. It ends
+    before any new step, spawn or wait.
     """
 
     buffers_chunks = False

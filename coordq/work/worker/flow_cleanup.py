@@ -29,7 +29,7 @@ async def delete_expired(engine: AsyncEngine) -> None:
 
     for shard in range(engine.shards):
         try:
-            # A `due_in_ms` of 0 means that another flow has already expired.
+            # Repeat while more flows have already expired, which `due_in_ms == 0` indicates.
             while (await engine.run(cleanup(shard))).due_in_ms == 0:  # noqa: ASYNC110
                 await asyncio.sleep(PAGE_PAUSE_S)
         except CoordqError as error:  # the heartbeat reports an outage of Redis

@@ -187,7 +187,8 @@ class Heartbeat:
                 if not await self._send_brief_beat(connection, shard, claims):
                     await self._send_full_beat(connection, shard, claims)
         except SchemaMismatch:
-            # This is fatal: producers no longer enqueue to the shards that this worker reads.
+            # Let this error stop the worker. The namespace's layout in Redis has changed, so
+            # producers no longer enqueue to the shards that this worker reads.
             raise
         except (CoordqError, TimeoutError) as error:
             state.schedule.interrupt()
@@ -199,7 +200,10 @@ class Heartbeat:
     async def _send_brief_beat(
         self, connection: DedicatedConnection, shard: int, claims: Claims
     ) -> bool:
-        """Tries a heartbeat without a script. Returns False if a full heartbeat is needed."""
+        """Tries to send a cheap heartbeat, which uses plain Redis commands instead of Lua.
+
+        Returns False if the caller must run the full heartbeat script instead.
+        """
         state = self._shards[shard]
         schedule = state.schedule
         began = clock.monotonic()
@@ -214,8 +218,8 @@ class Heartbeat:
         is_busy = _is_busy(info)
         detailed = kind is BeatKind.CHECK or is_busy != state.sent_busy
         if kind is BeatKind.CHECK and not claims:
-            # An idle worker sends a full heartbeat instead, which takes one Redis request rather
-            # than five. Some Redis providers charge per request.
+            # If the worker is idle, run the full heartbeat script instead. That takes one Redis
+            # request rather than five plain commands, and some Redis providers charge per request.
             return False
         encoded_info = _encoded(info) if detailed else b""
         changed_info = encoded_info if encoded_info != state.sent_info else b""
@@ -453,5 +457,5 @@ class HeartbeatSchedule:
         self._brief += 1
 
     def interrupt(self) -> None:
-        """Forces the next heartbeat to be a full one, as after a failure or a status change."""
+        """Forces the next heartbeat to run the full script, for example after a failure."""
         self._must_be_full = True

@@ -4,8 +4,9 @@ A task is *held* after a replay mismatch. The worker's parent process scans the 
 task that the worker serves, it stores an *offer* in Redis, which permits this worker's children to
 claim the task.
 
-It would not be enough for one worker per release to try. A changed setting or library can fix the
-mismatch without changing the release name. See lua/tasks/lib/hold.lua for the Redis side.
+Every worker tries, even if another worker with the same release has failed. A changed setting or
+library can fix the mismatch without changing the release name. See lua/tasks/lib/hold.lua for the
+Redis side.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ class _ShardPosition:
 
 @dataclass(eq=False, repr=False)
 class HeldTasks:
-    """Scans the held tasks, and lets this worker claim each once to try it with its code.
+    """Scans the held tasks, and lets this worker try to replay each of them once.
 
     Args:
         worker: The worker's name, queues, agents and release.
@@ -82,16 +83,16 @@ class HeldTasks:
             await self._offer_page(shard, position)
         except CoordqError as error:  # No warning: the heartbeat reports Redis outages.
             _log.debug("cannot check for held tasks, will retry: %s", error)
-            # Stop reporting a backlog. Otherwise a persistent error would keep a --burst worker
-            # from exiting.
+            # After an error, stop reporting that held tasks remain to be scanned. Otherwise a
+            # persistent error would keep a --burst worker from exiting.
             position.is_behind = False
         if position.offers or was_behind:
             self.on_offers()
 
     async def _offer_page(self, shard: int, position: _ShardPosition) -> None:
         lost_writes_ms = self.engine.loss_detector.last_lost_writes_ms(shard)
-        # Redis has lost writes, which may include this worker's tries of held tasks. Scan all held
-        # tasks again.
+        # Redis has lost writes, so it may have forgotten which held tasks this worker was to try.
+        # Scan all held tasks again.
         if lost_writes_ms > position.lost_writes_ms:
             position.lost_writes_ms = lost_writes_ms
             position.after = b"0"

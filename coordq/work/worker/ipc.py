@@ -180,7 +180,7 @@ class IPCConnection:
                 self._stop_reading()
 
     async def messages(self) -> AsyncIterator[Message]:
-        """Yields the messages of the other end, until it is closed."""
+        """Yields messages from the other process until the connection is closed."""
         with suppress(ValueError):  # `readline` rejects a line that is longer than LINE_MAX.
             while (line := await self._received.readline()).endswith(b"\n"):
                 if (message := parse(line)) is not None:

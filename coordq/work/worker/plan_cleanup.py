@@ -74,7 +74,7 @@ async def _needs_plan(engine: AsyncEngine, driver_id: str) -> bool:
     if state and state in STATES.UNFINISHED.encode():
         return True
     # The driver task has ended. Keep the plan only if another task still needs the driver's result.
-    # The score range excludes RECORD_ONLY, which marks tasks that only charge the driver's budget.
-    # The plan's own tasks do that, and must not keep the plan from expiring.
+    # Do not count tasks that merely spend from the driver's budget (the score RECORD_ONLY). These
+    # include the plan's own tasks, which would otherwise keep the plan from expiring.
     holders = keys.needed_by(root, driver_id)
     return bool(await engine.execute(shard, "ZCOUNT", holders, NEEDED_AS.CHILD, NEEDED_AS.OTHER))

@@ -65,7 +65,10 @@ class ReplayResult:
     name: str
     status: ReplayStatus
     problem: str = ""
-    """An explanation without a final full stop. With the status "fits", it is only a remark."""
+    """An explanation of the status, without a final full stop.
+
+    If the status is "fits" (the code matches the journal), this is only informational.
+    """
 
 
 class ReplayChecker:
@@ -107,8 +110,9 @@ class ReplayChecker:
     async def _replay(self, claim: Claim) -> tuple[ReplayStatus, str]:
         replay = claim.dry_replay
         assert isinstance(replay, DryReplay)
-        # Creating a `DurableRun` sets `replay.run`. The handler's context later creates the real
-        # one. This placeholder ensures that `replay.run` is set even if the task fails before then.
+        # Create a placeholder `DurableRun`, whose constructor sets `replay.run`. The handler's
+        # context creates the real one later, but the task may fail before then, and `replay.run`
+        # must always be set.
         before_start = DurableRun(
             claim,
             self.executor.backend,

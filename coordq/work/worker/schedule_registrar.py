@@ -4,9 +4,9 @@ Every few seconds, each worker tells each shard the names of the schedules that 
 reads the other workers' declarations. It then acts only on what its own code says:
 
 - It stores each schedule that it declares, unless a newer worker also declares that schedule.
-- It deletes a schedule that no live worker declares, if it has loaded the code in which that
-  schedule used to be. So the workers of other applications delete nothing, and neither does a
-  fleet that has scaled to zero.
+- It deletes a schedule that no live worker declares, but only if it has loaded the code that used
+  to declare that schedule. An application's schedules therefore survive when its workers scale to
+  zero, even if other applications' workers keep running.
 
 The schedules package is imported only if the worker or Redis has any schedules.
 """
@@ -37,14 +37,15 @@ if TYPE_CHECKING:
     from coordq.work.schedules.model import Schedule
 
 CHECKS_PER_S: Final = 2
-"""The target rate at which the whole fleet checks a shard's schedules.
+"""How many times per second all workers together should check a shard's schedules.
 
-Each worker's pause is limited by `PAUSE_MIN_S` and `PAUSE_MAX_S`.
+The larger the fleet, the longer each worker pauses between checks, within the bounds `PAUSE_MIN_S`
+and `PAUSE_MAX_S`.
 """
 PAUSE_MIN_S: Final = 2.0
 PAUSE_MAX_S: Final = 30.0
 RENEW_S: Final = 5.0
-"""How often a worker checks that nobody has deleted the schedules that it has stored."""
+"""How often a worker checks that the schedules it registered still exist in Redis."""
 
 _log = logging.getLogger("coordq.worker")
 
@@ -156,7 +157,10 @@ class ScheduleRegistrar:
                 await backoff.pause("updating the schedules", error)
 
     async def flush(self) -> None:
-        """Syncs the schedules if the worker exits before its first check. Waits up to a second."""
+        """Stores the schedules in Redis at exit, if the periodic check has not done so yet.
+
+        Waits up to a second.
+        """
         if any(state.is_unchecked for state in self._shards):
             await last_call(self.check(), "the schedules could not be stored", log=_log)
 
@@ -205,8 +209,8 @@ class ScheduleRegistrar:
         elif not state.is_unchecked:
             stored = page.schedules[0].schedule
             # Keep the stored schedule if it matches the code, or if a client has overwritten it
-            # (`declared_by` is then empty). The first check after loading the code skips this
-            # branch, and so does replace a client's version.
+            # (`declared_by` is then empty). A client's version lasts only until a worker next loads
+            # the code, because the first check after loading skips this branch.
             if not stored.declared_by or stored.to_text() == text:
                 return
         schedule = read_schedule(name, text.encode())

@@ -26,9 +26,10 @@ if TYPE_CHECKING:
 
 TURN_MS: Final = 3000
 ASKS_PER_S: Final = 4
-"""The target rate at which the whole fleet polls for the lease to fire schedules.
+"""How many times per second all workers together should try to take over firing schedules.
 
-Each worker's pause is limited by `PAUSE_MIN_S` and `PAUSE_MAX_S`.
+Each worker pauses for `workers / ASKS_PER_S` seconds between tries, within the bounds `PAUSE_MIN_S`
+and `PAUSE_MAX_S`.
 """
 PAUSE_MIN_S: Final = 2.0
 PAUSE_MAX_S: Final = 30.0
@@ -62,7 +63,7 @@ def take_turn(shard: int, worker: str, *, turn_ms: int = TURN_MS) -> Call[WatchT
 
 
 class ScheduleWatcher:
-    """Fires the schedules that are due while no supervisor leads."""
+    """Fires due schedules from a worker, whenever there is no elected supervisor to do so."""
 
     def __init__(self, engine: AsyncEngine, worker: str) -> None:
         self._engine = engine

@@ -20,7 +20,7 @@ CACHED_RUNS_MAX: Final = 10_000
 LEASE_BEATS: Final = 5
 RELEASE: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@+:/-]{0,63}\Z")
 CLAIMANTS: Final = "abc"
-"""The suffixes of the three names under which a child claims, one per consumer loop.
+"""One letter for each of a child's three claiming loops, which gives each loop a distinct name.
 
 A full name is `<worker>/<child>.<generation>:<suffix>`. See `child/claiming/task_consumer.py`.
 """
@@ -51,10 +51,12 @@ class WorkerSettings:
     queues: WeightedQueues = ()
     """The queues to serve, with optional weights.
 
-    Without weights, queues are served in strict priority order. With equal weights, they take
-    turns. Otherwise each queue comes first in a share of the claims that is proportional to its
-    weight, and a missing weight is 1. If no queues are given, `default` and the tasks' declared
-    queues take turns.
+    - Without weights, the queues are served in strict priority order.
+    - With equal weights, the queues take turns.
+    - With different weights, the order is random. For example, a queue with weight 3 comes first
+      three times as often as a queue with weight 1. A missing weight is 1.
+
+    If no queues are given, `default` and the tasks' declared queues take turns.
     """
     name: str = ""
     """The worker's name, to which a unique suffix is added. If empty, the host name is used."""
@@ -70,7 +72,7 @@ class WorkerSettings:
     reload: bool = False
     """Replace the children when a source file of the targets changes."""
     preload: bool = False
-    """Import the targets once, in a template process that forks children and isolated attempts."""
+    """Whether to import the application once, and then fork children and isolated tasks."""
     may_restart: bool = True
     """Whether the worker is expected to restart after it exits. Workers in tests set it to False.
 

@@ -92,7 +92,10 @@ class CounterField(IntEnum):
     means never.
     """
     SUSPECT_MESSAGE = 11
-    """1 while a message suspected of causing crashes is handled. A crash then blames no task."""
+    """1 while a listener handles a message that is suspected of causing crashes, and otherwise 0.
+
+    If the child crashes during that time, its running tasks are not blamed.
+    """
     CONSUMER = 12
     """A suffix for the child's consumer name on the message bus.
 
@@ -114,7 +117,7 @@ class Histogram(IntEnum):
 
 
 class ClaimPhase(IntEnum):
-    """The phase of a claim. It tells which claims to blame if the child dies now."""
+    """How far a claim has progressed. If the child crashes, this decides which tasks are blamed."""
 
     WAITING = 0
     """The handler has not started, or has ended."""
@@ -128,7 +131,7 @@ class ClaimPhase(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class ClaimRecord:
-    """A claim as it was read from a row."""
+    """A copy of one row of the shared claim table."""
 
     row: int
     member: str
@@ -242,7 +245,7 @@ class SharedClaimTable:
         phase: ClaimPhase = ClaimPhase.RUNNING,
         deadline_ns: int = 0,
     ) -> None:
-        """Writes a claim into a row. `member` has at most MEMBER_MAX bytes."""
+        """Writes a claim into a row. `member` is the claim key, of at most MEMBER_MAX bytes."""
         if len(member) > MEMBER_MAX:
             raise ValueError(f"{member!r} does not fit into a row")
         body = _BODY.pack(deadline_ns, phase, len(member), member)

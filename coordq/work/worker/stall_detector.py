@@ -76,8 +76,9 @@ class StallDetector:
             self._kill_if_overdue(child)
 
     def _holds_up_shutdown(self, child: ChildProcess) -> bool:
-        # A child with a blocked event loop delays the shutdown. That does not apply to an RQ child,
-        # which has no event loop, or to a child that is only running its shutdown hooks.
+        # A child needs its event loop to shut down, so a blocked loop delays the shutdown. There
+        # are two exceptions: a child that runs RQ jobs has no event loop, and a child that has
+        # announced its exit has only its shutdown hooks left to run.
         needs_loop = self._settings.rq is None and not child.exit_announced
         return child.stalled and needs_loop and self._child_pool.is_shutting_down
 
@@ -93,9 +94,10 @@ class StallDetector:
     def _kill_if_overdue(self, child: ChildProcess) -> None:
         """Kills a blocked child if one of its tasks or listeners is past its timeout."""
         now_ns = clock.monotonic() * 1e9
-        # If the loop is blocked only briefly (the child is not stalled yet), ignore deadlines that
-        # passed before the loop last ran. The child has already handled those timeouts. A timed-out
-        # task may still be listed while its thread finishes, but it is not what blocks the loop.
+        # Find the overdue tasks that may be blocking the event loop. Ignore deadlines that passed
+        # while the loop was still running: the child has handled those timeouts, and such a task is
+        # listed only until its thread finishes. However, once the child counts as stalled, consider
+        # all deadlines.
         since_ns = 0 if child.stalled else child.claim_table.get(CounterField.TICK)
         overdue = [claim for claim in child.claims() if since_ns < claim.deadline_ns < now_ns]
         if overdue:

@@ -180,8 +180,8 @@ class Worker:
             self._engine, worker=self._name, program=settings.program
         )
         self._totals = TotalsReporter(self._engine, lambda: self._child_pool.totals().by_agent)
-        # Register the worker before shortening the engine's retry timeout below, because a freshly
-        # started Redis may still be loading its data.
+        # Register the worker while the engine still has its long retry timeout, which is shortened
+        # below. A freshly started Redis may need that time to load its data.
         await self._heartbeat.join()
         self._code_since_ms = clock.redis_now_ms()
         self._engine.limit_only_retries(REDIS_TIMEOUT_S)
@@ -189,7 +189,8 @@ class Worker:
         if settings.reload:
             self._files = await asyncio.to_thread(reload.snapshot, settings.targets)
         if settings.burst and self._fires_schedules:
-            # Fire schedules only once, or a frequent schedule would keep the burst from ending.
+            # Fire the due schedules only once. A `--burst` worker exits when it runs out of work,
+            # which a frequent schedule could prevent.
             await ScheduleWatcher(self._engine, self._name).fire_once()
         await self._child_pool.start()
         if self._health is not None:
@@ -329,13 +330,15 @@ class Worker:
     def _end_burst(self) -> None:
         """Shuts down an idle `--burst` worker, unless more work is about to appear.
 
-        More work may come from held tasks that have not been tried yet, or from a dead worker's
-        expired leases. If no other worker is alive, Redis reclaims such leases only one lease
-        period after this worker started.
+        The worker stays up while there are held tasks that it has not tried yet. A newly started
+        worker also waits for a dead worker's tasks to be requeued. If no other worker is alive,
+        Redis does not requeue those tasks until this worker has run for one lease period.
         """
         settings = self._settings
         if self._held_tasks is not None and self._held_tasks.is_behind:
-            return  # Stay up. `_claim_held` will restart the check for idle children.
+            # Keep running until the held tasks have been tried. `_claim_held` will restart the
+            # check for idle children.
+            return
         is_new = clock.now_ms() - self._started_ms < 3 * settings.lease_ms
         if is_new and self._heartbeat.has_expired_leases:
             self._heartbeat.beat_now()
@@ -383,7 +386,8 @@ class Worker:
             if not pool.children:
                 reason = "switching to the Redis and namespace that the application sets"
                 self._shutdown.advance(ShutdownStage.STOPPING, reason)
-        # With --reload, keep running, because the next edit may fix the code.
+        # Stop the worker, because its children cannot start. With --reload it normally keeps
+        # running instead, because the next edit may fix the code.
         elif not self._settings.reload or self._has_url_conflict:
             self._shutdown.advance(ShutdownStage.STOPPING, pool.failure)
 
@@ -406,8 +410,9 @@ class Worker:
         It may do so only during startup, and only for values that the user has not set explicitly.
         """
         settings = self._settings
-        # A worker that a spawner started must never switch, because the spawner would keep looking
-        # for it at the old address.
+        # Do not switch to another Redis address once any child has been ready. Never switch in a
+        # worker that a spawner started, because the spawner would keep looking for it at the old
+        # address.
         if self._child_pool.ever_served or settings.spawner_fds:
             return False
         has_own_namespace = self._engine.namespace != DEFAULT_NAMESPACE
@@ -468,7 +473,7 @@ class Worker:
             self._try_held_tasks(child)
 
     def _try_held_tasks(self, child: ChildProcess) -> None:
-        """Starts a loop that has the held tasks replayed, to see if the child's code matches."""
+        """Starts a loop that wakes held tasks, in case the child's code matches their journals."""
         if self._held_loop is not None:
             self._held_loop.cancel()
         info = {"queues": child.queues, "agents": child.agents, "release": child.release}
@@ -482,7 +487,10 @@ class Worker:
         self._held_loop = self._loops.keep_running(self._held_tasks.run)
 
     def _claim_held(self) -> None:
-        """Tells the children to claim now, because Redis sends no wake-up for held tasks."""
+        """Tells the children to claim the held tasks that have been offered to this worker.
+
+        Unlike other tasks, these do not wake an idle child through Redis.
+        """
         if self._settings.burst:
             self._burst.restart(self._child_pool.children)
             return
@@ -543,17 +551,18 @@ class Worker:
         shown = ", ".join(map(os.path.basename, changed[:CHANGED_FILES_SHOWN]))
         others = " and others" if len(changed) > CHANGED_FILES_SHOWN else ""
         _log.info("reload: %s%s changed", shown, others)
-        # Forget the release name, so that the reloaded code counts as a new release even if
-        # `--release` fixes the name. Only a new release makes the worker retry the held tasks.
+        # Clear the release name, so that the reloaded code counts as a new release, which makes the
+        # worker retry held tasks. With `--release`, the name itself would not change.
         self._release = ""
         self._code_since_ms = clock.redis_now_ms()
         self._templates.retire()
         await self._child_pool.replace_all()
 
     async def _on_template_death(self) -> None:
-        """Replaces the children after their `--preload` template has died.
+        """Replaces the children after the `--preload` process that forked them has died.
 
-        Without a template, each of their isolated tasks would have to import the application.
+        The children relied on that process to fork their isolated tasks. Without it, each such task
+        would have to import the application again.
         """
         for child in list(self._child_pool.children):
             if child.phase is ChildPhase.SERVING:

@@ -90,8 +90,9 @@ def enqueue_in_batches(
     """
     results: dict[int, EnqueueResult] = {}
     rounds = split_into_rounds(requests, engine.shards)
-    # `on_reply` must see every stored task. Send one batch at a time, because an error in one
-    # concurrent batch would discard the replies to the others.
+    # If there is an `on_reply` callback, send one batch at a time. The callback must see every
+    # stored task, and with concurrent batches, an error in one would discard the replies to the
+    # others.
     if on_reply:
         rounds = [[batch] for batches in rounds for batch in batches]
     for batches in rounds:

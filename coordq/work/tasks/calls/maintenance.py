@@ -55,7 +55,10 @@ def cleanup(
 def remove_unused_queues(
     shard: int, action: str, names: Iterable[str] = (), *, unused_ms: int = 0, epoch: int
 ) -> Call[set[str]]:
-    """Finds or removes unused queues, up to 100 per call. The script's header lists the actions."""
+    """Finds or removes unused queues, up to 100 per call.
+
+    The header of the Lua script explains the values of `action`.
+    """
     script = "tasks/remove_unused_queues"
     args = (epoch, action, unused_ms, " ".join(names))
     return Call(script, shard, args, lambda reply: set(map(bytes.decode, reply[1])), paged=True)

@@ -29,7 +29,7 @@ from coordq.work.tasks.record import (
 
 @dataclass(frozen=True, slots=True)
 class TenantPosition:
-    """How soon the tenant of a ready task has its next turn."""
+    """A tenant's position among the tenants that take turns in a queue."""
 
     weight: float
     total_weight: float
@@ -185,8 +185,8 @@ def _tenant_position(reply: Any) -> TenantPosition | None:
 def notify_on_completion(ids: Sequence[str], reply_to: str = "") -> Call[list[Task | None]]:
     """Reads the tasks that have ended, returning None for each unfinished task.
 
-    The reply may be cut short to limit its size, but has at least one entry. It raises
-    TaskNotFound.
+    The reply may be cut short to limit its size, but has at least one entry. Running the call may
+    raise TaskNotFound.
 
     Args:
         ids: Up to 200 ids of one shard.
@@ -219,7 +219,7 @@ def read_completion(entry: bytes) -> tuple[str, Task]:
 
 
 def by_shard(ids: Sequence[str], size: int = 200) -> list[list[str]]:
-    """Groups ids by shard, at most `size` in a group, as the Lua scripts take them."""
+    """Groups task IDs by shard, in batches of at most `size` for one script call each."""
     groups: dict[int, list[str]] = {}
     for task_id in ids:
         groups.setdefault(shard_of(check_task_id(task_id)), []).append(task_id)

@@ -10,7 +10,10 @@ from coordq.engine.call import Argument, Call
 
 
 class HeldResource(NamedTuple):
-    """A resource that a running listener holds, and that may be needed to answer an `ask`."""
+    """A resource that a running listener occupies, for deadlock detection.
+
+    If the listener waits in `ask`, the answer may need this same resource.
+    """
 
     name: str
     """The resource's name.
@@ -32,10 +35,10 @@ class QuestionWait(NamedTuple):
     """A listener's wait for one answer."""
 
     id: str
-    """A time-ordered ID from `new_id`, used to reject the newest wait in a cycle."""
+    """The wait's ID. IDs sort by time, so a deadlock can be broken by failing its newest wait."""
     agent: str
     run: str
-    """Identifies the run of the listener, which may wait for several answers."""
+    """Identifies the listener's run. One run may wait for several answers."""
     kind: str
     needs: Sequence[str]
     """The names of the resources needed to answer the question."""
@@ -47,7 +50,10 @@ def turn_resource(session_id: str, participant: str) -> str:
 
 
 def order_resource(channel: str) -> str:
-    """Returns the name of the resource of an ordered group, which handles one message at a time."""
+    """Returns the resource name for an ordered consumer group, for deadlock detection.
+
+    Such a group handles one message at a time, so a waiting listener blocks the whole group.
+    """
     return f"={channel}"
 
 

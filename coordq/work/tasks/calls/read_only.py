@@ -1,4 +1,4 @@
-"""The fleet's read-only mode, in which running tasks continue but none are accepted or started."""
+"""The fleet's read-only mode: running tasks continue, but no new tasks are accepted or started."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any, Final
 from coordq.engine.call import Call
 
 TTL_MS: Final = 10_000
-"""Read-only mode that a leader sets expires after this time unless the leader renews it."""
+"""How long read-only mode lasts if the leader has set it and does not renew it."""
 _WHITESPACE: Final = re.compile(r"\s+")
 
 
@@ -43,7 +43,7 @@ class ReadOnlyMode:
 
 
 def parse_read_only(text: bytes | None) -> ReadOnlyMode | None:
-    """Parses STRING `read-only`; None when the fleet is not read-only."""
+    """Parses the value of the Redis key `read-only`. Returns None if the fleet is writable."""
     if text is None:
         return None
     words = text.decode(errors="replace").split(" ", 3)

@@ -42,8 +42,8 @@ def renew(claim_keys: Sequence[str]) -> Call[list[str]]:
 def read_answer(claim_key: str) -> Call[WaitAnswer | None]:
     """Reads the outcome of a cached run's wait.
 
-    The reply is None if the run cannot continue, and raises UnrecognizedData if the journal entry
-    is malformed.
+    The reply is None if the run cannot continue. Running the call raises UnrecognizedData if the
+    journal entry is malformed.
     """
 
     def read(reply: Any) -> WaitAnswer | None:

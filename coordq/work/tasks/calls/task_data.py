@@ -33,7 +33,7 @@ def checkpoint(
 
 
 def start_suspect(claim_key: str) -> Call[bool]:
-    """Records that a task suspected of crashing its worker is starting in isolation.
+    """Records that a task suspected of crashing workers is about to run.
 
     The reply is False if the claim is lost.
     """

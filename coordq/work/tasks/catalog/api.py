@@ -187,8 +187,8 @@ class AsyncCatalogAPI(AsyncAPIBase):
         if len(self._schemas) >= SCHEMAS_CACHED:
             self._schemas.clear()
             self._validators.clear()
-        # Cache only schemas that were found. A missing version was just removed from the catalog,
-        # and a worker may publish it again.
+        # Do not cache a missing schema. Its version has just been removed from the catalog, but a
+        # worker may publish that version again.
         if text is not None:
             self._schemas[name, version] = schemas
         return schemas

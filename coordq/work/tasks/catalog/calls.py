@@ -43,10 +43,10 @@ def register_names(
 ) -> Call[tuple[int, list[bytes]]]:
     """Registers a worker's manifest, which is JSON that lists its agents, tasks and schedules.
 
-    The reply is (sequence number, digests). The digests identify the live manifests that other
-    workers have registered since `last_sequence`. If there are any, this manifest was not
-    registered. The caller must check them for name conflicts, and call again with the new sequence
-    number.
+    Registration succeeds only if the caller has checked all other live manifests for name
+    conflicts. The reply is (sequence number, digests), where the digests identify the manifests
+    that were registered after `last_sequence`. If there are any, nothing was registered: check
+    those manifests, and call again with the new sequence number.
     """
     return Call("catalog/register_names", 0, (worker, digest, manifest, last_sequence), tuple)
 

@@ -30,7 +30,7 @@ from coordq.work.tasks.options import (
 from coordq.work.tasks.spec import TaskSpec
 
 TOO_LATE: Final = ("unique", "unique_for", "on_duplicate", "delay")
-"""Options that take effect at enqueue time, so rewriting the spec later cannot apply them."""
+"""Options that only have an effect at enqueue time, and so cannot be applied to a task later."""
 ROUTING_OPTIONS: Final = ("queue", "role", "capabilities", "assignee")
 """The options that decide which agents get a task."""
 
@@ -59,8 +59,8 @@ def get_declarations(name: str) -> Call[list[Declaration]]:
 def _read_declarations(reply: Any) -> list[Declaration]:
     declarations = []
     for version, text, started_ms, is_live in reply:
-        # Skip unreadable versions. If none is left, the task is treated as undeclared and gets its
-        # options from a worker.
+        # Skip any version of the declaration that cannot be parsed. If all are skipped, the task is
+        # enqueued as if it were undeclared, and a worker applies the declared options later.
         with suppress(*READ_ERRORS, InvalidInput):
             stored = read_json(text)
             options = options_from_json(stored["options"])
@@ -123,8 +123,9 @@ def mark_undeclared(options: Mapping[str, Any], *, may_be_ordered: bool = False)
     """
     options = without_unset(options)
     mark = GivenOptionsMaybeOrdered if may_be_ordered else GivenOptions
-    # Reuse the list of the caller's options if a coordq server has already made one. The server
-    # adds its own default `result_ttl` to `options`, which must not count as set by the caller.
+    # If a coordq server has already recorded which options the caller set, reuse that list. The
+    # server has since added its own default `result_ttl` to `options`, which must not count as set
+    # by the caller.
     earlier_mark = options.get(UNDECLARED)
     given = earlier_mark if isinstance(earlier_mark, GivenOptions) else options
     return {**options, UNDECLARED: mark(given)}

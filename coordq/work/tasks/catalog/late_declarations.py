@@ -20,7 +20,8 @@ from coordq.work.tasks.spec import LETTERS, requirement
 KEEP_MS: Final = 30 * 86_400_000
 """How long a shard keeps a task's declared options.
 
-After that, the next worker stores them again, and applies them to tasks that still lack them.
+Once the options have expired, a worker stores them again, and applies them to any tasks that were
+enqueued without them.
 """
 _OPTIONS_BY_LETTER: Final = {
     stored.code: name
@@ -95,6 +96,7 @@ def declare(shard: int, declarations: Iterable[ShardDeclaration]) -> Call[bool]:
 def sweep(shard: int) -> Call[str]:
     """Applies newly declared options to one page of the tasks that were enqueued without them.
 
-    The reply says which tasks the scan has reached, "ready" or "waiting", or is "done" at the end.
+    The reply is the stage of the scan: "ready" while it updates ready tasks, "waiting" while it
+    updates tasks that are not ready yet, and "done" at the end.
     """
     return Call("catalog/sweep", shard, (), bytes.decode)

@@ -67,7 +67,7 @@ class ArgumentValidator:
         self._secret_names = secret_names
         try:
             self._validator = SchemaValidator(schema)
-        # The schema is damaged, or comes from a newer pydantic.
+        # Accept any arguments if the schema is damaged, or comes from a newer pydantic.
         except (SchemaError, *READ_ERRORS):
             schema = _ANY
             self._validator = SchemaValidator(schema)
@@ -118,11 +118,12 @@ def portable_schema(schema: Mapping[str, Any]) -> Schema:
 
 
 def _copy(schema: Mapping[str, Any]) -> Schema:
-    # Validate sets as lists. The portable schema turns models into dicts, and a set cannot contain
-    # dicts.
+    # Validate sets as lists. The catalog's copy of a schema validates models as plain dicts, and a
+    # set cannot contain dicts.
     if schema["type"] in ("set", "frozenset"):
         schema = {"type": "list", "items_schema": schema.get("items_schema", _ANY)}
-    # Use a plain union, because the tag may be computed by a Python function.
+    # Replace a tagged union with a plain union. The tag may be computed by a Python function, which
+    # cannot be stored in the catalog.
     elif schema["type"] == "tagged-union":
         schema = {"type": "union", "choices": list(schema["choices"].values())}
     elif _wraps_url(schema):
@@ -150,7 +151,8 @@ def _wraps_url(schema: Mapping[str, Any]) -> bool:
 def _copy_inner(inner: Any) -> Any:
     if isinstance(inner, list):
         return [_copy_inner(item) for item in inner]
-    if isinstance(inner, tuple):  # a choice of a union, with a label
+    # pydantic represents a labelled union member as a (schema, label) tuple.
+    if isinstance(inner, tuple):
         return portable_schema(inner[0])
     return portable_schema(inner)
 

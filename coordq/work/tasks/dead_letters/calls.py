@@ -1,4 +1,4 @@
-"""Calls that retry or delete tasks that will not run again by themselves."""
+"""Script calls that retry or delete ended tasks, such as dead letters."""
 
 from __future__ import annotations
 

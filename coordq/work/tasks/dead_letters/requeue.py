@@ -129,9 +129,9 @@ async def requeue_dead_letters(
 
 
 def _enqueue_order(task: Task) -> tuple[int, str]:
-    # Sort by the enqueue time in the task ID. A child's ID has its parent's time instead, so sort
-    # children by when they failed. That gives the right order where it matters: under an ordered
-    # limit, children with the same key run, and so fail, in enqueue order.
+    # Sort in enqueue order, using the timestamp in the task ID. A child task's ID contains its
+    # parent's timestamp, so use the child's failure time instead. Order matters only under an
+    # ordered limit, and there tasks run, and therefore fail, in the order they were enqueued.
     return task.since_ms if task.spec.parent else created_ms(task.id), task.id
 
 

@@ -95,7 +95,10 @@ EVENTS = {
 }
 """All kinds of events, with their meanings."""
 UNKNOWN_TENANT: Final = "_unknown"
-"""The placeholder tenant for an event whose task record is gone, in a fleet that uses tenants."""
+"""The tenant reported for an event if the task's record, and so its real tenant, is gone.
+
+It is used only in fleets that have tenants.
+"""
 
 
 @dataclass(frozen=True, slots=True)

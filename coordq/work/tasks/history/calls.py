@@ -72,7 +72,10 @@ def get_info(shard: int) -> Call[ShardHistory]:
 
 
 def merge_infos(shards: Sequence[ShardHistory]) -> HistoryInfo:
-    """Combines the shards' info. `since_ms` is the time from which every shard is complete."""
+    """Combines the history info of all shards.
+
+    If any shard has dropped old tasks, `since_ms` is the time after which no tasks are missing.
+    """
     infos = [shard.info for shard in shards]
     starts = [info.since_ms for info in infos if info.since_ms]
     cuts = [shard.info.since_ms or 0 for shard in shards if shard.has_dropped]

@@ -158,7 +158,10 @@ def read_summary(task_id: str, line: bytes) -> TaskSummary:
 
 
 def read_earlier_errors(text: bytes) -> tuple[AttemptFailure, ...]:
-    """Reads the errors in `earlier-runs:<id>`. Raises one of READ_ERRORS."""
+    """Parses the errors of a task's earlier runs, as stored in the key `earlier-runs:<id>`.
+
+    Raises one of READ_ERRORS.
+    """
     _totals, *lines = text.decode(errors="replace").split("\n")
     failures = []
     fields: dict[str, Any] = {}

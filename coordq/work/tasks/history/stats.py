@@ -93,7 +93,7 @@ class TaskNameStats(JSONFields):
 
     @property
     def regression(self) -> str:
-        """Describes how the latest release is worse than the previous release, or is "".
+        """A description of how the latest release is worse than the previous one, or "" if not.
 
         A release is worse if the median duration has at least doubled, or the share of errors has
         risen by five percentage points and at least doubled. With fewer than 30 runs, the median
@@ -123,8 +123,8 @@ def _more_errors(before: AttemptStats, after: AttemptStats) -> str:
     usual_share = max(2 * before.error_share, before.error_share + ERROR_SHARE_RISE)
     if after.errors < ERRORS_MIN or after.error_share < min(1, usual_share):
         return ""
-    # Require an actual increase. Without this check, a task that fails 100 % of the time in both
-    # releases would be reported.
+    # Require an actual increase. The threshold above is capped at 100 %, so a task that always
+    # fails in both releases would otherwise be reported as a regression.
     if after.error_share <= before.error_share:
         return ""
     return f"more errors ({after.error_share:.0%} of runs instead of {before.error_share:.0%})"

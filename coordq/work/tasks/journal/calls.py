@@ -29,8 +29,8 @@ def append(
 ) -> Call[list[Budget] | None]:
     """Appends entries to the journal of a claimed task.
 
-    The reply is the budgets of the tasks in `label.owners`, or None if the claim is lost. The call
-    raises WritesLost if Redis has lost an earlier write of this run.
+    The reply is None if the claim is lost. Otherwise it is the current state of each budget that
+    `label.owners` names. The call raises WritesLost if Redis has lost an earlier write of this run.
     """
 
     def read(reply: Any) -> list[Budget] | None:

@@ -13,7 +13,10 @@ from pydantic_core import from_json, to_json
 from coordq.base.json_fields import JSONFields
 
 ENTRIES_MAX: Final = 100_000
-"""The journal size at which a task may start no more calls, because each run reads every entry."""
+"""The maximum number of journal entries. A task that reaches it may start no more calls.
+
+The limit exists because each run reads the whole journal.
+"""
 
 # Entry kinds that record a handler's calls.
 STEP: Final = "step"
@@ -152,8 +155,9 @@ def read_wait_id(wait_id: str) -> WaitId:
     subject, _, occurrence = wait_id.rpartition("#")
     kind, _, rest = subject.partition(" ")
     about, _, key = rest.partition(" ")
-    # Without a key, name a signal wait after its signal, which is in `about`. For other kinds of
-    # waits, `about` is a digest and is not worth showing.
+    # A wait ID has the form `<kind> <about> <key>#<occurrence>`. Use the key as the name. If there
+    # is no key, use `about`, but only for a signal: there it is the signal's name, while for other
+    # kinds it is a hash.
     name = key or (about if kind == "signal" else "")
     return WaitId(kind, name, occurrence)
 

@@ -64,12 +64,13 @@ class ParsedJournal:
         self.retries: dict[str, dict[int, Entry]] = {}
         """Each step's failed attempts that led to a retry, keyed by attempt number."""
         self.handled: set[str] = set()
-        """The failed steps, spawns and waits after whose error the handler continued."""
+        """The steps, spawns and waits that failed, but whose error the handler caught."""
         self.received: dict[str, int] = {}
-        """Maps a step ID to the entry number of the last outcome that the step's code received.
+        """Maps each step ID to the number of the last journal entry that the step's code has seen.
 
         The key "" stands for the handler's code outside any step. The numbers come from
-        `Entry.after`, so an outcome counts only once the code has made another call after it.
+        `Entry.after`, in which a call records the outcome that preceded it. An outcome therefore
+        counts as seen only once the code has made another call.
         """
         self.unconfirmed_spawns: set[str] = set()
         """The spawns that were journaled before a requeue, and have not been repeated since.
@@ -89,21 +90,21 @@ class ParsedJournal:
         keyed by its first call.
         """
         self.stopped_at = 0
-        """The number of the entry that records that the task had to stop, as after a cancel.
+        """The number of the journal entry at which the task was stopped, or 0 if it was not.
 
-        Only clean-up steps follow that entry. 0 if there is none.
+        A task is stopped when it is cancelled, for example. Only clean-up steps follow that entry.
         """
         self.round = 0
         """A number that changes when the task starts over with a new journal. Initially 0.
 
-        It keeps the keys of new calls distinct from the keys used with earlier journals.
+        It is mixed into generated keys, so that they differ from those used before the restart.
         """
         self.started_over_at = 0
         """The number of the last `start-over` entry, written when a result fails validation."""
         self.has_overspent = False
         """Whether a clean-up step spent units after a budget was already used up."""
         self.rewinds = 0
-        """How often the task was retried from a step."""
+        """The number of times that the task was retried from a step."""
         self.dropped_children: set[str] = set()
         """The keys of the child tasks that were discarded by retrying the task from a step."""
         self.dropped_emitters: set[str] = set()
@@ -134,17 +135,17 @@ class ParsedJournal:
         self.resumes: list[Entry] = []
         """The `pass-over` entries, one for each time an operator resumed the task."""
         self._rewinds_at_start: dict[str, int] = {}
-        """Maps a call to the rewind count that `after_rewinds` must use for it.
+        """The number of rewinds that had happened when a call first began, keyed by call.
 
-        A rewind also retries failed calls that precede the target step. Those calls keep the count
-        from when they first began, so that their keys do not change.
+        `after_rewinds` appends this number to the call's key. A rewind also retries failed calls
+        from before its target step, and those calls must keep their original keys.
         """
         self._clean_ups: list[Entry] = []
         self._tentative: dict[str, Entry] = {}
         """The calls that were cancelled or could not start.
 
-        Each counts as an outcome only once a `handled` entry shows that the handler continued past
-        it.
+        Such a call is treated as finished only if the handler caught the error and continued, which
+        a later `handled` entry records.
         """
         for entry in entries:
             self.length = entry.number
@@ -168,8 +169,8 @@ class ParsedJournal:
             number = self.outcomes[entry.after].number
             self.received[entry.parent] = max(number, self.received.get(entry.parent, 0))
         if entry.attempt:
-            # Forget the steps whose output had to be retracted after a rewind. A run retracts that
-            # output before it starts any step, and this entry shows that a step has started.
+            # After a rewind, a run retracts the output of the discarded steps before it starts any
+            # new step. This entry shows that a step has started, so nothing is left to retract.
             self.dropped_emitters.clear()
         if entry.over_budget and entry.cost:
             self.has_overspent = True
@@ -206,8 +207,8 @@ class ParsedJournal:
         """
         self.passed_over.add(answer.replaces)
         previous = self.outcomes.get(answer.replaces)
-        # Keep the previous answer if another entry follows it, because a parallel branch may have
-        # acted on that answer.
+        # Discard the old answer only if it comes directly before the new answer in the journal. An
+        # entry in between may come from a parallel branch that has acted on the old answer.
         if previous is None or previous.number != answer.number - 1:
             return
         if previous.is_rejection:
@@ -301,9 +302,10 @@ class ParsedJournal:
         self.dropped_emitters = {step for step in steps if f"{STEP} {step}" not in self.outcomes}
 
     def rewind(self, step_id: str, number: int) -> list[Entry]:
-        """Discards a step and every call that ended after it. `number` is the step's last entry.
+        """Discards a step and every call that ended after it.
 
-        Returns the last entry of each discarded call, in journal order.
+        `number` is the position of the step's last entry in the journal. Returns the last entry of
+        each discarded call, in journal order.
         """
         calls = {entry.call: entry for entry in self.last_attempts()} | self.outcomes
         dropped = {
@@ -321,8 +323,9 @@ class ParsedJournal:
             is_around_step = step_id.startswith(f"{entry.id}/")
             if entry.call in dropped or is_around_step:
                 self._rewinds_at_start.pop(entry.call, None)
-            # This call is repeated because it failed, not because it was rewound. Keep its old
-            # rewind count, so that `after_rewinds` gives it the same key as before.
+            # The rewind did not discard this call, which runs again only because it had failed.
+            # `after_rewinds` appends the number of rewinds to a call's key, so remember the old
+            # number to keep this call's key unchanged.
             else:
                 self._rewinds_at_start.setdefault(entry.call, self.rewinds)
             if entry.kind == SPAWN and entry.status == SUCCEEDED:
@@ -366,7 +369,11 @@ class ParsedJournal:
         return sorted(by_call.values(), key=lambda entry: entry.number)
 
     def patches_without_calls(self) -> set[str]:
-        """Returns the names for which `ctx.patched` returned True after the last journaled call."""
+        """Returns the patches that the task has entered, but in which it has made no calls yet.
+
+        For these names, `ctx.patched` returned True, and no step, spawn or wait was journaled
+        afterwards.
+        """
         if not self.patches:
             return set()
         last_call = max((call.number for call in self.calls()), default=0)

@@ -41,7 +41,7 @@ class SavedState(JSONFields):
     If the task is stopping, as after a cancel, these are the waits that were interrupted.
     """
     answered_waits: Sequence[str] = ()
-    """The IDs of the waits whose answers Redis keeps until the handler reaches them again."""
+    """The IDs of the waits that have been answered, but whose answers the handler has not read."""
 
 
 def read_saved_state(fields: Mapping[str, bytes]) -> SavedState:

@@ -150,7 +150,7 @@ class AsyncTaskSearch:
 
     async def _scan(self, source: Source, limit: int) -> Scan:
         position = self._positions[source]
-        # One more row than needed shows whether there is a next page.
+        # Request one extra row, to find out whether there is a next page.
         call = calls.list_tasks(
             source, self._wanted, position=position, want=limit + 1, errors=self._errors
         )
@@ -167,10 +167,11 @@ class AsyncTaskSearch:
                 self._positions[source] = position
 
     def _skip_failures_after(self, failed_ms: int) -> None:
-        """Makes shards that have returned no rows yet skip dead letters newer than `failed_ms`.
+        """Keeps tasks that fail between two page requests from appearing out of order.
 
-        `failed_ms` is the failure time of the current page's last row. Pages are sorted newest
-        first, so a task that fails after this page was read would be out of order on the next page.
+        Dead letters are listed newest first, and `failed_ms` is the time of the current page's last
+        row. A shard that has returned no rows yet would start the next page with its newest dead
+        letter. This makes such shards start at `failed_ms` instead.
         """
         for source, position in self._positions.items():
             if position == START:

@@ -1,4 +1,7 @@
-"""The indexes that a search reads, its positions in them, and how their rows are merged. No I/O."""
+"""Selects the Redis indexes for a task search, tracks the scan positions, and merges the rows.
+
+This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -121,8 +124,9 @@ def merge_scans(scans: Mapping[Source, Scan], limit: int | None, *, by_time: boo
             merged.rows.append(step.row)
             is_full = len(merged.rows) == limit
         elif by_time and step.position is not None:
-            # End the page here. The unread rows of this index may be newer than the remaining rows
-            # of the other indexes.
+            # The rows fetched from this index are used up, but the index has more. End the page
+            # here, because those unread rows may be newer than the remaining rows of the other
+            # indexes.
             is_full = True
     return merged
 

@@ -30,9 +30,9 @@ class OutputPosition(NamedTuple):
 
 
 OutputPage = tuple[str, int, list[bytes]]
-"""One page of a task's output, as (state, spawned, raw items).
+"""One page of a task's output, as (task state, number of spawned children, raw items).
 
-The first two are the new values for the `OutputPosition` fields of the same names.
+The reader copies the first two values into its `OutputPosition` for the next request.
 """
 
 
@@ -45,7 +45,10 @@ class ChunkWrite(NamedTuple):
 
 
 def emit(shard: int, writes: Sequence[ChunkWrite], *, force: bool = False) -> Call[list[int]]:
-    """Stores chunks, even in a full Redis if `force` is set. Parse statuses with `was_written`."""
+    """Stores output chunks. With `force`, they are stored even if Redis is full.
+
+    The reply has one status for each write. Interpret it with `was_written`.
+    """
     args: list[Argument] = [OUTPUT_MAX, int(force)]
     for claim_key, label, chunks in writes:
         args += claim_key, str(label), len(chunks)

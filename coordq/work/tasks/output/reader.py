@@ -143,8 +143,9 @@ class OutputReader:
         steps = self._steps[task_id]
         while steps:
             step = steps.pop()
-            # Reset the cursor only in the last "drop" item. If it were reset earlier, a reader that
-            # resumed from that cursor would miss the remaining "drop" items.
+            # Each "drop" item retracts the output of one step. Reset the cursor only with the last
+            # of these items, or a reader that resumed from an earlier item would miss the remaining
+            # ones.
             if not steps:
                 self._cursor[task_id[-_TAIL:]] = "0"
             yield OutputItem("drop", self._cursor_text(), task_id, step)

@@ -91,7 +91,10 @@ class OutputWatcher:
             return (await get_children(self._engine, task_id)).values()
 
     async def explain_missing(self, error: NotFound) -> NotFound:
-        """Adds any known data loss to a NotFound error, without opening another connection."""
+        """Adds an explanation to a NotFound error if Redis is known to have lost data.
+
+        Waits for the current read to finish, to avoid opening another connection.
+        """
         async with self._reading:
             return await self._engine.explain_missing(self._shard, error)
 

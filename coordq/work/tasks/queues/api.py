@@ -123,7 +123,8 @@ class AsyncQueuesAPI(AsyncAPIBase):
         records of small tasks are deleted too.
 
         Raises:
-            RedisFull: Only a part was purged, since Redis has no room for more `on_end` hooks.
+            RedisFull: The purge stopped early, because Redis has no memory left to queue the
+                `on_end` hooks of the cancelled tasks.
         """
         await self.get(name)
         total = 0
@@ -132,7 +133,10 @@ class AsyncQueuesAPI(AsyncAPIBase):
         return total
 
     async def blob_retention(self) -> float:
-        """Returns how many seconds blobs are kept after their tasks are deleted, for backups."""
+        """Returns how many seconds large values stay in the blob store after a task is deleted.
+
+        Keeping them allows a restored backup of Redis to find the values that it refers to.
+        """
         retentions_ms = []
         for shard in range(self._shards):
             key = keys.blob_retention(keys.root(self._namespace, shard))

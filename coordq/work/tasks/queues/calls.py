@@ -132,7 +132,7 @@ _COUNTERS: Final = (
 def read_queue(
     name: str, flat_fields: list[bytes], oldest_ms: int, oldest_id: bytes = b""
 ) -> Queue:
-    """Reads the HASH of a queue.
+    """Builds a Queue from the fields of its Redis hash.
 
     Args:
         oldest_ms: The age of the oldest ready task, or -1 if no task is ready.
@@ -272,5 +272,5 @@ def merge_queues(parts: list[Queue]) -> Queue:
 
 
 def set_blob_retention(shard: int, retention_ms: int) -> Call[bool]:
-    """Sets for how long the large values of a shard outlive their tasks."""
+    """Sets how long a shard's large values stay in the blob store after their tasks are deleted."""
     return Call("blobs/set_retention", shard, (retention_ms,), bool)

@@ -71,7 +71,7 @@ async def _read_rows(engine: AsyncEngine, names: list[str]) -> list[_Row]:
 
 
 async def read_workers(engine: AsyncEngine) -> list[WorkerView]:
-    """Reads the live workers, sorted by name, from shard 0, where each of them reports."""
+    """Reads the live workers, sorted by name. Shard 0 has the entries of all workers."""
     root = keys.root(engine.namespace, 0)
     beats = await scan_pairs(engine, 0, "ZSCAN", keys.workers(root))
     now_ms = read_time(await engine.execute(0, "TIME")) if beats else 0

@@ -131,8 +131,9 @@ class AsyncCompletionWaiter(Generic[T]):
 
     async def _deliver(self, waiting: _Waiting[T], subject: str, ended: T) -> None:
         if self._has_given_up and subject in waiting:
-            # Read the record again, because the notification may be outdated (see `_has_given_up`).
-            # If the record is gone or unreadable, use the notification anyway.
+            # Read the current record, because the notification may be left over from an abandoned
+            # wait, and the task may have been retried since. If the record is gone or unreadable,
+            # use the notification anyway.
             with suppress(NotFound, UnrecognizedData):
                 await self._look_up(waiting, [subject])
                 return

@@ -25,7 +25,7 @@ from coordq.work.tasks.calls.question_cycle import HeldResource, QuestionWait, f
 CHECK_MIN_S: Final = 0.1
 CHECK_MAX_S: Final = 1.0
 BATCH_MAX: Final = 50
-"""The maximum number of a batch handler's tasks for which a wait is recorded."""
+"""The maximum number of tasks in a batch that are checked for deadlocks when its handler waits."""
 
 
 class CycleDetector:
@@ -63,19 +63,22 @@ class CycleDetector:
             await self.check([subject])
 
     async def check(self, needs: Sequence[str]) -> None:
-        """Tells Redis that the handler still waits. Raises AskFailed (question-cycle).
+        """Tells Redis that the handler is still waiting, and checks for a deadlock.
+
+        Raises AskFailed (question-cycle) if there is a deadlock.
 
         Args:
-            needs: Names of the resources that keep the question from being answered.
+            needs: The names of the resources that must become free before the wait can end.
         """
         if not self._claims or not needs:
             return
         claim = self._claims[0]
-        if hasattr(claim, "message"):  # a listener's MessageClaim, and not a task's Claim
+        # Only a listener's MessageClaim has this attribute. A task's Claim does not.
+        if hasattr(claim, "message"):
             agent = claim.listener.agent.name
             run = claim.key
-            # List the claim key as a held resource too. Nothing ever waits for it, but
-            # `explain/stuck_waits.py` looks up this run's waits by that key.
+            # Add the claim key to the list of resources that this run holds. It is not a real
+            # resource, but `explain/stuck_waits.py` uses it to find this run's waits.
             holds = [*claim.holds(), HeldResource(claim.key)]
         else:
             agent = f"task {claim.spec.name}"

@@ -63,9 +63,9 @@ async def check_tenant_permit(engine: AsyncEngine, awaited: str, tenant: str) ->
     That can happen if the running task also belongs to `tenant`, and the tenant has a concurrency
     limit. The running task then holds a permit that the awaited work may need.
     """
-    # Check only waits inside `allow_blocking_waits`, which sets `task_namespace` to "". Outside
-    # that block, a handler may wait only for tasks of another namespace. Those have their own
-    # limits, so they never need this handler's permit.
+    # Only waits inside `allow_blocking_waits` need this check. That block sets `task_namespace` to
+    # "". Outside it, a handler may wait only for tasks in another namespace, which has separate
+    # limits, so the wait cannot deadlock on this tenant's limit.
     is_allowed_by_user = task_namespace.get() == ""
     if not tenant or tenant != current_tenant() or not is_allowed_by_user:
         return

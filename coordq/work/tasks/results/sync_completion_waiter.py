@@ -115,8 +115,9 @@ class CompletionWaiter(Generic[T]):
             if ended is None:  # Poll directly, because a failover may have lost the notification.
                 (ended,) = self._engine.run(self._kind.watch([subject], self.reply_to))
             elif self._has_given_up:
-                # Read the record again, because the notification may be outdated (see
-                # `_has_given_up`). If the record has expired, use the notification anyway.
+                # Read the current record, because the notification may be left over from an
+                # abandoned wait, and the task may have been retried since. If the record has
+                # expired, use the notification anyway.
                 with suppress(NotFound):
                     (ended,) = self._engine.run(self._kind.watch([subject], self.reply_to))
             if ended is not None:

@@ -1,4 +1,7 @@
-"""Computes and describes the effect of a resume. To "pass over" an outcome is to skip it."""
+"""Computes and describes the effect of resuming a held task.
+
+In this module, "pass over" means that the replay skips an outcome stored in the journal.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +54,7 @@ class ResumePreview(JSONFields):
     """The unanswered waits. Each is cancelled unless the new code makes the same wait."""
 
     def _lists(self) -> dict[str, tuple[str, ...]]:
-        """Returns the problem and the lists by their titles, the most important first."""
+        """Maps each heading of the preview to its lines, with the most important heading first."""
         return {
             "Held because": (self.problem,),
             "REJECTIONS that may be passed over": self.rejections,

@@ -28,9 +28,10 @@ def rewind_task(
     changes: str = "",
     on_full: str = "wait",
 ) -> Call[RequeueAnswer]:
-    """Drops a step and what came after it, and makes the task ready.
+    """Discards the stored results of a step and of all later calls, and requeues the task.
 
-    The reply is the same as for a requeue, with the extra status "changed" for a version mismatch.
+    The reply is the same as for a requeue, with the extra status "changed" if a task has changed
+    since it was read.
     """
     shard = shard_of(task.id)
     body = {"from": step.number, "emitters": emitters}

@@ -80,8 +80,8 @@ class RewindPlan:
     needed_again: Sequence[str]
     """The IDs of the tasks whose results the new run will read again.
 
-    Those results have been free to expire since this task succeeded, so the rewind must protect
-    them again.
+    This task stopped keeping those results from expiring when it succeeded, so the rewind must
+    protect them again.
     """
     versions: Mapping[str, int]
     """The `Task.version` of each unfinished task that might still use this task's outcome.
@@ -130,7 +130,7 @@ def _as_listed(step_id: str) -> str:
 
 
 def name_wait(wait: Entry, *, is_held: bool) -> str:
-    """Returns a wait as a preview lists it, such as `approval deploy (rejected by ann)`."""
+    """Formats a wait for a rewind preview, such as `approval deploy (rejected by ann)`."""
     outcome = parse_object(wait.body)
     # Show the signal's value, because the rewind discards its only copy.
     if outcome.get("is_own_signal"):
@@ -143,7 +143,7 @@ def name_wait(wait: Entry, *, is_held: bool) -> str:
 
 
 def awaited_tasks(entry: Entry) -> dict[str, Any]:
-    """Returns the outcomes of other tasks that an entry holds, by id."""
+    """Returns the outcomes of awaited tasks that are stored in a journal entry, by task ID."""
     body = read_json(entry.body) if entry.kind == WAIT else None
     return body.get("tasks", {}) if isinstance(body, dict) else {}
 
@@ -176,8 +176,8 @@ def rewind_advice(task: Task, journal: ParsedJournal) -> str:
 
 
 def _has_handled_own_error(task: Task, journal: ParsedJournal) -> bool:
-    # Compare the task's final error with the failures that the handler caught. Match them by
-    # message, because a budget error that ends the run has no journal entry of its own.
+    # Check whether the handler had caught the error that finally failed the task. Compare the error
+    # messages, because a budget error that ends the run has no journal entry to compare.
     message = (task.error or {}).get("message")
     handled = [entry for entry in _failures(journal) if entry.call in journal.handled]
     return any(parse_object(entry.body).get("message") == message for entry in handled)

@@ -43,7 +43,7 @@ class RoomNeeded(NamedTuple):
 
 
 def room_for(requests: Sequence[TaskRequest]) -> RoomNeeded:
-    """Returns the room that tasks of one queue and shard need."""
+    """Returns the queue capacity that the tasks need. They must share a queue and a shard."""
     first = requests[0]
     size = sum(map(size_of, requests))
     return RoomNeeded(shard_of(first.id), first.template.spec.queue, len(requests), size)

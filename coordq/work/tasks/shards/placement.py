@@ -32,7 +32,8 @@ def shard_of_task(
 
     Args:
         near: The ID of the task's parent or of a dependency, if any.
-        may_be_ordered: The task is not declared yet, and may turn out to name an ordered limit.
+        may_be_ordered: Apply rule 3 as a precaution, because the task's declared options are not
+            known yet and may include an ordered limit.
     """
     if shards == 1:
         return 0
@@ -46,8 +47,8 @@ def shard_of_task(
 def shard_of_flow(shards: int) -> int:
     """Returns the shard for a new flow and all its nodes.
 
-    A task with a unique key must be on the shard that the key hashes to. Flow nodes have no such
-    keys, so they can all share a shard.
+    The nodes can share one shard because they have no unique keys. A unique key would force a task
+    onto the shard that the key hashes to.
     """
     return next(_flow_turns) % shards
 
@@ -55,8 +56,8 @@ def shard_of_flow(shards: int) -> int:
 def shard_of_schedule(name: str, shards: int) -> int:
     """Returns the shard for a schedule and all its runs.
 
-    A task with a unique key must be on the shard that the key hashes to. Scheduled runs have no
-    such keys, so they can all share a shard.
+    The runs can share one shard because they have no unique keys. A unique key would force a task
+    onto the shard that the key hashes to.
     """
     return crc32(name.encode()) % shards
 

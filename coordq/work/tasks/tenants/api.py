@@ -37,7 +37,7 @@ class AsyncTenantsAPI(AsyncAPIBase):
         raise _unknown(name)
 
     async def set_weight(self, name: str, weight: float, *, queue: str = "") -> TenantView:
-        """Sets the share of a tenant relative to others: 0.001 to 1000. Default: 1.
+        """Sets a tenant's weight relative to other tenants, from 0.001 to 1000. The default is 1.
 
         Args:
             queue: Sets the weight for this queue only. The tenant need not have had a task yet.

@@ -70,9 +70,9 @@ def set_tenant_weight(
 ) -> Call[bool]:
     """Sets a tenant's weight on a shard, for one queue or all. It applies to waiting tasks too.
 
-    None deletes the weight and, if no queue is given, the tenant's counter. Tasks are not deleted.
-    The reply is whether the tenant had such a weight. Raises InvalidInput (invalid-name,
-    invalid-limit).
+    `weight=None` deletes the weight. Without a `queue`, it also deletes the tenant's count of
+    started tasks. Tasks are not deleted. The reply is whether the tenant had such a weight. Raises
+    InvalidInput (invalid-name, invalid-limit).
     """
     text = "" if weight is None else repr(check_weight(weight))
     args = (check_name("tenant", name), text, check_name("queue", queue) if queue else "")

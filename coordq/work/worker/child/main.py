@@ -1,8 +1,8 @@
 """A worker's child process, which claims tasks, runs their handlers and reports the outcomes.
 
 The child is started as `python -m <this module> <name> <socket fd> <claim table fd>`. With
-`--preload`, it is forked from the template process instead. `ipc.py` lists the messages between
-parent and child.
+`--preload`, it is instead forked from a process that has already imported the application. `ipc.py`
+lists the messages between parent and child.
 
 The child shows that it is alive by regularly writing the time, a *tick*, into the shared claim
 table. If the parent dies, the child is an *orphan*, and releases its claims and exits. If Redis
@@ -123,7 +123,10 @@ FINALLY_S: Final = 2.0
 LAST_COMMIT_S: Final = 0.5
 """How long a child that stops waits for Redis to store the outcomes of its last runs."""
 END_HOOKS_S: Final = 15.0
-"""How long a run with a stuck thread may take to close its dependencies and call its hooks."""
+"""How long to wait for a run's clean-up after giving up on its unresponsive thread.
+
+The clean-up closes the run's dependencies and calls its hooks.
+"""
 INTERRUPTED_EXIT_S: Final = 30.0
 """How long after interrupting its threads a child is forced to exit.
 
@@ -180,7 +183,7 @@ class ChildMain:
         """The asyncio task of `_watch_neighbours`, which starts when a run first gets stuck."""
         self._first_stuck_s = 0.0
         self._slots_report: Message | None = None
-        """The last report of occupied slots that was sent to the parent."""
+        """The last message that told the parent how many slots are occupied."""
         self._reservation: Message | None = None
         """The parent's last "reserve" message, with the slots that older children still occupy."""
         self._is_serving = False
@@ -289,8 +292,8 @@ class ChildMain:
         )
         self._executor.threads.watch_loop()
         await self._executor.boot()
-        # Remember the directory in which tasks run. Skip this if `at_import` is unset, which means
-        # that the worker runs in a thread of a test process.
+        # Remember the directory in which tasks run. Skip this if the worker runs in a thread of a
+        # test process, in which case `at_import` is not set.
         if working_directory.at_import:
             working_directory.after_boot = str(Path.cwd())
         handlers = self._executor.handlers
@@ -358,8 +361,8 @@ class ChildMain:
         """Renews the registration of task names periodically. A name conflict stops the child."""
         while True:
             await asyncio.sleep(RENEW_S)
-            # After a reload, a draining child must not overwrite the task names that its
-            # replacement has registered.
+            # Do not register the names if this child is draining. After a reload, it would
+            # overwrite the newer task names that its replacement has registered.
             if not self._closing.is_set():
                 await self._register_names()
 
@@ -382,9 +385,10 @@ class ChildMain:
     async def _add_rerouter(self) -> None:
         rerouter = Rerouter(self._engine, self._application.code_version)
         self._executor.rerouter = rerouter
-        # Register this code version in Redis. While this worker restarts, tasks that other versions
-        # cannot parse then wait for the worker instead of failing. Skip this with --reload, because
-        # the worker restarts with different code.
+        # Register this code version in Redis, so that other workers know about it while this worker
+        # restarts. If they cannot parse a task's arguments, they then leave the task for this
+        # version instead of failing it. Skip this with --reload, where a restart loads different
+        # code.
         if self._settings.may_restart and not self._settings.reload:
             agents = describe_agents(self._agents)
             await rerouter.register(self._queue_names, agents)
@@ -513,14 +517,14 @@ class ChildMain:
         self._slots.held_by_predecessors = self._reservation["tasks"]
         self._slots.update_waiters()
         for consumer in self._consumers:
-            # Send a claim call, whose reply says when the next delayed task is due. An older child
-            # may just have scheduled a retry, and Redis sends no wake-up for that.
+            # Send a claim call to learn when the next delayed task is due. The child that this one
+            # replaces may have just scheduled a retry, and Redis does not announce that.
             consumer.request_claim()
         if self._messages:
             self._messages.set_held_by_predecessors(self._reservation["listeners"])
 
     async def _report_idle(self, round_number: int) -> None:
-        """Tells the parent of a burst worker when this child holds no task and finds none."""
+        """Tells the parent once this child has no tasks and none are ready. Used with `--burst`."""
         while True:
             await self._slots.wait_until_empty()
             try:
@@ -574,7 +578,7 @@ class ChildMain:
     # -- Periodic checks in the child process ------------------------------------------------------
 
     def _tick(self) -> None:
-        """Shows the parent that the event loop runs, and does the child's periodic checks."""
+        """Tells the parent that the event loop is responsive, and runs periodic checks."""
         asyncio.get_running_loop().call_later(self._settings.tick_s, self._tick)
         self._claim_table.put(CounterField.TICK, int(clock.monotonic() * 1e9))
         self._runner.write_times()
@@ -596,7 +600,10 @@ class ChildMain:
             self._check_stuck_runs()
 
     def _check_stuck_runs(self) -> None:
-        """Retires the child if a run is stuck, and stops it once the other handlers have ended."""
+        """Handles runs that cannot be stopped, by having this child replaced.
+
+        The child stops claiming, and exits once its other handlers have ended.
+        """
         stuck = self._executor.threads.stuck_keys()
         self._report_slots(stuck)
         if not stuck or not self._ends_for_stuck_runs or self._stopping.is_set():
@@ -608,8 +615,8 @@ class ChildMain:
         blocked = self._executor.threads.blocked_keys()
 
         def is_held_up(active: ActiveClaim) -> bool:
-            # Count a task that has not started as blocked. It may be waiting for the `SuspectLock`,
-            # which the stuck run may hold.
+            # Also count a task that has not started yet as blocked. It may be waiting for the
+            # `SuspectLock`, which a run with an unstoppable thread might never release.
             has_not_begun = active.waiting and not active.took_s
             return has_not_begun or active.claim.key in blocked - stuck
 
@@ -652,8 +659,9 @@ class ChildMain:
         stuck, neighbours = self._stuck_and_neighbours()
         if not stuck:
             return False
-        # Treat a handler as blocked if it waits for room in the queue of a stuck task that holds
-        # permits. The queued tasks may need those permits, so the queue may never drain.
+        # Detect an indirect deadlock. A task that cannot be stopped keeps its permits. Other tasks
+        # in its queue may need those permits, so the queue may never drain. A handler that is
+        # waiting to enqueue into that full queue would then wait forever.
         limited = {claim.queue for claim in stuck if getattr(claim, "holds_permits", False)}
         if any(limited.intersection(self._slots.waits_of(claim.key)) for claim in neighbours):
             return True
@@ -725,9 +733,9 @@ class ChildMain:
         self._runner.cache.drain()
         if self._messages:
             self._messages.drain()
-        # Release the claimed tasks that have not started. However, a child that is being recycled
-        # runs them. With `max_tasks=1`, for example, each new child could otherwise claim the same
-        # task, reach its limit and release the task again.
+        # Release the claimed tasks that have not started, unless this child is handing its slots
+        # over to a replacement, as it does at `max_tasks`. With `max_tasks=1`, each new child could
+        # otherwise claim the same task, reach its limit and release the task again.
         if not self._shares_slots:
             self._runner.cancel_all(SHUTDOWN, where=lambda active: active.waiting)
         emptied: asyncio.Future[bool] = BackgroundTasks.start_awaited(self._wait_until_empty())
@@ -756,18 +764,20 @@ class ChildMain:
             await asyncio.wait({emptied}, timeout=LAST_COMMIT_S)
 
     async def _end_threads(self) -> None:
-        """Interrupts the threads that keep runs from ending, then gives those runs time to end."""
+        """Interrupts handler threads that are still running, and gives their runs time to end."""
         threads = self._executor.threads
         if not threads.interrupt():
             return
         exit_deadline.set_after(INTERRUPTED_EXIT_S)
-        await self._kill_subprocesses()  # a thread may be waiting for a subprocess
+        # Kill the subprocesses, to unblock any thread that is waiting for one.
+        await self._kill_subprocesses()
         if await _wait_until(lambda: not self._running_keys(), FINALLY_S):
             return
         if self._is_orphan:
             threads.stop_waiting()
             return
-        # The threads still run, so their tasks must stay claimed until this process has ended.
+        # Some handler threads could not be stopped. Keep their tasks claimed until this process has
+        # exited, so that no other worker runs them at the same time.
         self._runner.withholds_outcomes = True
         if self._messages:
             self._messages.withhold_settlements()
@@ -813,8 +823,8 @@ class ChildMain:
     async def _wait_for_slots(self) -> bool:
         """Waits until all slots are free, and returns True.
 
-        Gives up and returns False if the child has held no claims for `LAST_CLAIM_S`, but slots are
-        still reserved for a claim call that Redis has not answered.
+        Slots may stay reserved for a claim call that Redis never answers. If only such slots remain
+        for `LAST_CLAIM_S`, this gives up and returns False.
         """
         while True:
             held_claims = bool(self._slots.active)
@@ -948,7 +958,8 @@ def run_child(
 ) -> int:
     """Runs the child and returns its exit code.
 
-    `template` is the socket of the `--preload` template process, which forks isolated tasks.
+    With `--preload`, `template` is a socket to the process that has preloaded the application. The
+    child asks that process for a fork to run each task with `isolation="process"`.
     """
     settings = start.settings
     handler_state.served_namespaces.add(parse(settings.url, namespace=settings.namespace).namespace)

@@ -1,6 +1,6 @@
-"""The main loop of the template process, from which `--preload` forks the children.
+"""The main loop of the template process, which holds the imported application for `--preload`.
 
-It forks once for each request, and reports each fork's exit code. See `forked_process.py`.
+The loop forks once for each request, and reports each fork's exit code. See `forked_process.py`.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class ForkServer:
         self._signals, self._wakeup = os.pipe()
         os.set_blocking(self._wakeup, False)
         signal.set_wakeup_fd(self._wakeup, warn_on_full_buffer=False)
-        # Survive TERM, which systemd may send to every process of the worker. The template process
+        # Survive TERM, which systemd may send to every process of the worker. This process
         # must stay alive to report the exit codes of children that are still finishing their tasks.
         handled = (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT)
         self._handlers = {number: signal.signal(number, lambda *_: None) for number in handled}
@@ -51,9 +51,10 @@ class ForkServer:
         self._selector.register(self._signals, selectors.EVENT_READ)
 
     def serve(self) -> ForkRequest | None:
-        """Forks once per request, and returns the request in the forked process.
+        """Forks once for each request. Like `os.fork`, this returns in more than one process.
 
-        In the template, returns None once the request socket is closed and all forks have exited.
+        In each forked process, it returns that process's request. In the original process, it
+        returns None once the request socket is closed and all forks have exited.
         """
         while self._is_open or self._status_by_pid:
             for key, _ in self._selector.select():
@@ -81,7 +82,7 @@ class ForkServer:
         return ForkRequest(kind, socket.socket(fileno=status), others)
 
     def _fork(self, request: ForkRequest) -> bool:
-        """Forks, and returns True in the new process and False in the template."""
+        """Forks, and returns True in the new process and False in the original process."""
         flush_output()  # Otherwise each fork would write the buffered output again.
         try:
             # Silence Python's warning about forking with threads, which even harmless threads

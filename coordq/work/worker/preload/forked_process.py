@@ -1,12 +1,16 @@
 """Requests a fork from the `--preload` template process, and tracks the forked process.
 
-A *request* is a single byte, so requests from several processes cannot interleave on the template's
-socket. File descriptors are attached to it. The first descriptor is one end of a new *status
-socket*.
+The *template* is a process that imports the application once, and then forks itself on request.
 
-The fork sends `{"pid": n}` on the status socket when it starts. The template sends `{"exit_code":
-n}` when the fork has exited. The requester sends nothing. The closing of this socket lets the
-requester and the fork detect each other's death, even if the template has already died.
+A request is a single byte, so requests from several processes cannot interleave on the template's
+socket. File descriptors are attached to that byte. The first is one end of a new *status socket*,
+on which the requester receives two messages:
+
+1. `{"pid": n}` from the fork, when it starts.
+2. `{"exit_code": n}` from the template, when the fork has exited.
+
+The requester and the fork also detect each other's death when this socket closes. That works even
+if the template has already died.
 """
 
 from __future__ import annotations
@@ -29,15 +33,15 @@ ISOLATED: Final = b"i"
 
 
 class ForkedProcess:
-    """Asks for a fork without waiting, since the template may still be importing.
+    """Requests a fork of the preloaded process, without waiting for its import to finish.
 
     Args:
-        template: The socket for requests.
+        template: The socket on which the preloaded process receives requests.
         kind: `CHILD` or `ISOLATED`.
         descriptors: The file descriptors to pass to the fork.
 
     Raises:
-        OSError: If the template has died, or has too many requests waiting.
+        OSError: If the preloaded process has died, or has too many requests waiting.
     """
 
     def __init__(self, template: socket.socket, kind: bytes, descriptors: Sequence[int]) -> None:
@@ -57,7 +61,7 @@ class ForkedProcess:
         self._exit_code: asyncio.Future[int] = BackgroundTasks.start_awaited(self._listen())
 
     def _keep_in_transit(self, template: socket.socket, descriptors: Sequence[int]) -> None:
-        """Keeps the sent file descriptors open until the template process replies or dies.
+        """Keeps the sent file descriptors open until the receiving process replies or dies.
 
         macOS may discard a descriptor that the sender closes before the receiver has read it.
         """

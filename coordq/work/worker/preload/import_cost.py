@@ -1,4 +1,4 @@
-"""Suggests `--preload`, once, to a worker that keeps importing its application."""
+"""Logs a one-time hint to use `--preload` if a worker keeps re-importing its application."""
 
 from __future__ import annotations
 

@@ -3,8 +3,9 @@
 With `--preload`, a *template process* imports the application once, and the worker's child
 processes are forked from that template.
 
-A fork has the template's descriptors, but none of its threads. Two processes that use one
-connection read each other's replies, and work for a missing thread waits forever.
+A fork has the template's descriptors, but none of its threads. Without this module, forks that
+share a connection would read each other's replies, and work handed to a missing thread would never
+run.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ class _LiveObjects:
 
 
 class InheritedState:
-    """Prepares the template process for forking, after it has imported the application.
+    """Prepares the current process for forking, after it has imported the application.
 
     Args:
         own_threads: The threads that were running before the import.
@@ -121,8 +122,8 @@ class InheritedState:
             loop._close_self_pipe()
             loop._make_self_pipe()
         self.start_log_listeners()
-        # Keep this fork's exit from removing the template's temporary folders and helper processes,
-        # which other forks still use.
+        # Disable the inherited clean-up at exit. It would remove the temporary folders and helper
+        # processes that were created before the fork, which other forks still use.
         for finalizer in self._finalizers:
             finalizer.atexit = False
         if processes := sys.modules.get("multiprocessing.process"):
@@ -135,14 +136,14 @@ class InheritedState:
         # would notify one of them instead of a live thread.
         for condition in self._conditions:
             condition._waiters.clear()
-        # Forget the threads of the template process, which do not exist in this fork.
-        # Otherwise each pool would count them as idle, and start no new ones.
+        # Clear each pool's list of threads, because threads do not survive a fork. Otherwise the
+        # pool would count the missing threads as idle, and start no new ones.
         for pool in self._thread_pools:
             pool._threads.clear()
             pool._idle_semaphore = threading.Semaphore(0)
             pool._work_queue = queue.SimpleQueue()
-        # Reset Sentry's send queue. Otherwise its flush would wait for events that only the
-        # template process can send.
+        # Empty Sentry's send queue. The thread that would send the inherited events does not exist
+        # in this fork, so a flush would wait for them in vain.
         for sender in self._sentry_senders:
             sender.__init__(sender._queue.maxsize)
 

@@ -1,7 +1,9 @@
-"""The template process: imports the application, and forks children and isolated attempts.
+"""The entry point of the template process, which imports the application for `--preload`.
 
-It is started as `python -m <this module> <worker> <socket fd> <requests fd>`. It runs no task and
-no hook, so each fork begins as if it had just imported the application.
+The worker's children and the processes of isolated tasks are forked from this process. It runs no
+tasks or hooks, so each fork begins as if it had just imported the application.
+
+It is started as `python -m <this module> <worker> <socket fd> <requests fd>`.
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ LAZY_MODULES: Final = (
     "coordq.engine.sync_engine",
     "coordq.work.worker.child.backend.context_backend",
 )
-"""Modules that the template imports in advance to speed up its forks.
+"""Modules that are imported once before forking, so that forked processes start faster.
 
 The list need not be complete.
 """
@@ -64,13 +66,16 @@ SCRIPTS: Final = (
     "tasks/finish",
     "tasks/register_code_version",
 )
-"""Lua scripts that the template loads in advance, because most forks need them."""
+"""Lua scripts that are loaded once before forking, because most forked processes need them."""
 
 _log: Final = logging.getLogger("coordq.worker")
 
 
 def main(argv: list[str]) -> NoReturn:
-    """Runs the template process. Each fork also continues in this function until it exits."""
+    """Imports the application and serves fork requests.
+
+    Each forked process also continues in this function until it exits.
+    """
     requests = socket.socket(fileno=int(argv[3]))
     requests.set_inheritable(False)
     with socket.socket(fileno=int(argv[2])) as sock:
@@ -135,7 +140,10 @@ def _report_to_each_child(requests: socket.socket, error: CoordqError) -> NoRetu
 
 
 def _begin_fork(request: ForkRequest) -> None:
-    """Gives the fork its own process group, and makes it exit if its requester dies."""
+    """Gives a forked process its own process group, and reports its PID.
+
+    The forked process is also set up to exit if the process that requested the fork dies.
+    """
     if request.kind == CHILD:
         process_group.lead_own_group()
     else:
@@ -183,7 +191,7 @@ def _exit(code: int, inherited: InheritedState) -> NoReturn:
     """Runs Python's exit handlers and exits.
 
     Skips the interpreter's final freeing of all objects. Freeing writes to them, so the kernel
-    would have to copy the memory that this fork shares with the template process.
+    would have to copy the memory that this fork shares with the process that it was forked from.
     """
     threading._shutdown()  # type: ignore[attr-defined]  # noqa: SLF001 - as multiprocessing does
     atexit._run_exitfuncs()  # noqa: SLF001 - there is no public way

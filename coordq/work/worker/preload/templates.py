@@ -1,4 +1,8 @@
-"""The parent's side of `--preload`: starts a template, and has it fork the children."""
+"""The parent's side of `--preload`.
+
+The parent starts a *template*: a process that imports (preloads) the application once and runs no
+tasks. Each child is then forked from the template, and so does not repeat the import.
+"""
 
 from __future__ import annotations
 
@@ -26,13 +30,17 @@ from coordq.work.worker.shared_claim_table import CounterField
 
 MODULE: Final = "coordq.work.worker.preload.template_main"
 EXIT_S: Final = 3.0
-"""How long an exiting worker waits for the `atexit` functions of its templates."""
+"""How long an exiting worker waits for its preloaded processes to run their `atexit` functions."""
 
 _log: Final = logging.getLogger("coordq.worker")
 
 
 class TemplateProcess:
-    """A template process. It exits once the parent and all children have closed `requests`."""
+    """A process that imports the application once, and forks itself to create each child.
+
+    It receives fork requests on the socket `requests`, and exits once the parent and all children
+    have closed that socket.
+    """
 
     def __init__(self, settings: WorkerSettings, *, worker: str, suspect_lock: int) -> None:
         self.requests, their_requests = socket.socketpair()
@@ -50,13 +58,14 @@ class TemplateProcess:
 
     async def _watch(self) -> int:
         code = await wait_for_exit(self._process)
-        # Kill any processes that the import started. The forks are in their own groups.
+        # Kill any subprocesses that the application started at import. The forked children survive
+        # this, because each has its own process group.
         kill_group(self.pid)
         self._ipc.close()
         return code
 
     async def wait(self) -> int:
-        """Waits for the template to exit. Returns the exit code, which is negative for a signal."""
+        """Waits for the process to exit. Returns the exit code, which is negative for a signal."""
         return await asyncio.shield(self._exit_code)
 
     def kill(self) -> None:
@@ -65,7 +74,10 @@ class TemplateProcess:
 
 
 class ForkedChild(ChildProcess):
-    """A child forked from a template. Raises OSError if the template cannot accept the request."""
+    """A child that is forked from a process that has preloaded the application (`template`).
+
+    Raises OSError if that process cannot accept the fork request.
+    """
 
     def __init__(self, template: TemplateProcess, **identity: Any) -> None:
         super().__init__(**identity)
@@ -79,7 +91,7 @@ class ForkedChild(ChildProcess):
 
     @property
     def pid(self) -> int:
-        """The child's process ID, or the template's until the child has been forked."""
+        """The child's PID. Before the fork, this is the PID of the preloaded process instead."""
         return self._fork.pid if self._fork.has_started else self.template.pid
 
     def signal(self, number: int) -> None:
@@ -98,15 +110,18 @@ class ForkedChild(ChildProcess):
     async def kill_subprocesses(self) -> None:
         """Kills the processes that the child has left behind.
 
-        Does nothing if the child was never forked, because `pid` is then the template's PID, and
-        other children could be killed.
+        Does nothing if the child was never forked. `pid` then belongs to the preloaded process,
+        which all children share, so other children could be killed.
         """
         if self._fork.has_started:
             await super().kill_subprocesses()
 
 
 class TemplateProcesses:
-    """The current template of a worker, and older ones whose children still drain.
+    """Manages a worker's templates: processes that preload the application and fork the children.
+
+    New children are forked from the current template. An older template stays alive until its
+    children have exited.
 
     Args:
         on_death: Called after the current template has died.
@@ -125,7 +140,10 @@ class TemplateProcesses:
         self._background = BackgroundTasks(on_failure)
 
     async def spawn(self, settings: WorkerSettings, **identity: Any) -> ChildProcess:
-        """Forks a child, starting a template first if necessary. Replaces `ChildProcess.spawn`."""
+        """Starts a child by forking, as the `--preload` replacement for `ChildProcess.spawn`.
+
+        If there is no preloaded process to fork, that process is started first.
+        """
         if self._current is not None:
             with suppress(OSError):  # The template may have just died.
                 return ForkedChild(self._current, **identity)
@@ -148,18 +166,18 @@ class TemplateProcesses:
             await self._on_death()
 
     def retire(self) -> None:
-        """Stops using the current template, so that the next child gets a fresh import."""
+        """Stops forking the current preloaded process, so the next child gets a fresh import."""
         if self._current is not None:
             self._current.requests.close()
             self._current = None
 
     def retire_template_of(self, child: ChildProcess) -> None:
-        """Retires the current template process if `child` was forked from it."""
+        """Stops using the current preloaded process if `child` was forked from it."""
         if isinstance(child, ForkedChild) and child.template is self._current:
             self.retire()
 
     async def close(self) -> None:
-        """Ends all templates. Call it when the children have exited."""
+        """Stops all preloaded processes. Call this after the children have exited."""
         self.retire()
         await self._background.wait(EXIT_S)
         for template in self._running:

@@ -109,8 +109,8 @@ class CatalogCache:
 
     def _warn_if_ordered(self, name: str, entry: _CachedName) -> None:
         if self._engine.shards > 1:
-            # `_read` has already looked for ordered limits. Do not ask shard 0 again, because that
-            # shard may be down.
+            # With several shards, `_read` has already checked for ordered limits, so reuse its
+            # answer. Checking again would need shard 0, which may be down.
             entry.has_ordered_limits = entry.may_be_ordered
         elif entry.has_ordered_limits is None:
             entry.has_ordered_limits = self._has_ordered_limits()
@@ -170,8 +170,8 @@ class CatalogCache:
         """
         key = keys.catalog(keys.root(self._engine.namespace, 0))
         with skip_replica_wait():
-            # Compare with only one page of names. The warning is best effort, and must not make an
-            # enqueue slow.
+            # Look for similar task names in only the first page of the catalog. The warning about a
+            # misspelled name is best effort, and must not slow down an enqueue.
             _, page = self._engine.execute(0, "HSCAN", key, 0, "COUNT", _COMPARED_MAX)
         known = {field.decode(errors="replace") for field in page[::2]} - {name}
         if known and (meant := closest(name, known, cutoff=_MISSPELLING_CUTOFF)):

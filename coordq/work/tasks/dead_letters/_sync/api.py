@@ -50,7 +50,7 @@ class DeadLettersAPI(APIBase):
         Pages neither skip nor repeat a dead letter when others are added or removed between calls.
         Arguments and errors are the same as for `client.tasks.list`, with two more filters: `error`
         is a case-insensitive substring of the error's `<type>: <message>`, and `group` is the `key`
-        of a group.
+        of an error group that `groups` returns.
         """
         search = TaskSearch(self._engine, select_dead_letters(**filters))
         return search.page(limit, cursor, max_scanned)

@@ -122,7 +122,8 @@ class QueuesAPI(APIBase):
         records of small tasks are deleted too.
 
         Raises:
-            RedisFull: Only a part was purged, since Redis has no room for more `on_end` hooks.
+            RedisFull: The purge stopped early, because Redis has no memory left to queue the
+                `on_end` hooks of the cancelled tasks.
         """
         self.get(name)
         total = 0
@@ -131,7 +132,10 @@ class QueuesAPI(APIBase):
         return total
 
     def blob_retention(self) -> float:
-        """Returns how many seconds blobs are kept after their tasks are deleted, for backups."""
+        """Returns how many seconds large values stay in the blob store after a task is deleted.
+
+        Keeping them allows a restored backup of Redis to find the values that it refers to.
+        """
         retentions_ms = []
         for shard in range(self._shards):
             key = keys.blob_retention(keys.root(self._namespace, shard))

@@ -70,7 +70,7 @@ def _read_rows(engine: Engine, names: list[str]) -> list[_Row]:
 
 
 def read_workers(engine: Engine) -> list[WorkerView]:
-    """Reads the live workers, sorted by name, from shard 0, where each of them reports."""
+    """Reads the live workers, sorted by name. Shard 0 has the entries of all workers."""
     root = keys.root(engine.namespace, 0)
     beats = scan_pairs(engine, 0, "ZSCAN", keys.workers(root))
     now_ms = read_time(engine.execute(0, "TIME")) if beats else 0

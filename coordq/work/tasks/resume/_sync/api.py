@@ -34,7 +34,7 @@ _RACES_MAX: Final = 10
 
 
 def read_between_tries(engine: Engine, task_id: str) -> TaskDetails:
-    """Reads a task. If a worker is replaying it while it is held, first waits up to TRY_S."""
+    """Reads a task, first waiting up to TRY_S if it is held and a worker is trying to replay it."""
     give_up_at = monotonic() + TRY_S
     while True:
         details = engine.run(get_task(task_id))

@@ -54,7 +54,10 @@ _POLL_S: Final = 0.1
 
 
 def read_advice(engine: Engine, task_id: str) -> str:
-    """Returns the `rewind_advice` for a failed or cancelled task, and "" for any other task."""
+    """Returns a message that suggests a rewind, if a plain retry would fail in the same way.
+
+    Returns "" otherwise, or if the task is neither failed nor cancelled.
+    """
     with suppress(TaskNotFound, UnrecognizedData):
         task = (engine.run(get_task(task_id))).task
         if task.state in {TaskState.FAILED, TaskState.CANCELLED}:
@@ -119,7 +122,8 @@ def _check_state(engine: Engine, details: TaskDetails) -> None:
     if details.retention.outcome_only:
         raise cannot_rewind(task, "it was purged or has expired, and only its outcome is left")
     (answer,) = engine.run(check_requeue([task.id], states=TERMINAL))
-    # Queue capacity can change at any moment, so a full queue is left for `rewind` to check.
+    # Ignore a full queue for now, because it may have room by the time of the actual rewind.
+    # `rewind` checks again.
     if answer.status != "no-room":
         raise_if_refused(engine, task.id, answer)
 
@@ -284,7 +288,8 @@ def _entries_at_checkpoint(engine: Engine, task_id: str) -> int:
 def _read_emitters(engine: Engine, task_id: str) -> list[str]:
     """Returns the IDs of the steps that emitted output.
 
-    The IDs are not read from the task's checkpoint, because a succeeded task no longer has one.
+    This scans the stored output fields. The task's checkpoint cannot be used, because it is deleted
+    when the task succeeds.
     """
     shard = shard_of(task_id)
     root = keys.root(engine.namespace, shard)

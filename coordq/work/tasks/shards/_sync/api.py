@@ -37,7 +37,7 @@ from coordq.work.tasks.shards.calls import (
 CHECK_S: Final = 0.1
 """How often a producer that waits for room in a full queue checks all shards.
 
-It must poll, because only the shard on which it waits can wake it.
+The producer blocks on one shard, and is not notified when room frees up on another.
 """
 RETRY_S: Final = 0.01
 HOPS_MAX: Final = 4
@@ -138,7 +138,7 @@ def rebalance(engine: Engine, needed: RoomNeeded, version: int) -> bool:
     Returns False if another caller is rebalancing concurrently.
 
     Args:
-        version: From `read_backlog`.
+        version: The version that `read_backlog` returned, used to detect concurrent changes.
     """
     queue = needed.queue
     parts: list[Backlog] = []

@@ -233,8 +233,8 @@ class ContextBackend:
         succeeded = []
         if remote:
             await self.keep_tasks(claim, remote)
-            # Raises TaskNotFound if a dependency is missing. This is checked here, because the
-            # spawn script cannot see tasks on other shards.
+            # Look up the dependencies on other shards here, because the spawn script cannot see
+            # them. This raises TaskNotFound if any is missing.
             outcomes = await self.get_outcomes(remote)
             succeeded = [one for one, (_, end) in outcomes.items() if end.state == "succeeded"]
         try:
@@ -427,7 +427,7 @@ class ContextBackend:
         await self._flush_outbox(claim.id, ids)
 
     async def _flush_outbox(self, sender: str, ids: Sequence[str]) -> None:
-        """Delivers outbox entries from the shard of task `sender` to the shards of `ids`."""
+        """Delivers the pending updates from the shard of task `sender` to the shards of `ids`."""
         for shard in set(map(shard_of, ids)) - {shard_of(sender)}:
             await _retry_outages(flush_outbox, self._engine, shard_of(sender), shard)
 

@@ -35,7 +35,7 @@ class SpawnHooks:
         self, handlers: Mapping[str, Handler], threads: RunThreads, provider: ClientProvider
     ) -> None:
         self.known_handlers: Callable[[], Iterable[Handler]] = handlers.values
-        """Returns the handlers to search for the task function of a flow's map node."""
+        """Returns the known handlers, for looking up the task that a flow's map node names."""
         self._threads = threads
         self._provider = provider
 

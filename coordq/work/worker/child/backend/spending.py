@@ -48,8 +48,8 @@ class _Account:
     written: float | None = None
     """The total spending that was sent along with the run's last write, such as a step result.
 
-    A total that was sent on its own is sent again with the next write. The reason is that coordq
-    notices when a failover loses a write, but not when it loses a total that was sent on its own.
+    Totals that were sent separately are not recorded here, so the next write sends them again. A
+    failover could lose such a total unnoticed, whereas coordq detects a lost write.
     """
     is_writing: bool = False
     budgets: dict[str, tuple[Budget, float]] = field(default_factory=dict)
@@ -74,7 +74,10 @@ class SpendingRecorder:
         self._loop = asyncio.get_running_loop()
         self._lock = threading.Lock()
         self._accounts: dict[str, _Account] = {}
-        """Accounts by claim key. Each is kept until its run has ended and Redis has its total."""
+        """The spending of each run, by claim key.
+
+        An entry is kept until the run has ended and Redis has received its total.
+        """
         self._sender = BackgroundTasks()
         self._is_sending = False
 

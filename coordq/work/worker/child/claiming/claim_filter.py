@@ -23,9 +23,10 @@ from coordq.work.worker.settings import WeightedQueues
 
 DEFAULT_QUEUE: Final = "default"
 ANY_ROUTE: Final = "*"
-"""A wildcard in place of a task name, for a wake-up key on which all of a queue's consumers block.
+"""The route name in the wake-up key that can wake any idle consumer of a queue.
 
-It announces a task that requires a new role or capability.
+Consumers block on one key for each route that they serve, and on this key. Redis uses it when any
+consumer will do, for example to announce a new due time.
 """
 # The maximum numbers of queues, routes and (queue, route) pairs in one claim call. A child that
 # exceeds them uses `queue_window.py`.
@@ -111,7 +112,8 @@ class ClaimFilter:
     def _by_turn_or_weight(self, queues: Iterable[str]) -> list[str]:
         if not self._draws_order:
             return sorted(queues, key=self._places.__getitem__)
-        # Sorting by random^(1/weight), largest first, is a weighted draw without replacement.
+        # Shuffle the queues so that a higher weight tends to come first. Sorting by
+        # random^(1/weight), largest first, is equivalent to a weighted draw without replacement.
         return sorted(queues, key=lambda name: -(self._rng.random() ** (1 / self.weights[name])))
 
     def end_turn(self, claims: Collection[Claim]) -> None:

@@ -14,9 +14,9 @@ from coordq.work.tasks.calls.finish import OUTCOMES_MAX, TaskOutcome
 from coordq.work.worker.child.claiming.slots import ActiveClaim
 
 SPLIT_MIN: Final = 8
-"""The batch size up to which outcomes are not split between the two commit loops."""
+"""Batches with more outcomes than this may be split between a child's two commit loops."""
 DUE_MARGIN_S: Final = 0.001
-"""Added to the timer of a delayed task, since Redis reports the delay in whole milliseconds."""
+"""Extra delay that keeps a task's timer from firing early, as Redis rounds to milliseconds."""
 
 # The relative cost for Redis of committing one outcome. The costs in one call add up to at most
 # `OUTCOMES_MAX`.
@@ -27,7 +27,7 @@ WAIT_BYTES_PER_COST: Final = 512
 """Each 512 bytes of a suspended task's wait conditions add 1 to its `redis_cost`."""
 
 EndedRun = tuple[ActiveClaim, TaskOutcome]
-"""A claim whose handler has ended, with the outcome that Redis does not have yet."""
+"""A claim whose handler has ended, paired with its uncommitted outcome."""
 
 
 def redis_cost(ended: EndedRun) -> int:
@@ -76,11 +76,11 @@ def fills_call(batch: Sequence[EndedRun]) -> bool:
 def expects_no_tasks(batch: Sequence[EndedRun], *, is_blocked: bool, free_slots: int) -> bool:
     """Returns whether a commit should skip claiming, because probably no task is ready.
 
-    Args:
-        batch: The outcomes to commit. Anything except a plain success may make a task ready.
-        is_blocked: Whether the claim loop has found nothing, and waits for a wake-up.
-        free_slots: The number of free slots. While no slot is free, a delayed task can become due
-            without waking the claim loop.
+    All of these must hold:
+
+    - The claim loop has found nothing, and is waiting for a wake-up (`is_blocked`).
+    - A slot is free. While no slot is free, a delayed task can become due without waking that loop.
+    - `batch` is a single plain success. Other outcomes may make a task ready.
     """
     if not is_blocked or free_slots <= 0:
         return False
@@ -91,7 +91,7 @@ def claim_amount(*, refill: int, reserved: int, free_slots: int) -> int:
     """Returns how many tasks one commit-and-claim call may request.
 
     Args:
-        refill: The slots that the batch frees, and that this shard may use again.
+        refill: The slots that the committed outcomes free, and that this shard may use again.
         reserved: The slots that were already free, and are reserved for this call.
         free_slots: Negative if more slots are in use than the child may use now.
     """
@@ -109,7 +109,7 @@ def new_timer_time(*, now: float, due_in_ms: int, timer_at: float | None) -> flo
     """Returns when to claim a delayed task, or None if the running timer fires early enough.
 
     Args:
-        now: The event loop's time, in seconds, like the result.
+        now: The event loop's time, in seconds. The result uses the same clock.
         due_in_ms: The time until the shard's next delayed task is due.
         timer_at: When the running timer fires, or None without one.
     """

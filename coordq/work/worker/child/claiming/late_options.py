@@ -141,7 +141,11 @@ class LateOptions:
                 self.applied[shard].set()
 
     def are_missing(self, claim: Claim) -> bool:
-        """Returns whether a task lacks its declared options and can still be given them."""
+        """Returns whether the options from a task's decorator still have to be applied.
+
+        A task lacks these options if it was enqueued before any worker declared it. Returns False
+        if the task already has a journal or is being stopped.
+        """
         if claim.name not in self.names or claim.spec.given_options is None:
             return False
         return not claim.has_journal and not claim.stop_reason
@@ -199,8 +203,9 @@ def _find_key_obstacle(spec: TaskSpec, declared: Mapping[str, Any], shards: int)
     given = spec.partly_declared or ()
     missed = {option: value for option, value in declared.items() if option not in given}
     if spec.unique:
-        # The task already has a unique key, and was checked for duplicates when it was enqueued.
-        # Reject it only if it missed a declared option that affects that check.
+        # The caller gave the task a unique key, so it was checked for duplicates at enqueue time.
+        # Reject the task only if its decorator has an option, unknown at that time, that would have
+        # changed the check.
         replaces = ON_DUPLICATE.get(missed.get("on_duplicate", ""))
         differs = replaces or missed.get("unique_for") or missed.get("tenant")
         return "it was enqueued without tenant, unique_for or on_duplicate" if differs else ""
@@ -210,14 +215,14 @@ def _find_key_obstacle(spec: TaskSpec, declared: Mapping[str, Any], shards: int)
         return "it was enqueued with on_duplicate but without unique"
     if spec.flow or spec.depends_on:
         return "a task in a flow or with parents has no such key"
-    # With several shards, always reject the task: a task must be on the shard that its unique key
-    # hashes to, but this task was placed without the key. Accepting tasks that are on the right
-    # shard by chance would make the same code work for only some keys.
+    # With several shards, always reject the task. A task must live on the shard that its unique key
+    # hashes to, but this task's shard was chosen before the key was known. The shard may be right
+    # by chance, but accepting that would make the same code work for some keys and fail for others.
     return "the key would have chosen its shard" if shards > 1 else ""
 
 
 def _unique_key_options(spec: TaskSpec, template: TaskTemplate, delay_ms: int) -> str:
-    """Returns the options that an enqueue with the unique key would have set, in stored form."""
+    """Encodes the spec fields that the task would have if it had been enqueued with its key."""
     words = {
         OPTION.UNIQUE: template.spec.unique,
         OPTION.UNIQUE_FOR: template.spec.unique_ms,

@@ -100,8 +100,8 @@ class QueueWindow:
         if not self._filter.is_large:
             return request
         async with self._lock:
-            # Ignore errors, because the caller may be about to commit outcomes along with this
-            # claim. If an error persists, the `wait` method reports it.
+            # Ignore errors here. The caller may commit outcomes in the same call as this claim, and
+            # raising would prevent that commit. If an error persists, the `wait` method reports it.
             with suppress(CoordqError):
                 if request.served != self._served or clock.monotonic() >= self._sweep_at:
                     await self._sweep(connection, request.served)
@@ -160,7 +160,10 @@ class QueueWindow:
         self._candidates[queue] = object()
 
     async def _sweep(self, connection: SharedConnection, served: str) -> None:
-        """Checks all queues for ready tasks, and skips all earlier stream entries."""
+        """Checks all queues for ready tasks.
+
+        Notifications from before this check are no longer needed, and are skipped.
+        """
         self._routes = set(served.split())
         self._sweep_at = clock.monotonic() + SWEEP_S
 

@@ -195,12 +195,14 @@ def _hash_of(part: Any, seen: dict[int, str]) -> str:
     """Returns a fingerprint of part of a Pydantic schema that is stable across processes."""
     if isinstance(part, dict):
         if id(part) not in seen:  # schemas share their parts
-            seen[id(part)] = ""  # ends the recursion if the schema contains itself
+            # Add a placeholder first, so that a recursive schema does not cause infinite recursion.
+            seen[id(part)] = ""
             is_schema = isinstance(part.get("type"), str)
             skipped = ("ref", "schema_ref", "metadata", "default") if is_schema else ()
             items = [f"{key}={_hash_of(part[key], seen)}" for key in part if key not in skipped]
-            # Hash a tuple's item schemas in order. All other lists are sorted below, because their
-            # order does not matter.
+            # Hash a tuple's item schemas in order, because `tuple[int, str]` differs from
+            # `tuple[str, int]`. All other lists are sorted below, because their order does not
+            # matter.
             if part.get("type") == "tuple":
                 items.append(repr([_hash_of(item, seen) for item in part.get("items_schema", ())]))
             seen[id(part)] = short_hash(repr(sorted(items)).encode())

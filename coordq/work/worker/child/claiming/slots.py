@@ -110,9 +110,12 @@ class Slots:
     def saturated_names(self) -> Collection[str]:
         """Returns the task names to stop claiming, because too many of their handlers are blocked.
 
-        The threshold for each name is the child's number of slots. A blocked task is not counted if
-        its own queue is full and some handler is waiting to enqueue there. The child must keep
-        claiming from that queue to make room.
+        A blocked handler frees its slot, so blocked handlers could otherwise pile up. A name is
+        returned once it has as many blocked handlers as the child has slots.
+
+        There is one exception. If a handler is waiting to enqueue into a full queue, the child must
+        keep claiming from that queue to make room. Blocked tasks from that queue are therefore not
+        counted.
         """
         if len(self._waits) < self.size:
             return ()

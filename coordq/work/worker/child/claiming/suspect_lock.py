@@ -1,7 +1,7 @@
-"""Lets one suspect run at a time in a worker, whichever of its children holds it.
+"""Ensures that a worker runs only one crash suspect at a time, across all its children.
 
 A *suspect* is a task or message that was running during several crashes, and may have caused them.
-When only one runs, the next crash shows which is to blame.
+When only one suspect runs, the next crash shows which is to blame.
 """
 
 from __future__ import annotations

@@ -118,7 +118,11 @@ class TaskConsumerContext:
     The loop cannot be restarted, because it may have held claims or outcomes.
     """
     options_applied: Sequence[asyncio.Event]
-    """One event per shard, set once the shard's ready tasks have their declared options."""
+    """One event per shard, which must be set before the child claims from that shard.
+
+    The child first tries to apply the options from `@agent.task(...)` to tasks that were enqueued
+    without them. See `late_options.py`.
+    """
     waiting_shards: set[int] = field(default_factory=set)
     """The shards whose claim loops wait for a free slot."""
     next_in_line: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -237,8 +241,8 @@ class TaskConsumer:
 
         False if the child has batch handlers, because it needs the tasks to fill its batches.
 
-        Also False if the child serves very many queues or routes. Sharing relies on children waking
-        each other through Redis keys, and such children do not watch those keys.
+        Also False if the worker serves very many queues or routes. Its children then do not block
+        on the Redis keys that announce ready tasks, so they could not be woken to take their share.
         """
         return not self._context.has_batches and not self._claim_filter.is_large
 
@@ -378,8 +382,8 @@ class TaskConsumer:
     async def _pass_on_wakeup(self, connection: DedicatedConnection) -> None:
         """Puts an unused wake-up back into Redis, so that an idle worker gets it.
 
-        A wake-up goes unused if the child has no free slot when it arrives. A commit loop or
-        another shard's consumer may have filled the slots while the claim loop was blocked.
+        Redis announces a ready task with a wake-up, which only one blocked child receives. This
+        child cannot use the wake-up if its other loops have filled all slots in the meantime.
         """
         key, self._unused_wakeup = self._unused_wakeup, None
         if key is not None:
@@ -443,7 +447,10 @@ class TaskConsumer:
             self._wake_committer()
 
     def _wake_committer(self) -> None:
-        """Wakes one commit loop, which wakes the other loop if outcomes remain."""
+        """Wakes an idle commit loop, which sends the pending outcomes to Redis.
+
+        There are two such loops. If the first cannot take all outcomes, it wakes the second.
+        """
         while self._idle:
             idle = self._idle.pop()
             if not idle.done():  # Closing the consumer cancels the future.
@@ -547,7 +554,10 @@ class TaskConsumer:
         return tasks_seen
 
     def _is_turn_over(self) -> bool:
-        """Returns whether this shard's `TURN_S` is over and another shard is waiting for a slot."""
+        """Returns whether this shard should leave the next free slots to another shard.
+
+        It should if it has been refilling its slots for `TURN_S`, and another shard is waiting.
+        """
         if clock.monotonic() < self._turn_ends:
             return False
         other_waiting_shards = self._context.waiting_shards - {self.shard}
@@ -592,7 +602,8 @@ class TaskConsumer:
             return await self._finish(connection, batch, request)
         except CoordqError as error:
             await self._refusals.pause("finishing", error)
-        # One bad outcome fails the whole call, and must not hold up the others.
+        # Commit the outcomes one by one. A single bad outcome fails a whole call, and must not
+        # block the others.
         for active, outcome in batch:
             await self._commit_alone(connection, active, outcome)
         self._refusals.reset()

@@ -52,7 +52,7 @@ POLL_S: Final = 0.01
 
 
 class _ParentPipe:
-    """Sends messages to the worker from any thread, including the run's progress and log lines."""
+    """Sends messages, such as progress and log lines, to the worker. Any thread may use it."""
 
     def __init__(self, sock: socket.socket) -> None:
         self._sock = sock
@@ -61,7 +61,11 @@ class _ParentPipe:
         self.on_stop: Callable[[str], object] | None = None
         """Called with the reason when the worker stops the run. None until the run begins."""
         self.draining = asyncio.Event()
-        """Set when the worker drains. Any thread may set the event, because nothing awaits it."""
+        """Set when the worker drains.
+
+        An asyncio.Event is not thread-safe, but any thread may set this one, because nothing awaits
+        it.
+        """
 
     def send(self, *message: Any) -> None:
         if os.getpid() != self._pid:
@@ -191,7 +195,10 @@ def _import_agents(job: dict[str, Any], pipe: _ParentPipe) -> list[Agent]:
 
 
 def _find_handler(job: dict[str, Any], loaded: Sequence[Agent]) -> Handler:
-    """Returns the task's handler, set to run in this process. Raises InvalidInput."""
+    """Returns the task's handler with isolation turned off, since this is the isolated process.
+
+    Raises InvalidInput.
+    """
     name = _claim(job).name
     # If only one agent has the task, use that agent even if its name does not match. An agent's
     # name may include the PID, which differs between the worker and this process.

@@ -4,9 +4,10 @@ This is for code that leaks, crashes, holds the GIL or must be stoppable at any 
 is the worker's side, and `isolated_main.py` runs in the new process.
 
 The process is a fresh interpreter, because forking the multithreaded worker is unsafe. With
-`--preload`, it is forked from the template process instead. It loads the application, runs the task
-with its dependencies and middleware, and sends the outcome over a socket. Messages are
-length-prefixed JSON, never pickle. The process shares the worker's stdout and stderr.
+`--preload`, it is instead forked from a process that has already imported the application. The new
+process loads the application, runs the task with its dependencies and middleware, and sends the
+outcome over a socket. Messages are length-prefixed JSON, never pickle. The process shares the
+worker's stdout and stderr.
 
 The process has its own process group. The worker kills that group when the task ends or is stopped,
 so no subprocess stays behind. If the worker dies, the process sees the socket close and kills the
@@ -84,7 +85,7 @@ class Isolation:
     Attributes:
         targets: The files or modules from which the worker loaded its agents.
         cwd: The folder in which the process runs, even if a handler has changed the worker's.
-        template: With `--preload`, the socket on which the template process takes requests.
+        template: With `--preload`, the socket for requesting a fork of the preloaded process.
         tell_parent: Sends an event to the worker's parent process; see `ipc.py`.
     """
 
@@ -147,7 +148,8 @@ class IsolatedRun:
             listening.add_done_callback(lambda _: announcing.cancel())
             outcome = await _await_outcome(self.run, listening, writer)
             if outcome is not None:
-                # Waiting for the process to exit must not trigger the run's timeout.
+                # Mark the outcome as final, so that the run cannot time out while the worker waits
+                # for the process to exit.
                 self.run.make_final()
             if outcome is not None and self.run.reason is None:
                 with contextlib.suppress(TimeoutError):
@@ -199,7 +201,11 @@ class IsolatedRun:
 
 
 async def _start(sock: socket.socket, template: socket.socket | None) -> Process:
-    """Starts a process that inherits `sock`. Forks the `--preload` template if it is alive."""
+    """Starts a process that inherits `sock`.
+
+    With `--preload`, `template` is a socket to the process that has preloaded the application. If
+    that process is alive, it is forked instead of starting a new interpreter.
+    """
     if template is not None:
         with contextlib.suppress(OSError):
             fork = ForkedProcess(template, ISOLATED, [sock.fileno()])

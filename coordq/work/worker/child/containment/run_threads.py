@@ -1,8 +1,9 @@
 """Keeps a run open until the calls that it has started in threads have returned.
 
-Cancelling a coroutine does not stop the thread that it awaits. If the run ended then, its slot, its
-limits and its unique key would go to another task while its code still works. So the run waits, and
-after `STUCK_AFTER_S` it is *stuck*. `child/main.py` ends the process of a stuck run.
+Cancelling a coroutine does not stop the thread that it awaits. If the run ended at that point,
+another task could take its slot, permits and unique key while the thread was still running. So the
+run waits for the thread. After `STUCK_AFTER_S`, the run counts as *stuck*, and `child/main.py` ends
+the whole process.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ _log: Final = logging.getLogger("coordq.worker")
 
 
 class _ThreadCall:
-    """One call that a run has handed to a thread. It is in `unfinished` until it has returned."""
+    """A function call that runs in a thread. It is listed in `unfinished` until it returns."""
 
     __slots__ = ("_unfinished", "executor", "future", "in_other_process", "job", "thread_id")
 
@@ -69,8 +70,9 @@ class _ThreadCall:
 
     def run(self, fn: Callable[..., Any], *args: Any) -> Any:
         """Makes the call in the current thread."""
-        # Set the ID before checking for cancellation. Then either the event loop sees that the call
-        # has started, or this thread sees the cancellation.
+        # Set `thread_id` before checking for cancellation. If the call is cancelled concurrently,
+        # this order guarantees that either the event loop sees that the call has started, or this
+        # thread sees the cancellation.
         self.thread_id = threading.get_ident()
         try:
             return None if self.is_cancelled else fn(*args)
@@ -115,10 +117,10 @@ class RunThreads:
         """Maps each run whose thread refuses to stop to its claims. Only a batch has several."""
         self._waits_for_threads = True
         self.waits_only_for_clean_up = False
-        """Whether a run waits for its threads only while they may be running clean-up steps.
+        """Whether a run may end while its threads still run, unless they may be cleaning up.
 
-        An isolated process sets this. It is killed before the task's outcome is committed, so its
-        threads cannot outlive the claim.
+        An isolated process sets this. That is safe because the whole process is killed before the
+        task's outcome is committed, so its threads cannot outlive the claim.
         """
 
     # -- Starting calls in threads -----------------------------------------------------------------
@@ -148,7 +150,10 @@ class RunThreads:
         return job.result()
 
     async def call_handler(self, run: Execution, arguments: Mapping[str, Any]) -> Any:
-        """Calls a sync handler that needs no context. After a stop, it waits for the thread."""
+        """Calls a sync handler that needs no context.
+
+        If the run is stopped, this still waits for the handler's thread.
+        """
         job = self._submit(run, partial(run.handler.call, **arguments))
         try:
             await job.future
@@ -156,7 +161,8 @@ class RunThreads:
             await self.wait(run)
             raise
         value = job.result()
-        # A sync decorator around an async function returns a coroutine.
+        # Await the result if necessary. A function that looks sync may return a coroutine, as a
+        # sync decorator around an async function does.
         return await value if inspect.isawaitable(value) else value
 
     def of_handler(self, run: Execution) -> threading.Thread | None:
@@ -172,7 +178,7 @@ class RunThreads:
         self, run: Execution, fn: Callable[[], Any], thread: ReservedThread | None = None
     ) -> PoolJob:
         if run.timeout_ms and not run.handler.is_async and run.handler.batch is None:
-            # Time spent waiting for a thread must not count. With fewer threads than slots, a task
+            # Pause the run's timeout until it gets a thread. With fewer threads than slots, a task
             # could otherwise time out on every attempt without ever starting.
             run.pause_timeout()
             fn = partial(_call_with_timeout_resumed, run, fn)
@@ -233,7 +239,7 @@ class RunThreads:
     # -- Waiting for calls in threads --------------------------------------------------------------
 
     async def wait(self, run: Execution) -> None:  # noqa: C901 - one case for each stage
-        """Waits until the calls of a run have returned, or until `stop_waiting`."""
+        """Waits until a run's threads have returned, or until `stop_waiting` is called."""
         if not self._calls_holding_up(run):
             return
         stuck_at = clock.monotonic() + STUCK_AFTER_S
@@ -251,8 +257,8 @@ class RunThreads:
                         is_first = not run.subprocesses.has_ended_any
                         await run.subprocesses.end()
                         unblock_at = clock.monotonic() + NOTICE_S
-                        # After first killing subprocesses, give the thread more time before it
-                        # counts as stuck. It may have been waiting for one of them.
+                        # If the run's subprocesses have just been killed, give the thread more time
+                        # before it counts as stuck. It may have been waiting for one of them.
                         if is_first and run.subprocesses.has_ended_any:
                             stuck_at = clock.monotonic() + STUCK_AFTER_S
                     elif run not in self._stuck and clock.monotonic() >= stuck_at:
@@ -283,7 +289,7 @@ class RunThreads:
         )
 
     def stuck_keys(self) -> set[str]:
-        """Returns the keys of the claims that are stuck, in a thread or in an async handler."""
+        """Returns the claim keys of the runs whose thread or async handler refuses to stop."""
         keys = {claim.key for claims in self._stuck.values() for claim in claims}
         keys.update(key for key, run in self._runs.items() if run.ignores_cancellation)
         return keys

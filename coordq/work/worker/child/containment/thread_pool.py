@@ -45,7 +45,10 @@ class PoolJob:
         self.ended = False
         self.abandoned = False
         self.later_jobs: SimpleQueue[PoolJob | None] | None = None
-        """In the first job of a `ReservedThread`, the queue of that thread's further jobs."""
+        """The queue from which a `ReservedThread` takes its next jobs.
+
+        Set only on its first job.
+        """
 
     def result(self) -> Any:
         """Returns the call's result or raises its error. Call this once, after `future` is done."""
@@ -135,8 +138,9 @@ class ThreadPool:
         while True:
             try:
                 job = jobs.get(timeout=BLOCKED_S)
-            # No further call has arrived. Stop counting this idle thread against the pool size,
-            # because the run may be waiting for other work that needs a thread.
+            # This thread is reserved for one run, which has sent it no further call. Stop counting
+            # the thread against the pool size, because the run may be waiting for other work that
+            # needs a thread.
             except Empty:
                 with self._make_room():
                     job = jobs.get()

@@ -19,7 +19,7 @@ from coordq.base.wording import warn_once
 CHECK_EVERY_S: Final = 1.0
 """How often a busy worker checks its working directory.
 
-Each check releases the GIL, which is slow.
+Checks are limited because each one releases the GIL, which is slow.
 """
 
 _log: Final = logging.getLogger("coordq.worker")

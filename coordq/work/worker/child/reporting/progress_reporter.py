@@ -63,7 +63,10 @@ class ProgressReporter:
             self._output_of(claim.key).lines.append(line)
 
     def _output_of(self, claim_key: str) -> _PendingOutput:
-        """Returns the unsent output of a claim, creating it if needed. Hold the lock."""
+        """Returns a claim's buffer of unsent output, creating the buffer if needed.
+
+        The caller must hold the lock.
+        """
         output = self._pending.get(claim_key)
         if output is None:
             # Add the entry before starting the timer. In the opposite order, the timer could fire
@@ -80,9 +83,9 @@ class ProgressReporter:
     def _flush_all(self) -> None:
         self._timer = None
         if self._pending:
-            # Schedule the next flush, because this one may leave output unsent: a task's previous
-            # send may still be in flight, or more output may arrive. `_output_of` starts the timer
-            # only when nothing was pending.
+            # Schedule another flush, in case this one leaves output unsent. That happens if a
+            # task's previous send is still in flight, or if more output arrives. `_output_of` would
+            # not schedule that flush, because it starts the timer only when no output is pending.
             self._start_timer()
         for claim_key in list(self._pending):
             if claim_key not in self._sending:

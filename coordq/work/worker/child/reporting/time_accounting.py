@@ -13,7 +13,7 @@ from coordq.base import clock
 from coordq.work.worker.shared_claim_table import BUCKETS, CounterField, Histogram, SharedClaimTable
 
 RUNS_MAX: Final = 1000
-"""Once this many run durations await the next histogram update, only a sample is counted."""
+"""If at least this many run durations are pending, only a sample is added to the histogram."""
 
 
 class TimeAccounting:

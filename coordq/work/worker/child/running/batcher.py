@@ -190,8 +190,8 @@ class TaskBatcher:
         except (asyncio.CancelledError, GeneratorExit, RuntimeError) as error:
             if not run.is_current:
                 raise
-            # The handler has cancelled or closed its own asyncio task. The batch's tasks still need
-            # outcomes.
+            # The handler has cancelled or closed its own asyncio task. Give every task in the batch
+            # this error, since each still needs an outcome.
             results = [BatchItemResult(error=error)] * len(items)
         finally:
             del self.runs[run.claim.key]

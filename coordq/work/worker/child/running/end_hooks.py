@@ -28,7 +28,7 @@ from coordq.work.tasks.secret_arguments import names_in_headers
 
 TIMEOUT_S: Final = 300
 ATTEMPTS_MAX: Final = 1200
-"""The attempts of an `on_end` hook. With `BACKOFF`, it is retried for about three days."""
+"""The maximum attempts for an `on_end` hook. With `BACKOFF`, they span about three days."""
 BACKOFF: Final = Backoff(max=300)
 
 
@@ -81,7 +81,10 @@ async def _read_task(ctx: Context, task_id: str) -> Task:
 
 
 async def _call_all(ctx: Context, hooks: Sequence[Hook], task: Task) -> None:
-    """Calls every hook, even if an earlier hook raises. The recursion chains their errors."""
+    """Calls every hook, even if an earlier hook raises.
+
+    The remaining hooks run inside the `except` block, so that Python chains all their errors.
+    """
     if not hooks:
         return
     hook, *others = hooks

@@ -59,7 +59,7 @@ _log: Final = logging.getLogger("coordq.worker")
 
 
 class Execution:
-    """One run of a task, in the asyncio task that created this object."""
+    """One run of a task. The handler runs in the asyncio task that created this object."""
 
     __slots__ = (
         "_cancellations",
@@ -100,7 +100,10 @@ class Execution:
         self.reason: str | None = None
         """Why the run was told to stop, or None. See `stop_reasons.py`."""
         self.phase = "exception"
-        """The failure reason to store if an exception is raised now, such as "dependency"."""
+        """The failure reason to store if the current phase of the run raises an exception.
+
+        For example, it is "dependency" while the handler's dependencies are being set up.
+        """
         self.ended = False
         """Whether the handler has ended, after which the run cannot be stopped."""
         self.task: asyncio.Task[Any] = task
@@ -119,15 +122,18 @@ class Execution:
 
     @property
     def is_current(self) -> bool:
-        """Whether the caller is in this run's asyncio task. False in the garbage collector."""
+        """Whether the calling code is running in this run's asyncio task.
+
+        This is False when the garbage collector closes the coroutine of an abandoned run.
+        """
         return running_task() is self.task
 
     @property
     def ignores_cancellation(self) -> bool:
         """Whether the handler keeps catching CancelledError, as a bare `except` in a loop does."""
-        # Always return False for listeners. A stuck run makes the child exit, which does not use up
-        # one of the message's attempts. The same message could therefore end one child after
-        # another.
+        # Never report a listener as stuck. Doing so would make the child process exit, without
+        # using up any of the message's attempts. The message would then be redelivered, and could
+        # bring down one child after another.
         return self._cancellations >= STUCK_CANCELLATIONS and not self.handler.handles_messages
 
     @property
@@ -188,7 +194,7 @@ class Execution:
         self._queued_at = clock.monotonic()
 
     def resume_timeout(self) -> None:
-        """Resumes the timeout. Called from the thread that the run was waiting for."""
+        """Resumes the timeout once the run has been given a thread. Called from that thread."""
         self.extend_timeout(self._current_wait_s())
         self._queued_at = None
 
@@ -227,7 +233,10 @@ class Execution:
         self._timer = loop.call_later(waited_s - added_s, self._on_timeout, waited_s)
 
     def mark_ended(self) -> None:
-        """Records that the handler has ended. Prevents later stops, unless a stop is under way."""
+        """Records that the handler has ended, so that later stop requests are ignored.
+
+        A run that is already being stopped is not marked as ended.
+        """
         self.ended = self.reason is None
 
     def make_final(self) -> None:
@@ -280,16 +289,16 @@ class Execution:
         if self.ended:
             return False
         if reason == SUSPENDED and self.is_current:
-            # No cancellation is needed, because the `Suspended` exception will end the handler.
+            # Do not cancel the handler. The `Suspended` exception will end it anyway.
             return False
         is_first_stop = self.reason is None
         ends_clean_up = reason in RELEASE_REASONS and self.clean_up_left_s() > 0
         if is_first_stop or ends_clean_up or reason == LOST:
             self.reason = reason
         self._tell_handler(reason, is_first_stop=is_first_stop)
-        # Cancel the asyncio task on the first stop, or to interrupt the handler's clean-up. Never
-        # cancel a sync handler's task twice: after the first cancellation it waits for the
-        # handler's thread to return, and a second cancellation would abort that wait.
+        # Cancel the asyncio task on the first stop, or to interrupt the handler's clean-up. For a
+        # sync handler, never cancel it twice. After the first cancellation, the asyncio task waits
+        # for the handler's thread to return, and a second cancellation would abort that wait.
         is_in_thread = not self.handler.is_async and self.handler.isolation == "none"
         if is_first_stop or (ends_clean_up and not (is_in_thread and self._cancellations)):
             self._cancel()
@@ -329,7 +338,7 @@ class Execution:
 
     @property
     def is_trying_held_task(self) -> bool:
-        """Whether the task is held, and its handler has yet to read some of the journal."""
+        """Whether this run is replaying a held task, and has not reached the end of its journal."""
         if self.handler.handles_messages or self.has_read_journal:
             return False
         return self.claim.is_held and (self.ctx is None or run_control.has_unread(self.ctx))
@@ -413,9 +422,10 @@ class Execution:
 
     @contextmanager
     def no_repeated_cancellation(self) -> Iterator[None]:
-        """Stops cancelling a stopped run again and again, until the `with` block ends.
+        """Pauses the repeated cancellation of a stopped run during the `with` block.
 
-        Use this while the run waits for its thread or process.
+        A stopped run is normally cancelled again every `grace_s` seconds. Use this while the run
+        waits for its thread or process, so that the wait is not interrupted.
         """
         was_stopped = self.reason is not None
         if was_stopped:
@@ -442,7 +452,8 @@ class Execution:
         """
         self.ended = True
         self._stop_timer()
-        # asyncio counts cancellation requests. After removing ours, only external requests remain.
+        # Withdraw the cancellation requests that the worker made. asyncio counts these requests, so
+        # any that remain afterwards came from other code.
         for _ in range(self._cancellations):
             self.task.uncancel()
         self._cancellations = 0

@@ -151,8 +151,8 @@ class Executor:
         isolation: The settings for the processes of isolated handlers.
         engine: Returns the engine for checkpoints, waits and new tasks, when one is needed.
         slots: How many claims run at a time. No batch waits for more tasks than that.
-        grace_s: The time after which a handler that was told to stop is cancelled again. Hooks and
-            the closing of dependencies may take as long.
+        grace_s: The time after which a handler that was told to stop is cancelled again. This is
+            also the time limit for hooks and for closing dependencies.
         chance: Returns random numbers from 0 to 1, for jitter.
     """
 
@@ -226,7 +226,7 @@ class Executor:
             return run.ctx or self._late_context(run)
 
     def _late_context(self, run: Execution) -> Context:
-        """Creates the context of a handler that has begun without one."""
+        """Creates a context on demand for a running handler that was started without a context."""
         ctx = self._context(run)
         if not run.handler.is_async:
             run_control.set_main_thread(ctx, self.threads.of_handler(run))
@@ -263,8 +263,8 @@ class Executor:
                 "%s (%s) waits until Redis has room. Run `coordq doctor`", claim.id, claim.name
             )
         now = clock.monotonic()
-        # Several of the run's calls may be waiting for Redis at once. Count only the part of this
-        # wait that goes beyond the earlier waits.
+        # Several of the run's calls may be waiting for Redis at once. To avoid counting the same
+        # time twice, count only the part of this wait that does not overlap the earlier waits.
         new_s = now + seconds - max(now, run.waits_for_memory_until)
         run.waits_for_memory_until = now + seconds
         self.extend_timeout(claim, new_s)
@@ -384,7 +384,9 @@ class Executor:
                     outcome = await self._stopped(run, error)
                 else:
                     outcome = await self._raised(run, error)
-                if self.on_failure is None:  # Keep the traceback if a test will re-raise the error.
+                # Drop the tracebacks to free memory, unless a test has set `on_failure` and may
+                # re-raise the error.
+                if self.on_failure is None:
                     drop_tracebacks(error)
             # Keep the claim until the run's threads have returned. Threads cannot be killed, so
             # releasing the claim earlier could start the next attempt while they still run.
@@ -401,7 +403,7 @@ class Executor:
             if working_directory.after_boot:
                 working_directory.check(is_idle=not self._running and not self._pool.abandoned)
             # Reset the context variables, so that a listener can reuse this asyncio task for its
-            # next message. A task whose context has changed is not reused.
+            # next message. An asyncio task is reused only if its context variables are unchanged.
             try:
                 current_claims.reset(token)
                 memory_wait_observer.reset(observer_token)
@@ -441,7 +443,8 @@ class Executor:
             await self._context_backend.spending.end_run(run.claim)
         if outcome is not None:
             outcome.units = ctx.spent
-            # For an isolated handler, keep the `last_write` that its process reported.
+            # Record the number of the run's last write to Redis. An isolated handler writes from
+            # its own process, so keep the number that it reported.
             outcome.last_write = run_control.last_write(ctx) or outcome.last_write
             if outcome.has_clean_up is None and run_control.has_steps_left(ctx):
                 outcome.has_clean_up = True
@@ -498,8 +501,9 @@ class Executor:
                     value = await handler.call(ctx, **arguments)
                 await run_control.check_all_awaited(ctx)
             elif handler.is_async:
-                # Use `LoopWatch` even though the handler has no `ctx` parameter, because the
-                # handler can still get a context from `current_context`.
+                # Track the asyncio tasks and timeouts that the handler starts, as for a handler
+                # with a `ctx` parameter. This handler can still get a context from
+                # `current_context`.
                 with LoopWatch():
                     value = await handler.call(**arguments)
                 if run.ctx is not None:
@@ -646,8 +650,8 @@ class Executor:
         isolation = replace(self._isolation, targets=targets)
         isolated = IsolatedRun(run, isolation, self.reporter, self.draining)
         outcome = await isolated.execute(remaining_s=ctx.remaining(), result_max=self._result_max)
-        # If the run was stopped, the isolated process has already handled that. Clear the
-        # cancellation of the asyncio task in this process.
+        # Stopping a run cancels the current asyncio task. The stop has already been passed on to
+        # the isolated process, so clear that cancellation.
         if run.reason is not None:
             run.undo_cancellation(None)
         if outcome is not None and outcome.units is not None:
@@ -779,7 +783,8 @@ class Executor:
         match run.reason:
             case stop_reasons.LOST:
                 return None
-            # The task is not at fault in these two cases, so they use up no attempt.
+            # A shutdown or data loss in Redis is not the task's fault, so neither uses up an
+            # attempt.
             case stop_reasons.SHUTDOWN:
                 return outcomes.interrupted(run.claim, because=self.shutdown_cause)
             case stop_reasons.WRITES_LOST:
@@ -824,9 +829,11 @@ class Executor:
         if cancellation is None:  # The run was stopped before its context was created.
             return await backend.has_steps(run.claim) if run.claim.has_journal else None
         if cancellation.is_overdue:
-            # The time for clean-up steps has run out. In the run that was first stopped, return
-            # False, so that the task gets no extra clean-up run. In a clean-up run, return True, so
-            # that the stored error says that the clean-up is incomplete.
+            # The time allowed for clean-up steps has run out. There are two cases:
+            # - This is the run that was interrupted. Return False, so that the task does not get
+            #   more time through a separate clean-up run.
+            # - This is already a clean-up run. Return True, so that the stored error reports the
+            #   clean-up as incomplete.
             return not run.is_newly_stopped
         if cancellation.has_steps_left():
             return True
@@ -853,8 +860,8 @@ class Executor:
         assert run.ctx is not None
         run.mark_ended()
         if isinstance(wait, JournalMismatch):
-            # Warn only when the task first becomes held. Every worker then tries to replay the
-            # task, and would repeat the warning.
+            # Log a warning only when the task first becomes held. Every worker later tries to
+            # replay a held task, so log those mismatches as INFO to avoid repeating the warning.
             level = logging.INFO if run.claim.is_held else logging.WARNING
             message = printable(str(wait.error))
             _log.log(level, "%s is held: %s", run, message, extra=claim_fields(run.claim))

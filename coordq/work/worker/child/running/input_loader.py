@@ -83,7 +83,7 @@ class InputLoader:
         self._tasks = BackgroundTasks()
 
     async def load(self, claim: Claim) -> Claim:
-        """Returns the claim with its inputs among the arguments, and with its saved state.
+        """Returns the claim with other tasks' results and its own saved state filled in.
 
         Raises:
             InvalidArguments: If an input is missing or invalid.
@@ -146,7 +146,7 @@ class InputLoader:
         return states
 
     async def _resolve_inputs(self, batch: list[_PendingClaim]) -> None:
-        """Reads the parent records for all claims together, until all inputs are resolved."""
+        """Resolves arguments that refer to the results of other tasks, batching the reads."""
         for pending in batch:
             pending.advance()
         while unresolved := [pending for pending in batch if not pending.completed.done()]:

@@ -71,8 +71,8 @@ class MiddlewareChain:
             raise
 
         async def inside() -> Any:
-            # Clear the run's `ended` flag, because a `wrap_run` hook may call the handler more than
-            # once.
+            # Make the run stoppable again. A `wrap_run` hook may call the handler more than once,
+            # and an earlier call will have marked the run as ended.
             run.reopen()
             return await self._with_dependencies(run, ctx, arguments)
 

@@ -100,7 +100,7 @@ def attempts_of(claim: Claim, handler: Handler) -> int:
 def snoozed(claim: Claim, seconds: float, *, because: str) -> TaskOutcome:
     """Returns an outcome that postpones the task without using up an attempt.
 
-    `coordq why` shows the reason in `because`.
+    `because` is the reason, which users see in `coordq why`.
     """
     reason = because[:REASON_MAX].encode(errors="replace")
     return TaskOutcome("snooze", claim.id, claim.fence, reason, _ms(seconds))
@@ -123,10 +123,12 @@ def held(claim: Claim, mismatch: JournalMismatch) -> TaskOutcome:
 
 
 def still_held(claim: Claim, *, may_pass: bool = False) -> TaskOutcome:
-    """Returns the outcome of a held task that this worker could not replay. Keeps its error.
+    """Returns an outcome that keeps a task held, because this worker could not replay it either.
+
+    The task's stored error stays unchanged.
 
     Args:
-        may_pass: Whether the cause is an error that may be temporary.
+        may_pass: Whether the cause may be temporary. If so, the task is tried again after a delay.
     """
     return TaskOutcome("hold", claim.id, claim.fence, delay_ms=HELD_RETRY_MS if may_pass else 0)
 

@@ -174,11 +174,14 @@ class RunCache:
             await run.unwind()
 
     async def maintain(self) -> None:
-        """Periodically renews the reservations that route cached runs' tasks back to this process.
+        """Keeps the tasks of cached runs reserved for this process, until cancelled.
 
-        Also evicts the runs that have waited for `WAIT_MAX_S`. Loops until it is cancelled.
+        Periodically renews the reservations in Redis, and evicts the runs that have waited for
+        `WAIT_MAX_S`.
         """
-        renewals = BackgroundTasks()  # a shard that does not answer must not hold up the others
+        # Renew each shard in its own asyncio task, so that an unresponsive shard does not delay the
+        # others.
+        renewals = BackgroundTasks()
         try:
             while await self._has_runs.wait():
                 await asyncio.sleep(RENEW_S)

@@ -32,10 +32,11 @@ class RunClaims(list[Any]):
     __slots__ = ("__weakref__", "is_detached")
 
     is_detached: bool
-    """True once the run has ended, and in any process that the run has forked.
+    """Whether code that sees these claims may actually be working for another task.
 
-    Code that has inherited the run's context variables, such as a shared pool, may then be working
-    for other tasks.
+    This is True once the run has ended, and in any process that the run has forked. For example, a
+    shared pool keeps the context variables of the run that created it, but later serves other
+    tasks.
     """
 
     def release(self) -> None:
@@ -46,9 +47,8 @@ class RunClaims(list[Any]):
         self.is_detached = True
         for claim in self:
             if len(claim.args) > SMALL_BYTES or claim.has_journal or claim.has_checkpoint:
-                # Drop the data after a short delay, because dropping it requires scanning the
-                # arguments for secrets. This list has usually been freed by then, so the scan is
-                # skipped.
+                # Wait briefly before dropping the data, which needs a scan of the arguments for
+                # secrets. Python has usually freed the whole list by then, and the scan is avoided.
                 loop = asyncio.get_running_loop()
                 loop.call_later(CHECK_AFTER_S, _drop_data, weakref.ref(self), context=Context())
                 return

@@ -246,8 +246,8 @@ class TaskRunner:
         if active.task is None:
             return  # The run has not started yet. `_run` will see `active.reason` when it does.
         if active.waiting:
-            # Cancel the asyncio task directly. The executor cannot do it, because it knows a claim
-            # only while the handler is running.
+            # Cancel the asyncio task directly, because no handler is running. The executor can only
+            # stop running handlers.
             active.task.cancel()
         else:
             self._executor.cancel(active.claim.key, reason)
@@ -293,7 +293,8 @@ class TaskRunner:
                 # task, because the handler is then the cause of the coming crash.
                 if not (self._main_task and self._main_task.cancelling()):
                     self._slots.set_phase(active, ClaimPhase.WAITING)
-            # Keep the lock until Redis has the outcome.
+            # Hold the `SuspectLock` until this task's outcome is committed, so that no other task
+            # suspected of crashes starts before then.
             while active.claim.key in self._slots.active:  # noqa: ASYNC110 - others need no event
                 await asyncio.sleep(POLL_S)
 
@@ -402,7 +403,10 @@ class TaskRunner:
             return replace(postponed, units=outcome.units)
 
     def _finish(self, active: ActiveClaim, outcome: TaskOutcome | None) -> None:  # noqa: C901 - calls would cost time
-        """Counts an outcome and commits it. Without an outcome, the task is released."""
+        """Records an outcome in the statistics, and commits it.
+
+        If `outcome` is None, the task is returned to its queue.
+        """
         # If the run was stopped because its lease was lost, release the task unless it succeeded. A
         # failure may have been caused by the stop, so it must not use up an attempt. A success is
         # sent as usual, and Redis accepts it unless the task was reclaimed.
@@ -460,7 +464,8 @@ def _outcome_of_failure(active: ActiveClaim, error: BaseException) -> TaskOutcom
         return outcomes.failed(claim, error, "executor")
     if active.reason or active.is_cached:
         return None
-    # The worker did not stop the run, so the handler has cancelled or closed its own asyncio task.
+    # The worker did not stop the run, so the handler must have cancelled or closed its own asyncio
+    # task. Fail the task without a retry.
     _log.error("task %s (%s) ended with %r, no retry", claim.id, claim.name, error)
     return outcomes.failed(claim, error, "exception")
 

@@ -22,7 +22,7 @@ from coordq.work.worker.settings import WorkerSettings
 class LoadedApplication:
     """The agents and their cached metadata.
 
-    With `--preload`, the template process computes the metadata once for all children.
+    With `--preload`, the metadata is computed only once, before the children are forked.
     """
 
     def __init__(self, agents: list[Agent], settings: WorkerSettings) -> None:

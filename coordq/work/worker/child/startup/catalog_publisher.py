@@ -47,8 +47,11 @@ class AgentVersion:
     def replaces(self, name: str, declaration: bytes) -> bool:
         """Returns whether this version of the agent supersedes an older catalog entry for a task.
 
-        Returns True if the agent still has the task. Also returns True if the agent has other tasks
-        from the same module, which means that this task was deleted, or if the entry is corrupt.
+        Returns True in three cases:
+
+        - The agent still has the task.
+        - The agent has other tasks from the task's module, so the task must have been deleted.
+        - The entry is corrupt.
 
         An entry from any other module is kept, because it may belong to a worker group that has
         scaled to zero.
@@ -112,8 +115,8 @@ class CatalogPublisher:
     async def renew(self) -> None:
         """Republishes the tasks periodically and removes outdated entries, until cancelled."""
         while True:
-            # Remove outdated entries here, in the background. `publish` also runs at startup, which
-            # an unreachable shard must not delay.
+            # Remove outdated entries in this background loop rather than in `publish`. `publish`
+            # also runs at startup, where an unreachable shard would delay the worker.
             with suppress(CoordqError):
                 await self._remove_from_shards()
             pause_s = RETRY_S if self._has_failed else RENEW_S

@@ -1,4 +1,4 @@
-"""Warns about declarations of tasks that are valid, but do not do what they seem to."""
+"""Warns about task declarations that are valid, but probably do not work as intended."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def warn_of_ineffective_declarations(agents: Sequence[Agent], *, concurrency: in
 
 
 def _has_outer_decorator(handler: Handler) -> bool:
-    """Returns whether the task's name in its module refers to a wrapper around the task."""
+    """Returns whether another decorator above `@agent.task` has wrapped the task."""
     module = sys.modules.get(handler.original.__module__)
     value = getattr(module, "__dict__", {}).get(handler.original.__name__)
     if not inspect.isfunction(value):

@@ -45,7 +45,10 @@ if TYPE_CHECKING:
 
 WATCHED_MAX: Final = 5000
 FOLDERS_MAX: Final = 2000
-"""The maximum numbers of files and folders that `source_files` scans, as a target may be `/`."""
+"""The maximum numbers of files and folders that `source_files` scans.
+
+The limits are needed because a target may be a huge folder, such as `/`.
+"""
 
 DJANGO_TARGET: Final = "django"
 """The target that stands for all agents of a Django project."""
@@ -84,7 +87,7 @@ class _Target:
 
     @property
     def root(self) -> Path | None:
-        """The import root of the application that contains a path target, or None."""
+        """The application's folder for `sys.path`, or None. Used for file and folder targets."""
         folder = self.folder
         # Return None for coordq's bundled agents, so that they are not imported as the package
         # `workers`. The application may have its own package with that name.
@@ -146,7 +149,7 @@ def load(targets: Sequence[str]) -> list[Agent]:
 
 
 def source_files(targets: Sequence[str]) -> list[Path]:
-    """Returns the Python files whose changes are a reason to load the targets again.
+    """Returns the Python files to watch for changes, in order to reload the targets.
 
     They are found on disk without importing anything, so this works for targets that do not load
     (yet), and in a worker's parent process, which never runs the user's code. Targets that do not
@@ -162,13 +165,13 @@ def source_files(targets: Sequence[str]) -> list[Path]:
 
 
 def application_folders(targets: Sequence[str]) -> list[str]:
-    """Returns the import roots of the applications that contain the targets."""
+    """Returns the folders from which the worker's target files and modules are imported."""
     roots = dict.fromkeys(target.root for target in _parse_valid(targets))
     return [str(root) for root in roots if root]
 
 
 def builtin_workers() -> Path:
-    """Returns the folder of the agents that come with coordq: in the wheel, or beside a checkout.
+    """Returns the folder of coordq's bundled agents, in either an installed wheel or a checkout.
 
     Raises CoordqError (script-missing) if there is none, because the installation is incomplete.
     """
@@ -281,7 +284,10 @@ def _agents_in(module: ModuleType) -> list[Agent]:
 
 
 def _source_of(handler: Handler, target: _Target) -> str:
-    """Returns the narrowest target from which an isolated process can load a handler."""
+    """Returns the file or module that an isolated process must import to load a handler.
+
+    This is the handler's own module if that module contains its agent, and otherwise `target`.
+    """
     module = sys.modules.get(handler.original.__module__)
     if module is None or not any(agent is handler.agent for agent in _agents_in(module)):
         return str(target.path) if target.path else target.text
@@ -296,7 +302,7 @@ def _is_in(module: ModuleType, folder: Path | None) -> bool:
 
 
 def _named(target: _Target, module: ModuleType) -> Agent:
-    """Returns the agent that a target names after its colon."""
+    """Returns the agent that a target such as `myapp.tasks:agent` names after the colon."""
     value: object = module
     for part in target.attribute.split("."):
         value = getattr(value, part, None)
@@ -315,7 +321,10 @@ def _modules(target: _Target) -> Iterator[ModuleType]:
 
 
 def _is_auto_loaded(file: Path) -> bool:
-    """Returns whether a folder's file is loaded. Private, test and set-up files are not."""
+    """Returns whether to import this file when the worker's target is a folder.
+
+    Private, test and set-up files are skipped.
+    """
     stem = file.stem
     if stem.startswith(("_", ".", "test_")) or stem.endswith("_test"):
         return False
@@ -418,7 +427,7 @@ def _relative_hint(error: BaseException, folder: Path | None) -> str:
 
 
 def _files_hint(target: _Target) -> str:
-    """Returns a hint that names the files of a target's package or folder that have tasks."""
+    """Returns an error hint that lists the files with tasks in the target package or folder."""
     place = _module_place(target.module) if target.module else target.path
     files = _files_with_tasks(place) if place else []
     if not files:
@@ -589,7 +598,11 @@ def add_to_path(root: Path, files: Sequence[Path]) -> None:
 
 
 def module_name(file: Path, root: Path | None) -> str:
-    """Returns a file's module name, relative to `root` or else inside a private package."""
+    """Returns the module name under which to import a file.
+
+    If possible, this is its dotted path from `root`, such as `myapp.tasks`. Otherwise the file is
+    placed in a generated package, as the module docstring explains.
+    """
     last = () if file.stem == "__init__" else (file.stem,)
     if root is not None:
         parts = (*file.parent.relative_to(root).parts, *last)

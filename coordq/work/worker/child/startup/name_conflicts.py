@@ -72,10 +72,11 @@ class Manifest:
         return json.dumps([self.agents, self.names], separators=(",", ":"))
 
     def has_or_has_moved(self, declared: DeclaredName) -> bool:
-        """Returns whether this manifest's worker has the task `declared`, or has dropped it.
+        """Returns whether this worker has loaded the code that declares, or once declared, a name.
 
-        The task counts as dropped if the worker loads the task's agent and the task's module, but
-        that agent no longer has the task.
+        The worker must have the agent of `declared`. It must also have the same task, or the module
+        that defined the task. The second case covers a deploy that has moved the task out of that
+        agent.
         """
         return declared.agent in self.agents and any(
             own.module == declared.module

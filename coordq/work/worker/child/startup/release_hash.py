@@ -20,9 +20,9 @@ _STANDARD_LIBRARY: Final = sysconfig.get_path("stdlib")
 def hash_of_code(agents: Iterable[Agent]) -> str:
     """Returns a hash of the application's source files, which ignores where they are installed.
 
-    A loaded package is part of the application unless it is an installed library without handlers.
-    Even the package's files that are not imported yet count, because a handler may import them
-    later.
+    Every loaded package counts as part of the application, except installed libraries that define
+    no handlers. All of the application's files are hashed, even those not imported yet, because a
+    handler may import them later.
     """
     handlers = (handler for agent in agents for handler in handlers_and_listeners(agent))
     with_handlers = {module_of(handler).partition(".")[0] for handler in handlers}
