@@ -113,6 +113,9 @@ def advise_consensus(
 ) -> ConsensusAdvice:
     """Recommend a consensus strategy for a number of agents.
 
+    No strategy is needed if there are at most two agents, or if `one_machine`, `fixed_sequence` or
+    `static_group` is set. That does not apply if agents may lie, or if `tolerate` requires voters.
+
     Args:
         faults: "crash" if agents only stop, "byzantine" if they may also lie. Defaults to "crash".
         consistency: "strong" if all agents must see decisions in the same order, "eventual" if it
@@ -123,13 +126,11 @@ def advise_consensus(
         independent: Whether groups of agents may decide their own matters.
         one_machine: Whether all agents run on one machine.
         fixed_sequence: Whether the agents work in an order that is known in advance.
-        static_group: Whether members and roles never change. With this flag, `one_machine`,
-            `fixed_sequence` or at most two agents, no strategy is needed, unless agents may lie or
-            `tolerate` asks for voters.
+        static_group: Whether members and roles never change.
 
     Raises:
-        InvalidInput: No strategy meets the requirements (`unsatisfiable-requirements`). The fact
-            `possible` lists alternatives.
+        InvalidInput: No strategy meets the requirements (`unsatisfiable-requirements`).
+            `error.facts["possible"]` lists alternatives.
         InvalidOption: An argument is not valid.
     """
     flags = (independent, one_machine, fixed_sequence, static_group)

@@ -8,7 +8,8 @@ passes through these `Scope` methods:
 
 `replay` and `store` wait for the outcome's *turn*, so the handler gets its outcomes in the same
 order in every run; see `order/outcome_order.py`. That order counts event loop iterations, so adding
-or removing an `await` here can change it.
+or removing an `await` here can change it. After such an edit, run the tests in
+tests/work/handlers/replay, which include randomly generated handlers.
 
 A *branch* is an asyncio task or thread that the handler has started. A failure is *handled* once
 the handler has continued to another call, and `coordq retry` does not repeat handled failures.
@@ -70,6 +71,7 @@ class DurableCall:
         """The error in whose `except` or `finally` block the call was made."""
         self.caller: object = running_task() or threading.current_thread()
         self.outer = self._find_outer_errors()
+        """The errors being handled by the code that started the calling asyncio task or thread."""
         self.previous = scope.note_caller(self)
         """The name of the previous call made by the same asyncio task.
 
@@ -84,6 +86,7 @@ class DurableCall:
         self.is_after_stop = False
         """Whether this call is a clean-up step of a task that has been told to stop."""
         self.after = ""
+        """The scope's `last_received` when this call started, or "" if it has had no branches."""
         self._received_before = scope.last_received
         self.turn: OutcomeTurn | None = None
         self.stored: Entry | None = None
@@ -169,6 +172,7 @@ class Scope:
         self._has_had_branches = False
         self._last_calls: WeakKeyDictionary[asyncio.Task[Any], str] = WeakKeyDictionary()
         self.last_received = ""
+        """The name of the call whose outcome was most recently delivered in this scope."""
         self._unhandled: dict[str, str] = {}
         """Maps the name of each failed or cancelled call to its status.
 
@@ -267,6 +271,8 @@ class Scope:
             # - One of them may be about to cancel this call, because the call has lost a race.
             await self.order.settle()
         call.after = self.last_received if self._has_had_branches else ""
+        # Copy the failures now. Another call may fail while `check` is awaited, and starting this
+        # call would not show that the handler has caught that later error.
         failures = dict(self._unhandled)
         if not self.is_closed:
             self.run.check_may_start(call)

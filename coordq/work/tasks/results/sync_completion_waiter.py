@@ -43,7 +43,11 @@ class _ReplyList:
         self.inboxes: dict[str, list[_Inbox]] = {}
         """The inboxes of the waiting callers, keyed by task or flow ID."""
         self.receivers: dict[int, dict[_Inbox, None]] = {}
-        """The waiting callers' inboxes for each shard, in order. The first caller reads for all."""
+        """For each shard, the inboxes of the waiting callers, oldest first.
+
+        Only the first caller reads the reply list in Redis. It passes each notification on to the
+        right inbox.
+        """
 
 
 class CompletionWaiter(Generic[T]):

@@ -435,8 +435,10 @@ class Suspension:
         """Returns whether a background asyncio task can be ignored when suspending the run.
 
         Returns True if the asyncio task was already running during an earlier wait, and has made no
-        step, spawn or wait. This is typical of heartbeats and of libraries' socket readers. The
-        journal records their function names, so they delay only the handler's first wait.
+        step, spawn or wait. This is typical of heartbeats and of libraries' socket readers.
+
+        An unknown asyncio task delays the suspension. The name of its function is then stored in
+        the journal, so that later waits can ignore that task.
         """
         run = self._run
         is_known = work.function in run.journal.background_work
