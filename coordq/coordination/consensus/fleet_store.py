@@ -54,7 +54,7 @@ from coordq.fleet.topology.calls import get_topology
 T = TypeVar("T")
 TIMEOUT_S: Final = 5.0
 TRIES: Final = 50
-"""How often to try a change that collides with other changes, before raising Conflict."""
+"""How many times to try a change that collides with other changes, before raising Conflict."""
 
 StoreWork = Callable[[ConsensusStoreProtocol], Coroutine[Any, Any, Any]]
 Edit = Callable[[StoredSettings], Awaitable[StoredSettings]]

@@ -22,7 +22,8 @@ def memory_totals(root: str) -> str:
     """The HASH that holds the totals of the agents' memory.
 
     `bytes` is the size of the hot and warm entries, and `size` covers all tiers. `dropped` counts
-    the entries that were deleted to free space. `embedder` names the embedder that clients use.
+    the cold entries that were deleted because there is no cold store. `embedder` names the embedder
+    that clients use.
     """
     return f"{root}memory:totals"
 

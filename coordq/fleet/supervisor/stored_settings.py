@@ -81,7 +81,7 @@ class StoredSettings:
 
 
 def copy_settings(store_id: str, version: int, settings: StoredSettings) -> Call[bool]:
-    """Builds the call that copies the settings from the consensus store to Redis.
+    """Builds the call that starts copying the settings from the consensus store to Redis.
 
     The call returns False if Redis already has newer settings. It may raise WrongConsensusStore.
     """

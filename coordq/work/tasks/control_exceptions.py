@@ -164,7 +164,7 @@ class Suspended(BaseException):
         self.cancellation: Entry | None = None
         """The journal entry that records the handler's cancellation of this wait, if any.
 
-        A handler can cancel a wait while it is kept in memory by the run cache.
+        It is set if the handler cancels the wait while its run is in the run cache.
         """
         self.name = name
         """The name of the signal or limit being waited for."""

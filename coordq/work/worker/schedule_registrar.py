@@ -157,7 +157,7 @@ class ScheduleRegistrar:
                 await backoff.pause("updating the schedules", error)
 
     async def flush(self) -> None:
-        """Stores the schedules in Redis at exit, if the periodic check has not done so yet.
+        """Syncs the schedules with Redis at exit, if the periodic check has not done so yet.
 
         Waits up to a second.
         """

@@ -28,7 +28,7 @@ TURN_MS: Final = 3000
 ASKS_PER_S: Final = 4
 """How many times per second all workers together should try to take over firing schedules.
 
-Each worker pauses for `workers / ASKS_PER_S` seconds between tries, within the bounds `PAUSE_MIN_S`
+Each worker pauses for about `workers / ASKS_PER_S` seconds between tries, limited by `PAUSE_MIN_S`
 and `PAUSE_MAX_S`.
 """
 PAUSE_MIN_S: Final = 2.0

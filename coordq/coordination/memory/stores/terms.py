@@ -33,9 +33,9 @@ _VARIANTS: Final = str.maketrans(
     | {"\u06a9": "\u0643", "\u0671": "\u0627"}  # Variants of the Arabic letters kaf and alef.
     | {chr(zero + digit): str(digit) for zero in (0x660, 0x6F0) for digit in range(10)}
 )
-"""Maps letters to the plain forms that people often type instead, such as "ø" to "o".
+"""Maps characters to the plain forms that people often type instead, such as "ø" to "o".
 
-It covers the Latin, Arabic and Persian letters that Unicode normalization (NFKD) leaves unchanged.
+It covers Latin, Arabic and Persian characters that Unicode normalization (NFKD) leaves unchanged.
 """
 _ARTICLE: Final = re.compile(
     r"(?<!\S)(?:(?:[\u0648\u0628\u0643\u0641]?\u0627\u0644|\u0644\u0644)(?=\S\S))+"
@@ -45,7 +45,7 @@ _ARTICLE: Final = re.compile(
 The list is from Larkey, Ballesteros and Connell (2007).
 """
 _NAME: Final = re.compile(r"\b(?:[A-Z]{2,}|[Mm]ay|(?<=[\w,] )(?!I\b)[A-Z][a-z]*)\b")
-"""Matches capitalized names that could be mistaken for stop words.
+"""Matches names that could be mistaken for stop words.
 
 Examples are "US", "May", and the "Will" in "ask Will".
 """

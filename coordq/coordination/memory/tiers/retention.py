@@ -42,7 +42,7 @@ def half_life_ms(entry: MemoryEntry) -> float:
     """Returns how long it takes for an unused entry's `strength` to halve.
 
     The half-life is one week, plus a week for each doubling of how often the entry was added or
-    used. For example, it is two weeks after two uses, and three weeks after four.
+    used. For an entry added once, it is two weeks after one use, and three weeks after three.
     """
     return HALF_LIFE_MS * (1 + math.log2(max(1, entry.count + entry.uses)))
 

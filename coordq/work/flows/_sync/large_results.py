@@ -35,9 +35,8 @@ def store_result(engine: Engine, claim: Claim, outcome: TaskOutcome) -> TaskOutc
     if len(body) > PAYLOAD_MAX and claim.spec.flow:
         flow = get_flow_view(engine, claim.spec.flow, nodes=True)
         read = {edge.parent: edge.condition for edge in flow.edges if edge.condition}
-        # Apply each node's condition to its fallback too, because the fallback's result replaces
-        # the result of a failed node. A fallback is listed after its node, so one pass also covers
-        # fallbacks of fallbacks.
+        # If a node fails, the conditions that read its result read its fallback's result instead.
+        # A fallback is listed after its node, so one pass also covers fallbacks of fallbacks.
         for node in flow.nodes:
             if node.fallback and node.id in read:
                 read[node.fallback] = read[node.id]

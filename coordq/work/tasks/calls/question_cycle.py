@@ -52,7 +52,8 @@ def turn_resource(session_id: str, participant: str) -> str:
 def order_resource(channel: str) -> str:
     """Returns the resource name for an ordered consumer group, for deadlock detection.
 
-    Such a group handles one message at a time, so a waiting listener blocks the whole group.
+    Such a group handles each channel's messages one at a time, so a waiting listener holds up the
+    channel's later messages.
     """
     return f"={channel}"
 

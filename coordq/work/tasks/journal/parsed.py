@@ -64,7 +64,7 @@ class ParsedJournal:
         self.retries: dict[str, dict[int, Entry]] = {}
         """Each step's failed attempts that led to a retry, keyed by attempt number."""
         self.handled: set[str] = set()
-        """The steps, spawns and waits that failed, but whose error the handler caught."""
+        """The steps, spawns and waits that failed, and after which the handler continued."""
         self.received: dict[str, int] = {}
         """Maps each step ID to the number of the last journal entry that the step's code has seen.
 

@@ -42,7 +42,8 @@ if TYPE_CHECKING:
 LONG_WAIT_S: Final = 2.0
 """After a step has waited this long for a limit, its task frees its slot.
 
-The task frees the slot at once if the wait is expected to take this long.
+The task frees the slot at once if the wait is expected to take this long. In both cases, it keeps
+the slot while other steps are running.
 """
 PARK_PER_STEP_S: Final = 0.1
 """The minimum wait for a limit, per waiting step, that makes it worth suspending a task.

@@ -26,7 +26,7 @@ ANY_ROUTE: Final = "*"
 """The route name in the wake-up key that can wake any idle consumer of a queue.
 
 Consumers block on one key for each route that they serve, and on this key. Redis uses it when any
-consumer will do, for example to announce a new due time.
+consumer will do, for example to announce a new due time or a new route.
 """
 # The maximum numbers of queues, routes and (queue, route) pairs in one claim call. A child that
 # exceeds them uses `queue_window.py`.
