@@ -288,7 +288,7 @@ def plant(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, old: str, new: str) -
     ("old", "new", "problem"),
     [
         ('"lines": metrics.lines', '"lines": metrics.lines + 1', "wrong number of lines"),
-        ('ctx.publish("audit.findings"', 'ctx.publish("elsewhere"', "in vain for backpressure"),
+        ('ctx.publish("audit.findings"', 'ctx.publish("elsewhere"', "waiting for backpressure"),
     ],
     ids=["wrong", "missing"],
 )
