@@ -704,14 +704,14 @@ def explain_suspended(task: Task, fields: Mapping[str, bytes], *, now_ms: int) -
         fields: The fields of the Redis hash `checkpoint:<id>`.
     """
     wait = read_wait(task, fields)
-    duration = f"for {format_duration(max(0, now_ms - task.since_ms))}"
+    duration = format_duration(max(0, now_ms - task.since_ms))
     until_ms = int(fields.get("until", b"0") or 0)
     timeout = ""
     if until_ms:
         left_ms = max(0, until_ms - now_ms)
-        timeout = f", and waits for another {format_duration(left_ms)} at most"
+        timeout = f" The wait ends within {format_duration(left_ms)}."
     cause = _describe_wait(task, wait)
-    sentence = f"It is suspended and holds no slot; it has waited {duration} {cause}{timeout}."
+    sentence = f"It is suspended and holds no slot. It has waited {duration} {cause}.{timeout}"
     if work := wait.get("interrupted"):
         sentence += (
             f" Its work outside steps ({one_line(str(work))}) continues for ten seconds at most."

@@ -222,7 +222,7 @@ def test_a_waiting_task_names_its_first_parents(known: int, left: int, text: str
         (
             {"kind": "tasks", "ids": ["A", "B"]},
             b"3000",
-            "tasks A, B, and waits for another 2s at most",
+            "tasks A, B. The wait ends within 2s",
         ),
         ({"kind": "approval", "request": "R"}, b"0", "an approval: `coordq approve T`"),
         (
@@ -246,7 +246,7 @@ def test_a_suspended_task_says_what_it_waits_for(wait: Facts, until: bytes, text
     fields = {"wait": json.dumps(wait).encode(), "until": until}
     assert (
         sentences.explain_suspended(TASK, fields, now_ms=1000)
-        == f"It is suspended and holds no slot; it has waited for 1s for {text}."
+        == f"It is suspended and holds no slot. It has waited 1s for {text}."
     )
 
 
