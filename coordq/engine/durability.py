@@ -1,9 +1,14 @@
 """Delays a call's result until the replicas have all data that the call wrote or read.
 
-With `durability=replicas`, two commands are pipelined after each request. The first is the script
-`durability/prepare_wait`, which says how many replicas are required. The second is Redis's WAIT.
-Together they form a *round*, which is repeated until enough replicas have confirmed. Reads wait
-too, since they could return data that a failover would lose.
+With `durability=replicas`, three commands are pipelined after each request:
+
+1. The script `durability/prepare_wait` says which replicas are required.
+2. WAIT blocks until that many replicas have confirmed.
+3. INFO shows which replicas have confirmed. WAIT only counts them, so it might have counted a
+   replica that has just joined in place of one that was promoted.
+
+Together they form a *round*, which is repeated until all required replicas have confirmed. Reads
+wait too, since they could return data that a failover would lose.
 
 The setting is stored in Redis. While durability is off, each process rereads the setting every
 `SETTING_VALID_S`. That read is pipelined with an ordinary request, so it costs no extra round trip.
@@ -16,7 +21,8 @@ from __future__ import annotations
 
 import logging
 import math
-from collections import defaultdict
+import re
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -64,6 +70,9 @@ lua/durability/prepare_wait.lua keeps a similar timer in Redis instead.
 """
 
 _PREPARE_WAIT: Final = "durability/prepare_wait"
+_INFO: Final = pack(("INFO", "replication"))
+_REPLICA_LINE: Final = rb"\nslave\d+:(\S*?)state=online,offset=(\d+)"
+"""Matches the address and offset in "slave0:ip=10.0.0.2,port=6379,state=online,offset=42"."""
 NEVER_WAIT: Final = frozenset(
     {
         # Heartbeats and leases do not wait, so that a stalled replica cannot make a healthy process
@@ -264,6 +273,14 @@ class Durability:
         return self.is_on and not may_wait(operation)
 
 
+def _count_confirmed(required: list[bytes], info: bytes, offset: int) -> int:
+    """Returns how many of the required replicas have reached `offset`, according to INFO."""
+    replicas = re.findall(_REPLICA_LINE, info)
+    # These are not sets, because replicas behind a proxy may share an address.
+    up_to_date = Counter(address for address, reached in replicas if int(reached) >= offset)
+    return (Counter(required) & up_to_date).total()
+
+
 class Confirmation:
     """Tracks one request's wait for the replicas.
 
@@ -306,8 +323,8 @@ class Confirmation:
         call = Call(_PREPARE_WAIT, self._shard, (self._offset,), list)
         script = encoder.pack_eval(call) if self._is_script_missing else encoder.pack(call)
         if not self._replicas.may_write:
-            return [script]
-        return [script, pack(("WAIT", self._replicas.required, WAIT_MS))]
+            return [script, _INFO]
+        return [script, pack(("WAIT", self._replicas.required, WAIT_MS)), _INFO]
 
     def is_complete(self, replies: list[Any]) -> bool:
         """Returns whether the wait for replicas is over, given the replies to `next_round`.
@@ -318,7 +335,7 @@ class Confirmation:
         """
         durability = self._durability
         self._answered_at = min(self._answered_at, monotonic())
-        reply, *wait_replies = replies
+        reply, *later_replies = replies
         if isinstance(reply, Exception):
             error = translate(reply, _PREPARE_WAIT, durability.address)
             if not isinstance(error, NoScriptError):
@@ -334,15 +351,20 @@ class Confirmation:
             return not durability.is_on
         if reply == b"unsupported":
             raise unsupported(durability.address, "the list of replicas in INFO")
-        return self._have_enough_confirmed(reply, wait_replies)
+        return self._have_enough_confirmed(reply, later_replies)
 
-    def _have_enough_confirmed(self, reply: list[Any], wait_replies: list[Any]) -> bool:
-        required, confirmed, self._offset, replication_id, has_written = reply
-        if self._replication_id not in {b"", replication_id}:
-            raise ConnectionError("the server's data was replaced while the call waited")
-        self._replication_id = replication_id
+    def _have_enough_confirmed(self, reply: list[Any], later_replies: list[Any]) -> bool:
+        addresses, self._offset, replication_id, has_written = reply
+        *wait_replies, info = later_replies
         if has_written and wait_replies:
-            confirmed = max(confirmed, self._read_wait(wait_replies[0]))
+            self._check_wait(wait_replies[0])
+        if isinstance(info, Exception):
+            raise info
+        self._replication_id = self._replication_id or replication_id
+        if b"master_replid:" + self._replication_id not in info:
+            raise ConnectionError("the server's data was replaced while the call waited")
+        required = max(len(addresses), 1)
+        confirmed = _count_confirmed(addresses, info, int(self._offset))
         if not has_written and monotonic() - self._answered_at > READER_GRACE_S:
             required = 1
         replicas = self._replicas
@@ -354,7 +376,7 @@ class Confirmation:
         self.pause_s = 0.0 if has_written else READER_PAUSE_S
         replicas.required = required
         replicas.may_write = bool(has_written)
-        is_enough: bool = confirmed >= required
+        is_enough = confirmed >= required
         replicas.healthy_until = monotonic() + HEALTH_VALID_S if is_enough else -math.inf
         if is_enough:
             self._end_stall("the replicas confirm them again")
@@ -366,9 +388,9 @@ class Confirmation:
             self._replicas.is_stall_logged = False
             _log.info("Calls have resumed: %s", reason)
 
-    def _read_wait(self, reply: int | Exception) -> int:
+    def _check_wait(self, reply: int | Exception) -> None:
         if isinstance(reply, int):
-            return reply
+            return
         if "replica instances" in str(reply):
             raise ConnectionError("the server is a replica now")
         with ignore_refused_command():

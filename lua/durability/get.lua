@@ -17,4 +17,4 @@ local is_hidden = not info
   or (info_value(info, 'connected_slaves:') ~= '0' and not info_value(info, 'slave0:'))
 if is_hidden then return { setting or '', false } end
 local is_same_server = replication_id == info_value(info, 'master_replid:')
-return { setting or '', count_replicas(info, is_same_server and tonumber(expected_offset) or 0) }
+return { setting or '', #replicas_at(info, is_same_server and tonumber(expected_offset) or 0) }

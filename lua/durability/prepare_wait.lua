@@ -1,5 +1,5 @@
 --[[
-durability/prepare_wait: prepares a Redis WAIT, and returns how many replicas it must wait for.
+durability/prepare_wait: prepares a Redis WAIT, and returns the replicas that it must wait for.
 
 With durability turned on, clients run this script after a call, and then WAIT until the call's data
 has been replicated.
@@ -8,9 +8,8 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  offset    "" the first time. To keep waiting for the same call, pass the returned `offset`.
 
-Returns  {required, confirmed, offset, replication_id, has_written}
-         required        how many replicas must confirm the data, at least 1
-         confirmed       how many replicas are already known to have reached `offset`
+Returns  {required, offset, replication_id, has_written}
+         required        the addresses of the replicas that must confirm the data
          offset          the replication offset that the replicas must reach
          replication_id  the primary's replication ID
          has_written     1 normally, or 0 if the caller may not write, which makes WAIT useless
@@ -24,13 +23,13 @@ the following WAIT then covers all the data that the call saw.
 All replicas that keep up must confirm. A majority would not do: in a planned failover, the replicas
 that are not promoted keep confirming the old primary's writes. A replica that drops out may have
 just been promoted, so it is required for another GRACE_MS. By then the others follow the new
-primary.
+primary. Replicas are tracked by address, so that one that joins meanwhile cannot take its place.
 
 Fields of HASH meta:
   durability       replicas | off. If Redis has lost it, this script stores it again
-  required         how many replicas must confirm
   replication_id   the ID of the server to which the fields below refer
-  missing_since    the time in ms since which too few replicas have kept up; 0 if enough do
+  required         "<address>@<time>" for each replica that must confirm, separated by spaces. The
+                   time in ms says since when the replica is missing, and is 0 if it keeps up
   stalled_at       when a replica was last missing; see tasks/reclaim_expired
   sampled_at       when the fields below were stored, which happens once a second
   sampled_offset   the primary's offset at sampled_at
@@ -50,7 +49,6 @@ local stored = redis.call(
   'durability',
   'replication_id',
   'required',
-  'missing_since',
   'sampled_at',
   'expected_offset'
 )
@@ -71,15 +69,21 @@ local function own_number(text)
   return is_same_server and tonumber(text) or 0
 end
 
-local required = math.max(own_number(stored[3]), 1)
-local missing_since = own_number(stored[4])
-local since_sample_ms = math.abs(now - own_number(stored[5])) -- the clock may have been set back
-local keeping_up = count_replicas(info, own_number(stored[6]))
+local since_sample_ms = math.abs(now - own_number(stored[4])) -- the clock may have been set back
+local keeping_up = replicas_at(info, own_number(stored[5]))
+local required = {}
+local required_entries = {}
+local has_just_lost_replica = false
 local changes = {}
 
 local function change(field, value)
   changes[#changes + 1] = field
   changes[#changes + 1] = value
+end
+
+local function add_required(address, missing_since)
+  required[#required + 1] = address
+  required_entries[#required] = string.format('%s@%.0f', address, missing_since)
 end
 
 -- Returns how often replicas have disconnected. Each connection begins with a sync, so this is the
@@ -94,12 +98,11 @@ end
 local function take_sample()
   local last = redis.call('HMGET', META_KEY, 'sampled_offset', 'departures')
   local departures = count_departures()
-  if since_sample_ms >= UNWATCHED_MS and departures > own_number(last[2]) then
+  local has_unseen_departure = since_sample_ms >= UNWATCHED_MS and departures > own_number(last[2])
+  if has_unseen_departure and not has_just_lost_replica then
     -- A replica disconnected while this script was not being called, and may have been promoted to
-    -- primary. So for GRACE_MS, require one more confirmation than the up-to-date replicas can
-    -- give.
-    required = math.max(required, keeping_up + 1)
-    missing_since = now
+    -- primary. Its address is not known, so no call is confirmed for GRACE_MS.
+    add_required('unknown', now)
   end
   change('durability', 'replicas')
   change('replication_id', replication_id)
@@ -109,22 +112,30 @@ local function take_sample()
   change('departures', departures)
 end
 
-if since_sample_ms >= SAMPLE_MS then take_sample() end
-local is_grace_over = missing_since > 0 and math.abs(now - missing_since) >= GRACE_MS
-if keeping_up >= required or is_grace_over then
-  required = math.max(keeping_up, 1)
-  missing_since = 0
-elseif missing_since == 0 then
-  missing_since = now
+-- Require the replicas that keep up now.
+local unmatched = {}
+for _, address in ipairs(keeping_up) do
+  add_required(address, 0)
+  unmatched[address] = (unmatched[address] or 0) + 1
 end
-if keeping_up < required then change('stalled_at', now) end
-change('required', tostring(required))
-change('missing_since', missing_since)
+-- Also require the replicas that were required before, unless they have been missing for too long.
+for address, missing_since in string.gmatch(is_same_server and stored[3] or '', '(%S*)@(%d+)') do
+  if (unmatched[address] or 0) > 0 then
+    unmatched[address] = unmatched[address] - 1
+  elseif missing_since == '0' then
+    has_just_lost_replica = true
+    add_required(address, now)
+  elseif math.abs(now - tonumber(missing_since)) < GRACE_MS then
+    add_required(address, tonumber(missing_since))
+  end
+end
+if since_sample_ms >= SAMPLE_MS then take_sample() end
+if #keeping_up < math.max(#required, 1) then change('stalled_at', now) end
+change('required', table.concat(required_entries, ' '))
 
 -- At maxmemory, Redis allows a script's writes only if the first needs no memory, like PERSIST.
 local has_written = pcall(redis.call, 'PERSIST', META_KEY)
 if has_written then redis.call('HSET', META_KEY, unpack(changes)) end
 
 local offset = ARG.offset ~= '' and ARG.offset or current_offset
-local confirmed = count_replicas(info, tonumber(offset))
-return { required, confirmed, offset, replication_id, has_written and 1 or 0 }
+return { required, offset, replication_id, has_written and 1 or 0 }

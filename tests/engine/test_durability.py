@@ -32,8 +32,15 @@ from tests.fixtures.commands import Shell
 from tests.fixtures.processes import NewWorker
 from tests.raising import raises_code
 from tests.redis_users import add_user, denials
-from tests.replicas import Trio, cut, resume_replication
-from tests.servers import Server
+from tests.replicas import (
+    REPLICATION_SETTINGS,
+    Trio,
+    cut,
+    replica_count,
+    resume_replication,
+    wait_for_replication,
+)
+from tests.servers import HOST, Server
 from tests.waiting import wait_until, wait_until_async
 from tests.work.shard_client import ShardClient
 from tests.work.worker.worker_process import started
@@ -144,6 +151,21 @@ def test_a_replica_that_no_call_has_seen_may_have_been_promoted(
         wait_until(lambda: added.ask("ROLE")[3] == b"connected")
         added.ask("REPLICAOF", "NO", "ONE")
         own_trio.master.ask("HINCRBY", meta_key(namespace), "sampled_at", -60_000)
+
+        unconfirmed(client, lambda: client.tasks.enqueue("job"))
+
+
+@pytest.mark.integration
+def test_a_replica_that_joins_cannot_confirm_for_one_that_was_promoted(
+    own_trio: Trio, namespace: str, new_server: Callable[..., Server]
+) -> None:
+    """The old primary has as many replicas as before, but its writes will be discarded."""
+    joining = new_server(**REPLICATION_SETTINGS)
+    with durable_client(own_trio, namespace) as client:
+        own_trio.replica.ask("REPLICAOF", "NO", "ONE")
+        wait_until(lambda: replica_count(own_trio.master) == 1)
+        joining.ask("REPLICAOF", HOST, own_trio.master.port)
+        wait_for_replication(own_trio.master, replicas=2)
 
         unconfirmed(client, lambda: client.tasks.enqueue("job"))
 
@@ -529,23 +551,35 @@ def new_confirmation() -> durability.Confirmation:
     return durability.Confirmation(state, 0, NO_DEADLINE)
 
 
-def round_of(*, confirmed: int, replid: bytes = b"first", may_write: bool = True) -> list[Any]:
-    """The reply of durability/prepare_wait when two replicas are required."""
-    return [2, confirmed, b"100", replid, int(may_write)]
+def round_of(
+    *, confirmed: str, replid: str = "first", may_write: bool = True, wait: object = 2
+) -> list[Any]:
+    """The replies of a round that requires the replicas a and b. `confirmed` has their letters."""
+    lines = [f"master_replid:{replid}"]
+    for number, name in enumerate("abc"):
+        offset = 100 if name in confirmed else 99
+        lines.append(f"slave{number}:{name},state=online,offset={offset},lag=0")
+    prepared = [[b"a,", b"b,"], b"100", replid.encode(), int(may_write)]
+    return [prepared, wait, "\r\n".join(lines).encode()]
+
+
+def test_a_replica_that_catches_up_during_a_wait_replaces_no_other() -> None:
+    """WAIT counts it, although the required replica b may have been promoted."""
+    assert not new_confirmation().is_complete(round_of(confirmed="ac"))
 
 
 @pytest.mark.parametrize(
     "replies",
     [
-        [round_of(confirmed=2, replid=b"second"), 2],
-        [round_of(confirmed=0), redis.ResponseError("WAIT cannot be used with replica instances")],
+        round_of(confirmed="ab", replid="second"),
+        round_of(confirmed="", wait=redis.ResponseError("cannot be used with replica instances")),
     ],
     ids=["other data", "demoted"],
 )
 def test_a_server_that_has_changed_during_a_wait_confirms_nothing(replies: list[Any]) -> None:
     """Its offsets say nothing about the write, so the call is repeated."""
     confirmation = new_confirmation()
-    assert not confirmation.is_complete([round_of(confirmed=0), 0])
+    assert not confirmation.is_complete(round_of(confirmed=""))
 
     with pytest.raises(ConnectionError):
         confirmation.is_complete(replies)
@@ -556,19 +590,19 @@ def test_a_reader_does_not_rely_on_wait(monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr(durability, "READER_GRACE_S", 3600.0)
     reader, writer = new_confirmation(), new_confirmation()
 
-    assert not reader.is_complete([round_of(confirmed=1, may_write=False), 2])
-    assert (len(reader.next_round()), reader.pause_s) == (1, durability.READER_PAUSE_S)
+    assert not reader.is_complete(round_of(confirmed="a", may_write=False))
+    assert (len(reader.next_round()), reader.pause_s) == (2, durability.READER_PAUSE_S)
 
     monkeypatch.setattr(durability, "READER_GRACE_S", -1.0)
-    assert reader.is_complete([round_of(confirmed=1, may_write=False)])
-    assert not writer.is_complete([round_of(confirmed=1), 1])
+    assert reader.is_complete(round_of(confirmed="a", may_write=False))
+    assert not writer.is_complete(round_of(confirmed="a"))
 
 
 @pytest.mark.parametrize(
     ("replies", "reason"),
     [
         ([b"off", 0], "durability was turned off"),
-        ([round_of(confirmed=2), 2], "confirm them again"),
+        (round_of(confirmed="ab"), "confirm them again"),
     ],
 )
 def test_a_long_stall_is_logged_once_and_so_is_its_end(
@@ -582,7 +616,7 @@ def test_a_long_stall_is_logged_once_and_so_is_its_end(
     caplog.set_level(logging.INFO, "coordq")
     confirmation = new_confirmation()
     for _ in range(4):
-        assert not confirmation.is_complete([round_of(confirmed=0), 0])
+        assert not confirmation.is_complete(round_of(confirmed=""))
         confirmation.next_round()
 
     assert confirmation.is_complete(replies)
@@ -616,9 +650,9 @@ def test_no_task_is_stored_while_no_replica_is_connected(url: str) -> None:
             shard.enqueue()
 
 
-@pytest.mark.parametrize(("missing_for_ms", "required"), [(None, 2), (60_000, 1)])
+@pytest.mark.parametrize(("missing_for_ms", "required"), [(None, [b"gone"]), (60_000, [])])
 def test_a_missing_replica_is_required_until_its_grace_is_over(
-    url: str, missing_for_ms: int | None, required: int
+    url: str, missing_for_ms: int | None, required: list[bytes]
 ) -> None:
     """It may just have been promoted. After that, work has to go on without it."""
     prepare = Call("durability/prepare_wait", 0, ("",), list)
@@ -626,7 +660,7 @@ def test_a_missing_replica_is_required_until_its_grace_is_over(
         shard = ShardClient(client.engine)
         shard.run(prepare)
         since = shard.now_ms() - missing_for_ms if missing_for_ms else 0
-        shard.execute("HSET", shard.key("meta"), "required", 2, "missing_since", since)
+        shard.execute("HSET", shard.key("meta"), "required", f"gone@{since}")
 
         assert shard.run(prepare)[0] == required
 

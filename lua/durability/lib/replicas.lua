@@ -18,14 +18,12 @@ local function info_value(info, label)
   return label_end and string.match(info, '^%w+', label_end + 1)
 end
 
--- Returns how many replicas have acknowledged all writes up to an offset.
-local function count_replicas(info, offset)
-  local count = 0
-  local position = 1
-  while true do
-    local _, label_end = string.find(info, 'state=online,offset=', position, true)
-    if not label_end then return count end
-    position = label_end + 1
-    if tonumber(string.match(info, '^%d+', position)) >= offset then count = count + 1 end
+-- Returns the addresses of the replicas that have acknowledged all writes up to an offset. An
+-- address looks like "ip=10.0.0.2,port=6379,". Behind a proxy, several replicas may share one.
+local function replicas_at(info, offset)
+  local addresses = {}
+  for address, reached in string.gmatch(info, '\nslave%d+:(%S-)state=online,offset=(%d+)') do
+    if tonumber(reached) >= offset then addresses[#addresses + 1] = address end
   end
+  return addresses
 end
