@@ -16,7 +16,7 @@ local function has_open_parent(task)
   if not parent_id then return false end
   if is_on_other_shard(parent_id) then return true end
   local parent = load_record(parent_id)
-  return parent ~= nil and parent.state ~= STATE.SUCCEEDED
+  return parent and parent.state ~= STATE.SUCCEEDED
 end
 
 local function has_spare_result(task)

@@ -167,7 +167,10 @@ def read_history(folder: Path) -> History:
 
 
 def _tracebacks(log: Path) -> Iterator[str]:
-    """Yields the last line of each traceback in a log, except those of failed attempts."""
+    """Yields the last line of each traceback in a log, except those of failed attempts.
+
+    Also yields the errors of Lua scripts, which are often logged without a traceback.
+    """
     inside = of_handler = False
     for marked in log.read_text(errors="replace").splitlines():
         line = marked.removeprefix(CONTINUATION)
@@ -178,6 +181,8 @@ def _tracebacks(log: Path) -> Iterator[str]:
         elif inside and not line.startswith(" "):
             yield line
             inside = False
+        elif "failed inside Redis" in line:
+            yield line
 
 
 def _read_producers(history: History, records: Iterable[list[str]]) -> None:

@@ -49,6 +49,11 @@ async def parent(ctx: coordq.Context, *, detached: bool, pauses: bool) -> str:
     return str(child)
 
 
+@agent.task
+async def start_later(ctx: coordq.Context) -> None:
+    await ctx.spawn(echo, detached=True, delay=600)
+
+
 class SlowHook(coordq.Middleware):
     async def on_end(self, task: coordq.Task) -> None:
         if task.args == {"hook_hangs": True}:
@@ -177,3 +182,22 @@ def test_only_results_of_none_that_nobody_needs_expire_early(
             client.tasks.approve(handle.id)
             handle.result(60)
         assert client.queues.get("default").succeeded == succeeded + 2  # no child has run again
+
+
+def test_a_result_expires_early_after_its_parent_has_expired(
+    server: Server, client: coordq.Client
+) -> None:
+    """A detached child often outlives the record of the task that spawned it."""
+    take_all_that_can_go(server, client)  # from now on, results of None are listed
+    with InProcessWorker(client, agent):
+        handle = client.tasks.enqueue("start_later", result_ttl=1)
+        wait_until(lambda: not has_record(client, handle.id))
+        (child,) = client.tasks.list(state="scheduled")
+        client.tasks.retry(child.id)
+        wait_until(lambda: client.tasks.get(child.id).state.ended)
+
+    def has_expired() -> bool:
+        take_all_that_can_go(server, client)
+        return not has_record(client, child.id)
+
+    wait_until(has_expired)
