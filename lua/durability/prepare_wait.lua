@@ -73,7 +73,6 @@ local since_sample_ms = math.abs(now - own_number(stored[4])) -- the clock may h
 local keeping_up = replicas_at(info, own_number(stored[5]))
 local required = {}
 local required_entries = {}
-local has_just_lost_replica = false
 local changes = {}
 
 local function change(field, value)
@@ -98,8 +97,9 @@ end
 local function take_sample()
   local last = redis.call('HMGET', META_KEY, 'sampled_offset', 'departures')
   local departures = count_departures()
-  local has_unseen_departure = since_sample_ms >= UNWATCHED_MS and departures > own_number(last[2])
-  if has_unseen_departure and not has_just_lost_replica then
+  -- Departures that calls have watched need no guess. Pausing for each of them would let a replica
+  -- whose full sync keeps failing stop all work.
+  if since_sample_ms >= UNWATCHED_MS and departures > own_number(last[2]) then
     -- A replica disconnected while this script was not being called, and may have been promoted to
     -- primary. Its address is not known, so no call is confirmed for GRACE_MS.
     add_required('unknown', now)
@@ -123,7 +123,6 @@ for address, missing_since in string.gmatch(is_same_server and stored[3] or '', 
   if (unmatched[address] or 0) > 0 then
     unmatched[address] = unmatched[address] - 1
   elseif missing_since == '0' then
-    has_just_lost_replica = true
     add_required(address, now)
   elseif math.abs(now - tonumber(missing_since)) < GRACE_MS then
     add_required(address, tonumber(missing_since))
