@@ -97,8 +97,8 @@ end
 local function take_sample()
   local last = redis.call('HMGET', META_KEY, 'sampled_offset', 'departures')
   local departures = count_departures()
-  -- Departures that calls have watched need no guess. Pausing for each of them would let a replica
-  -- whose full sync keeps failing stop all work.
+  -- Check for departures only after a time without calls. If every departure caused a pause, a
+  -- replica whose full sync keeps failing would stop all work.
   if since_sample_ms >= UNWATCHED_MS and departures > own_number(last[2]) then
     -- A replica disconnected while this script was not being called, and may have been promoted to
     -- primary. Its address is not known, so no call is confirmed for GRACE_MS.
@@ -112,22 +112,26 @@ local function take_sample()
   change('departures', departures)
 end
 
--- Require the replicas that keep up now.
-local unmatched = {}
-for _, address in ipairs(keeping_up) do
-  add_required(address, 0)
-  unmatched[address] = (unmatched[address] or 0) + 1
-end
--- Also require the replicas that were required before, unless they have been missing for too long.
-for address, missing_since in string.gmatch(is_same_server and stored[3] or '', '(%S*)@(%d+)') do
-  if (unmatched[address] or 0) > 0 then
-    unmatched[address] = unmatched[address] - 1
-  elseif missing_since == '0' then
-    add_required(address, now)
-  elseif math.abs(now - tonumber(missing_since)) < GRACE_MS then
-    add_required(address, tonumber(missing_since))
+-- Requires the replicas that keep up now. Also requires those in `stored_entries`, which were
+-- required before, unless they have been missing for too long.
+local function require_known_replicas(stored_entries)
+  local unmatched = {}
+  for _, address in ipairs(keeping_up) do
+    add_required(address, 0)
+    unmatched[address] = (unmatched[address] or 0) + 1
+  end
+  for address, missing_since in string.gmatch(stored_entries, '(%S*)@(%d+)') do
+    if (unmatched[address] or 0) > 0 then
+      unmatched[address] = unmatched[address] - 1
+    elseif missing_since == '0' then
+      add_required(address, now)
+    elseif math.abs(now - tonumber(missing_since)) < GRACE_MS then
+      add_required(address, tonumber(missing_since))
+    end
   end
 end
+
+require_known_replicas(is_same_server and stored[3] or '')
 if since_sample_ms >= SAMPLE_MS then take_sample() end
 if #keeping_up < math.max(#required, 1) then change('stalled_at', now) end
 change('required', table.concat(required_entries, ' '))
