@@ -357,7 +357,7 @@ class Confirmation:
         addresses, self._offset, replication_id, has_written = reply
         *wait_replies, info = later_replies
         if has_written and wait_replies:
-            self._check_wait(wait_replies[0])
+            self._raise_if_wait_failed(wait_replies[0])
         if isinstance(info, Exception):
             raise info
         self._replication_id = self._replication_id or replication_id
@@ -388,7 +388,7 @@ class Confirmation:
             self._replicas.is_stall_logged = False
             _log.info("Calls have resumed: %s", reason)
 
-    def _check_wait(self, reply: int | Exception) -> None:
+    def _raise_if_wait_failed(self, reply: int | Exception) -> None:
         if isinstance(reply, int):
             return
         if "replica instances" in str(reply):

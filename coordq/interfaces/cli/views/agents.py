@@ -23,12 +23,12 @@ if TYPE_CHECKING:
 STATE_STYLES: Final = {"hosted": "green", "external": "green", "offline": "yellow"}
 
 
-def _join_names(names: Iterable[str]) -> str:
+def _names_text(names: Iterable[str]) -> str:
     return one_line(", ".join(names)) or "-"
 
 
 def _no_reply_cell(ping: AgentPing) -> Cell:
-    return Cell(_join_names(ping.silent), "bold red" if ping.silent else "")
+    return Cell(_names_text(ping.silent), "bold red" if ping.silent else "")
 
 
 def _recent_rate(stats: AgentStats) -> str:
@@ -45,7 +45,7 @@ PING_COLUMNS: Final[Columns[AgentPing]] = (
 )
 STATS_COLUMNS: Final[Columns[AgentStats]] = (
     Column("Agent", lambda stats: one_line("(others)" if stats.name == "*" else stats.name)),
-    Column("Role", lambda stats: _join_names(stats.roles), drop=1),
+    Column("Role", lambda stats: _names_text(stats.roles), drop=1),
     Column("Workers", lambda stats: stats.workers, right=True),
     Column("Running", lambda stats: stats.running, right=True),
     Column("Succeeded", lambda stats: stats.succeeded, right=True),
@@ -76,8 +76,8 @@ AGENT_COLUMNS: Final[Columns[AgentView]] = (
     Column("Role", lambda view: one_line(view.role) or "-", drop=2),
     Column("State", _state),
     Column("Load", lambda view: _load(view) or "-", right=True),
-    Column("Zone", lambda view: _join_names(view.zones), drop=3),
-    Column("Capabilities", lambda view: _join_names(sorted(view.capabilities)), truncate=True),
+    Column("Zone", lambda view: _names_text(view.zones), drop=3),
+    Column("Capabilities", lambda view: _names_text(sorted(view.capabilities)), truncate=True),
 )
 
 
