@@ -15,7 +15,8 @@ import coordq
 from coordq import Agent, Backoff, Client, Context
 from coordq.base.ids import new_id, shard_of
 from coordq.errors import InvalidInput, TaskFailed
-from coordq.testing import FakeContext, InlineRunner, InProcessWorker
+from coordq.testing import FakeContext, InlineRunner, InProcessWorker, run_burst
+from coordq.work.handlers.replay.steps import step_limits
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration
@@ -27,6 +28,7 @@ called: list[str] = []
 gates: defaultdict[str, threading.Event] = defaultdict(threading.Event)
 running: list[str] = []
 peaks: list[int] = []
+loops: list[asyncio.AbstractEventLoop] = []
 
 
 def call(ctx: Context[Any], name: str, spends: float | None = None) -> str:
@@ -103,6 +105,21 @@ async def impatient(ctx: Context) -> str:
             return await ctx.step.options(limits=["api"])("call", call, ctx, "late")
     except TimeoutError:
         return "gave up"
+
+
+@agent.task
+async def leave_steps_behind(ctx: Context) -> None:
+    """Starts three endless steps, and returns once each of them runs or waits for its limit."""
+
+    async def work(key: str) -> None:
+        await ctx.step.options(limits=["api"])(key, asyncio.sleep, 3600)
+
+    loops.append(asyncio.get_running_loop())
+    branches = [asyncio.create_task(work(key)) for key in "abc"]
+    while True:
+        limit = await ctx.client.limits.get("api")
+        if limit.running + limit.waiting == len(branches):
+            return
 
 
 @agent.task
@@ -513,6 +530,27 @@ def test_the_budget_is_checked_after_the_wait(client: Client) -> None:
 
     assert len(called) == 2
     expect(client, running=0)
+
+
+@pytest.mark.parametrize("is_paused", [True, False], ids=["all wait", "one runs"])
+def test_waiting_steps_leave_the_limit_before_their_worker_exits(
+    redis_url: str, namespace: str, monkeypatch: pytest.MonkeyPatch, *, is_paused: bool
+) -> None:
+    """The task ends while steps wait. They must not stay in line ahead of other tasks."""
+    # Make sure that the worker exits before the steps' next periodic check.
+    monkeypatch.setattr(step_limits, "TICK_S", 3600)
+    with coordq.connect(redis_url, namespace=namespace) as client:
+        client.limits.set("api", concurrency=1)
+        if is_paused:
+            client.limits.pause("api")
+        handle = client.tasks.enqueue("leave_steps_behind")
+
+        run_burst(client, agent)
+
+        assert handle.get().state == "succeeded"
+        assert client.limits.get("api").waiting == 0
+    # Python would log "Task was destroyed but it is pending!" for each of these.
+    assert asyncio.all_tasks(loops.pop()) == set()
 
 
 @pytest.mark.parametrize(

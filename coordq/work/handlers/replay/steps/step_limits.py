@@ -20,6 +20,7 @@ import contextvars
 import secrets
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
@@ -90,6 +91,7 @@ class LimitedAttempt:
     is_invited: bool = False
     is_parked: bool = False
     woken: asyncio.Event = field(default_factory=asyncio.Event)
+    released: asyncio.Event = field(default_factory=asyncio.Event)
 
     def invite(self) -> None:
         """Wakes the step so that it requests its permit again."""
@@ -127,6 +129,7 @@ class StepLimits:
         assert run.backend.permits is not None
         self._run = run
         self._permits = run.backend.permits
+        self._unreleased: set[LimitedAttempt] = set()
         self._waiting: dict[StepCall, LimitedAttempt] = {}
         self._waiting_by_scope: Counter[Scope] = Counter()
         self._lent: set[tuple[object, str]] = set()
@@ -161,15 +164,18 @@ class StepLimits:
     async def acquire(self, step: StepCall) -> bool:
         """Acquires a step's permit, and returns whether it had to wait. Pair with `release`.
 
+        If the step's scope closes meanwhile, this returns without a permit.
+
         Raises:
             InvalidInput: The step can never start.
         """
         attempt = LimitedAttempt(step, self._request_for(step), self._take_from_task(step))
         step.limited = attempt
+        self._unreleased.add(attempt)
         self._set_waiting(attempt, is_waiting=True)
         try:
             has_waited = False
-            while not await self._ask(attempt):
+            while not step.scope.is_closed and not await self._ask(attempt):
                 has_waited = True
                 await self._wait_for_turn(attempt)
             return has_waited
@@ -202,7 +208,7 @@ class StepLimits:
         attempt.wait = None
         # Wait until Redis knows what earlier steps have spent and which permits they have released.
         # Both affect whether this step gets a permit.
-        await self.wait_for_redis()
+        await self._wait_for_redis()
         attempt.asked_at = clock.monotonic()
         attempt.is_invited = False
         attempt.request.fence = self._run.claim.fence
@@ -244,7 +250,7 @@ class StepLimits:
         while True:
             attempt.woken.clear()
             if step.scope.is_closed:
-                raise await step.scope.unwind()
+                return
             if self.must_stop(step):
                 raise asyncio.CancelledError
             if attempt.is_invited:
@@ -426,6 +432,8 @@ class StepLimits:
             loop.call_later(TICK_S, self.release, step, context=contextvars.Context())
             return
         step.limited = None
+        self._unreleased.discard(attempt)
+        attempt.released.set()
         self._return_borrowed(attempt)
         is_refused = isinstance(error, RateLimited)
         if attempt.spent or is_refused or not step.attempt:
@@ -461,10 +469,25 @@ class StepLimits:
         self._unanswered.add(call)
         call.add_done_callback(self._unanswered.discard)
 
-    async def wait_for_redis(self, timeout_s: float | None = None) -> None:
+    async def end_run(self, timeout_s: float) -> None:
+        """Waits until the steps of an ended run have left the wait lists and released permits.
+
+        A handler can end while steps still wait, for example if one step in `asyncio.gather` fails.
+        If the worker exited before they withdrew, they would stay in line ahead of other tasks.
+        """
+        leaving = [one for one in self._unreleased if not one.step.attempt and not one.is_parked]
+        for attempt in leaving:
+            attempt.woken.set()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                for attempt in leaving:
+                    await attempt.released.wait()
+                await self._wait_for_redis()
+
+    async def _wait_for_redis(self) -> None:
         """Waits until Redis has confirmed all permit updates that were sent in the background."""
         if self._unanswered:
-            await asyncio.wait(self._unanswered, timeout=timeout_s)
+            await asyncio.wait(self._unanswered)
 
 
 def _attempts_around(step: StepCall | None) -> Iterator[LimitedAttempt]:

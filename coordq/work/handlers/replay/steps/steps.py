@@ -419,13 +419,17 @@ class Steps:
         limits = self._step_limits()
         try:
             has_waited = await limits.acquire(step)
-            if has_waited:  # other steps may have used up the budget meanwhile
+            if has_waited and not step.scope.is_closed:
+                # Other steps may have used up the budget meanwhile.
                 await self._check_budget(step)
         except Exception as error:
             limits.release(step)
             await step.scope.refuse(step, error)
             raise
-        if limits.must_stop(step) and not step.scope.is_closed:
+        if step.scope.is_closed:
+            # Leave the line before unwinding, which waits for all running steps.
+            limits.release(step)
+        elif limits.must_stop(step):
             raise asyncio.CancelledError
 
     async def _check_budget(self, step: StepCall) -> None:

@@ -55,6 +55,7 @@ class StepPermits:
         self._listeners: dict[str, Callable[[], object]] = {}
         """The callback that wakes each step waiting for a permit, keyed by `StepRequest.ticket`."""
         self._poller: asyncio.Future[None] | None = None
+        self._is_closed = False
 
     async def ask(self, request: StepRequest, on_turn: Callable[[], object]) -> StepWait | None:
         """Requests a permit for a step, and returns None if it is granted.
@@ -131,11 +132,17 @@ class StepPermits:
         """Waits up to `timeout_s` for all permits to be released."""
         self._listeners.clear()
         await self._tasks.wait(timeout_s)
+        self._is_closed = True
         await self._tasks.close()
 
     def _start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         # Use an empty context, so that the asyncio task does not count as part of the handler.
-        return contextvars.Context().run(self._tasks.start, work)
+        task = contextvars.Context().run(self._tasks.start, work)
+        if self._is_closed:
+            # A step has outlived its worker, whose connections are closing. A timer in Redis
+            # releases the permit instead, as it does after a crash.
+            task.cancel()
+        return task
 
     async def _poll(self) -> None:
         while self._listeners:
