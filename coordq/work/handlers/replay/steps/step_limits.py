@@ -130,6 +130,7 @@ class StepLimits:
         self._run = run
         self._permits = run.backend.permits
         self._unreleased: set[LimitedAttempt] = set()
+        """The attempts that wait for a permit or hold one, whether or not they have started."""
         self._waiting: dict[StepCall, LimitedAttempt] = {}
         self._waiting_by_scope: Counter[Scope] = Counter()
         self._lent: set[tuple[object, str]] = set()
@@ -470,12 +471,14 @@ class StepLimits:
         call.add_done_callback(self._unanswered.discard)
 
     async def end_run(self, timeout_s: float) -> None:
-        """Waits until the steps of an ended run have left the wait lists and released permits.
+        """Makes the waiting steps of an ended run withdraw, and waits until Redis has all updates.
 
         A handler can end while steps still wait, for example if one step in `asyncio.gather` fails.
         If the worker exited before they withdrew, they would stay in line ahead of other tasks.
+        Parked steps keep their places, and steps that are still running keep their permits.
         """
-        leaving = [one for one in self._unreleased if not one.step.attempt and not one.is_parked]
+        not_started = [one for one in self._unreleased if not one.step.attempt]
+        leaving = [one for one in not_started if not one.is_parked]
         for attempt in leaving:
             attempt.woken.set()
         with suppress(TimeoutError):

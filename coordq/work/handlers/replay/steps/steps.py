@@ -427,9 +427,11 @@ class Steps:
             await step.scope.refuse(step, error)
             raise
         if step.scope.is_closed:
-            # Leave the line before unwinding, which waits for all running steps.
+            # The step may have no permit. It leaves the line first, because unwinding waits for all
+            # running steps.
             limits.release(step)
-        elif limits.must_stop(step):
+            raise await step.scope.unwind()
+        if limits.must_stop(step):
             raise asyncio.CancelledError
 
     async def _check_budget(self, step: StepCall) -> None:
