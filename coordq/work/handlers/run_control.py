@@ -122,7 +122,7 @@ async def close_writer(ctx: Context, *, may_write: bool) -> None:
 async def settle_step_limits(ctx: Context) -> None:
     """Waits up to a second for the run's steps to leave wait lists and release their permits."""
     if ctx._run is not None and ctx._run.steps.limits is not None:
-        await ctx._run.steps.limits.end_run(timeout_s=1.0)
+        await ctx._run.steps.limits.withdraw_and_flush(timeout_s=1.0)
 
 
 def stop_reason(ctx: Context) -> Suspended | None:

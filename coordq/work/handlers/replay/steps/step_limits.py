@@ -470,7 +470,7 @@ class StepLimits:
         self._unanswered.add(call)
         call.add_done_callback(self._unanswered.discard)
 
-    async def end_run(self, timeout_s: float) -> None:
+    async def withdraw_and_flush(self, timeout_s: float) -> None:
         """Makes the waiting steps of an ended run withdraw, and waits until Redis has all updates.
 
         A handler can end while steps still wait, for example if one step in `asyncio.gather` fails.

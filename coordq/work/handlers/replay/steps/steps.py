@@ -407,10 +407,10 @@ class Steps:
         if run.output.earlier_emitters:
             await run.output.restart(step.id)
         step.task = asyncio.current_task()
-        if step.options.limits and not step.scope.is_closed:
-            await self._wait_for_limits(step)
         if step.scope.is_closed:
             raise await step.scope.unwind()
+        if step.options.limits:
+            await self._wait_for_limits(step)
         step.scope.running.add(step)
         step.attempt = max([step.last_failed_attempt, *run.journal.retries.get(step.name, ())]) + 1
         step.began_at = clock.monotonic()
