@@ -40,6 +40,16 @@ current_owner: Final[ContextVar[SubprocessOwner | None]] = ContextVar("coordq_su
 """The owner of any subprocess that the current task or step starts. See `subprocesses.py`."""
 thread_owners: Final[WeakKeyDictionary[threading.Thread, SubprocessOwner]] = WeakKeyDictionary()
 """Maps each thread to the `SubprocessOwner` of the task or step that started the thread."""
+inherited_variables: Final[list[ContextVar[Any]]] = []
+"""The context variables that a handler's threads inherit, even if they copy no context.
+
+The modules that define such a variable add it here. Each must have a default.
+"""
+thread_variables: Final[WeakKeyDictionary[threading.Thread, dict[ContextVar[Any], Any]]] = (
+    WeakKeyDictionary()
+)
+"""The values that the `inherited_variables` had when each thread was started."""
+_UNSET: Final = object()
 has_served_tenant: Final = threading.Event()
 """Set once this process has run a handler for any tenant."""
 blocking_call_hook: Final[ContextVar[Callable[[], AbstractContextManager[None]]]] = ContextVar(
@@ -80,6 +90,24 @@ def owner_of_caller() -> SubprocessOwner | None:
         return current_owner.get()
     except LookupError:
         return thread_owners.get(threading.current_thread())
+
+
+def claims_of_caller() -> Sequence[Any]:
+    """Returns the current claims or, in a thread pool, the claims of the submitting handler."""
+    owner = current_owner.get(None)
+    return current_claims.get() or (owner.claims if owner else ())
+
+
+def inherit_variables() -> None:
+    """Gives a plain thread the `inherited_variables` of the code that has started it.
+
+    Call this before reading such a variable. The jobs of a thread pool get theirs when they start.
+    """
+    if current_owner.get(_UNSET) is not _UNSET:
+        return  # This is a handler's own context, a copy of it, or the job of a pool.
+    for variable, value in thread_variables.get(threading.current_thread(), {}).items():
+        if variable.get(_UNSET) is _UNSET:
+            variable.set(value)
 
 
 def current_message_claim() -> Any:

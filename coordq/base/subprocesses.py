@@ -26,12 +26,21 @@ import weakref
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import cache, cached_property, wraps
 from typing import Any, Final
 from weakref import WeakSet, WeakValueDictionary
 
 from coordq.base import clock, settings
-from coordq.base.handler_state import current_claims, current_owner, owner_of_caller, thread_owners
+from coordq.base.handler_state import (
+    claims_of_caller,
+    current_owner,
+    inherit_variables,
+    inherited_variables,
+    owner_of_caller,
+    thread_owners,
+    thread_variables,
+)
 from coordq.base.import_hooks import when_imported
 from coordq.base.process_table import ProcessEntry, in_session, signal_each, with_descendants
 
@@ -179,7 +188,7 @@ class SubprocessOwner:
         """Returns a new owner for a step's subprocesses, nested in the calling task's owner."""
         owner = cls()
         owner.outer = owner_of_caller()
-        owner.claims = current_claims.get()
+        owner.claims = claims_of_caller()
         return owner
 
     @cached_property
@@ -394,14 +403,19 @@ def track() -> None:
         _wrap(subprocess.Popen, "communicate", _communicate)
     when_imported("multiprocessing.process", _track_multiprocessing)
     _disown_forks()
-    _wrap(threading.Thread, "start", _start_thread)
-    _wrap(ThreadPoolExecutor, "submit", _submit)
+    track_threads()
     loops = [asyncio.BaseEventLoop]
     if uvloop := sys.modules.get("uvloop"):
         loops.append(uvloop.Loop)
     for loop in loops:
         _wrap(loop, "subprocess_exec", _start_transport)
         _wrap(loop, "subprocess_shell", _start_transport)
+
+
+def track_threads() -> None:
+    """Installs the wrappers that tell threads and pools for which task and step they work."""
+    _wrap(threading.Thread, "start", _start_thread)
+    _wrap(ThreadPoolExecutor, "submit", _submit)
 
 
 def _track_multiprocessing(module: Any) -> None:
@@ -495,21 +509,30 @@ def _communicate(call: Callable[..., Any], process: Any, /, *args: Any, **kwargs
 def _start_thread(start: Callable[..., None], thread: threading.Thread, /) -> None:
     if owner := owner_of_caller():
         thread_owners[thread] = owner
+    thread_variables[thread] = _variables_to_inherit()
     start(thread)
+
+
+def _variables_to_inherit() -> dict[ContextVar[Any], Any]:
+    inherit_variables()
+    return {variable: variable.get() for variable in inherited_variables}
 
 
 def _submit(submit: Callable[..., Any], pool: Any, fn: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Wraps a thread pool's `submit`, so that `fn` runs under the caller's `SubprocessOwner`.
 
-    The owner is set per call, because different tasks may share the pool's threads.
+    The owner and the `inherited_variables` are set per call, because different tasks may share the
+    pool's threads.
     """
     # Submit the call unwrapped. This pool pickles its calls, and a `SubprocessOwner` cannot be sent
     # to another interpreter.
     if type(pool).__name__ == "InterpreterPoolExecutor":
         return submit(pool, fn, *args, **kwargs)
-    return submit(pool, _call_as, owner_of_caller(), fn, *args, **kwargs)
+    values = _variables_to_inherit() | {current_owner: owner_of_caller()}
+    return submit(pool, _call_with, values, fn, *args, **kwargs)
 
 
-def _call_as(owner: SubprocessOwner | None, fn: Any, /, *args: Any, **kwargs: Any) -> Any:
-    current_owner.set(owner)
+def _call_with(values: dict[ContextVar[Any], Any], fn: Any, /, *args: Any, **kwargs: Any) -> Any:
+    for variable, value in values.items():
+        variable.set(value)
     return fn(*args, **kwargs)

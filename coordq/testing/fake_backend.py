@@ -10,7 +10,7 @@ import threading
 import weakref
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from typing import Any, Final, TypeVar
 
@@ -216,8 +216,14 @@ class FakeBackend:
             for task_id in ids
         }
 
+    def _running_loop(self) -> AbstractContextManager[asyncio.AbstractEventLoop]:
+        """Returns the loop of an async handler, or else a loop that runs during the block."""
+        if self.main_task is not None and not self.main_task.done():
+            return nullcontext(self.main_task.get_loop())
+        return self._loop.running()
+
     def run_blocking(self, work: Coroutine[Any, Any, T], /) -> T:
-        with self._loop.running() as loop:
+        with self._running_loop() as loop:
             try:
                 return asyncio.run_coroutine_threadsafe(work, loop).result()
             except concurrent.futures.CancelledError:

@@ -12,10 +12,11 @@ from functools import partial
 from typing import Any, Final
 
 from coordq.base.background_tasks import BackgroundTasks
-from coordq.base.handler_state import current_claims
+from coordq.base.handler_state import current_claims, current_owner, owner_of_caller
 from coordq.base.ids import new_id
 from coordq.base.json_fields import read_json
 from coordq.base.signatures import read_signature
+from coordq.base.subprocesses import track_threads
 from coordq.errors import CoordqError
 from coordq.testing.fake_backend import NOT_GIVEN, FakeBackend
 from coordq.testing.inline_threads import is_loop_running
@@ -160,7 +161,13 @@ class FakeContext(Context[Any]):
     def _as_current(self) -> Iterator[None]:
         """Makes this the current context, and its tenant the current tenant."""
         claims = (self._claim,) if self.tenant else current_claims.get()
-        with set_temporarily(current_claims, claims), as_current(self):
+        track_threads()
+        with (
+            # A context without this variable would count as that of a plain thread.
+            set_temporarily(current_owner, owner_of_caller()),
+            set_temporarily(current_claims, claims),
+            as_current(self),
+        ):
             yield
 
     def _call_sync(self, calls: Iterator[Callable[[], Any]]) -> Any:

@@ -73,8 +73,6 @@ def not_awaited(method: str) -> InvalidInput:
     message = (
         f"The handler called ctx.{method} and never awaited it. Write `await ctx.{method}(...)`."
     )
-    if method == "emit":
-        message += " To emit from a thread, start it with ctx.step or asyncio.to_thread."
     return InvalidInput(message, code="not-awaited")
 
 

@@ -1,7 +1,8 @@
 """The context of a run: an optional first parameter of handlers, named `ctx`.
 
 A run is one call of a handler, and has a context of its own. Methods that use Redis are awaited in
-an async handler and block in a sync one. `progress`, `log` and `spend` never block.
+an async handler. They block in a sync handler, and in the threads of an async one. `progress`,
+`log` and `spend` never block.
 
 If a handler waits for something that has not happened yet, its task gives up its slot. After a
 short wait the run may continue in memory. Otherwise the handler runs again from its start, on any
@@ -61,7 +62,6 @@ from coordq.work.handlers.message_body import plain_body
 from coordq.work.handlers.replay.checkpoints import Checkpoints, dump_checkpoint
 from coordq.work.handlers.replay.errors.final_errors import mark_replayed
 from coordq.work.handlers.replay.identity import ambiguous_key, running_task
-from coordq.work.handlers.replay.inspection.loop_watch import is_in_thread_of_async_handler
 from coordq.work.handlers.replay.steps.step_caller import StepCaller
 from coordq.work.handlers.replay.steps.step_options import StepOptions
 from coordq.work.handlers.sending import is_in_transaction
@@ -562,17 +562,12 @@ class Context(Generic[ClientT]):
         If a step fails or runs again, readers are told to drop its chunks. Outside steps, a chunk
         that an earlier run has emitted is not sent again.
 
-        In a function that runs in `asyncio.to_thread`, call it without `await`.
-
         Raises:
             InvalidInput: A value is not valid.
             PayloadTooLarge: The value is too large.
         """
         step = self._step
         step_id = step.id if step else ""
-        if is_in_thread_of_async_handler():
-            run = self._durable_run("emit")
-            return run.backend.run_blocking(run.output.emit(step_id, chunk))
         return self._run_on_backend("emit", lambda run: run.output.emit(step_id, chunk))
 
     @overload
@@ -1360,9 +1355,9 @@ class Context(Generic[ClientT]):
     def _is_awaited(self) -> bool:
         """Returns whether the caller must await the methods of `ctx`.
 
-        True in an async handler, except inside a step that runs in a thread.
+        True in an async handler, except in its threads.
         """
-        return self._asynchronous and (self._step is None or running_task() is not None)
+        return self._asynchronous and asyncio._get_running_loop() is not None  # noqa: SLF001 - it does not raise
 
     def _durable_run(self, method: str, *, is_clean_up: bool = False) -> DurableRun:
         """Returns the `DurableRun`, or raises if there is no backend or the run has to stop."""

@@ -6,13 +6,19 @@ Contexts are looked up and created lazily, so tasks that do not use one have no 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from weakref import WeakSet, ref
 
-from coordq.base.handler_state import current_claims
+from coordq.base.handler_state import (
+    claims_of_caller,
+    current_claims,
+    inherit_variables,
+    inherited_variables,
+    owner_of_caller,
+)
 from coordq.errors import Refused
 from coordq.work.handlers.replay.identity import running_task
 
@@ -36,14 +42,15 @@ _given: Final[ContextVar[tuple[ref[Context[Any]] | None, object]]] = ContextVar(
 A connection that a batch handler opens keeps a copy of this variable, and may outlive the batch.
 The reference to the `ctx` is weak, so that such a connection does not keep the `ctx` alive.
 """
+inherited_variables.append(_given)
 
 
 def current_context() -> Context[Any]:
     """Returns the `ctx` of the running handler, whether or not the handler has that parameter.
 
-    It works in all code that the handler calls: in steps, in asyncio tasks, and in threads that
-    copy the context variables, as those of `asyncio.to_thread` do. Await the methods of the context
-    if the handler is async.
+    It works in all code that the handler calls: in steps, asyncio tasks, thread pools and threads.
+    The exception is a plain `threading.Thread` of a task that has a tenant. Await the methods of
+    the context if the handler is async, except in threads.
 
     Raises:
         Refused: No handler is running here (`no-durable-context`).
@@ -52,8 +59,7 @@ def current_context() -> Context[Any]:
     if ctx is None:
         raise Refused(
             "coordq.current_context() was called outside a running task. Call it from a handler. "
-            "If the handler starts a thread, pass ctx to it, or run its function with "
-            "contextvars.copy_context().run.",
+            "If the handler passes work to a thread, use a ThreadPoolExecutor, or pass it ctx.",
             code="no-durable-context",
             what="current_context",
         )
@@ -62,7 +68,8 @@ def current_context() -> Context[Any]:
 
 def find_context() -> Context[Any] | None:
     """Returns the context of the running task, batch or listener, or None."""
-    claims = current_claims.get()
+    inherit_variables()
+    claims = claims_of_caller() or _claims_of_plain_thread()
     given, claims_of_given = _given.get()
     # Use the context from `as_current` only if the same task is still running. In a test, a handler
     # may run another task inline, which has its own context.
@@ -73,6 +80,17 @@ def find_context() -> Context[Any] | None:
             if ctx := source.context_of(claim):
                 return ctx
     return None
+
+
+def _claims_of_plain_thread() -> Sequence[Any]:
+    """Returns the claims of the handler that has started this thread, unless it has a tenant.
+
+    The thread may go on to serve other tasks, whose data must never reach another tenant's task.
+    """
+    starter = owner_of_caller()
+    if starter is None or any(getattr(claim.spec, "tenant", "") for claim in starter.claims):
+        return ()
+    return starter.claims
 
 
 def find_task_context() -> Context[Any] | None:

@@ -19,8 +19,7 @@ from typing import Any, Final
 from coordq.base import settings, tracing
 from coordq.base.durations import Duration, as_seconds
 from coordq.base.handler_state import (
-    current_claims,
-    current_owner,
+    claims_of_caller,
     current_task_claim,
     has_served_tenant,
     owner_of_caller,
@@ -145,7 +144,7 @@ def current_tenant() -> str:
     Raises:
         Refused: The caller belongs to a tenant that cannot be determined (`unknown-tenant`).
     """
-    claims = _claims_of_caller()
+    claims = claims_of_caller()
     if not claims:
         # Reject calls from a background thread that a tenant's task started. The thread may go on
         # to serve other tenants' tasks, so it is not safe to assume the starting task's tenant.
@@ -176,7 +175,7 @@ def tenant_for_memory() -> str:
     """
     tenant = current_tenant()
     if has_served_tenant.is_set():
-        claims = _claims_of_caller()
+        claims = claims_of_caller()
         # Detect a plain `threading.Thread` inside a worker. Such a thread inherits no context
         # variables, so it has neither claims nor a `task_namespace`.
         is_plain_thread = served_namespaces and not claims and task_namespace.get() is None
@@ -186,12 +185,6 @@ def tenant_for_memory() -> str:
                 "it. Pass it ctx.memory"
             )
     return tenant
-
-
-def _claims_of_caller() -> Sequence[Any]:
-    """Returns the current claims or, in a thread pool, the claims of the submitting handler."""
-    owner = current_owner.get(None)
-    return current_claims.get() or (owner.claims if owner else ())
 
 
 def _tenants_of(claims: Sequence[Any]) -> set[str]:

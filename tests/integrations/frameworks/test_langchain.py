@@ -724,13 +724,16 @@ def test_a_run_does_not_overwrite_the_turn_of_another(start: Start, client: Clie
     """The other turn would vanish from the chat without a trace."""
     thread: Any = {"configurable": {"thread_id": "ann"}}
     reads = itertools.count()
+    has_read = threading.Event()
+    # The test starts this thread, so it runs outside the task, as another process would.
+    other = threading.Thread(target=lambda: has_read.wait(60) and chat.invoke(prompt("a"), thread))
+    other.start()
 
     class ContinuedMeanwhile(InMemorySaver):
         def get_tuple(self, config: Any) -> Any:
             found = super().get_tuple(config)
-            if next(reads) == 0:  # outside the task's context, as another process would
-                other = threading.Thread(target=chat.invoke, args=(prompt("a"), thread))
-                other.start()
+            if next(reads) == 0:
+                has_read.set()
                 other.join()
             return found
 

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 
 import pytest
 
 import coordq
 from coordq import Client
 from coordq.testing import FakeContext, InlineRunner, InProcessWorker
-from tests.raising import raises_code
 
 agent = coordq.Agent("threads")
 
@@ -40,12 +38,11 @@ def test_chunks_from_a_thread_are_stored_once_and_in_order(client: Client) -> No
 
 
 @pytest.mark.integration
-@pytest.mark.filterwarnings("ignore:coroutine 'ctx.emit' was never awaited")
-async def test_only_a_thread_with_the_context_of_its_handler_can_emit() -> None:
-    """In any other, a chunk could not be told to belong to a step."""
+async def test_the_threads_of_an_async_handler_emit_to_a_fake_context() -> None:
+    """A pool copies no context variables, unlike `asyncio.to_thread`."""
     ctx = FakeContext()
     await talk(ctx)
     assert ctx.emitted == [1, 2, 3, 4]
-    with raises_code("not-awaited", match="asyncio.to_thread"):
-        await in_a_pool(FakeContext())
-    gc.collect()  # so that Python warns of the call in this test
+    ctx = FakeContext()
+    await in_a_pool(ctx)
+    assert ctx.emitted == [1]

@@ -13,10 +13,12 @@ import threading
 from contextvars import ContextVar
 from typing import Any, Final
 
+from coordq.base.handler_state import inherited_variables
 from coordq.errors import InvalidInput
 
 current_step: Final[ContextVar[Any]] = ContextVar("coordq_step", default=None)
 """The `StepCall` inside which the caller runs, or None."""
+inherited_variables.append(current_step)
 
 
 class Occurrences:

@@ -160,16 +160,6 @@ def current_watch() -> LoopWatch:
     return _current.get() or LoopWatch()
 
 
-def is_in_thread_of_async_handler() -> bool:
-    """Returns whether the caller is in a thread that an async handler has started.
-
-    This detects only threads that copy the handler's context variables, as `asyncio.to_thread`
-    does.
-    """
-    has_loop = asyncio._get_running_loop() is not None  # noqa: SLF001 - it does not raise
-    return not has_loop and _current.get() is not None
-
-
 def _wrap(loop: Any) -> None:
     _wrapped_loops.add(loop)
     create = loop.create_task

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any
 
 from coordq.base import clock, tracing
 from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
-from coordq.base.handler_state import current_owner, owner_of_caller
+from coordq.base.handler_state import current_owner, inherit_variables, owner_of_caller
 from coordq.base.signatures import read_signature
 from coordq.base.subprocesses import SubprocessOwner, is_own_timeout
 from coordq.base.tracebacks import drop_tracebacks
@@ -273,6 +273,7 @@ class Steps:
     @property
     def current(self) -> StepCall | None:
         """The step inside which the caller runs."""
+        inherit_variables()
         step: StepCall | None = current_step.get()
         if step is None or step.scope.run is not self._run:
             return None
