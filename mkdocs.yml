@@ -130,6 +130,7 @@ nav:
           - agents/streaming.md
           - agents/chat-pages.md
           - agents/circuit-breakers.md
+          - agents/any-agent.md
           - agents/pydantic-ai.md
           - agents/langgraph.md
           - agents/openai-agents.md

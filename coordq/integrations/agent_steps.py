@@ -11,6 +11,7 @@ import logging
 import pkgutil
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from email.utils import parsedate_to_datetime
 from functools import lru_cache
 from http import HTTPStatus
@@ -29,12 +30,16 @@ from coordq.integrations.agent_events import emit_approval
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.current import current_context, refuse_agent
 from coordq.work.handlers.replay.errors.final_errors import causes, is_replayed, mark_final
+from coordq.work.handlers.replay.steps.step_caller import StepCaller
+from coordq.work.handlers.replay.steps.steps import set_temporarily
 from coordq.work.limits.model import check_limits
 from coordq.work.tasks.control_exceptions import WAIT_MAX_S, ControlException, RateLimited
 from coordq.work.tasks.journal.model import step_name
 from coordq.work.tasks.stored_error import ORIGIN, stored_message
 
 _log: Final = logging.getLogger("coordq.worker")
+in_model_call: Final = ContextVar("coordq_in_model_call", default=False)
+"""Whether the caller is inside a model call, which `durable_models` must not count again."""
 
 BYTES_PER_TOKEN: Final = 4
 FILE_TOKENS: Final = 1500
@@ -191,13 +196,18 @@ def has_budget(ctx: Context) -> bool:
 
 
 @lru_cache(maxsize=1024)  # The cache makes each task warn only once per model.
-def _warn_of_no_usage(task_id: str, model: str) -> None:
+def _warn_of_no_usage(_task_id: str, model: str) -> None:
     warning = (
         f"the model {model!r} reports no usage, so the task's budget cannot stop it. "
         "Estimate its usage with the adapter's option cost="
     )
-    _log.warning("task %s: %s", task_id, warning)
-    current_context().log(f"warning: {warning}")
+    warn(current_context(), warning)
+
+
+def warn(ctx: Context[Any], warning: str) -> None:
+    """Writes a warning to both the task's log and the worker's."""
+    _log.warning("task %s: %s", ctx.task_id, warning)
+    ctx.log(f"warning: {warning}")
 
 
 def estimate_tokens(request: object, max_tokens: int | None = None) -> int:
@@ -229,7 +239,7 @@ def _is_file(value: object) -> bool:
 
 
 async def model_step(
-    ctx: Context,
+    step: StepCaller[Any],
     key: str,
     call: Callable[..., Awaitable[Any]],
     *args: Any,
@@ -242,17 +252,17 @@ async def model_step(
     `ModelOptions.spend`.
     """
     if not limits:
-        return await ctx.step(key, call, *args)
+        return await step(key, call, *args)
     # A limit rejects a cost that exceeds its whole quota. But the estimate may simply be too high,
     # so lower it to that quota and try again. Each limit can cause at most one such retry.
     for _ in limits:
         try:
-            return await ctx.step.options(limits=limits, cost=estimate)(key, call, *args)
+            return await step.options(limits=limits, cost=estimate)(key, call, *args)
         except InvalidInput as error:
             if error.code != "invalid-limit" or "quota" not in error.facts:
                 raise
             estimate = error.facts["quota"]
-    return await ctx.step.options(limits=limits, cost=estimate)(key, call, *args)
+    return await step.options(limits=limits, cost=estimate)(key, call, *args)
 
 
 def blame_response(ctx: Context, error: Exception, key: str) -> None:
@@ -278,7 +288,8 @@ async def ask_provider(request: Awaitable[Any]) -> Any:
     A rejected request is marked as not retryable. An HTTP 429 with Retry-After raises RateLimited.
     """
     try:
-        return await request
+        with set_temporarily(in_model_call, True):  # noqa: FBT003 - it is the value
+            return await request
     except ControlException:
         raise
     except Exception as error:

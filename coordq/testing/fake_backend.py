@@ -229,6 +229,10 @@ class FakeBackend:
             except concurrent.futures.CancelledError:
                 raise asyncio.CancelledError from None
 
+    async def run_from_other_loop(self, work: Coroutine[Any, Any, T], /) -> T:
+        with self._running_loop() as loop:
+            return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, loop))
+
 
 class _LoopOnDemand:
     """An event loop for sync handlers, whose thread runs only while the loop is in use.

@@ -1,8 +1,9 @@
 """A provider of models on loopback, for tests and benchmarks with real HTTP clients.
 
-It speaks OpenAI's Chat Completions and Responses, with and without streaming. Its model calls the
-tools that a prompt from `script` names, and then answers "Done:" with their results. It repeats
-any other prompt. In the Responses API, the answer to "cut off" is incomplete.
+It speaks OpenAI's Chat Completions, Responses and embeddings, Anthropic's Messages and Gemini's
+API, with and without streaming. Its model calls the tools that a prompt from `script` names, and
+then answers "Done:" with their results. It repeats any other prompt. In the Responses API, the
+answer to "cut off" is incomplete.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import re
 import secrets
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -21,6 +22,8 @@ from typing import Any, Self
 
 Json = dict[str, Any]
 ToolCall = tuple[str, Json]
+Turn = tuple[str, list[ToolCall]]
+"""The text of an answer, or else its calls of tools."""
 
 
 def script(*turns: list[ToolCall]) -> str:
@@ -72,6 +75,8 @@ class LocalProvider(ThreadingHTTPServer):
         """The number of a call whose stream ends after its first word, without an error."""
         self.held_call = 0
         """The number of a call, from 1, that stops after its first word until `release` is set."""
+        self.model: Callable[[Json], Turn] = _scripted_turn
+        """Chooses the answer to a request. Replace it for a framework that rewrites the prompt."""
         self.release = threading.Event()
         self._quota = quota
         self._tokens_per_s = quota / period_s
@@ -128,26 +133,29 @@ class _ProviderHandler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers["content-length"]))
         request = json.loads(body)
-        answer = _ModelAnswer(request, len(body) // 4, self.server.cached_tokens)
+        turn = self.server.model(request)
+        answer = _ModelAnswer(request, turn, len(body) // 4, self.server.cached_tokens)
         number = self.server.admit(request, answer.tokens)
         if isinstance(number, HttpRefusal):
             error = {"message": number.code, "type": number.code, "code": number.code}
             self._send_json(number.status, {"error": error}, number.headers)
             return
-        is_chat = self.path.endswith("/chat/completions")
-        if not request.get("stream"):
+        endpoint = re.split("[/:]", self.path.partition("?")[0])[-1]
+        if not request.get("stream") and endpoint != "streamGenerateContent":
             self._hold(number)
-            self._send_json(200, answer.completion() if is_chat else answer.response(), {})
+            self._send_json(200, answer.whole(endpoint), {})
             return
         self._send_head(200, {"content-type": "text/event-stream"})
-        for event in answer.chunks() if is_chat else answer.events():
+        for event in answer.stream(endpoint):
             if event is None and number == self.server.broken_call:
                 return
             if event is None:
                 self._hold(number)
             else:
-                self.wfile.write(f"data: {json.dumps(event)}\n\n".encode())
-        self.wfile.write(b"data: [DONE]\n\n")
+                name = f"event: {event['type']}\n" if endpoint == "messages" else ""
+                self.wfile.write(f"{name}data: {json.dumps(event)}\n\n".encode())
+        if endpoint in {"completions", "responses"}:
+            self.wfile.write(b"data: [DONE]\n\n")
 
     def _hold(self, number: int) -> None:
         if number == self.server.held_call:
@@ -167,7 +175,7 @@ class _ProviderHandler(BaseHTTPRequestHandler):
 class _ModelAnswer:
     """The answer to one request, in each format. A stream yields None where it can be held."""
 
-    def __init__(self, request: Json, input_tokens: int, cached_tokens: int) -> None:
+    def __init__(self, request: Json, turn: Turn, input_tokens: int, cached_tokens: int) -> None:
         self._request = request
         self._id = secrets.token_hex(6)
         self._input_tokens = input_tokens
@@ -175,12 +183,107 @@ class _ModelAnswer:
         names = ("max_tokens", "max_completion_tokens", "max_output_tokens")
         self._output_tokens: int = next(filter(None, map(request.get, names)), 20)
         self.tokens = self._input_tokens + self._output_tokens
-        self._text, calls = _next_turn(request.get("messages") or request["input"])
+        self._text, calls = turn
         self._words = re.findall(r"\s*\S+", self._text)
         self._calls = {
             f"call_{self._id}{index}": {"name": name, "arguments": json.dumps(args)}
             for index, (name, args) in enumerate(calls)
         }
+
+    def whole(self, endpoint: str) -> Json:
+        answers = {
+            "completions": self.completion,
+            "embeddings": self.embeddings,
+            "generateContent": self.gemini_answer,
+            "messages": self.anthropic_message,
+            "responses": self.response,
+        }
+        return answers[endpoint]()
+
+    def stream(self, endpoint: str) -> Iterator[Json | None]:
+        streams = {
+            "completions": self.chunks,
+            "messages": self.anthropic_events,
+            "responses": self.events,
+            "streamGenerateContent": self.gemini_chunks,
+        }
+        return streams[endpoint]()
+
+    def embeddings(self) -> Json:
+        texts = self._request["input"]
+        vectors = [[secrets.randbelow(100) / 100, 0.5] for _ in _as_list(texts)]
+        data = [
+            {"object": "embedding", "index": index, "embedding": vector}
+            for index, vector in enumerate(vectors)
+        ]
+        usage = {"prompt_tokens": self.tokens, "total_tokens": self.tokens}
+        return {"object": "list", "model": self._request["model"], "data": data, "usage": usage}
+
+    def anthropic_message(self) -> Json:
+        calls = [
+            {"type": "tool_use", "id": call_id, "name": name, "input": json.loads(arguments)}
+            for call_id, function in self._calls.items()
+            for name, arguments in [function.values()]
+        ]
+        cached = self._input_details["cached_tokens"]
+        return {
+            "id": f"msg_{self._id}",
+            "type": "message",
+            "role": "assistant",
+            "model": self._request["model"],
+            "content": calls or [{"type": "text", "text": self._text}],
+            "stop_reason": "tool_use" if calls else "end_turn",
+            "usage": {
+                "input_tokens": self._input_tokens - cached,
+                "cache_read_input_tokens": cached,
+                "output_tokens": self._output_tokens,
+            },
+        }
+
+    def anthropic_events(self) -> Iterator[Json | None]:
+        whole = self.anthropic_message()
+        begun = {"content": [], "stop_reason": None, "usage": whole["usage"] | {"output_tokens": 1}}
+        yield {"type": "message_start", "message": whole | begun}
+        no_content: Json = {"input": {}} if self._calls else {"text": ""}
+        for index, block in enumerate(whole["content"]):
+            empty = block | no_content
+            yield {"type": "content_block_start", "index": index, "content_block": empty}
+            deltas = [{"type": "text_delta", "text": word} for word in self._words]
+            if self._calls:
+                deltas = [{"type": "input_json_delta", "partial_json": json.dumps(block["input"])}]
+            for delta in deltas:
+                yield {"type": "content_block_delta", "index": index, "delta": delta}
+                yield None
+            yield {"type": "content_block_stop", "index": index}
+        end = {"stop_reason": whole["stop_reason"]}
+        yield {
+            "type": "message_delta",
+            "delta": end,
+            "usage": {"output_tokens": self._output_tokens},
+        }
+        yield {"type": "message_stop"}
+
+    def gemini_answer(self, text: str | None = None) -> Json:
+        calls: list[Json] = [
+            {"functionCall": {"name": function["name"], "args": json.loads(function["arguments"])}}
+            for function in self._calls.values()
+        ]
+        parts = calls or [{"text": self._text if text is None else text}]
+        return {
+            "candidates": [{"content": {"role": "model", "parts": parts}, "finishReason": "STOP"}],
+            "usageMetadata": {
+                "promptTokenCount": self._input_tokens,
+                "cachedContentTokenCount": self._input_details["cached_tokens"],
+                "candidatesTokenCount": self._output_tokens,
+                "totalTokenCount": self.tokens,
+            },
+        }
+
+    def gemini_chunks(self) -> Iterator[Json | None]:
+        for word in self._words:
+            yield {"candidates": [{"content": {"role": "model", "parts": [{"text": word}]}}]}
+            yield None
+        yield self.gemini_answer(text="")
 
     def completion(self) -> Json:
         calls = [
@@ -267,13 +370,38 @@ class _ModelAnswer:
         yield {"type": f"response.{whole['status']}", "response": whole}
 
 
-def _next_turn(messages: str | list[Json]) -> tuple[str, list[ToolCall]]:
+def _as_list(value: Any) -> list[Any]:
+    return value if isinstance(value, list) else [value]
+
+
+def _messages_of(request: Json) -> list[Json]:
+    """Returns the conversation of a request in any format, as OpenAI's messages."""
+    messages: list[Json] = []
+    for message in _as_list(request.get("messages") or request.get("contents") or request["input"]):
+        if isinstance(message, str):
+            messages.append({"role": "user", "content": message})
+        elif results := list(_results_in(message.get("parts") or message.get("content"))):
+            messages += [{"role": "tool", "content": result} for result in results]
+        else:
+            messages.append({"content": message.get("parts")} | message)
+    return messages
+
+
+def _results_in(parts: object) -> Iterator[Any]:
+    """Yields the results of tools in a message for Anthropic or Gemini."""
+    for part in _as_list(parts):
+        match part:
+            case {"type": "tool_result", "content": result}:
+                yield result
+            case {"functionResponse": {"response": response}}:
+                yield str(response.get("result", response))
+
+
+def _scripted_turn(request: Json) -> Turn:
     """Returns the model's text, or else its calls of tools."""
-    if isinstance(messages, str):
-        messages = [{"role": "user", "content": messages}]
     prompt = ""
     results: list[str] = []
-    for message in messages:
+    for message in _messages_of(request):
         if message.get("role") == "user":
             prompt = _text_of(message["content"])
             results.clear()
@@ -292,4 +420,4 @@ def _next_turn(messages: str | list[Json]) -> tuple[str, list[ToolCall]]:
 def _text_of(content: str | list[Json]) -> str:
     if isinstance(content, str):
         return content
-    return "".join(part.get("text", f"<{part['type']}>") for part in content)
+    return "".join(part.get("text", f"<{part.get('type')}>") for part in content)

@@ -52,6 +52,27 @@ def test_the_guide_to_the_openai_agents_sdk(
     assert len(provider.calls) == 4
 
 
+@pytest.mark.filterwarnings("ignore:Function 'refund' has decorators other than @tool")
+def test_the_guide_to_any_agent(
+    client: Client,
+    new_thread_worker: NewThreadWorker,
+    provider: LocalProvider,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The approval replays the agent, which does not ask the model again."""
+    pytest.importorskip("smolagents")
+    monkeypatch.setenv("OPENAI_BASE_URL", provider.url)
+    monkeypatch.setenv("OPENAI_API_KEY", "none")
+    new_thread_worker(targets=[str(EXAMPLES / "any_support.py")])
+
+    question = script([("refund", {"order": 7})], [("final_answer", {"answer": "done"})])
+    handle = client.tasks.enqueue("support", {"question": question})
+
+    assert approve(client, handle.id) == {"tool": "refund", "args": {"order": 7}}
+    assert handle.result(60) == "done"
+    assert len(provider.calls) == 2
+
+
 def test_the_guide_to_pydantic_ai(
     *,
     url: str,

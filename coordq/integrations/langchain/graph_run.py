@@ -35,7 +35,7 @@ from langgraph.pregel import Pregel
 from coordq.errors import InvalidInput
 from coordq.integrations import agent_steps
 from coordq.integrations.agent_steps import unsupported
-from coordq.integrations.langchain.blocking import BlockingContext
+from coordq.integrations.bridge import BlockingContext
 from coordq.integrations.langchain.private_names import StateWrites
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.current import find_async_context, find_task_context, refuse_agent
@@ -53,7 +53,7 @@ def task_context(*, blocking: bool) -> Any:
     if not blocking:
         return find_async_context()
     ctx = find_task_context()
-    if ctx is not None and ctx._is_awaited():  # noqa: SLF001 - internal API
+    if ctx is not None and ctx._asynchronous and (ctx._step is None or running_task()):  # noqa: SLF001 - internal API
         run = active_run.get()
         place = repr(run.key_of(current_namespace())) if run else "its handler"
         raise refuse_agent(

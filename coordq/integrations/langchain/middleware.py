@@ -12,8 +12,8 @@ from langchain_core.tools import BaseTool
 from langgraph.pregel import Pregel
 
 from coordq.integrations import agent_steps
+from coordq.integrations.bridge import as_async, call_blocking
 from coordq.integrations.langchain import private_names
-from coordq.integrations.langchain.blocking import as_async, call_blocking
 from coordq.integrations.langchain.graph_run import (
     active_run,
     current_run,

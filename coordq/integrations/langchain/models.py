@@ -22,7 +22,7 @@ from coordq.errors import BudgetExceeded
 from coordq.integrations import agent_steps
 from coordq.integrations.agent_events import emit_tool_call, emit_tool_result
 from coordq.integrations.agent_steps import ModelOptions, unsupported
-from coordq.integrations.langchain.blocking import call_blocking
+from coordq.integrations.bridge import call_blocking
 from coordq.integrations.langchain.graph_run import current_run, task_context
 from coordq.integrations.langchain.stored_values import StoredValues
 from coordq.work.handlers.replay.errors.final_errors import mark_final
@@ -111,7 +111,7 @@ class _ModelCall:
         try:
             with run.new_key() as key:
                 stored = await agent_steps.model_step(
-                    self.ctx, key, self._attempt, limits=limits, estimate=estimate
+                    self.ctx.step, key, self._attempt, limits=limits, estimate=estimate
                 )
         except BudgetExceeded as error:
             run.fatal_error = error

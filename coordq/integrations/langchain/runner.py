@@ -22,8 +22,8 @@ from coordq.base.wording import warn_once
 from coordq.integrations import agent_steps
 from coordq.integrations.agent_events import emit_approval
 from coordq.integrations.agent_steps import short_key, unsupported
+from coordq.integrations.bridge import call_blocking
 from coordq.integrations.langchain import graph_run
-from coordq.integrations.langchain.blocking import call_blocking
 from coordq.integrations.langchain.graph_run import GraphRun, active_run, run_name
 from coordq.integrations.langchain.middleware import add_steps_to_tool_nodes
 from coordq.integrations.langchain.models import emit_results

@@ -17,7 +17,7 @@ from pydantic import ValidationError
 from coordq.base.content_hash import digest
 from coordq.errors import InvalidInput
 from coordq.integrations import agent_steps
-from coordq.integrations.langchain.blocking import as_async, call_blocking
+from coordq.integrations.bridge import as_async, call_blocking
 from coordq.integrations.langchain.graph_run import (
     GraphRun,
     active_run,

@@ -152,7 +152,7 @@ async def _get_response(model: agents.Model, **request: Any) -> agents.ModelResp
     estimate = _estimate(request) if limits else 0
     call = partial(_call, run, model, request)
     key = run.last_model_key = run.key("model")
-    stored = await agent_steps.model_step(run.ctx, key, call, limits=limits, estimate=estimate)
+    stored = await agent_steps.model_step(run.ctx.step, key, call, limits=limits, estimate=estimate)
     response = _load(stored)
     run.open_calls = [item.call_id for item in response.output if item.type == "function_call"]
     return response

@@ -423,7 +423,7 @@ class _AgentSteps:
         step_key = agent_steps.numbered_key(key, number)
         try:
             return await agent_steps.model_step(
-                ctx,
+                ctx.step,
                 step_key,
                 _Operation.run,
                 operation,
@@ -468,7 +468,8 @@ class _Operation:
     async def run(self) -> Any:
         self.ran = True
         try:
-            return await self.body()
+            with set_temporarily(agent_steps.in_model_call, self.model_run is not None):
+                return await self.body()
         except Exception as error:
             is_permanent = is_marked_final(error) or retries.is_permanent(error)
             if is_permanent or await falls_back_on(self.fallbacks, error):

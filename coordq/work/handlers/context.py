@@ -61,7 +61,7 @@ from coordq.work.handlers.hop_limit import next_hop, pop_max_hops
 from coordq.work.handlers.message_body import plain_body
 from coordq.work.handlers.replay.checkpoints import Checkpoints, dump_checkpoint
 from coordq.work.handlers.replay.errors.final_errors import mark_replayed
-from coordq.work.handlers.replay.identity import ambiguous_key, running_task
+from coordq.work.handlers.replay.identity import ambiguous_key, caller_awaits, running_task
 from coordq.work.handlers.replay.steps.step_caller import StepCaller
 from coordq.work.handlers.replay.steps.step_options import StepOptions
 from coordq.work.handlers.sending import is_in_transaction
@@ -1293,9 +1293,9 @@ class Context(Generic[ClientT]):
 
     def _checkpoints(self) -> Checkpoints:
         checkpoints = self._saved or self._load_checkpoints()
-        if self._asynchronous:
+        if self._asynchronous and caller_awaits.get() is None:
             # Remember the asyncio tasks that use this context, so that they can be cancelled when
-            # the run is suspended.
+            # the run is suspended. The tasks of another event loop cannot be.
             task = running_task()
             if task is not None and task is not self._main_task:
                 self._branches.add(task)
@@ -1357,6 +1357,8 @@ class Context(Generic[ClientT]):
 
         True in an async handler, except in its threads.
         """
+        if (awaits := caller_awaits.get()) is not None:
+            return awaits
         return self._asynchronous and asyncio._get_running_loop() is not None  # noqa: SLF001 - it does not raise
 
     def _durable_run(self, method: str, *, is_clean_up: bool = False) -> DurableRun:

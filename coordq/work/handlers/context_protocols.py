@@ -171,6 +171,9 @@ class ContextBackendProtocol(Protocol):
     def run_blocking(self, work: Coroutine[Any, Any, T], /) -> T:
         """Runs a coroutine on the event loop, and blocks the calling thread until it finishes."""
 
+    async def run_from_other_loop(self, work: Coroutine[Any, Any, T], /) -> T:
+        """Runs a coroutine on the event loop, for a caller on another event loop."""
+
 
 @dataclass(frozen=True, slots=True)
 class SpawnRequest:

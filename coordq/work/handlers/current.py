@@ -106,7 +106,7 @@ def find_async_context() -> Context | None:
         Refused: The caller is in a thread, where it cannot await steps (`no-durable-context`).
     """
     ctx = find_task_context()
-    if ctx is not None and not _can_be_awaited(ctx):
+    if ctx is not None and not is_on_handler_loop(ctx):
         raise refuse_agent(
             f"Task {ctx.name!r} runs an agent in a thread, where its steps cannot be stored. "
             "Make the handler or the tool async, and await the run of the agent."
@@ -129,12 +129,13 @@ def _is_listener_context(ctx: Context[Any]) -> bool:
     return handler is not None and handler.handles_messages
 
 
-def _can_be_awaited(ctx: Context[Any]) -> bool:
+def is_on_handler_loop(ctx: Context[Any]) -> bool:
+    """Returns whether the handler is async, and the caller runs on its event loop."""
     caller = running_task()
     main_task = ctx._main_task  # noqa: SLF001 - it is ours
     if caller is None or not isinstance(main_task, asyncio.Task):
         return False
-    return ctx._is_awaited() and caller.get_loop() is main_task.get_loop()  # noqa: SLF001
+    return ctx._asynchronous and caller.get_loop() is main_task.get_loop()  # noqa: SLF001
 
 
 @contextmanager

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from contextvars import ContextVar
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from coordq.base.handler_state import inherited_variables
 from coordq.errors import InvalidInput
@@ -19,6 +19,31 @@ from coordq.errors import InvalidInput
 current_step: Final[ContextVar[Any]] = ContextVar("coordq_step", default=None)
 """The `StepCall` inside which the caller runs, or None."""
 inherited_variables.append(current_step)
+caller_awaits: Final[ContextVar[bool | None]] = ContextVar("coordq_caller_awaits", default=None)
+"""Whether the methods of `ctx` return coroutines, if `integrations/bridge.py` has decided that."""
+
+
+class FrameworkCall(NamedTuple):
+    """Describes a step or wait that an integration makes from inside an agent framework.
+
+    The application does not control the code around such a call, which changes three rules:
+
+    - The framework's `except` blocks do not make a step a clean-up step. Many frameworks run a
+      whole agent inside one, for example after they have found that no event loop is running.
+    - The framework's timeouts do not keep a wait from suspending the run.
+    - A step waits for its limits and retries in memory, because a replay would repeat the
+      framework's tools that are not steps.
+    """
+
+    handling: BaseException | None
+    """The error that the application was handling when it called the framework."""
+    is_optional: bool
+    """Whether a replay may omit the call, because it has no effect apart from its cost."""
+
+
+framework_call: Final[ContextVar[FrameworkCall | None]] = ContextVar(
+    "coordq_framework_call", default=None
+)
 
 
 class Occurrences:

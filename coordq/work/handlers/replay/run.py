@@ -130,6 +130,8 @@ class DurableRun:
         self.spawns = Spawns(self)
         self.waits = Waits(self)
         self.in_memory = InMemoryWaits(self)
+        self.agent_keys: dict[str, Any] | None = None
+        """The `StepKeys` of `integrations/any_agent`, by the ID of their enclosing step."""
 
     def new_scope(self, step_id: str, main: object = None) -> Scope:
         """Creates a scope for the calls inside a step, or for calls after the handler returns."""
@@ -361,6 +363,7 @@ class DurableRun:
         self.requested_arguments = None
         self._replayed_checkpoint = None
         self._parallel_outcomes.clear()
+        self.agent_keys = None
         self.writer.release_data(self.claim)
         self.scope.release_data()
         self.steps.release_data()

@@ -31,7 +31,7 @@ from coordq.base import clock
 from coordq.base.tracebacks import drop_tracebacks
 from coordq.work.handlers.replay.errors.final_errors import is_replayed, mark_replayed
 from coordq.work.handlers.replay.errors.stored_exceptions import dump_exception, load_exception
-from coordq.work.handlers.replay.identity import ambiguous_key, running_task
+from coordq.work.handlers.replay.identity import ambiguous_key, framework_call, running_task
 from coordq.work.handlers.replay.inspection import outer_errors
 from coordq.work.handlers.replay.inspection.loop_watch import current_watch
 from coordq.work.handlers.replay.order.outcome_order import OutcomeOrder, OutcomeTurn
@@ -67,7 +67,9 @@ class DurableCall:
         self.name = f"{kind} {call_id}"
         """The call's key in the journal, which equals `Entry.call`."""
         self.scope = scope
-        self.handling = sys.exception()
+        self.framework = framework_call.get()
+        """Set if the call was made from inside an agent framework."""
+        self.handling = self.framework.handling if self.framework else sys.exception()
         """The error in whose `except` or `finally` block the call was made."""
         self.caller: object = running_task() or threading.current_thread()
         self.outer = self._find_outer_errors()
@@ -102,6 +104,8 @@ class DurableCall:
 
     def _find_outer_errors(self) -> outer_errors.OuterErrors:
         run = self.scope.run
+        if self.framework is not None:
+            return outer_errors.OuterErrors()
         if self.scope.step_id:
             return outer_errors.inside_step(self.caller)
         if self.caller in (run.main_task, run.main_thread):
@@ -123,6 +127,7 @@ class DurableCall:
         """Returns an entry for an outcome of this call."""
         # Mark the call as parallel if other calls ended while it ran, even if none is running now.
         was_overtaken = self.scope.last_received not in (self._received_before, self.name)
+        is_optional = self.framework is not None and self.framework.is_optional
         return Entry(
             self.kind,
             self.id,
@@ -130,7 +135,7 @@ class DurableCall:
             parent=self.scope.step_id,
             parallel=was_overtaken or not self.scope.is_alone(self),
             after=self.after,
-            optional=self.outside_error is not None,
+            optional=is_optional or self.outside_error is not None,
             body=body,
         )
 

@@ -81,7 +81,7 @@ class Entry:
     """Whether a replay may omit the call.
 
     This is set for calls made while handling an error raised outside any step, because that error
-    might not recur in a replay.
+    might not recur in a replay. It is also set for the model requests of `durable_models`.
     """
     replaces: str = ""
     """If an approval was requested again with a new proposal, the earlier entry's `call`."""

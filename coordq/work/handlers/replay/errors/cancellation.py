@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeGuard
 
 from coordq.base import clock
 from coordq.work.handlers.replay.errors.clean_up import CLEAN_UP_S
-from coordq.work.handlers.replay.identity import running_task
+from coordq.work.handlers.replay.identity import framework_call, running_task
 from coordq.work.handlers.replay.inspection import outer_errors
 from coordq.work.handlers.replay.inspection.loop_watch import current_watch
 from coordq.work.tasks.control_exceptions import Suspended
@@ -229,6 +229,8 @@ class RunCancellation:
         step = self._run.steps.current
         if step is not None and step.is_after_stop:
             return not step.is_abandoned
+        if framework := framework_call.get():
+            return framework.handling is not None
         if sys.exception() is not None:
             return True
         main_thread = self._run.main_thread

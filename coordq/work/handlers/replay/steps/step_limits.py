@@ -20,13 +20,13 @@ import contextvars
 import secrets
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
 
 from coordq.base import clock
-from coordq.base.handler_state import report_wait
+from coordq.base.handler_state import blocking_call_hook, report_wait
 from coordq.work.handlers.replay.inspection import activity, threads
 from coordq.work.handlers.spawn import value_digest
 from coordq.work.limits.model import encode_limit_name
@@ -90,6 +90,8 @@ class LimitedAttempt:
     asked_at: float = 0.0
     is_invited: bool = False
     is_parked: bool = False
+    is_pause: bool = False
+    """Whether the step waits for the delay of a retry, and needs no permit yet."""
     woken: asyncio.Event = field(default_factory=asyncio.Event)
     released: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -102,6 +104,8 @@ class LimitedAttempt:
     def may_be_parked(self) -> bool:
         """Whether the task may be suspended while this step waits for its permit."""
         if self.wait is None or self.wait.should_stay or self.is_invited:
+            return False
+        if self.step.stays_for(self.wait.seconds):
             return False
         # Do not suspend if the step is in an `except` or `finally` block for an error from outside
         # steps. Such an error may not recur in the replay, so the handler might never get back to
@@ -151,6 +155,7 @@ class StepLimits:
         self._is_ticking = False
         self._is_cached = False
         self._lends_slot = False
+        self._lent_thread = ExitStack()
 
     # -- Acquiring permits before a step runs ------------------------------------------------------
 
@@ -181,6 +186,19 @@ class StepLimits:
                 await self._wait_for_turn(attempt)
             return has_waited
         finally:
+            self._set_waiting(attempt, is_waiting=False)
+
+    async def pause(self, step: StepCall, seconds: float) -> None:
+        """Waits before a retry as if for a limit: the task lends its slot, and no timeout runs."""
+        attempt = LimitedAttempt(step, self._request_for(step), from_task=0.0, is_pause=True)
+        attempt.wait = StepWait("", 0.0, should_stay=True)
+        attempt.asked_at = clock.monotonic() + seconds  # `_tick` does not invite it before then.
+        timer = asyncio.get_running_loop().call_later(seconds, attempt.invite)
+        self._set_waiting(attempt, is_waiting=True)
+        try:
+            await self._wait_for_turn(attempt)
+        finally:
+            timer.cancel()
             self._set_waiting(attempt, is_waiting=False)
 
     def _request_for(self, step: StepCall) -> StepRequest:
@@ -333,9 +351,16 @@ class StepLimits:
                 run.steps.extend_timeout(step, waited_s)
 
     def _lend_slot(self, *, is_lent: bool) -> None:
-        if is_lent != self._lends_slot:
-            self._lends_slot = is_lent
-            report_wait(1 if is_lent else -1, "")
+        if is_lent == self._lends_slot:
+            return
+        self._lends_slot = is_lent
+        report_wait(1 if is_lent else -1, "")
+        # Let the pool grow too. A sync handler's thread is still taken if it waits for its own
+        # threads or event loop, and the task that borrows the slot may need one.
+        if is_lent:
+            self._lent_thread.enter_context(blocking_call_hook.get()())
+        else:
+            self._lent_thread.close()
 
     def _may_park(self) -> bool:
         run = self._run
@@ -460,7 +485,8 @@ class StepLimits:
         for limiter, holder in attempt.borrowed.items():
             self._lent.discard((holder, limiter))
             for step, other in self._waiting.items():
-                if limiter in step.options.limits and self._holder_of(other, limiter) is holder:
+                needs_limiter = limiter in step.options.limits and not other.is_pause
+                if needs_limiter and self._holder_of(other, limiter) is holder:
                     # Hand the freed permit to this waiting step now, before a newer step takes it.
                     self._need(other, limiter)
                     other.invite()

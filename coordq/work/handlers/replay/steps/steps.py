@@ -6,7 +6,7 @@ step's ID is `<key>#<occurrence>`, prefixed with `<parent ID>/` for a nested ste
 
 A failed attempt may have consumed its arguments, such as a stream. A retry therefore ends the run,
 and the replay reaches the step with fresh arguments. The run may wait in memory instead only if the
-arguments are immutable.
+arguments are immutable. The steps of an agent framework are an exception; see `FrameworkCall`.
 """
 
 from __future__ import annotations
@@ -14,18 +14,20 @@ from __future__ import annotations
 import asyncio
 import copy
 import inspect
+import logging
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from coordq.base import clock, tracing
 from coordq.base.background_tasks import BackgroundTasks, cancel_and_wait
 from coordq.base.handler_state import current_owner, inherit_variables, owner_of_caller
 from coordq.base.signatures import read_signature
 from coordq.base.subprocesses import SubprocessOwner, is_own_timeout
+from coordq.base.terminal import printable
 from coordq.base.tracebacks import drop_tracebacks
 from coordq.errors import BudgetExceeded, CoordqError, InvalidInput
 from coordq.work.handlers.replay.errors.final_errors import is_final, mark_final
@@ -50,7 +52,7 @@ from coordq.work.tasks.control_exceptions import (
     StepRetry,
 )
 from coordq.work.tasks.journal.model import FAILED, RETRYING, STEP, SUCCEEDED, Entry
-from coordq.work.tasks.stored_error import error_body, own_frames, short_error
+from coordq.work.tasks.stored_error import error_body, own_frames, short_error, stored_message
 
 if TYPE_CHECKING:
     from coordq.work.handlers.replay.run import DurableRun
@@ -59,6 +61,10 @@ if TYPE_CHECKING:
 
 Ending = Entry | BaseException
 """A step's stored outcome, or the exception to raise if the step ended without one."""
+STAY_S: Final = 600.0
+"""How long a step of an agent framework waits for limits and retries without ending its run."""
+
+_log: Final = logging.getLogger("coordq.worker")
 
 
 class StepCall(DurableCall):
@@ -108,6 +114,7 @@ class StepCall(DurableCall):
         """The last attempt that failed in this run, or 0. Earlier failures are in the journal."""
         self.task: object = None
         """The asyncio task that awaits the step."""
+        self.called_at = clock.monotonic()
         self.began_at = 0.0
         self.cost = 0.0
         self.is_over_budget = False
@@ -145,6 +152,10 @@ class StepCall(DurableCall):
         self.function = partial(_has_ended)
         self.error = None
         self.task = None
+
+    def stays_for(self, seconds: float) -> bool:
+        """Returns whether the step keeps its run in the worker during a wait of this length."""
+        return self.framework is not None and clock.monotonic() + seconds < self.called_at + STAY_S
 
     def cleans_up(self) -> bool:
         """Returns whether this step, or a step that encloses it, is a clean-up step.
@@ -537,7 +548,6 @@ class Steps:
                 step.is_abandoned = True
                 step.scope.stop_running(step)
                 if isinstance(outcome, StepRetry) and await self._wait_for_retry(step, outcome):
-                    self.latest_retry = None
                     step.scope.close(step)
                     return None
                 outcome = await step.scope.end_with(outcome)
@@ -549,9 +559,37 @@ class Steps:
 
     async def _wait_for_retry(self, step: StepCall, retry: StepRetry) -> bool:
         """Waits in memory for a step's next attempt. Returns False if the run has to end."""
+        is_simple = not step.has_inner_calls and not step.cleans_up()
+        if is_simple and step.stays_for(retry.delay_s):
+            await self._pause(step, retry)
+            return True
+        # The next run retries all failed steps at once, so it must wait for the longest delay.
+        if self.latest_retry is None or retry.delay_s > self.latest_retry.delay_s:
+            self.latest_retry = retry
+        if is_simple and await self._wait_in_cache(step, retry):
+            self.latest_retry = None
+            return True
+        return False
+
+    async def _pause(self, step: StepCall, retry: StepRetry) -> None:
+        """Waits for a step's next attempt, while the run keeps its claim."""
+        _log.warning(
+            "task %s: step %r is tried again in %.3g s, after %s: %s",
+            self._run.claim.id,
+            step.key,
+            retry.delay_s,
+            type(retry.error).__name__,
+            printable(stored_message(str(retry.error))[:200]),
+        )
+        if self._run.backend.permits is None:
+            await asyncio.sleep(retry.delay_s)  # A FakeContext has no slot to lend.
+        else:
+            await self._step_limits().pause(step, retry.delay_s)
+
+    async def _wait_in_cache(self, step: StepCall, retry: StepRetry) -> bool:
+        """Suspends the task until a step's next attempt. Returns whether the run has resumed."""
         run = self._run
-        is_simple = step.parent is None and not step.has_inner_calls and not step.cleans_up()
-        if not is_simple or not step.scope.is_alone(step):
+        if step.parent is not None or not step.scope.is_alone(step):
             return False
         if not can_be_repeated(step.function, run.context_type):
             return False
@@ -642,9 +680,6 @@ class Steps:
         max_attempts = step.options.max_attempts
         retry = StepRetry(step.id, error, delay_s, attempt=step.attempt, max_attempts=max_attempts)
         retry.has_paused_limit = bool(step.options.limits) and isinstance(error, RateLimited)
-        # The next run retries all failed steps at once, so it must wait for the longest delay.
-        if self.latest_retry is None or delay_s > self.latest_retry.delay_s:
-            self.latest_retry = retry
         return retry
 
     def _close(self, step: StepCall, outcome: Entry | BaseException) -> None:

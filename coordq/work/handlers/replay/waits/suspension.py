@@ -491,6 +491,19 @@ class Suspension:
             await scope.mark_failures_handled()
 
     async def _activity(self, call: WaitCall) -> Activity:
+        handler = await self._inspect_handler(call)
+        if not all(blocked.framework for blocked in self._blocked or [call]):
+            return handler
+        # Ignore the timeouts and races of a framework, which only guard against slow tools. Do not
+        # keep the run in memory, where those timeouts would fire.
+        return Activity(
+            awaits_wait=True,
+            is_busy=handler.is_busy,
+            holds_resource=True,
+            other_work=handler.other_work,
+        )
+
+    async def _inspect_handler(self, call: WaitCall) -> Activity:
         run = self._run
         if isinstance(call.caller, threading.Thread):
             callers = {blocked.caller for blocked in self._blocked}

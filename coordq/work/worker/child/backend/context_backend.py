@@ -500,11 +500,7 @@ class ContextBackend:
 
     def run_blocking(self, work: Coroutine[Any, Any, T], /) -> T:
         """Runs a coroutine on the event loop, and blocks the calling thread until it is done."""
-        if os.getpid() != self._pid:
-            work.close()
-            raise CoordqError(
-                "A forked process cannot checkpoint, spawn or wait: make the call in the handler."
-            )
+        self._refuse_in_fork(work)
         if asyncio._get_running_loop() is self._loop:  # noqa: SLF001 - it does not raise
             work.close()
             raise CoordqError(
@@ -515,6 +511,18 @@ class ContextBackend:
             return self._wait_in_thread(asyncio.run_coroutine_threadsafe(work, self._loop))
         except concurrent.futures.CancelledError:
             raise asyncio.CancelledError from None
+
+    async def run_from_other_loop(self, work: Coroutine[Any, Any, T], /) -> T:
+        """Runs a coroutine on the event loop, for a caller on another event loop."""
+        self._refuse_in_fork(work)
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
+
+    def _refuse_in_fork(self, work: Coroutine[Any, Any, Any]) -> None:
+        if os.getpid() != self._pid:
+            work.close()
+            raise CoordqError(
+                "A forked process cannot checkpoint, spawn or wait: make the call in the handler."
+            )
 
     async def _start_again(self, claim: Any) -> NoReturn:
         _log.warning(

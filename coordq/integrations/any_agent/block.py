@@ -1,0 +1,203 @@
+"""The state of one `with durable_models()` block, and what it tells the user about a replay."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar, copy_context
+from dataclasses import dataclass, field
+from typing import Any, Final
+from weakref import ref
+
+from coordq.base import handler_state
+from coordq.base.durations import Duration
+from coordq.errors import Refused, WaitExpired, is_error
+from coordq.integrations import agent_steps
+from coordq.integrations.agent_steps import ModelOptions
+from coordq.integrations.any_agent.step_keys import AGENT_KEY, step_keys
+from coordq.work.handlers.context import Context
+from coordq.work.handlers.current import find_task_context
+from coordq.work.handlers.replay.errors.final_errors import mark_final, unrepairable_cause
+from coordq.work.handlers.replay.identity import FrameworkCall, framework_call
+from coordq.work.handlers.replay.steps.steps import set_temporarily
+from coordq.work.handlers.run_control import stop_reason
+from coordq.work.tasks.control_exceptions import JournalMismatch
+from coordq.work.tasks.options import current_tenant
+
+active_block: Final[ContextVar[ref[Block] | None]] = ContextVar("coordq_block", default=None)
+"""The reference is weak, because idle threads and connections keep copies of this variable."""
+handler_state.inherited_variables.append(active_block)
+
+_HANDLER_VARIABLES: Final[tuple[ContextVar[Any], ...]] = (
+    handler_state.blocking_call_hook,
+    handler_state.current_claims,
+    handler_state.wait_observer,
+)
+"""The variables through which a waiting step lends its task's slot. Threads may lack them."""
+
+
+def current_block() -> Block | None:
+    """Returns the open block in which the caller runs.
+
+    Raises:
+        Refused: The caller is in a plain thread of a tenant's task (`unknown-tenant`).
+    """
+    handler_state.inherit_variables()
+    reference = active_block.get()
+    block = reference() if reference else None
+    if block is None or not block.is_open:
+        return None
+    if find_task_context() is block.ctx:
+        return block
+    # The caller inherited the variable, but may work for another task. That is an error if it could
+    # be another tenant's task, since the call would otherwise silently not be durable.
+    with block.noting_fatal_errors():
+        current_tenant()
+    return None
+
+
+@dataclass(eq=False)
+class Block:
+    """One `with durable_models()` block. Create it in the code that enters the block."""
+
+    ctx: Context[Any]
+    options: ModelOptions
+    approval_timeout: Duration | None = None
+    exclude_mcp_tools: tuple[str, ...] = ()
+    is_open: bool = True
+    has_seen_request: bool = False
+    fatal_error: Exception | None = None
+    """An error such as BudgetExceeded, which the handler must get even if a framework hides it."""
+    failed_request: str = ""
+    """The error of the latest request, if that request has used up its attempts."""
+    _warnings: set[str] = field(default_factory=set)
+
+    def __post_init__(self) -> None:
+        self._handling = sys.exception()
+        variables = copy_context()
+        self._variables = {one: variables[one] for one in _HANDLER_VARIABLES if one in variables}
+        self.repeats = RepeatedTools(self.ctx)
+
+    @contextmanager
+    def calling(self, *, is_optional: bool = False) -> Iterator[None]:
+        """Marks the steps and waits inside as calls that are made for a framework."""
+        call = FrameworkCall(self._handling, is_optional)
+        missing = {
+            one: value for one, value in self._variables.items() if one not in copy_context()
+        }
+        with ExitStack() as stack, self.noting_fatal_errors():
+            for variable, value in {**missing, framework_call: call}.items():
+                stack.enter_context(set_temporarily(variable, value))
+            yield
+
+    @contextmanager
+    def noting_fatal_errors(self) -> Iterator[None]:
+        """Remembers an error of coordq that a framework might pass to the model, or swallow."""
+        try:
+            yield
+        except Exception as error:
+            if unrepairable_cause(error) or is_error(error, WaitExpired, "unknown-tenant"):
+                self.fatal_error = self.fatal_error or error
+            raise
+
+    def warn_once(self, warning: str) -> None:
+        """Adds a warning to the task's log, unless this block has already done so."""
+        if warning not in self._warnings:
+            self._warnings.add(warning)
+            agent_steps.warn(self.ctx, warning)
+
+    def end(self, error: BaseException | None) -> None:
+        """Closes the block. `error` is the exception that leaves it, if any."""
+        self.is_open = False
+        self.repeats.report(have_all_run=error is None)
+        ended_by = stop_reason(self.ctx)
+        if isinstance(ended_by, JournalMismatch):
+            self._explain(ended_by)
+        if ended_by is not None or not isinstance(error, Exception | None):
+            return
+        if self.fatal_error is not None and self.fatal_error is not error:
+            raise self.fatal_error
+        if error is not None:
+            if self.failed_request:
+                mark_final(error)  # A retry of the task would only replay the request's error.
+        elif self.failed_request:
+            self.warn_once(f"the agent has ended after a failed request: {self.failed_request}")
+        elif not self.has_seen_request:
+            self.warn_once(
+                "durable_models saw no request to a model, so nothing was stored or counted. "
+                "Finish the agent's run inside the block, and use a client that is based on httpx. "
+                "The guide 'Run any agent durably' says what each framework needs"
+            )
+
+    def _explain(self, mismatch: JournalMismatch) -> None:
+        """Replaces the message of a held task, which advises a rollback, if the agent diverged."""
+        problem = mismatch.facts["problem"]
+        _, _, new_call = str(problem).partition("the handler asked for")
+        if not AGENT_KEY.search(new_call):
+            return
+        finished = ", ".join(step_keys(self.ctx).unread_tools())
+        suspects = ", ".join(self.repeats.names())
+        mismatch.error = Refused(
+            f"{problem}. The agent's conversation differs from the earlier run. Most likely a tool "
+            f"without @durable_tool{suspects and f' ({suspects})'} has returned another result, or "
+            "a message contains the time or a random value. To prevent this in new tasks, add the "
+            "decorator, or compute the value in ctx.step. If a deploy has changed the messages, "
+            f"roll it back. `coordq resume {self.ctx.task_id}` lets the task continue, and asks "
+            "the model again from here. The agent may then repeat the later steps with other "
+            f"arguments, although they have already run{finished and f': {finished}'}.",
+            code="journal-mismatch",
+        )
+
+
+class RepeatedTools:
+    """Finds the tools that a replay runs again, because they are not steps."""
+
+    def __init__(self, ctx: Context[Any]) -> None:
+        self._ctx = ctx
+        self._has_replayed = False
+        self._is_reported = False
+        self._requested: set[str] = set()
+        """The tools that the latest replayed answer calls. They may not have run yet."""
+        self._called: set[str] = set()
+        self._durable: set[str] = set()
+
+    def note_replayed_answer(self, tools: list[str]) -> None:
+        """Records that the framework gets a stored answer, which calls these tools."""
+        self._has_replayed = True
+        self._requested.update(tools)
+
+    def note_request(self) -> None:
+        """Records that the framework asks the model, and so has run the last answer's tools."""
+        self._called |= self._requested
+        self._requested = set()
+
+    def note_durable_call(self, name: str) -> None:
+        """Records that a tool has been called as a step."""
+        requested = self._requested.copy()
+        # A framework may add a prefix to the name, or give the tool a completely different name.
+        similar = {tool for tool in requested if _letters(tool).endswith(_letters(name))}
+        self._durable |= {name, *(requested if len(requested) == 1 else similar)}
+
+    def names(self) -> list[str]:
+        """Returns the names of the tools that have run again."""
+        return sorted(self._called - self._durable)
+
+    def report(self, *, have_all_run: bool) -> None:
+        """Logs the repeated tools, once the replay is over."""
+        if not self._has_replayed or self._is_reported:
+            return
+        self._is_reported = True
+        if have_all_run:
+            self.note_request()
+        if names := ", ".join(self.names()):
+            advice = "Add @durable_tool to those that have an effect, or whose result may change"
+            agent_steps.warn(self._ctx, f"the replay ran these tools again: {names}. {advice}")
+        elif not self._called and not self._requested:
+            # Agents that write their calls as code or text leave no names in the answers.
+            self._ctx.log("this run is a replay, so any tools without @durable_tool ran again")
+
+
+def _letters(name: str) -> str:
+    return re.sub(r"[\W_]", "", name.lower())

@@ -1,0 +1,298 @@
+"""`durable_models`, which runs each request to a model that is sent with httpx as a step."""
+
+from __future__ import annotations
+
+import base64
+import zlib
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import wraps
+from typing import Any, Final
+from weakref import ref
+
+from coordq.base.durations import Duration
+from coordq.base.import_hooks import when_imported
+from coordq.base.masking import mask_texts
+from coordq.errors import InvalidOption
+from coordq.integrations import agent_steps
+from coordq.integrations.agent_events import TEXT_MAX
+from coordq.integrations.agent_steps import ModelOptions
+from coordq.integrations.any_agent.block import Block, active_block, current_block
+from coordq.integrations.any_agent.formats import (
+    AnswerReader,
+    ModelRequest,
+    ModelUsage,
+    ProviderError,
+)
+from coordq.integrations.any_agent.step_keys import Overlap, StepKeys, step_keys
+from coordq.integrations.any_agent.tools import patch_mcp
+from coordq.integrations.bridge import AsyncFunction, as_async, awaitable_context, call_blocking
+from coordq.work.handlers.current import find_task_context
+from coordq.work.handlers.replay.errors.final_errors import mark_final
+from coordq.work.handlers.replay.steps.steps import set_temporarily
+from coordq.work.tasks.control_exceptions import JournalMismatch
+from coordq.work.tasks.option_values import to_seconds
+
+_STORED_HEADERS: Final = ("content-type", "request-id", "x-request-id")
+_KEY_HEADERS: Final = ("authorization", "api-key", "x-api-key", "x-goog-api-key")
+_KEY_MIN: Final = 8
+"""Shorter API keys are placeholders, such as "none". Masking them would garble messages."""
+_READABLE_MAX: Final = 64 * 1024
+"""The size in bytes above which an answer is compressed, although it is not a stream."""
+_ERROR_MAX: Final = 8 * 1024
+_EXCERPT_MAX: Final = 300
+
+
+@contextmanager
+def durable_models(
+    *,
+    limits: Sequence[str] = (),
+    emit: bool = False,
+    cost: Callable[[ModelUsage], float] | None = None,
+    approval_timeout: Duration | None = None,
+    exclude_mcp_tools: Sequence[str] = (),
+) -> Iterator[None]:
+    """Runs each request to a model, and each call of an MCP tool, inside the block as a step.
+
+    Write `with durable_models():` in both `def` and async tasks. It covers the APIs of OpenAI,
+    Anthropic and Gemini, and compatible servers, if the client uses httpx or httpx2. Outside a task
+    it does nothing. A replay runs the agent's own tools again, unless they have `durable_tool`.
+
+    Args:
+        limits: The limits that each request waits for, and takes its tokens from.
+        emit: Whether to pass the text of the answers to `ctx.emit`. Defaults to False.
+        cost: Returns the units that a request has spent. By default, these are its tokens. With
+            `limits`, it must return a whole number of tokens.
+        approval_timeout: How long a tool waits for its approval. By default, there is no limit.
+        exclude_mcp_tools: The MCP tools that are not steps, as names or patterns such as
+            `"browser_*"`. List the tools of every server that keeps state for a connection.
+
+    Raises:
+        InvalidInput: An option is not valid.
+        BudgetExceeded: A budget of the task is used up. Such errors of coordq are raised at the end
+            of the block, even if the framework has caught them.
+        WaitExpired: Nobody has answered an approval in time.
+        Refused: The agent does something that a replay could not repeat (`no-durable-context`).
+    """
+    options = ModelOptions(limits=limits, emit=emit, cost=cost, events=False)
+    if isinstance(exclude_mcp_tools, str):
+        message = f"exclude_mcp_tools takes a list: write [{exclude_mcp_tools!r}]."
+        raise InvalidOption(message, option="exclude_mcp_tools")
+    if approval_timeout is not None:
+        to_seconds("approval_timeout", approval_timeout)
+    ctx = find_task_context()
+    if ctx is None:
+        agent_steps.warn_if_in_listener("in durable_models")
+        yield
+        return
+    when_imported("httpx", _patch_httpx)
+    when_imported("httpx2", _patch_httpx)
+    when_imported("mcp.client.session", patch_mcp)
+    block = Block(ctx, options, approval_timeout, tuple(exclude_mcp_tools))
+    try:
+        with set_temporarily(active_block, ref(block)):
+            yield
+    except BaseException as error:
+        block.end(error)
+        raise
+    block.end(None)
+
+
+def _patch_httpx(httpx: Any) -> None:
+    send = httpx.Client.send
+    send_async = httpx.AsyncClient.send
+
+    @wraps(send)
+    def send_in_step(client: Any, request: Any, **options: Any) -> Any:
+        call = _model_call(httpx, as_async(send), client, request, options)
+        return call_blocking(call.run) if call else send(client, request, **options)
+
+    @wraps(send_async)
+    async def send_async_in_step(client: Any, request: Any, **options: Any) -> Any:
+        call = _model_call(httpx, send_async, client, request, options)
+        return await (call.run() if call else send_async(client, request, **options))
+
+    httpx.Client.send = send_in_step
+    httpx.AsyncClient.send = send_async_in_step
+
+
+def _model_call(
+    httpx: Any, send: AsyncFunction, client: Any, http_request: Any, options: dict[str, Any]
+) -> _HttpCall | None:
+    """Returns the call that runs an httpx request as a step, or None if it is sent as usual."""
+    block = current_block()
+    if block is None or (request := ModelRequest.parse(http_request)) is None:
+        return None
+    block.has_seen_request = True
+    if agent_steps.in_model_call.get():
+        return None  # An adapter has already made this request a step.
+    return _HttpCall(block, request, httpx, send, client, http_request, options)
+
+
+class _Answer(Overlap):
+    """The stored result of a model's step. It has nothing of the request."""
+
+    tools: list[str]
+    headers: dict[str, str]
+    is_compressed: bool
+    body: str
+
+
+@dataclass(eq=False)
+class _HttpCall:
+    block: Block
+    request: ModelRequest
+    httpx: Any
+    send: AsyncFunction
+    """The original `send` method of the client's class."""
+    client: Any
+    http_request: Any
+    send_options: dict[str, Any]
+
+    @property
+    def _is_blocking(self) -> bool:
+        return isinstance(self.client, self.httpx.Client)
+
+    async def run(self) -> Any:
+        """Returns the httpx response for the provider's SDK."""
+        block = self.block
+        if block.fatal_error is not None:
+            raise block.fatal_error  # The framework has hidden the error, so stop its agent here.
+        try:
+            with block.calling(is_optional=True):
+                answer = await self._run_step()
+        except Exception as error:
+            block.failed_request = str(error)[:_EXCERPT_MAX] or type(error).__name__
+            if not isinstance(error, ProviderError):
+                raise
+            # The step has used up its attempts, so tell the SDK not to add its own.
+            headers = {"content-type": "application/json", "x-should-retry": "false"}
+            return self._response(error.status_code, headers, error.text.encode())
+        block.failed_request = ""
+        body = answer["body"].encode()
+        if answer["is_compressed"]:
+            body = zlib.decompress(base64.b64decode(body))
+        return self._response(200, answer["headers"], body)
+
+    def _response(self, status: int, headers: dict[str, str], body: bytes) -> Any:
+        stream = self.httpx.ByteStream(body)
+        response = self.httpx.Response(
+            status, headers=headers, stream=stream, request=self.http_request
+        )
+        if not self.send_options.get("stream"):
+            response.read()
+        response.elapsed = timedelta()
+        return response
+
+    async def _run_step(self) -> _Answer:
+        block = self.block
+        ctx = awaitable_context(block.ctx, is_blocking=self._is_blocking)
+        keys = step_keys(block.ctx)
+        key, has_other_instructions = keys.start_request(self.request)
+        block.repeats.note_request()
+        if has_other_instructions:
+            block.warn_once(
+                "the replay uses stored answers, although the instructions, tools or settings of "
+                "their requests have changed"
+            )
+        # The task's `retry_on` names the errors of an SDK, but the SDK never sees these errors.
+        step = ctx.step.options(retry_on=Exception, no_retry_on=())
+        limits = block.options.limits
+        estimate = self.request.estimate() if limits else 0
+        try:
+            answer: _Answer = await agent_steps.model_step(
+                step, key, self._attempt, ctx, keys, key, limits=limits, estimate=estimate
+            )
+        except JournalMismatch:
+            if not keys.is_stored(key):
+                self._warn_of_difference("The task is held")
+            raise
+        finally:
+            keys.end_request(key)
+        if keys.is_stored(key):
+            block.repeats.note_replayed_answer(answer["tools"])
+            return answer
+        block.repeats.report(have_all_run=False)
+        keys.check_no_tool_is_skipped(key, block.ctx._step)  # noqa: SLF001 - internal API
+        if keys.drop_unread_answers():
+            self._warn_of_difference("The model was asked again")
+        return answer
+
+    def _warn_of_difference(self, consequence: str) -> None:
+        last_turn = str(self.request.turns[-1])[:_EXCERPT_MAX]
+        # Write only to the task's log, because the worker's log should not hold conversations.
+        self.block.ctx.log(
+            f"warning: a request differs from the earlier run. {consequence}. It ends: {last_turn}"
+        )
+
+    async def _attempt(self, ctx: Any, keys: StepKeys, key: str) -> Any:
+        reader = AnswerReader()
+        headers = await agent_steps.ask_provider(self._ask(ctx, reader))
+        self._spend(reader)
+        # A stream repeats most of its bytes in every event. Other answers stay readable.
+        is_compressed = reader.is_stream or len(reader.content) > _READABLE_MAX
+        body = base64.b64encode(zlib.compress(reader.content)) if is_compressed else reader.content
+        return _Answer(
+            tools=sorted(reader.tools),
+            body=body.decode(errors="replace"),
+            is_compressed=is_compressed,
+            headers={name: headers[name] for name in _STORED_HEADERS if name in headers},
+            **keys.overlap(key),
+        )
+
+    async def _ask(self, ctx: Any, reader: AnswerReader) -> Any:
+        """Sends the request, reads the whole answer, and returns the response's headers."""
+        options = self.send_options | {"stream": True}
+        try:
+            response = await self.send(self.client, self.http_request, **options)
+        except self.httpx.LocalProtocolError as error:
+            # The message quotes the header that is not valid, such as a key with a newline.
+            raise mark_final(type(error)(self._without_keys(str(error)))) from None
+        try:
+            if not response.is_success:
+                body = b"".join([piece async for piece in self._pieces(response)])
+                text = self._without_keys(body.decode(errors="replace"))[:_ERROR_MAX]
+                raise ProviderError(response.status_code, text, response.headers)
+            async for piece in self._pieces(response):
+                ctx.raise_if_cancelled()
+                await self._emit(ctx, reader.feed(piece))
+            await self._emit(ctx, reader.finish())
+        finally:
+            await (as_async(response.close)() if self._is_blocking else response.aclose())
+        return response.headers
+
+    def _pieces(self, response: Any) -> AsyncIterator[bytes]:
+        async def blocking() -> AsyncIterator[bytes]:
+            for piece in response.iter_bytes():
+                yield piece
+
+        return blocking() if self._is_blocking else response.aiter_bytes()
+
+    async def _emit(self, ctx: Any, text: str) -> None:
+        for start in range(0, len(text) if self.block.options.emit else 0, TEXT_MAX):
+            await ctx.emit(text[start : start + TEXT_MAX])
+
+    def _without_keys(self, text: str) -> str:
+        """Masks the request's API key, which some servers repeat in their errors."""
+        values = [self.http_request.headers.get(name, "") for name in _KEY_HEADERS]
+        values.append(self.http_request.url.params.get("key", ""))
+        keys = [value.removeprefix("Bearer ").strip() for value in values]
+        masked: str = mask_texts(text, [key for key in keys if len(key) >= _KEY_MIN])
+        return masked
+
+    def _spend(self, reader: AnswerReader) -> None:
+        model = self.request.model
+        usage = reader.reported_usage(model)
+        if usage is None:
+            usage = reader.estimated_usage(self.request)
+            cure = '. Send stream_options={"include_usage": True}' if reader.is_stream else ""
+            self.block.warn_once(f"{model} reports no usage, so its tokens are estimated{cure}")
+        tokens = usage.input_tokens + usage.output_tokens
+        try:
+            self.block.options.spend(usage, model=model, tokens=tokens)
+        except Exception as error:
+            # The `cost` function has failed. Each retry, also by the SDK, would pay for an answer.
+            self.block.fatal_error = self.block.ctx._fail(mark_final(error))  # noqa: SLF001 - internal API
+            raise

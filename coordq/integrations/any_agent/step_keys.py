@@ -1,0 +1,221 @@
+"""Chooses the step keys of model requests and tool calls, so that a replay finds their outcomes.
+
+A framework may make its calls in any thread and in any order, so a key is a hash of the content:
+
+- `model gpt-5[<conversation>.<request>]` is a request to a model.
+- `refund[<arguments>]` is a call of a tool, and `start refund[<arguments>]` records its start.
+
+Equal calls get a number, as in `refund[<arguments>] 2`.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import threading
+from collections import Counter, defaultdict
+from typing import Any, Final, NamedTuple, TypedDict
+
+from coordq.base.json_fields import read_json
+from coordq.integrations.agent_steps import numbered_key, unsupported
+from coordq.integrations.any_agent.formats import ModelRequest
+from coordq.work.handlers.context import Context
+from coordq.work.handlers.current import refuse_agent
+from coordq.work.handlers.replay.steps.steps import StepCall
+from coordq.work.handlers.spawn import value_digest
+from coordq.work.tasks.blobs.model import MARK
+from coordq.work.tasks.journal.model import STEP, SUCCEEDED, Entry, step_name
+
+START: Final = "start "
+AGENT_KEY: Final = re.compile(r"\[\w{16}[].]")
+"""Matches a part of each key that this module chooses."""
+_NAME_MAX: Final = 100
+"""The length to which a name is cut, so that its key needs no shortening."""
+_MODEL_KEY: Final = re.compile(r"model .*\[(\w{16})\.\w{8}\]( \d+)?")
+_START_KEY: Final = re.compile(rf"{START}.*\[\w{{16}}\]( \d+)?")
+_lock: Final = threading.RLock()
+
+
+class Overlap(TypedDict):
+    """What ran at the same time as a request. It is stored with the answer."""
+
+    was_parallel: bool
+    """Whether requests had overlapped by then, which means that agents run in parallel."""
+    had_twin: bool
+    """Whether another request with the same conversation ran at the same time."""
+
+
+class _StoredAnswer(NamedTuple):
+    key: str
+    number: int
+    had_twin: bool
+
+
+def step_keys(ctx: Context[Any]) -> StepKeys:
+    """Returns the keys of the handler, or of the step inside which the caller runs."""
+    run = ctx._run or ctx._durable_run("step")  # noqa: SLF001 - internal API
+    step = run.steps.current
+    with _lock:
+        if run.agent_keys is None:
+            run.agent_keys = defaultdict(StepKeys)
+            for entry in list(run.journal.outcomes.values()):
+                if entry.kind == STEP:
+                    is_required = entry.call not in run.journal.passed_over
+                    run.agent_keys[entry.parent].add_stored(entry, is_required=is_required)
+        keys: StepKeys = run.agent_keys[step.id if step else ""]
+    keys.skipped_until = run.skipped_until()
+    return keys
+
+
+class StepKeys:
+    """The calls that agents make in one handler or inside one step. Any thread may use it."""
+
+    def __init__(self) -> None:
+        self.skipped_until = 0
+        """The number of the last journal entry that a checkpoint lets the handler skip."""
+        self.has_asked_model = False
+        self._counts: Counter[str] = Counter()
+        self._numbers: dict[str, int] = {}
+        """The position in the journal of each step that earlier runs have stored."""
+        self._answers: dict[str, list[_StoredAnswer]] = defaultdict(list)
+        """The stored answers for each conversation."""
+        self._unread_answers: dict[str, int] = {}
+        self._unread_starts: dict[str, int] = {}
+        self._lent: set[str] = set()
+        """The keys of the answers that went to a request with other instructions."""
+        self._running: dict[str, str] = {}
+        """The conversation of each request that has not ended."""
+        self._twins: set[str] = set()
+        self._is_parallel = False
+        self._hidden_inputs: dict[str, list[object]] = {}
+
+    def add_stored(self, entry: Entry, *, is_required: bool) -> None:
+        """Records a step of an earlier run."""
+        key = entry.id.removeprefix(entry.parent and f"{entry.parent}/").rpartition("#")[0]
+        self._numbers[key] = entry.number
+        if entry.status != SUCCEEDED:
+            return
+        if _START_KEY.fullmatch(key) and is_required:
+            self._unread_starts[key] = entry.number
+        elif found := _MODEL_KEY.fullmatch(key):
+            # An answer in the blob store is not loaded here, so only an equal request gets it.
+            overlap = {} if entry.body.startswith(MARK) else read_json(entry.body)
+            answer = _StoredAnswer(key, entry.number, overlap.get("had_twin", True))
+            self._answers[found[1]].append(answer)
+            self._unread_answers[key] = entry.number
+            self._is_parallel |= overlap.get("was_parallel", False)
+
+    def is_stored(self, key: str) -> bool:
+        """Returns whether an earlier run has stored the outcome of this step."""
+        return key in self._numbers
+
+    def _number(self, key: str) -> str:
+        self._counts[key] += 1
+        return numbered_key(key, self._counts[key])
+
+    def _not_skipped(self, unread: dict[str, int], before: float = math.inf) -> list[str]:
+        with _lock:
+            return [key for key, number in unread.items() if self.skipped_until < number < before]
+
+    # -- Requests to models ------------------------------------------------------------------------
+
+    def start_request(self, request: ModelRequest) -> tuple[str, bool]:
+        """Returns a request's key, and whether that answer was stored for other instructions.
+
+        Raises:
+            Refused: This request's answer has already gone to another request.
+        """
+        conversation = request.conversation_digest()[:16]
+        content_key = f"model {request.model[:_NAME_MAX]}[{conversation}.{request.digest()[:8]}]"
+        with _lock:
+            key = own_key = self._number(content_key)
+            if own_key in self._lent:
+                raise unsupported(
+                    "A replay that sends one conversation with several system prompts, in another "
+                    "order than before,",
+                    "Choose their order in a step, or put the data into the user's message",
+                )
+            if not self.is_stored(own_key) and (similar := self._only_answer(conversation)):
+                key = similar
+                self._lent.add(key)
+            self._unread_answers.pop(key, None)
+            if not request.is_embedding:
+                self._note_running(key, conversation)
+        return key, key != own_key
+
+    def _only_answer(self, conversation: str) -> str | None:
+        """Returns the key of a stored answer that can only belong to this conversation."""
+        stored = self._answers.get(conversation, ())
+        match [answer for answer in stored if answer.number > self.skipped_until]:
+            case [answer] if answer.key in self._unread_answers and not answer.had_twin:
+                return answer.key
+        return None
+
+    def _note_running(self, key: str, conversation: str) -> None:
+        self.has_asked_model = True
+        self._is_parallel |= bool(self._running)
+        if twins := [other for other, same in self._running.items() if same == conversation]:
+            self._twins.update([key, *twins])
+        self._running[key] = conversation
+
+    def overlap(self, key: str) -> Overlap:
+        """Returns what has run at the same time as a request."""
+        return {"was_parallel": self._is_parallel, "had_twin": key in self._twins}
+
+    def end_request(self, key: str) -> None:
+        """Records that a request has ended."""
+        with _lock:
+            self._running.pop(key, None)
+
+    def drop_unread_answers(self) -> bool:
+        """Returns whether the replay has left stored answers unused. It reports each only once."""
+        with _lock:
+            has_unread = bool(self._not_skipped(self._unread_answers))
+            self._unread_answers.clear()
+        return has_unread
+
+    # -- Calls of tools ----------------------------------------------------------------------------
+
+    def start_tool(self, name: str, data: dict[str, Any], hidden_inputs: list[object]) -> str:
+        """Returns the key of a tool call.
+
+        Args:
+            name: The name of the tool.
+            data: The arguments that identify the call.
+            hidden_inputs: The other objects on which the result may depend, such as `self`.
+
+        Raises:
+            Refused: A replay could give this call the result of another agent's call.
+        """
+        content_key = f"{name[:_NAME_MAX]}[{value_digest(data)[:16]}]"
+        with _lock:
+            key = self._number(content_key)
+            self._unread_starts.pop(START + key, None)
+            first_inputs = self._hidden_inputs.setdefault(content_key, hidden_inputs)
+        if self._is_parallel and list(map(id, first_inputs)) != list(map(id, hidden_inputs)):
+            raise unsupported(
+                f"Calling the tool {name!r} with equal arguments but another context or closure, "
+                "in parallel agents,",
+                "A replay could swap the results. Run each agent in a step or a child task",
+            )
+        return key
+
+    def unread_tools(self) -> list[str]:
+        """Returns the keys of the tool calls that earlier runs have made, and this run has not."""
+        return [key.removeprefix(START) for key in self._not_skipped(self._unread_starts)]
+
+    def check_no_tool_is_skipped(self, key: str, outer: StepCall | None) -> None:
+        """Raises Refused if the step `key` was reached without the tool calls that preceded it.
+
+        At the top level of a handler, the replay has already held the task in that case. It does
+        not check calls inside a step, nor those that were made while an error was handled.
+        """
+        skipped = self._not_skipped(self._unread_starts, before=self._numbers.get(key, math.inf))
+        if skipped:
+            start = step_name(f"{outer.id}/{skipped[0]}") if outer else skipped[0]
+            raise refuse_agent(
+                f"An earlier run has called the tool {skipped[0].removeprefix(START)!r}, but the "
+                "agent now takes another path, and could repeat that effect. Most likely a tool "
+                "without @durable_tool has returned another result. Add the decorator to it. To "
+                f"continue and call the tools again, run `coordq retry ID --from '{start}'`."
+            )

@@ -1,0 +1,241 @@
+"""Runs the calls of functions with `@durable_tool`, and of MCP tools, as steps."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from functools import partial, wraps
+from typing import Any, Final, TypeVar, overload
+
+from pydantic import BaseModel
+from pydantic_core import to_jsonable_python
+
+from coordq.base.handler_state import current_message_claim, served_namespaces
+from coordq.errors import InvalidInput
+from coordq.integrations import agent_steps
+from coordq.integrations.agent_steps import ModelOptions
+from coordq.integrations.any_agent.block import Block, current_block
+from coordq.integrations.any_agent.step_keys import START, step_keys
+from coordq.integrations.bridge import as_async, awaitable_context, call_blocking
+from coordq.integrations.stored_values import TypedValues
+from coordq.work.handlers.current import find_task_context
+from coordq.work.handlers.replay.errors.stored_exceptions import ATTACHMENT
+from coordq.work.handlers.replay.identity import framework_call
+from coordq.work.handlers.replay.steps.step_caller import StepCaller
+from coordq.work.handlers.replay.steps.step_options import StepOptions
+from coordq.work.handlers.replay.steps.steps import set_temporarily
+from coordq.work.tasks.backoff import Backoff
+
+F = TypeVar("F", bound=Callable[..., Any])
+_TOOL_METHODS: Final = ("__call__", "_arun", "_run", "execute", "forward", "run")
+"""The methods through which frameworks call a tool that is an object."""
+
+
+@overload
+def durable_tool(
+    function: F, /, *, approval: bool = False, name: str = "", **options: Any
+) -> F: ...
+@overload
+def durable_tool(*, approval: bool = False, name: str = "", **options: Any) -> Callable[[F], F]: ...
+def durable_tool(
+    function: Any = None, /, *, approval: bool = False, name: str = "", **options: Any
+) -> Any:
+    """Makes each call of a tool a step, so that a replay gets its result instead of calling it.
+
+    Put the decorator below the framework's own. The result must consist of JSON values, pydantic
+    models, dataclasses and common types such as `datetime`. Outside a task, the function is simply
+    called, without an approval.
+
+    Args:
+        function: A function or a method, sync or async.
+        approval: Whether each call waits until a person approves it. After a rejection, the tool
+            returns a message for the model instead of running. Defaults to False.
+        name: The name of the tool in step keys and approvals. By default, it is the function's
+            name. For a method such as `forward` or `_run`, it is the `name` of its object.
+        **options: The options of `ctx.step.options`. `max_attempts` defaults to 1, because most
+            frameworks pass a tool's error to the model.
+
+    Raises:
+        InvalidInput: `function` is not a function, or is a generator.
+        InvalidOption: An option is not valid.
+    """
+    options = {"max_attempts": 1, **options}
+    StepCaller(print, StepOptions(1, Backoff())).options(**options)  # Validate them now.
+    if function is None:
+        return partial(durable_tool, approval=approval, name=name, **options)
+    is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+    if is_generator or not inspect.isroutine(function):
+        raise InvalidInput(
+            f"durable_tool takes a function that returns its result, and not {function!r:.80}. Put "
+            "it below the framework's decorator, or wrap the method that a ready-made tool runs."
+        )
+    tool = _Tool(function, name, approval, options)
+
+    @wraps(function)
+    def call_in_step(*args: Any, **kwargs: Any) -> Any:
+        return call_blocking(tool.call, args, kwargs)
+
+    @wraps(function)
+    async def await_in_step(*args: Any, **kwargs: Any) -> Any:
+        return await tool.call(args, kwargs)
+
+    return await_in_step if inspect.iscoroutinefunction(function) else call_in_step
+
+
+@dataclass(frozen=True)
+class _Tool:
+    """A function with `@durable_tool`."""
+
+    function: Callable[..., Any]
+    name: str
+    needs_approval: bool
+    options: dict[str, Any]
+
+    async def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        is_blocking = not inspect.iscoroutinefunction(self.function)
+        function = as_async(self.function) if is_blocking else self.function
+        block = current_block() or self._block_for_one_call()
+        if block is None:
+            return await function(*args, **kwargs)
+        bound = inspect.signature(self.function).bind(*args, **kwargs)
+        data, hidden_inputs = _split_arguments(bound.arguments)
+        name = self._name_of(bound.arguments)
+        with block.calling():
+            ctx = awaitable_context(block.ctx, is_blocking=is_blocking)
+            key = _start(block, name, data, [self.function, *hidden_inputs])
+            if self.needs_approval and (denial := await _ask(block, ctx, key, name, bound)):
+                return denial
+            return await _run(
+                ctx, key, partial(function, *bound.args, **bound.kwargs), self.options
+            )
+
+    def _block_for_one_call(self) -> Block | None:
+        """Returns a block for a call in a task that has opened none, and None outside tasks."""
+        if ctx := find_task_context():
+            return Block(ctx, ModelOptions(limits=(), emit=False, cost=None, events=False))
+        if self.needs_approval and (served_namespaces or current_message_claim()):
+            raise agent_steps.unsupported(
+                f"Calling {self.function.__name__}, which needs an approval, in a worker but "
+                "outside a task,",
+                "Call it in a task, or in a thread pool that the task uses",
+            )
+        return None
+
+    def _name_of(self, arguments: dict[str, Any]) -> str:
+        name = self.function.__name__
+        if name in _TOOL_METHODS:
+            owner = arguments.get("self", getattr(self.function, "__self__", None))
+            name = str(getattr(owner, "name", name))
+        return self.name or name
+
+
+def _split_arguments(arguments: dict[str, Any]) -> tuple[dict[str, Any], list[object]]:
+    """Returns the arguments that are data, by name, and a list of the others."""
+    data = {name: value for name, value in arguments.items() if name != "self" and _is_data(value)}
+    return data, [value for name, value in arguments.items() if name not in data]
+
+
+def _is_data(value: object) -> bool:
+    # A framework's context may convert to JSON, but holds IDs that differ in each run. Converting
+    # an iterator would consume it.
+    is_context = "Context" in type(value).__name__ and not isinstance(value, BaseModel)
+    if is_context or isinstance(value, Iterator):
+        return False
+    with suppress(Exception):
+        to_jsonable_python(value, bytes_mode="base64")
+        return True
+    return False
+
+
+def _start(block: Block, name: str, data: dict[str, Any], hidden_inputs: list[object]) -> str:
+    block.repeats.note_durable_call(name)
+    return step_keys(block.ctx).start_tool(name, data, hidden_inputs)
+
+
+async def _ask(block: Block, ctx: Any, key: str, name: str, bound: inspect.BoundArguments) -> str:
+    """Waits for an approval. Returns the message for the model if the tool must not run."""
+    data, _ = _split_arguments(bound.arguments)
+    proposed = to_jsonable_python(data, bytes_mode="base64")
+    if (outer := ctx._step) is not None:  # noqa: SLF001 - internal API
+        raise agent_steps.unsupported(
+            f"An approval of the tool {name!r} inside the step {outer.key!r}",
+            "A step cannot wait. Run that agent outside steps and outside other durable tools",
+        )
+    decision = await agent_steps.ask_approval(
+        ctx, key, tool=name, args=proposed, timeout=block.approval_timeout, emits=False
+    )
+    edits = decision.args or {}
+    # Only the framework could convert JSON into another type, so leave such edits to the model.
+    if any(edited not in data or data[edited] != proposed[edited] for edited in edits):
+        return agent_steps.ask_for_change(edits)
+    bound.arguments.update(edits)
+    return decision.denial or ""
+
+
+async def _run(
+    ctx: Any, key: str, call: Callable[[], Awaitable[Any]], options: dict[str, Any]
+) -> Any:
+    """Returns the stored result of a tool call, or runs the call as a step."""
+    values = TypedValues(f"the tool call {key!r}")
+
+    async def attempt() -> Any:
+        with set_temporarily(framework_call, None):  # The tool's own steps are the application's.
+            return values.dump(await call())
+
+    # Record the start, or a replay that takes another path would overlook an interrupted effect.
+    await ctx.step.options(cleanup=options.get("cleanup"))(START + key, _nothing)
+    step_keys(ctx).check_no_tool_is_skipped(START + key, ctx._step)  # noqa: SLF001 - internal API
+    return values.load(await ctx.step.options(**options)(key, attempt))
+
+
+async def _nothing() -> None:
+    pass
+
+
+# -- MCP tools -------------------------------------------------------------------------------------
+
+
+def patch_mcp(module: Any) -> None:
+    """Makes `ClientSession.call_tool` of the official MCP SDK a step inside blocks."""
+    call_tool = module.ClientSession.call_tool
+
+    @wraps(call_tool)
+    async def call_in_step(
+        session: Any, name: str, arguments: Any = None, *args: Any, **options: Any
+    ) -> Any:
+        call = partial(call_tool, session, name, arguments, *args, **options)
+        block = current_block()
+        if block is None or any(fnmatchcase(name, one) for one in block.exclude_mcp_tools):
+            return await call()
+        # In a step without an agent, the step itself is the tool, and has its own retries.
+        if block.ctx._step and not step_keys(block.ctx).has_asked_model:  # noqa: SLF001 - internal API
+            return await call()
+        with block.calling():
+            ctx = awaitable_context(block.ctx, is_blocking=False)
+            key = _start(block, name, arguments or {}, [session])
+            return await _run_mcp_call(ctx, key, call)
+
+    module.ClientSession.call_tool = call_in_step
+
+
+async def _run_mcp_call(ctx: Any, key: str, call: Callable[[], Awaitable[Any]]) -> Any:
+    """Like `_run`, but keeps the `error` of the SDK's exceptions, which is a pydantic model."""
+    values = TypedValues(f"the tool call {key!r}")
+
+    async def attempt() -> Any:
+        try:
+            return await call()
+        except Exception as error:
+            if hasattr(error, "error"):
+                vars(error)[ATTACHMENT] = values.dump(error.error)
+            raise
+
+    try:
+        return await _run(ctx, key, attempt, {"max_attempts": 1})
+    except Exception as error:
+        if ATTACHMENT in vars(error):
+            vars(error)["error"] = values.load(vars(error)[ATTACHMENT])
+        raise
