@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.provider import LocalProvider, script
+from benchmarks.provider import LocalProvider, ToolCall, script
 from coordq import Client
 from tests.fixtures.processes import NewThreadWorker, NewWorker
 from tests.pages import DOCS
@@ -65,8 +65,10 @@ def test_the_guide_to_any_agent(
     monkeypatch.setenv("OPENAI_API_KEY", "none")
     new_thread_worker(targets=[str(EXAMPLES / "any_support.py")])
 
-    question = script([("refund", {"order": 7})], [("final_answer", {"answer": "done"})])
-    handle = client.tasks.enqueue("support", {"question": question})
+    turns: list[ToolCall] = [("refund", {"order": 7}), ("final_answer", {"answer": "done"})]
+    provider.model = lambda _: ("", [turns.pop(0)])
+
+    handle = client.tasks.enqueue("support", {"question": "My cup is broken."})
 
     assert approve(client, handle.id) == {"tool": "refund", "args": {"order": 7}}
     assert handle.result(60) == "done"

@@ -70,7 +70,7 @@ class Block:
     has_seen_request: bool = False
     fatal_error: Exception | None = None
     """An error such as BudgetExceeded, which the handler must get even if a framework hides it."""
-    failed_request: str = ""
+    request_error: Exception | None = None
     """The error of the latest request, if that request has used up its attempts."""
     _warnings: set[str] = field(default_factory=set)
 
@@ -120,10 +120,12 @@ class Block:
         if self.fatal_error is not None and self.fatal_error is not error:
             raise self.fatal_error
         if error is not None:
-            if self.failed_request:
+            if self.request_error is not None:
                 mark_final(error)  # A retry of the task would only replay the request's error.
-        elif self.failed_request:
-            self.warn_once(f"the agent has ended after a failed request: {self.failed_request}")
+        elif self.request_error is not None:
+            self.warn_once(
+                f"the agent has ended after a failed request: {self.request_error!r:.300}"
+            )
         elif not self.has_seen_request:
             self.warn_once(
                 "durable_models saw no request to a model, so nothing was stored or counted. "

@@ -160,17 +160,20 @@ class _HttpCall:
         block = self.block
         if block.fatal_error is not None:
             raise block.fatal_error  # The framework has hidden the error, so stop its agent here.
+        is_sdk_retry = self.http_request.headers.get("x-stainless-retry-count", "0") != "0"
+        if is_sdk_retry and isinstance(block.request_error, self.httpx.TransportError):
+            raise block.request_error  # No header can tell an SDK not to retry a lost connection.
         try:
             with block.calling(is_optional=True):
                 answer = await self._run_step()
         except Exception as error:
-            block.failed_request = str(error)[:_EXCERPT_MAX] or type(error).__name__
+            block.request_error = error
             if not isinstance(error, ProviderError):
                 raise
             # The step has used up its attempts, so tell the SDK not to add its own.
             headers = {"content-type": "application/json", "x-should-retry": "false"}
             return self._response(error.status_code, headers, error.text.encode())
-        block.failed_request = ""
+        block.request_error = None
         body = answer["body"].encode()
         if answer["is_compressed"]:
             body = zlib.decompress(base64.b64decode(body))

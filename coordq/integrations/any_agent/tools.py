@@ -16,7 +16,7 @@ from pydantic_core import to_jsonable_python
 from coordq.base.handler_state import current_message_claim, served_namespaces
 from coordq.errors import InvalidInput
 from coordq.integrations import agent_steps
-from coordq.integrations.agent_steps import ModelOptions
+from coordq.integrations.agent_steps import ModelOptions, ToolDecision
 from coordq.integrations.any_agent.block import Block, current_block
 from coordq.integrations.any_agent.step_keys import START, step_keys
 from coordq.integrations.bridge import as_async, awaitable_context, call_blocking
@@ -100,17 +100,21 @@ class _Tool:
         block = current_block() or self._block_for_one_call()
         if block is None:
             return await function(*args, **kwargs)
-        bound = inspect.signature(self.function).bind(*args, **kwargs)
-        data, hidden_inputs = _split_arguments(bound.arguments)
-        name = self._name_of(bound.arguments)
+        positional = inspect.signature(self.function).bind_partial(*args)
+        arguments = positional.arguments | kwargs
+        data = {name: value for name, value in arguments.items() if _is_data(name, value)}
+        hidden_inputs = [value for name, value in arguments.items() if name not in data]
+        name = self._name_of(arguments)
         with block.calling():
             ctx = awaitable_context(block.ctx, is_blocking=is_blocking)
             key = _start(block, name, data, [self.function, *hidden_inputs])
-            if self.needs_approval and (denial := await _ask(block, ctx, key, name, bound)):
-                return denial
-            return await _run(
-                ctx, key, partial(function, *bound.args, **bound.kwargs), self.options
-            )
+            if self.needs_approval:
+                decision = await _ask(block, ctx, key, name, data)
+                if decision.denial is not None:
+                    return decision.denial
+                for edited, value in (decision.args or {}).items():
+                    (kwargs if edited in kwargs else positional.arguments)[edited] = value
+            return await _run(ctx, key, partial(function, *positional.args, **kwargs), self.options)
 
     def _block_for_one_call(self) -> Block | None:
         """Returns a block for a call in a task that has opened none, and None outside tasks."""
@@ -132,17 +136,12 @@ class _Tool:
         return self.name or name
 
 
-def _split_arguments(arguments: dict[str, Any]) -> tuple[dict[str, Any], list[object]]:
-    """Returns the arguments that are data, by name, and a list of the others."""
-    data = {name: value for name, value in arguments.items() if name != "self" and _is_data(value)}
-    return data, [value for name, value in arguments.items() if name not in data]
-
-
-def _is_data(value: object) -> bool:
+def _is_data(name: str, value: object) -> bool:
+    """Returns whether an argument may have come from the model, and so identifies the call."""
     # A framework's context may convert to JSON, but holds IDs that differ in each run. Converting
     # an iterator would consume it.
     is_context = "Context" in type(value).__name__ and not isinstance(value, BaseModel)
-    if is_context or isinstance(value, Iterator):
+    if name == "self" or is_context or isinstance(value, Iterator):
         return False
     with suppress(Exception):
         to_jsonable_python(value, bytes_mode="base64")
@@ -155,9 +154,8 @@ def _start(block: Block, name: str, data: dict[str, Any], hidden_inputs: list[ob
     return step_keys(block.ctx).start_tool(name, data, hidden_inputs)
 
 
-async def _ask(block: Block, ctx: Any, key: str, name: str, bound: inspect.BoundArguments) -> str:
-    """Waits for an approval. Returns the message for the model if the tool must not run."""
-    data, _ = _split_arguments(bound.arguments)
+async def _ask(block: Block, ctx: Any, key: str, name: str, data: dict[str, Any]) -> ToolDecision:
+    """Waits for a person's decision about a tool call."""
     proposed = to_jsonable_python(data, bytes_mode="base64")
     if (outer := ctx._step) is not None:  # noqa: SLF001 - internal API
         raise agent_steps.unsupported(
@@ -170,9 +168,8 @@ async def _ask(block: Block, ctx: Any, key: str, name: str, bound: inspect.Bound
     edits = decision.args or {}
     # Only the framework could convert JSON into another type, so leave such edits to the model.
     if any(edited not in data or data[edited] != proposed[edited] for edited in edits):
-        return agent_steps.ask_for_change(edits)
-    bound.arguments.update(edits)
-    return decision.denial or ""
+        return ToolDecision(denial=agent_steps.ask_for_change(edits))
+    return decision
 
 
 async def _run(

@@ -307,6 +307,20 @@ def test_the_sdk_gets_the_last_error_and_nothing_retries_it(
     assert handle.result(60) == "hello"
 
 
+def test_the_sdk_adds_no_attempts_after_a_lost_connection(tasks: Tasks) -> None:
+    """The step has three attempts, and the SDK would make three such steps."""
+
+    def run() -> None:
+        with durable_models():
+            chat("http://127.0.0.1:1/v1", "hello")
+
+    handle = tasks.start(run)
+    with pytest.raises(TaskFailed, match="APIConnectionError"):
+        handle.result(60)
+
+    assert [step.attempt for step in tasks.client.tasks.steps(handle.id)] == [3]
+
+
 def test_a_key_that_is_no_valid_header_is_not_stored(tasks: Tasks) -> None:
     """The error of httpx quotes such a header."""
 
