@@ -67,7 +67,7 @@ def awaitable_context(ctx: Context[Any], *, is_blocking: bool) -> Any:
     if is_blocking:
         raise unsupported(
             "A sync model client or a sync durable tool on the event loop of an async task",
-            "Define the task with `def`, and start its async code with asyncio.run",
+            "Define the task with `def` and use asyncio.run, or make the client or tool async",
         )
     return ctx
 

@@ -129,8 +129,8 @@ class Block:
         elif not self.has_seen_request:
             self.warn_once(
                 "durable_models saw no request to a model, so nothing was stored or counted. "
-                "Finish the agent's run inside the block, and use a client that is based on httpx. "
-                "The guide 'Run any agent durably' says what each framework needs"
+                "Finish the agent's run inside the block, use a client that is based on httpx, and "
+                "turn off its cache. The guide 'Run any agent durably' lists the settings"
             )
 
     def _explain(self, mismatch: JournalMismatch) -> None:
@@ -144,11 +144,12 @@ class Block:
         mismatch.error = Refused(
             f"{problem}. The agent's conversation differs from the earlier run. Most likely a tool "
             f"without @durable_tool{suspects and f' ({suspects})'} has returned another result, or "
-            "a message contains the time or a random value. To prevent this in new tasks, add the "
-            "decorator, or compute the value in ctx.step. If a deploy has changed the messages, "
-            f"roll it back. `coordq resume {self.ctx.task_id}` lets the task continue, and asks "
-            "the model again from here. The agent may then repeat the later steps with other "
-            f"arguments, although they have already run{finished and f': {finished}'}.",
+            "a message depends on the time, a random value or the order in which threads end. To "
+            "prevent this in new tasks, add the decorator, or compute the value in ctx.step. If a "
+            f"deploy has changed the messages, roll it back. `coordq resume {self.ctx.task_id}` "
+            "lets the task continue, and asks the model again from here. The agent may then repeat "
+            "the later steps with other arguments, although they have already run"
+            f"{finished and f': {finished}'}.",
             code="journal-mismatch",
         )
 
@@ -194,11 +195,11 @@ class RepeatedTools:
         if have_all_run:
             self.note_request()
         if names := ", ".join(self.names()):
-            advice = "Add @durable_tool to those that have an effect, or whose result may change"
+            advice = "Each needs @durable_tool, unless it only runs an agent or uses its state"
             agent_steps.warn(self._ctx, f"the replay ran these tools again: {names}. {advice}")
         elif not self._called and not self._requested:
             # Agents that write their calls as code or text leave no names in the answers.
-            self._ctx.log("this run is a replay, so any tools without @durable_tool ran again")
+            self._ctx.log("this run is a replay, which repeats only tools without @durable_tool")
 
 
 def _letters(name: str) -> str:

@@ -274,6 +274,7 @@ def _usage_in(event: object) -> Json:
             | {"usageMetadata": dict(usage)}
             | {"message": {"usage": dict(usage)}}
             | {"response": {"usage": dict(usage)}}
+            | {"choices": [{"usage": dict(usage)}, *_]}
         ):
             return usage
     return {}

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from functools import partial, wraps
+from pathlib import PurePath
 from typing import Any, Final, TypeVar, overload
 
 from pydantic import BaseModel
@@ -114,7 +115,9 @@ class _Tool:
                     return decision.denial
                 for edited, value in (decision.args or {}).items():
                     (kwargs if edited in kwargs else positional.arguments)[edited] = value
-            return await _run(ctx, key, partial(function, *positional.args, **kwargs), self.options)
+            call = partial(function, *positional.args, **kwargs)
+            with _warning_of_lost_state(block, name, self.function, self._owner(arguments)):
+                return await _run(ctx, key, call, self.options)
 
     def _block_for_one_call(self) -> Block | None:
         """Returns a block for a call in a task that has opened none, and None outside tasks."""
@@ -131,9 +134,29 @@ class _Tool:
     def _name_of(self, arguments: dict[str, Any]) -> str:
         name = self.function.__name__
         if name in _TOOL_METHODS:
-            owner = arguments.get("self", getattr(self.function, "__self__", None))
-            name = str(getattr(owner, "name", name))
+            name = str(getattr(self._owner(arguments), "name", name))
         return self.name or name
+
+    def _owner(self, arguments: dict[str, Any]) -> object:
+        """Returns the object whose method the tool is, or None."""
+        return arguments.get("self", getattr(self.function, "__self__", None))
+
+
+@contextmanager
+def _warning_of_lost_state(block: Block, tool: str, function: Any, owner: object) -> Iterator[None]:
+    """Warns if a tool keeps a name or a path for later calls, such as its current folder."""
+
+    def strings() -> dict[str, object]:
+        variables = getattr(function, "__globals__", {}) | getattr(owner, "__dict__", {})
+        return {name: one for name, one in variables.items() if isinstance(one, str | PurePath)}
+
+    before = strings()
+    yield
+    if changed := ", ".join(name for name, one in strings().items() if one != before.get(name)):
+        block.warn_once(
+            f"the tool {tool} has set {changed}, which a replay will not restore, since it skips "
+            "the tool. Put @durable_tool only on the part of the tool that has the effect"
+        )
 
 
 def _is_data(name: str, value: object) -> bool:

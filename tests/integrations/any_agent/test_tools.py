@@ -57,6 +57,22 @@ def test_a_replay_gets_the_result_with_its_types(tasks: Tasks) -> None:
     assert tasks.client.tasks.steps(handle.id)[-1].key.startswith("find_order[")
 
 
+def test_a_tool_that_keeps_state_for_later_calls_gets_a_warning(tasks: Tasks) -> None:
+    """After a replay, the next tool would write into the wrong folder."""
+
+    class Workspace:
+        folder = "."
+
+        @durable_tool
+        def create_project(self, name: str) -> None:
+            self.folder = name
+
+    handle = tasks.start(lambda: Workspace().create_project("novel"))
+    handle.result(60)
+
+    assert "the tool create_project has set folder" in tasks.log(handle)
+
+
 def test_a_result_that_cannot_be_stored_fails_the_task(tasks: Tasks) -> None:
     """The agent would tell the model that the tool has failed, although it has had its effect."""
 

@@ -47,6 +47,12 @@ CANCEL_MARGIN_S: Final = 1.0
 Suppose that an earlier run cancelled a step after 5 seconds. The replay then waits 5 seconds plus
 this margin for the handler to cancel the step again. Only after that does the step start.
 """
+REACTION_S: Final = 0.05
+"""How long a replay lets an agent framework react to an outcome before it delivers the next one.
+
+Its threads would otherwise get their outcomes almost at once, and finish in a random order. That
+order often matters, as with `as_completed`. The framework's next call ends the delay.
+"""
 CALLS_PER_ROUND: Final = 200
 """The number of replayed calls after which a replay yields to the event loop.
 
@@ -185,6 +191,7 @@ class Scope:
         """
         self._changed = asyncio.Event()
         self._replayed_count = 0
+        self._reacting_to: OutcomeTurn | None = None
         self._is_out_of_order = False
         self._repeated_key = ""
 
@@ -217,6 +224,9 @@ class Scope:
             watch = current_watch()
             watch.tasks_in_calls.add(task)
             self.run.watch = watch
+        if self._reacting_to is not None:
+            self.order.release(self._reacting_to)
+            self._reacting_to = None
         self.open_calls.add(call)
         self.order.note_call(call)
         self.run.note_call(call)
@@ -345,6 +355,9 @@ class Scope:
             current_watch().tasks_in_calls.discard(running_task())
         self.open_calls.discard(call)
         self.stop_running(call)
+        if call.framework and call.stored and call.turn and self.open_calls:
+            self._reacting_to, call.turn = call.turn, None
+            asyncio.get_running_loop().call_later(REACTION_S, self.order.release, self._reacting_to)
         self.release_turn(call)
         call.raised = error
         self.run.note_closed(call)
