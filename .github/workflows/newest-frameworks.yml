@@ -1,5 +1,5 @@
 # The agent frameworks have new releases every week, and pyproject.toml allows them. This tells us
-# when one of them breaks an adapter. It has not run on GitHub yet.
+# when one of them breaks an adapter or `durable_models`. It has not run on GitHub yet.
 name: Newest frameworks
 
 on:
@@ -14,9 +14,9 @@ jobs:
   adapters:
     name: Adapters
     runs-on: ubuntu-24.04
-    timeout-minutes: 30
+    timeout-minutes: 45
     env:
-      CONSTRAINTS: "" # the newest releases, instead of those in constraints.txt
+      CONSTRAINTS: "" # the newest releases, instead of the pinned ones
     steps:
       - uses: actions/checkout@v5
         with:
@@ -24,12 +24,15 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.13"
-      - name: Run the tests of the adapters
+      - name: Run the tests of the adapters and of the other frameworks
         run: >-
           ./scripts/test --level all -n auto
+          tests/integrations/any_agent
           tests/integrations/frameworks
           tests/integrations/test_agent_*.py
           tests/integrations/test_pydantic_ai*.py
       - name: List the installed releases
         if: always()
-        run: .venv/bin/python -m pip list
+        run: |
+          .venv/bin/python -m pip list
+          ./scripts/install/frameworks
