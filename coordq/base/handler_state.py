@@ -49,6 +49,10 @@ thread_variables: Final[WeakKeyDictionary[threading.Thread, dict[ContextVar[Any]
     WeakKeyDictionary()
 )
 """The values that the `inherited_variables` had when each thread was started."""
+submitters: Final[WeakKeyDictionary[threading.Thread, threading.Thread]] = WeakKeyDictionary()
+"""Maps each thread of a pool to the `original_thread` of its current job."""
+is_from_plain_thread: Final = ContextVar("coordq_is_from_plain_thread", default=False)
+"""Whether a plain thread has submitted this job, which may therefore be for any task."""
 _UNSET: Final = object()
 has_served_tenant: Final = threading.Event()
 """Set once this process has run a handler for any tenant."""
@@ -94,12 +98,18 @@ def owner_of_caller() -> SubprocessOwner | None:
 
 def claims_of_caller() -> Sequence[Any]:
     """Returns the current claims or, in a thread pool, the claims of the submitting handler."""
-    owner = current_owner.get(None)
+    owner = None if is_from_plain_thread.get() else current_owner.get(None)
     return current_claims.get() or (owner.claims if owner else ())
 
 
+def original_thread() -> threading.Thread:
+    """Returns the calling thread or, in a pool, the thread outside pools that the job came from."""
+    thread = threading.current_thread()
+    return submitters.get(thread, thread)
+
+
 def inherit_variables() -> None:
-    """Gives a plain thread the `inherited_variables` of the code that has started it.
+    """In a plain thread, copies the `inherited_variables` from the code that started the thread.
 
     Call this before reading such a variable. The jobs of a thread pool get theirs when they start.
     """

@@ -37,7 +37,10 @@ from coordq.base.handler_state import (
     current_owner,
     inherit_variables,
     inherited_variables,
+    is_from_plain_thread,
+    original_thread,
     owner_of_caller,
+    submitters,
     thread_owners,
     thread_variables,
 )
@@ -528,11 +531,20 @@ def _submit(submit: Callable[..., Any], pool: Any, fn: Any, /, *args: Any, **kwa
     # to another interpreter.
     if type(pool).__name__ == "InterpreterPoolExecutor":
         return submit(pool, fn, *args, **kwargs)
-    values = _variables_to_inherit() | {current_owner: owner_of_caller()}
-    return submit(pool, _call_with, values, fn, *args, **kwargs)
+    owner = owner_of_caller()
+    submitter = original_thread()
+    values = _variables_to_inherit() | {is_from_plain_thread: not claims_of_caller()}
 
+    def run_job() -> Any:
+        thread = threading.current_thread()
+        submitters[thread] = submitter
+        thread_variables.pop(thread, None)  # They would keep the first job's run in memory.
+        current_owner.set(owner)
+        tokens = [variable.set(value) for variable, value in values.items()]
+        try:
+            return fn(*args, **kwargs)
+        finally:
+            for token in tokens:
+                token.var.reset(token)
 
-def _call_with(values: dict[ContextVar[Any], Any], fn: Any, /, *args: Any, **kwargs: Any) -> Any:
-    for variable, value in values.items():
-        variable.set(value)
-    return fn(*args, **kwargs)
+    return submit(pool, run_job)

@@ -24,6 +24,7 @@ from coordq.base.content_hash import digest
 from coordq.base.durations import Duration
 from coordq.base.handler_state import current_message_claim
 from coordq.base.names import KEY_MAX
+from coordq.base.terminal import printable
 from coordq.base.wording import warn_once
 from coordq.errors import ApprovalRejected, InvalidInput
 from coordq.integrations.agent_events import emit_approval
@@ -206,7 +207,7 @@ def _warn_of_no_usage(_task_id: str, model: str) -> None:
 
 def warn(ctx: Context[Any], warning: str) -> None:
     """Writes a warning to both the task's log and the worker's."""
-    _log.warning("task %s: %s", ctx.task_id, warning)
+    _log.warning("task %s: %s", ctx.task_id, printable(stored_message(warning)))
     ctx.log(f"warning: {warning}")
 
 

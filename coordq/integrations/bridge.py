@@ -108,16 +108,23 @@ class BlockingContext(_ContextView):
         self, options: StepOptions, key: str, function: AsyncFunction, args: Any, kwargs: Any
     ) -> Any:
         run_step = self._ctx._run_step  # noqa: SLF001 - internal API
+        options = options._replace(needs_permit=not _blocks_other_steps())
         return await self._call(run_step, options, key, call_blocking, (function, *args), kwargs)
 
     async def wait_approval(self, key: str, **options: Any) -> Any:
-        # A wait begins when the running steps have ended, but these could not while it blocks.
-        if running_task() is not None and _open_steps.get(asyncio.get_running_loop()):
+        # An approval first waits for the running steps, which need the loop that it would block.
+        if _blocks_other_steps():
             raise unsupported(
                 "An approval in a sync tool that blocks the event loop of other durable calls",
                 "Make the tool async",
             )
         return await super().wait_approval(key, **options)
+
+
+def _blocks_other_steps() -> bool:
+    """Returns whether a sync caller is blocking an event loop that unfinished steps need."""
+    task = running_task()
+    return task is not None and bool(_open_steps.get(task.get_loop()))
 
 
 class LoopContext(_ContextView):

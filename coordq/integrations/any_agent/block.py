@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 import sys
 from collections.abc import Iterator
@@ -13,18 +14,17 @@ from weakref import ref
 
 from coordq.base import handler_state
 from coordq.base.durations import Duration
-from coordq.errors import Refused, WaitExpired, is_error
+from coordq.errors import CoordqError, Refused, WaitExpired
 from coordq.integrations import agent_steps
 from coordq.integrations.agent_steps import ModelOptions
 from coordq.integrations.any_agent.step_keys import AGENT_KEY, step_keys
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.current import find_task_context
-from coordq.work.handlers.replay.errors.final_errors import mark_final, unrepairable_cause
-from coordq.work.handlers.replay.identity import FrameworkCall, framework_call
+from coordq.work.handlers.current import find_task_context, may_serve_other_tenant
+from coordq.work.handlers.replay.errors.final_errors import causes, mark_final, unrepairable_cause
+from coordq.work.handlers.replay.identity import FrameworkCall, framework_call, running_task
 from coordq.work.handlers.replay.steps.steps import set_temporarily
 from coordq.work.handlers.run_control import stop_reason
-from coordq.work.tasks.control_exceptions import JournalMismatch
-from coordq.work.tasks.options import current_tenant
+from coordq.work.tasks.control_exceptions import JournalMismatch, Suspended
 
 active_block: Final[ContextVar[ref[Block] | None]] = ContextVar("coordq_block", default=None)
 """The reference is weak, because idle threads and connections keep copies of this variable."""
@@ -36,26 +36,36 @@ _HANDLER_VARIABLES: Final[tuple[ContextVar[Any], ...]] = (
     handler_state.wait_observer,
 )
 """The variables through which a waiting step lends its task's slot. Threads may lack them."""
+UNWIND_S: Final = 1.0
+"""How long a suspension may take to leave an event loop, before that loop's tasks are cancelled."""
+
+
+def may_be_in_block() -> bool:
+    """Returns False if the caller is certainly outside blocks. Never raises."""
+    handler_state.inherit_variables()
+    return active_block.get() is not None
 
 
 def current_block() -> Block | None:
     """Returns the open block in which the caller runs.
 
     Raises:
-        Refused: The caller is in a plain thread of a tenant's task (`unknown-tenant`).
+        Refused: The caller is in a plain thread that may serve another tenant (`unknown-tenant`).
     """
     handler_state.inherit_variables()
     reference = active_block.get()
     block = reference() if reference else None
     if block is None or not block.is_open:
         return None
-    if find_task_context() is block.ctx:
-        return block
-    # The caller inherited the variable, but may work for another task. That is an error if it could
-    # be another tenant's task, since the call would otherwise silently not be durable.
-    with block.noting_fatal_errors():
-        current_tenant()
-    return None
+    if may_serve_other_tenant():
+        block.fatal_error = Refused(
+            "An agent calls a model or a durable tool in a threading.Thread. This worker serves "
+            "tenants, and the thread might work for another one. Use a ThreadPoolExecutor.",
+            code="unknown-tenant",
+        )
+        raise block.fatal_error
+    # Code that has inherited the variable may run another task, as it can in a test.
+    return block if find_task_context() is block.ctx else None
 
 
 @dataclass(eq=False)
@@ -67,40 +77,77 @@ class Block:
     approval_timeout: Duration | None = None
     exclude_mcp_tools: tuple[str, ...] = ()
     is_open: bool = True
+    """Whether the threads and asyncio tasks that the block has started still belong to it."""
     has_seen_request: bool = False
     fatal_error: Exception | None = None
     """An error such as BudgetExceeded, which the handler must get even if a framework hides it."""
     request_error: Exception | None = None
     """The error of the latest request, if that request has used up its attempts."""
+    connection_error: Exception | None = None
+    """The latest error of a request that has used up its attempts without any response."""
+    _has_ended: bool = False
     _warnings: set[str] = field(default_factory=set)
 
     def __post_init__(self) -> None:
         self._handling = sys.exception()
+        self._thread = handler_state.original_thread()
         variables = copy_context()
         self._variables = {one: variables[one] for one in _HANDLER_VARIABLES if one in variables}
         self.repeats = RepeatedTools(self.ctx)
 
-    @contextmanager
-    def calling(self, *, is_optional: bool = False) -> Iterator[None]:
-        """Marks the steps and waits inside as calls that are made for a framework."""
-        call = FrameworkCall(self._handling, is_optional)
-        missing = {
-            one: value for one, value in self._variables.items() if one not in copy_context()
-        }
-        with ExitStack() as stack, self.noting_fatal_errors():
-            for variable, value in {**missing, framework_call: call}.items():
-                stack.enter_context(set_temporarily(variable, value))
-            yield
+    def inherit_from(self, outer: Block) -> None:
+        """Adds the options of the enclosing block, so that an inner block never lifts a limit."""
+        outer.has_seen_request = True  # This block warns if it sees none.
+        self.options.limits = tuple(dict.fromkeys([*outer.options.limits, *self.options.limits]))
+        self.options.cost = self.options.cost or outer.options.cost
+        self.approval_timeout = self.approval_timeout or outer.approval_timeout
+        self.exclude_mcp_tools += outer.exclude_mcp_tools
 
     @contextmanager
-    def noting_fatal_errors(self) -> Iterator[None]:
-        """Remembers an error of coordq that a framework might pass to the model, or swallow."""
-        try:
-            yield
-        except Exception as error:
-            if unrepairable_cause(error) or is_error(error, WaitExpired, "unknown-tenant"):
-                self.fatal_error = self.fatal_error or error
-            raise
+    def as_framework_call(
+        self, *, is_optional: bool = False, can_be_repeated: bool = True
+    ) -> Iterator[None]:
+        """Marks the steps and waits inside as calls that are made for a framework."""
+        # Code that handles a cancellation is cleaning up, whoever has written it.
+        is_cancelled = isinstance(sys.exception(), asyncio.CancelledError)
+        handling = sys.exception() if is_cancelled else self._handling
+        call = FrameworkCall(handling, is_optional, can_be_repeated)
+        present = copy_context()
+        missing = {one: value for one, value in self._variables.items() if one not in present}
+        with ExitStack() as stack:
+            for variable, value in {**missing, framework_call: call}.items():
+                stack.enter_context(set_temporarily(variable, value))
+            try:
+                yield
+            except (Suspended, asyncio.CancelledError) as end:
+                self._help_to_unwind(end)
+                raise
+            except Exception as error:
+                if unrepairable_cause(error) or isinstance(error, WaitExpired):
+                    self.fatal_error = self.fatal_error or error
+                raise
+
+    def _help_to_unwind(self, end: BaseException) -> None:
+        """Keeps a handler from waiting for ever for the thread or asyncio task that `end` ends.
+
+        Frameworks pass errors between these with `except Exception`, which misses `end`.
+        """
+        if self.ctx._asynchronous:  # noqa: SLF001 - internal API
+            return  # The worker cancels such a handler, whatever it waits for.
+        is_suspended = isinstance(end, Suspended)
+        # The futures of a pool do pass it on, but a plain thread would just end.
+        if handler_state.original_thread() is not self._thread:
+            if is_suspended or self.ctx.cancelled:
+                raise CoordqError(
+                    "The agent has to stop, since its task was suspended or cancelled."
+                ) from None
+        elif is_suspended and running_task() is not None:
+            asyncio.get_running_loop().call_later(UNWIND_S, self._cancel_tasks_of_loop)
+
+    def _cancel_tasks_of_loop(self) -> None:
+        if not self._has_ended and stop_reason(self.ctx) is not None:
+            for task in asyncio.all_tasks():
+                task.cancel()
 
     def warn_once(self, warning: str) -> None:
         """Adds a warning to the task's log, unless this block has already done so."""
@@ -110,22 +157,33 @@ class Block:
 
     def end(self, error: BaseException | None) -> None:
         """Closes the block. `error` is the exception that leaves it, if any."""
-        self.is_open = False
-        self.repeats.report(have_all_run=error is None)
+        self._has_ended = True
+        # After an error or a suspension, the agent may still be running in a thread. Its next call
+        # has to reach the run, which stops it, instead of going out as an ordinary request.
+        self.is_open = error is not None
+        if self.is_open and (run := self.ctx._run):  # noqa: SLF001 - internal API
+            run.kept_alive.append(self)
+        self.repeats.report(has_agent_finished=error is None)
         ended_by = stop_reason(self.ctx)
         if isinstance(ended_by, JournalMismatch):
             self._explain(ended_by)
-        if ended_by is not None or not isinstance(error, Exception | None):
+        if not isinstance(error, Exception | None):
             return
+        if ended_by is not None and self.ctx._step is None:  # noqa: SLF001 - internal API
+            raise ended_by from None  # The framework has swallowed or wrapped it.
         if self.fatal_error is not None and self.fatal_error is not error:
             raise self.fatal_error
-        if error is not None:
-            if self.request_error is not None:
-                mark_final(error)  # A retry of the task would only replay the request's error.
-        elif self.request_error is not None:
-            self.warn_once(
-                f"the agent has ended after a failed request: {self.request_error!r:.300}"
-            )
+        if error is None:
+            self._warn_if_not_answered()
+        # An SDK turns the request's error into one of its own, which has the response.
+        elif self.request_error is not None and any(
+            cause is self.request_error or hasattr(cause, "response") for cause in causes(error)
+        ):
+            mark_final(error)  # A retry of the task would only replay the request's error.
+
+    def _warn_if_not_answered(self) -> None:
+        if self.request_error is not None:
+            self.warn_once(f"the agent has ended after a failed request: {self.request_error}")
         elif not self.has_seen_request:
             self.warn_once(
                 "durable_models saw no request to a model, so nothing was stored or counted. "
@@ -141,15 +199,17 @@ class Block:
             return
         finished = ", ".join(step_keys(self.ctx).unread_tools())
         suspects = ", ".join(self.repeats.names())
+        which_tool = f" ({suspects})" if suspects else ""
+        which_steps = f": {finished}" if finished else ""
         mismatch.error = Refused(
             f"{problem}. The agent's conversation differs from the earlier run. Most likely a tool "
-            f"without @durable_tool{suspects and f' ({suspects})'} has returned another result, or "
+            f"without @durable_tool{which_tool} has returned another result, or "
             "a message depends on the time, a random value or the order in which threads end. To "
             "prevent this in new tasks, add the decorator, or compute the value in ctx.step. If a "
             f"deploy has changed the messages, roll it back. `coordq resume {self.ctx.task_id}` "
             "lets the task continue, and asks the model again from here. The agent may then repeat "
             "the later steps with other arguments, although they have already run"
-            f"{finished and f': {finished}'}.",
+            f"{which_steps}.",
             code="journal-mismatch",
         )
 
@@ -187,19 +247,21 @@ class RepeatedTools:
         """Returns the names of the tools that have run again."""
         return sorted(self._called - self._durable)
 
-    def report(self, *, have_all_run: bool) -> None:
+    def report(self, *, has_agent_finished: bool) -> None:
         """Logs the repeated tools, once the replay is over."""
         if not self._has_replayed or self._is_reported:
             return
         self._is_reported = True
-        if have_all_run:
+        if has_agent_finished:
             self.note_request()
         if names := ", ".join(self.names()):
-            advice = "Each needs @durable_tool, unless it only runs an agent or uses its state"
+            advice = "Add @durable_tool to those that have effects, or whose results may change"
             agent_steps.warn(self._ctx, f"the replay ran these tools again: {names}. {advice}")
         elif not self._called and not self._requested:
             # Agents that write their calls as code or text leave no names in the answers.
-            self._ctx.log("this run is a replay, which repeats only tools without @durable_tool")
+            self._ctx.log(
+                "this run is a replay, in which any tools without @durable_tool run again"
+            )
 
 
 def _letters(name: str) -> str:

@@ -26,6 +26,9 @@ _GOOGLE_ENDPOINT: Final = re.compile(
     re.IGNORECASE,
 )
 """Gemini and Vertex AI name the model in the path, and not in the body."""
+_DEPLOYMENT: Final = re.compile(r"/deployments/([^/]+)/")
+"""Azure names the model in the path too."""
+_ANSWER_FORMATS: Final = ("response_format", "text", "output_config")
 _TURNS: Final = ("messages", "input", "contents")
 _REFERENCES: Final = ("previous_response_id", "conversation", "thread", "prompt", "cachedContent")
 """The fields that refer to parts of the conversation that the provider keeps."""
@@ -56,12 +59,14 @@ class ProviderError(Exception):
     """A provider has answered with an error. The provider's SDK gets it as an HTTP response."""
 
     def __init__(self, status_code: int, text: str, headers: object = None) -> None:
-        super().__init__(f"HTTP {status_code}: {text}")
+        super().__init__(text)
         self.status_code = status_code
-        self.text = text
         # `ask_provider` reads Retry-After from here. A real response would be stored with the
         # error, including any credentials that the server has echoed.
         self.response = SimpleNamespace(headers=headers or {})
+
+    def __str__(self) -> str:
+        return f"HTTP {self.status_code}: {self.args[0]}"
 
 
 @dataclass(frozen=True)
@@ -83,8 +88,10 @@ class ModelRequest:
             match read_json(request.content):
                 case dict(body) if google:
                     return cls(google[1], google[2], body)
-                case {"model": str(model)} as body if standard:
+                case {"model": str(model)} | {"prompt": {"id": str(model)}} as body if standard:
                     return cls(model, standard[1], body)
+                case dict(body) if standard and (azure := _DEPLOYMENT.search(request.url.path)):
+                    return cls(azure[1], standard[1], body)
         return None
 
     @property
@@ -115,7 +122,8 @@ class ModelRequest:
             return self.digest()  # The vectors of two models are not interchangeable.
         references = [self.body.get(name) for name in _REFERENCES]
         # The SDK can only read an answer in the format that it has asked for.
-        answer_format = self.endpoint, bool(self.body.get("stream"))
+        schemas = [self.body.get(name) for name in _ANSWER_FORMATS]
+        answer_format = self.endpoint, bool(self.body.get("stream")), schemas
         return digest(answer_format, references, _with_numbered_calls(self.turns, {}))
 
     def estimate(self) -> int:
@@ -156,9 +164,9 @@ class AnswerReader:
     def feed(self, piece: bytes) -> str:
         """Adds bytes to the body, and returns the text of the events that are now complete."""
         self.content += piece
-        if b"\n" not in piece:
-            return ""
-        end = self.content.rindex(b"\n")
+        return self._read_lines(self.content.rindex(b"\n")) if b"\n" in piece else ""
+
+    def _read_lines(self, end: int) -> str:
         lines = self.content[self._read_until : end].split(b"\n")
         self._read_until = end
         texts = []
@@ -172,7 +180,7 @@ class AnswerReader:
     def finish(self) -> str:
         """Returns the rest of the text. Raises ProviderError if the answer is cut off."""
         if self.is_stream:
-            text = self.feed(b"\n")
+            text = self._read_lines(len(self.content))
         else:
             document = _parse(self.content)
             self._is_complete = document is not None
@@ -189,9 +197,7 @@ class AnswerReader:
         self._usage |= {name: value for name, value in _usage_in(event).items() if value}
         text = ""
         for part in _parts_of(event):
-            self._characters += len(
-                part.get("text") or part.get("function", {}).get("arguments") or ""
-            )
+            self._characters += len(part.get("text") or "")
             match part:
                 case {"text": str(words)} if not part.get("thought"):
                     text += words
@@ -201,13 +207,18 @@ class AnswerReader:
                     | {"type": "tool_use" | "function_call", "name": str(name)}
                 ) if name:
                     self.tools.add(name)
+            if isinstance(function := part.get("function"), dict):
+                self._characters += len(function.get("arguments") or "")
         return text
 
     def reported_usage(self, model: str) -> ModelUsage | None:
         """Returns the usage that the server has reported, if any."""
+        # Anthropic's totals leave out what it has used to compact the conversation.
+        iterations = self._usage.get("iterations", ())
+        usages = [self._usage, *(one for one in iterations if one.get("type") == "compaction")]
 
         def count(*names: str) -> int:
-            return sum(int(self._usage.get(name, 0)) for name in names)
+            return sum(int(usage.get(name) or 0) for usage in usages for name in names)
 
         # Anthropic counts cached tokens apart from its input tokens. The others include them.
         cached = count("cache_read_input_tokens")
@@ -257,13 +268,14 @@ def _raise_if_error(event: object) -> None:
 
 def _is_last(event: object) -> bool:
     match event:
-        case (
-            {"type": "message_stop" | "response.completed" | "response.incomplete"}
-            | {"choices": [{"finish_reason": str()}, *_]}
-            | {"candidates": [{"finishReason": str()}, *_]}
-            | {"promptFeedback": {"blockReason": str()}}
-        ):
+        case {"type": "message_stop" | "response.completed" | "response.incomplete"}:
             return True
+        case (
+            {"choices": [{"finish_reason": reason}, *_]}
+            | {"candidates": [{"finishReason": reason}, *_]}
+            | {"promptFeedback": {"blockReason": reason}}
+        ):
+            return bool(reason)
     return False
 
 

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import wraps
-from typing import Any, Final
+from typing import Any, Final, TypedDict
 from weakref import ref
 
 from coordq.base.durations import Duration
@@ -19,21 +19,22 @@ from coordq.errors import InvalidOption
 from coordq.integrations import agent_steps
 from coordq.integrations.agent_events import TEXT_MAX
 from coordq.integrations.agent_steps import ModelOptions
-from coordq.integrations.any_agent.block import Block, active_block, current_block
+from coordq.integrations.any_agent.block import Block, active_block, current_block, may_be_in_block
 from coordq.integrations.any_agent.formats import (
     AnswerReader,
     ModelRequest,
     ModelUsage,
     ProviderError,
 )
-from coordq.integrations.any_agent.step_keys import Overlap, StepKeys, step_keys
+from coordq.integrations.any_agent.step_keys import StepKeys, step_keys
 from coordq.integrations.any_agent.tools import patch_mcp
 from coordq.integrations.bridge import AsyncFunction, as_async, awaitable_context, call_blocking
 from coordq.work.handlers.current import find_task_context
-from coordq.work.handlers.replay.errors.final_errors import mark_final
+from coordq.work.handlers.replay.errors.final_errors import causes, mark_final
 from coordq.work.handlers.replay.steps.steps import set_temporarily
 from coordq.work.tasks.control_exceptions import JournalMismatch
 from coordq.work.tasks.option_values import to_seconds
+from coordq.work.tasks.stored_error import stored_message
 
 _STORED_HEADERS: Final = ("content-type", "request-id", "x-request-id")
 _KEY_HEADERS: Final = ("authorization", "api-key", "x-api-key", "x-goog-api-key")
@@ -91,6 +92,8 @@ def durable_models(
     when_imported("httpx2", _patch_httpx)
     when_imported("mcp.client.session", patch_mcp)
     block = Block(ctx, options, approval_timeout, tuple(exclude_mcp_tools))
+    if outer := current_block():
+        block.inherit_from(outer)
     try:
         with set_temporarily(active_block, ref(block)):
             yield
@@ -122,8 +125,8 @@ def _model_call(
     httpx: Any, send: AsyncFunction, client: Any, http_request: Any, options: dict[str, Any]
 ) -> _HttpCall | None:
     """Returns the call that runs an httpx request as a step, or None if it is sent as usual."""
-    block = current_block()
-    if block is None or (request := ModelRequest.parse(http_request)) is None:
+    request = ModelRequest.parse(http_request) if may_be_in_block() else None
+    if request is None or (block := current_block()) is None:
         return None
     block.has_seen_request = True
     if agent_steps.in_model_call.get():
@@ -131,13 +134,15 @@ def _model_call(
     return _HttpCall(block, request, httpx, send, client, http_request, options)
 
 
-class _Answer(Overlap):
-    """The stored result of a model's step. It has nothing of the request."""
+class _Answer(TypedDict):
+    """The stored result of a model's step. The request is not stored."""
 
     tools: list[str]
     headers: dict[str, str]
     is_compressed: bool
     body: str
+    had_twin: bool
+    """Whether a request with the same conversation ran at the same time."""
 
 
 @dataclass(eq=False)
@@ -161,18 +166,21 @@ class _HttpCall:
         if block.fatal_error is not None:
             raise block.fatal_error  # The framework has hidden the error, so stop its agent here.
         is_sdk_retry = self.http_request.headers.get("x-stainless-retry-count", "0") != "0"
-        if is_sdk_retry and isinstance(block.request_error, self.httpx.TransportError):
-            raise block.request_error  # No header can tell an SDK not to retry a lost connection.
+        if is_sdk_retry and block.connection_error is not None:
+            # No header can tell an SDK not to retry after a lost connection.
+            raise block.connection_error
         try:
-            with block.calling(is_optional=True):
+            with block.as_framework_call(is_optional=True):
                 answer = await self._run_step()
         except Exception as error:
             block.request_error = error
+            if isinstance(error, self.httpx.TransportError):
+                block.connection_error = error
             if not isinstance(error, ProviderError):
                 raise
             # The step has used up its attempts, so tell the SDK not to add its own.
             headers = {"content-type": "application/json", "x-should-retry": "false"}
-            return self._response(error.status_code, headers, error.text.encode())
+            return self._response(error.status_code, headers, error.args[0].encode())
         block.request_error = None
         body = answer["body"].encode()
         if answer["is_compressed"]:
@@ -217,14 +225,14 @@ class _HttpCall:
         if keys.is_stored(key):
             block.repeats.note_replayed_answer(answer["tools"])
             return answer
-        block.repeats.report(have_all_run=False)
+        block.repeats.report(has_agent_finished=False)
         keys.check_no_tool_is_skipped(key, block.ctx._step)  # noqa: SLF001 - internal API
         if keys.drop_unread_answers():
             self._warn_of_difference("The model was asked again")
         return answer
 
     def _warn_of_difference(self, consequence: str) -> None:
-        last_turn = str(self.request.turns[-1])[:_EXCERPT_MAX]
+        last_turn = stored_message(str(self.request.turns[-1]))[:_EXCERPT_MAX]
         # Write only to the task's log, because the worker's log should not hold conversations.
         self.block.ctx.log(
             f"warning: a request differs from the earlier run. {consequence}. It ends: {last_turn}"
@@ -232,7 +240,11 @@ class _HttpCall:
 
     async def _attempt(self, ctx: Any, keys: StepKeys, key: str) -> Any:
         reader = AnswerReader()
-        headers = await agent_steps.ask_provider(self._ask(ctx, reader))
+        try:
+            headers = await agent_steps.ask_provider(self._send_and_read(ctx, reader))
+        except Exception as error:
+            self._mask_api_key(error)
+            raise
         self._spend(reader)
         # A stream repeats most of its bytes in every event. Other answers stay readable.
         is_compressed = reader.is_stream or len(reader.content) > _READABLE_MAX
@@ -242,21 +254,17 @@ class _HttpCall:
             body=body.decode(errors="replace"),
             is_compressed=is_compressed,
             headers={name: headers[name] for name in _STORED_HEADERS if name in headers},
-            **keys.overlap(key),
+            had_twin=keys.has_twin(key),
         )
 
-    async def _ask(self, ctx: Any, reader: AnswerReader) -> Any:
+    async def _send_and_read(self, ctx: Any, reader: AnswerReader) -> Any:
         """Sends the request, reads the whole answer, and returns the response's headers."""
         options = self.send_options | {"stream": True}
-        try:
-            response = await self.send(self.client, self.http_request, **options)
-        except self.httpx.LocalProtocolError as error:
-            # The message quotes the header that is not valid, such as a key with a newline.
-            raise mark_final(type(error)(self._without_keys(str(error)))) from None
+        response = await self.send(self.client, self.http_request, **options)
         try:
             if not response.is_success:
                 body = b"".join([piece async for piece in self._pieces(response)])
-                text = self._without_keys(body.decode(errors="replace"))[:_ERROR_MAX]
+                text = body[:_ERROR_MAX].decode(errors="replace")
                 raise ProviderError(response.status_code, text, response.headers)
             async for piece in self._pieces(response):
                 ctx.raise_if_cancelled()
@@ -277,13 +285,15 @@ class _HttpCall:
         for start in range(0, len(text) if self.block.options.emit else 0, TEXT_MAX):
             await ctx.emit(text[start : start + TEXT_MAX])
 
-    def _without_keys(self, text: str) -> str:
-        """Masks the request's API key, which some servers repeat in their errors."""
+    def _mask_api_key(self, error: Exception) -> None:
+        """Masks the key in an error. Servers repeat a wrong key, and httpx quotes a bad one."""
         values = [self.http_request.headers.get(name, "") for name in _KEY_HEADERS]
         values.append(self.http_request.url.params.get("key", ""))
         keys = [value.removeprefix("Bearer ").strip() for value in values]
-        masked: str = mask_texts(text, [key for key in keys if len(key) >= _KEY_MIN])
-        return masked
+        for cause in causes(error):
+            cause.args = tuple(
+                mask_texts(cause.args, [key for key in keys if len(key) >= _KEY_MIN])
+            )
 
     def _spend(self, reader: AnswerReader) -> None:
         model = self.request.model

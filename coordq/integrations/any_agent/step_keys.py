@@ -5,7 +5,8 @@ A framework may make its calls in any thread and in any order, so a key is a has
 - `model gpt-5[<conversation>.<request>]` is a request to a model.
 - `refund[<arguments>]` is a call of a tool, and `start refund[<arguments>]` records its start.
 
-Equal calls get a number, as in `refund[<arguments>] 2`.
+Equal calls get a number, as in `refund[<arguments>] 2`. Two requests are *twins* if they have the
+same conversation and run at the same time.
 """
 
 from __future__ import annotations
@@ -14,13 +15,14 @@ import math
 import re
 import threading
 from collections import Counter, defaultdict
-from typing import Any, Final, NamedTuple, TypedDict
+from typing import Any, Final, NamedTuple
 
 from coordq.base.json_fields import read_json
 from coordq.integrations.agent_steps import numbered_key, unsupported
 from coordq.integrations.any_agent.formats import ModelRequest
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.current import refuse_agent
+from coordq.work.handlers.replay.identity import running_task
 from coordq.work.handlers.replay.steps.steps import StepCall
 from coordq.work.handlers.spawn import value_digest
 from coordq.work.tasks.blobs.model import MARK
@@ -33,16 +35,29 @@ _NAME_MAX: Final = 100
 """The length to which a name is cut, so that its key needs no shortening."""
 _MODEL_KEY: Final = re.compile(r"model .*\[(\w{16})\.\w{8}\]( \d+)?")
 _START_KEY: Final = re.compile(rf"{START}.*\[\w{{16}}\]( \d+)?")
+_LONE_REQUESTS: Final = 3
+"""After this many requests in a row without an overlap, agents no longer count as parallel."""
 _lock: Final = threading.RLock()
 
 
-class Overlap(TypedDict):
-    """What ran at the same time as a request. It is stored with the answer."""
+class ToolInputs(NamedTuple):
+    """What the result of a tool call may depend on."""
 
-    was_parallel: bool
-    """Whether requests had overlapped by then, which means that agents run in parallel."""
-    had_twin: bool
-    """Whether another request with the same conversation ran at the same time."""
+    data: dict[str, Any]
+    """The arguments that may have come from the model."""
+    origin: tuple[str, ...]
+    """Names that tell tools with the same name apart, such as that of an MCP server."""
+    objects: tuple[object, ...]
+    """The function and its other arguments, such as `self`. A key cannot express these."""
+    contexts: tuple[object, ...] = ()
+    """A framework's context objects, which are often new for each call."""
+
+
+class _ToolCallRecord(NamedTuple):
+    inputs: ToolInputs
+    caller: object
+    requests: int
+    """The number of requests that had started before the call."""
 
 
 class _StoredAnswer(NamedTuple):
@@ -73,7 +88,8 @@ class StepKeys:
     def __init__(self) -> None:
         self.skipped_until = 0
         """The number of the last journal entry that a checkpoint lets the handler skip."""
-        self.has_asked_model = False
+        self.requests = 0
+        """The number of requests so far, apart from embeddings."""
         self._counts: Counter[str] = Counter()
         self._numbers: dict[str, int] = {}
         """The position in the journal of each step that earlier runs have stored."""
@@ -81,13 +97,15 @@ class StepKeys:
         """The stored answers for each conversation."""
         self._unread_answers: dict[str, int] = {}
         self._unread_starts: dict[str, int] = {}
-        self._lent: set[str] = set()
+        self._reused: set[str] = set()
         """The keys of the answers that went to a request with other instructions."""
         self._running: dict[str, str] = {}
         """The conversation of each request that has not ended."""
         self._twins: set[str] = set()
-        self._is_parallel = False
-        self._hidden_inputs: dict[str, list[object]] = {}
+        """The requests that have run beside another one with the same conversation."""
+        self._parallel_until = 0
+        """The value of `requests` from which agents no longer count as parallel."""
+        self._tool_calls: dict[str, _ToolCallRecord] = {}
 
     def add_stored(self, entry: Entry, *, is_required: bool) -> None:
         """Records a step of an earlier run."""
@@ -99,11 +117,9 @@ class StepKeys:
             self._unread_starts[key] = entry.number
         elif found := _MODEL_KEY.fullmatch(key):
             # An answer in the blob store is not loaded here, so only an equal request gets it.
-            overlap = {} if entry.body.startswith(MARK) else read_json(entry.body)
-            answer = _StoredAnswer(key, entry.number, overlap.get("had_twin", True))
-            self._answers[found[1]].append(answer)
+            had_twin = entry.body.startswith(MARK) or read_json(entry.body)["had_twin"]
+            self._answers[found[1]].append(_StoredAnswer(key, entry.number, had_twin))
             self._unread_answers[key] = entry.number
-            self._is_parallel |= overlap.get("was_parallel", False)
 
     def is_stored(self, key: str) -> bool:
         """Returns whether an earlier run has stored the outcome of this step."""
@@ -129,7 +145,7 @@ class StepKeys:
         content_key = f"model {request.model[:_NAME_MAX]}[{conversation}.{request.digest()[:8]}]"
         with _lock:
             key = own_key = self._number(content_key)
-            if own_key in self._lent:
+            if own_key in self._reused:
                 raise unsupported(
                     "A replay that sends one conversation with several system prompts, in another "
                     "order than before,",
@@ -137,7 +153,7 @@ class StepKeys:
                 )
             if not self.is_stored(own_key) and (similar := self._only_answer(conversation)):
                 key = similar
-                self._lent.add(key)
+                self._reused.add(key)
             self._unread_answers.pop(key, None)
             if not request.is_embedding:
                 self._note_running(key, conversation)
@@ -152,15 +168,16 @@ class StepKeys:
         return None
 
     def _note_running(self, key: str, conversation: str) -> None:
-        self.has_asked_model = True
-        self._is_parallel |= bool(self._running)
+        self.requests += 1
+        if self._running:
+            self._parallel_until = self.requests + _LONE_REQUESTS
         if twins := [other for other, same in self._running.items() if same == conversation]:
             self._twins.update([key, *twins])
         self._running[key] = conversation
 
-    def overlap(self, key: str) -> Overlap:
-        """Returns what has run at the same time as a request."""
-        return {"was_parallel": self._is_parallel, "had_twin": key in self._twins}
+    def has_twin(self, key: str) -> bool:
+        """Returns whether a request with the same conversation has run at the same time."""
+        return key in self._twins
 
     def end_request(self, key: str) -> None:
         """Records that a request has ended."""
@@ -176,29 +193,36 @@ class StepKeys:
 
     # -- Calls of tools ----------------------------------------------------------------------------
 
-    def start_tool(self, name: str, data: dict[str, Any], hidden_inputs: list[object]) -> str:
+    def start_tool(self, name: str, inputs: ToolInputs) -> str:
         """Returns the key of a tool call.
 
-        Args:
-            name: The name of the tool.
-            data: The arguments that identify the call.
-            hidden_inputs: The other objects on which the result may depend, such as `self`.
-
         Raises:
-            Refused: A replay could give this call the result of another agent's call.
+            Refused: A replay could give this call the result of a call for another object.
         """
-        content_key = f"{name[:_NAME_MAX]}[{value_digest(data)[:16]}]"
+        content_key = f"{name[:_NAME_MAX]}[{value_digest([inputs.origin, inputs.data])[:16]}]"
+        call = _ToolCallRecord(inputs, running_task() or threading.current_thread(), self.requests)
         with _lock:
             key = self._number(content_key)
             self._unread_starts.pop(START + key, None)
-            first_inputs = self._hidden_inputs.setdefault(content_key, hidden_inputs)
-        if self._is_parallel and list(map(id, first_inputs)) != list(map(id, hidden_inputs)):
+            earlier = self._tool_calls.get(content_key, call)
+            self._tool_calls[content_key] = call
+        if not self.is_stored(START + key) and self._may_be_swapped(earlier, call):
             raise unsupported(
-                f"Calling the tool {name!r} with equal arguments but another context or closure, "
-                "in parallel agents,",
-                "A replay could swap the results. Run each agent in a step or a child task",
+                f"Calling tools named {name!r} in parallel, with equal arguments but another "
+                "object, context or closure,",
+                "A replay could swap their results. Run each agent in a step or a child task, or "
+                "tell the tools apart with durable_tool(name=...)",
             )
         return key
+
+    def _may_be_swapped(self, first: _ToolCallRecord, second: _ToolCallRecord) -> bool:
+        """Returns whether two equal calls may have different results, and come in either order."""
+        has_other_objects = _differ(first.inputs.objects, second.inputs.objects)
+        if self._twins or self.requests < self._parallel_until:
+            return has_other_objects or _differ(first.inputs.contexts, second.inputs.contexts)
+        # One agent is running. Only the calls of one answer can run in parallel.
+        is_same_turn = first.requests == second.requests
+        return has_other_objects and is_same_turn and first.caller is not second.caller
 
     def unread_tools(self) -> list[str]:
         """Returns the keys of the tool calls that earlier runs have made, and this run has not."""
@@ -219,3 +243,7 @@ class StepKeys:
                 "without @durable_tool has returned another result. Add the decorator to it. To "
                 f"continue and call the tools again, run `coordq retry ID --from '{start}'`."
             )
+
+
+def _differ(first: tuple[object, ...], second: tuple[object, ...]) -> bool:
+    return list(map(id, first)) != list(map(id, second))

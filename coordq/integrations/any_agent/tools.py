@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -11,18 +12,17 @@ from functools import partial, wraps
 from pathlib import PurePath
 from typing import Any, Final, TypeVar, overload
 
-from pydantic import BaseModel
 from pydantic_core import to_jsonable_python
 
-from coordq.base.handler_state import current_message_claim, served_namespaces
+from coordq.base.handler_state import current_message_claim, owner_of_caller, served_namespaces
 from coordq.errors import InvalidInput
 from coordq.integrations import agent_steps
 from coordq.integrations.agent_steps import ModelOptions, ToolDecision
 from coordq.integrations.any_agent.block import Block, current_block
-from coordq.integrations.any_agent.step_keys import START, step_keys
+from coordq.integrations.any_agent.step_keys import START, ToolInputs, step_keys
 from coordq.integrations.bridge import as_async, awaitable_context, call_blocking
 from coordq.integrations.stored_values import TypedValues
-from coordq.work.handlers.current import find_task_context
+from coordq.work.handlers.current import find_context, find_task_context
 from coordq.work.handlers.replay.errors.stored_exceptions import ATTACHMENT
 from coordq.work.handlers.replay.identity import framework_call
 from coordq.work.handlers.replay.steps.step_caller import StepCaller
@@ -31,6 +31,7 @@ from coordq.work.handlers.replay.steps.steps import set_temporarily
 from coordq.work.tasks.backoff import Backoff
 
 F = TypeVar("F", bound=Callable[..., Any])
+_CONTEXT_CLASS: Final = re.compile(r"^Context$|(Run|Tool|Invocation)Context|ContextWrapper")
 _TOOL_METHODS: Final = ("__call__", "_arun", "_run", "execute", "forward", "run")
 """The methods through which frameworks call a tool that is an object."""
 
@@ -64,7 +65,8 @@ def durable_tool(
         InvalidOption: An option is not valid.
     """
     options = {"max_attempts": 1, **options}
-    StepCaller(print, StepOptions(1, Backoff())).options(**options)  # Validate them now.
+    # Only `options` is called, to reject a wrong option when the module is imported.
+    StepCaller(as_async, StepOptions(1, Backoff())).options(**options)
     if function is None:
         return partial(durable_tool, approval=approval, name=name, **options)
     is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
@@ -73,7 +75,6 @@ def durable_tool(
             f"durable_tool takes a function that returns its result, and not {function!r:.80}. Put "
             "it below the framework's decorator, or wrap the method that a ready-made tool runs."
         )
-    tool = _Tool(function, name, approval, options)
 
     @wraps(function)
     def call_in_step(*args: Any, **kwargs: Any) -> Any:
@@ -83,7 +84,9 @@ def durable_tool(
     async def await_in_step(*args: Any, **kwargs: Any) -> Any:
         return await tool.call(args, kwargs)
 
-    return await_in_step if inspect.iscoroutinefunction(function) else call_in_step
+    wrapper = await_in_step if inspect.iscoroutinefunction(function) else call_in_step
+    tool = _Tool(function, wrapper, name, approval, options)
+    return wrapper
 
 
 @dataclass(frozen=True)
@@ -91,6 +94,8 @@ class _Tool:
     """A function with `@durable_tool`."""
 
     function: Callable[..., Any]
+    wrapper: Callable[..., Any]
+    """The decorated function. A factory of tools may have changed its `__name__`."""
     name: str
     needs_approval: bool
     options: dict[str, Any]
@@ -103,36 +108,55 @@ class _Tool:
             return await function(*args, **kwargs)
         positional = inspect.signature(self.function).bind_partial(*args)
         arguments = positional.arguments | kwargs
-        data = {name: value for name, value in arguments.items() if _is_data(name, value)}
-        hidden_inputs = [value for name, value in arguments.items() if name not in data]
+        inputs = self._inputs(arguments)
         name = self._name_of(arguments)
-        with block.calling():
+        # A failed attempt may have consumed a file or a generator, which only a replay recreates.
+        has_stream = any(isinstance(one, Iterator) for one in inputs.objects)
+        with block.as_framework_call(can_be_repeated=not has_stream):
             ctx = awaitable_context(block.ctx, is_blocking=is_blocking)
-            key = _start(block, name, data, [self.function, *hidden_inputs])
+            key = _next_key(block, name, inputs)
             if self.needs_approval:
-                decision = await _ask(block, ctx, key, name, data)
+                decision = await _wait_for_approval(block, ctx, key, name, inputs)
                 if decision.denial is not None:
                     return decision.denial
                 for edited, value in (decision.args or {}).items():
                     (kwargs if edited in kwargs else positional.arguments)[edited] = value
             call = partial(function, *positional.args, **kwargs)
             with _warning_of_lost_state(block, name, self.function, self._owner(arguments)):
-                return await _run(ctx, key, call, self.options)
+                return await _run_tool_step(ctx, key, call, self.options)
 
     def _block_for_one_call(self) -> Block | None:
         """Returns a block for a call in a task that has opened none, and None outside tasks."""
         if ctx := find_task_context():
             return Block(ctx, ModelOptions(limits=(), emit=False, cost=None, events=False))
-        if self.needs_approval and (served_namespaces or current_message_claim()):
+        has_lost_its_task = owner_of_caller() is not None and find_context() is None
+        is_in_worker = served_namespaces or current_message_claim()
+        if has_lost_its_task or (self.needs_approval and is_in_worker):
             raise agent_steps.unsupported(
-                f"Calling {self.function.__name__}, which needs an approval, in a worker but "
-                "outside a task,",
-                "Call it in a task, or in a thread pool that the task uses",
+                f"Calling {self.wrapper.__name__!r} in a worker, but outside a running task,",
+                "Call it in a task, or in a thread pool that the task waits for",
             )
         return None
 
+    def _inputs(self, arguments: dict[str, Any]) -> ToolInputs:
+        data = {}
+        objects = [self.function]
+        contexts = []
+        for name, value in arguments.items():
+            # A framework's context may convert to JSON, but holds IDs that differ in each run.
+            if _CONTEXT_CLASS.search(type(value).__name__):
+                contexts.append(value)
+            elif name != "self" and _is_data(value):
+                data[name] = value
+            else:
+                objects.append(value)
+        owner = self._owner(arguments)
+        owner_name = getattr(owner, "name", "")
+        origin = type(owner).__name__, owner_name if isinstance(owner_name, str) else ""
+        return ToolInputs(data, origin, tuple(objects), tuple(contexts))
+
     def _name_of(self, arguments: dict[str, Any]) -> str:
-        name = self.function.__name__
+        name = self.wrapper.__name__
         if name in _TOOL_METHODS:
             name = str(getattr(self._owner(arguments), "name", name))
         return self.name or name
@@ -159,26 +183,25 @@ def _warning_of_lost_state(block: Block, tool: str, function: Any, owner: object
         )
 
 
-def _is_data(name: str, value: object) -> bool:
-    """Returns whether an argument may have come from the model, and so identifies the call."""
-    # A framework's context may convert to JSON, but holds IDs that differ in each run. Converting
-    # an iterator would consume it.
-    is_context = "Context" in type(value).__name__ and not isinstance(value, BaseModel)
-    if name == "self" or is_context or isinstance(value, Iterator):
-        return False
+def _is_data(value: object) -> bool:
+    if isinstance(value, Iterator):
+        return False  # Converting it would consume it.
     with suppress(Exception):
         to_jsonable_python(value, bytes_mode="base64")
         return True
     return False
 
 
-def _start(block: Block, name: str, data: dict[str, Any], hidden_inputs: list[object]) -> str:
+def _next_key(block: Block, name: str, inputs: ToolInputs) -> str:
     block.repeats.note_durable_call(name)
-    return step_keys(block.ctx).start_tool(name, data, hidden_inputs)
+    return step_keys(block.ctx).start_tool(name, inputs)
 
 
-async def _ask(block: Block, ctx: Any, key: str, name: str, data: dict[str, Any]) -> ToolDecision:
+async def _wait_for_approval(
+    block: Block, ctx: Any, key: str, name: str, inputs: ToolInputs
+) -> ToolDecision:
     """Waits for a person's decision about a tool call."""
+    data = inputs.data
     proposed = to_jsonable_python(data, bytes_mode="base64")
     if (outer := ctx._step) is not None:  # noqa: SLF001 - internal API
         raise agent_steps.unsupported(
@@ -195,7 +218,7 @@ async def _ask(block: Block, ctx: Any, key: str, name: str, data: dict[str, Any]
     return decision
 
 
-async def _run(
+async def _run_tool_step(
     ctx: Any, key: str, call: Callable[[], Awaitable[Any]], options: dict[str, Any]
 ) -> Any:
     """Returns the stored result of a tool call, or runs the call as a step."""
@@ -231,18 +254,20 @@ def patch_mcp(module: Any) -> None:
         if block is None or any(fnmatchcase(name, one) for one in block.exclude_mcp_tools):
             return await call()
         # In a step without an agent, the step itself is the tool, and has its own retries.
-        if block.ctx._step and not step_keys(block.ctx).has_asked_model:  # noqa: SLF001 - internal API
+        if block.ctx._step and not step_keys(block.ctx).requests:  # noqa: SLF001 - internal API
             return await call()
-        with block.calling():
+        with block.as_framework_call():
             ctx = awaitable_context(block.ctx, is_blocking=False)
-            key = _start(block, name, arguments or {}, [session])
+            # Older releases of the SDK do not keep the server's name.
+            server = getattr(getattr(session, "server_info", None), "name", "")
+            key = _next_key(block, name, ToolInputs(arguments or {}, (server,), (session,)))
             return await _run_mcp_call(ctx, key, call)
 
     module.ClientSession.call_tool = call_in_step
 
 
 async def _run_mcp_call(ctx: Any, key: str, call: Callable[[], Awaitable[Any]]) -> Any:
-    """Like `_run`, but keeps the `error` of the SDK's exceptions, which is a pydantic model."""
+    """Like `_run_tool_step`, but keeps the pydantic model that the SDK's errors have."""
     values = TypedValues(f"the tool call {key!r}")
 
     async def attempt() -> Any:
@@ -254,7 +279,7 @@ async def _run_mcp_call(ctx: Any, key: str, call: Callable[[], Awaitable[Any]]) 
             raise
 
     try:
-        return await _run(ctx, key, attempt, {"max_attempts": 1})
+        return await _run_tool_step(ctx, key, attempt, {"max_attempts": 1})
     except Exception as error:
         if ATTACHMENT in vars(error):
             vars(error)["error"] = values.load(vars(error)[ATTACHMENT])

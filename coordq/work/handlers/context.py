@@ -1,8 +1,8 @@
 """The context of a run: an optional first parameter of handlers, named `ctx`.
 
 A run is one call of a handler, and has a context of its own. Methods that use Redis are awaited in
-an async handler. They block in a sync handler, and in the threads of an async one. `progress`,
-`log` and `spend` never block.
+an async handler and block in a sync one. Steps, spawns, waits and `emit` also block in the threads
+of an async handler. `progress`, `log` and `spend` never block.
 
 If a handler waits for something that has not happened yet, its task gives up its slot. After a
 short wait the run may continue in memory. Otherwise the handler runs again from its start, on any

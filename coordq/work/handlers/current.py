@@ -15,9 +15,11 @@ from weakref import WeakSet, ref
 from coordq.base.handler_state import (
     claims_of_caller,
     current_claims,
+    has_served_tenant,
     inherit_variables,
     inherited_variables,
     owner_of_caller,
+    served_namespaces,
 )
 from coordq.errors import Refused
 from coordq.work.handlers.replay.identity import running_task
@@ -49,8 +51,8 @@ def current_context() -> Context[Any]:
     """Returns the `ctx` of the running handler, whether or not the handler has that parameter.
 
     It works in all code that the handler calls: in steps, asyncio tasks, thread pools and threads.
-    The exception is a plain `threading.Thread` of a task that has a tenant. Await the methods of
-    the context if the handler is async, except in threads.
+    The exception is a plain `threading.Thread` in a worker that serves tenants. Await the methods
+    of the context if the handler is async. In its threads, steps, spawns, waits and `emit` block.
 
     Raises:
         Refused: No handler is running here (`no-durable-context`).
@@ -83,14 +85,20 @@ def find_context() -> Context[Any] | None:
 
 
 def _claims_of_plain_thread() -> Sequence[Any]:
-    """Returns the claims of the handler that has started this thread, unless it has a tenant.
+    starter = owner_of_caller()
+    return () if starter is None or may_serve_other_tenant() else starter.claims
 
-    The thread may go on to serve other tasks, whose data must never reach another tenant's task.
+
+def may_serve_other_tenant() -> bool:
+    """Returns whether the caller is in a plain thread that could mix up the data of tenants.
+
+    Such a thread may go on to serve other tasks than the one that has started it.
     """
     starter = owner_of_caller()
-    if starter is None or any(getattr(claim.spec, "tenant", "") for claim in starter.claims):
-        return ()
-    return starter.claims
+    if starter is None or claims_of_caller():
+        return False
+    has_tenant = any(claim.spec.tenant for claim in starter.claims)
+    return has_tenant or (bool(served_namespaces) and has_served_tenant.is_set())
 
 
 def find_task_context() -> Context[Any] | None:

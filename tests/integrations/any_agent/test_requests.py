@@ -6,8 +6,8 @@ import asyncio
 import os
 import signal
 import threading
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -20,6 +20,7 @@ from coordq import Client
 from coordq.errors import InvalidInput, TaskFailed
 from coordq.integrations.any_agent import ModelUsage, durable_models
 from coordq.testing import FakeContext, InlineRunner, InProcessWorker
+from coordq.work.handlers import current
 from tests.fixtures.processes import NewWorker
 from tests.integrations.any_agent import sdk_agents, support
 from tests.integrations.any_agent.sdk_agents import AGENTS, async_chat, chat, openai_client
@@ -109,20 +110,36 @@ def test_a_stream_that_breaks_off_is_asked_for_again(tasks: Tasks, sdk: str) -> 
     assert handle.result(60) == shown_text(handle) == "two words"
 
 
-def in_thread(function: Any) -> Any:
-    results = []
+def in_thread(function: Callable[[], Any]) -> Any:
+    """Misses an exception that is no `Exception`, as frameworks do, and would then hang."""
+    outcome: Future[Any] = Future()
 
     def run() -> None:
-        with suppress(coordq.Suspended):
-            results.append(function())
+        try:
+            outcome.set_result(function())
+        except Exception as error:  # noqa: BLE001
+            outcome.set_exception(error)
 
-    thread = threading.Thread(target=run)
-    thread.start()
-    thread.join()
-    return results[0] if results else None
+    threading.Thread(target=run).start()
+    return outcome.result()
 
 
-PLACES = ["def", "pool", "thread", "loop", "loop in thread", "async", "async pool", "async loop"]
+async def in_producer(work: Awaitable[Any]) -> Any:
+    """Does the same with an asyncio task, as frameworks do that stream their events."""
+    results: asyncio.Queue[Any] = asyncio.Queue()
+
+    async def produce() -> None:
+        results.put_nowait(await work)
+
+    producer = asyncio.create_task(produce())
+    try:
+        return await results.get()
+    finally:
+        await asyncio.gather(producer, return_exceptions=True)
+
+
+PLACES = ["def", "pool", "thread", "loop", "loop in thread", "loop with producer"]
+PLACES += ["async", "async pool", "async loop"]
 
 
 @pytest.mark.parametrize("place", PLACES)
@@ -142,6 +159,7 @@ def test_an_agent_is_durable_in_any_thread_and_event_loop(tasks: Tasks, place: s
                 "pool": lambda: pool.submit(blocking).result(),
                 "thread": lambda: in_thread(blocking),
                 "loop": lambda: asyncio.run(awaiting()),
+                "loop with producer": lambda: asyncio.run(in_producer(awaiting())),
                 "loop in thread": lambda: in_thread(lambda: asyncio.run(awaiting())),
             }
             return places[place]()
@@ -167,6 +185,29 @@ def test_an_agent_is_durable_in_any_thread_and_event_loop(tasks: Tasks, place: s
     assert (shown_text(handle), len(effects)) == (answer, 2)
     assert (len(tasks.provider.calls), tasks.spent(handle)) == (3, tasks.served())
     assert "warning" not in tasks.log(handle)
+
+
+def test_a_thread_that_outlives_its_block_stops_at_its_next_request(tasks: Tasks) -> None:
+    """The worker cancels the handler at once, but cannot interrupt the tool in the thread."""
+    has_left_block = threading.Event()
+
+    def slow(n: int) -> None:
+        effects.append("slow")
+        has_left_block.wait(60)
+
+    async def run() -> None:
+        try:
+            with durable_models():
+                await asyncio.to_thread(chat, tasks.url, calls("slow 1", "mail 2"), slow, mail)
+        finally:
+            has_left_block.set()
+
+    handle = tasks.start(run)
+    wait_until(lambda: effects)
+    tasks.client.tasks.cancel(handle.id)
+
+    wait_until(lambda: handle.get().state == "cancelled")
+    assert (effects, len(tasks.provider.calls)) == (["slow"], 1)
 
 
 def test_a_sync_client_may_not_block_the_workers_event_loop(tasks: Tasks) -> None:
@@ -428,19 +469,92 @@ def test_a_cancel_ends_a_request(tasks: Tasks, place: str) -> None:
     assert len(tasks.provider.calls) + len(tasks.provider.refused) == 1
 
 
-def test_a_plain_thread_of_a_tenant_is_refused(tasks: Tasks) -> None:
+@pytest.mark.parametrize("case", ["thread", "pool in thread", "another task's tenant"])
+def test_a_plain_thread_is_refused_where_there_are_tenants(
+    tasks: Tasks, case: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """It could be working for another tenant, whose answers this task would store and emit."""
+    if case == "another task's tenant":
+        monkeypatch.setattr(current, "served_namespaces", {"as in a worker's process"})
+        tasks.start(lambda: None, tenant="other").result(60)
 
     def ask() -> None:
         with suppress(Exception), openai_client(tasks.url, max_retries=0) as sdk:
             sdk.embeddings.create(model="m", input="a")
 
     def run() -> None:
-        with durable_models():
-            in_thread(ask)
+        with durable_models(), ThreadPoolExecutor() as pool:
+            in_thread((lambda: pool.submit(ask).result()) if case == "pool in thread" else ask)
 
+    handle = tasks.start(run, tenant=None if case == "another task's tenant" else "acme")
     with pytest.raises(TaskFailed, match="Use a ThreadPoolExecutor"):
-        tasks.start(run, tenant="acme").result(60)
+        handle.result(60)
+
+
+def test_a_sync_request_on_an_event_loop_needs_no_permit_of_that_loop(tasks: Tasks) -> None:
+    """The async request that holds the only permit cannot end while the loop is blocked."""
+    tasks.client.limits.set("model", concurrency=1)
+    tasks.provider.held_call = 1
+
+    async def agents() -> list[str]:
+        first = asyncio.create_task(async_chat(tasks.url, "async"))
+        await asyncio.to_thread(wait_until, lambda: tasks.provider.calls)
+        second = chat(tasks.url, "sync")
+        tasks.provider.release.set()
+        return [await first, second]
+
+    def run() -> list[str]:
+        with durable_models(limits=["model"]):
+            return asyncio.run(agents())
+
+    assert tasks.start(run).result(60) == ["async", "sync"]
+
+
+def test_an_inner_block_keeps_the_options_of_the_outer_one(tasks: Tasks) -> None:
+    """A library may open a block of its own."""
+    tasks.client.limits.set("model", quota="100000/365days")
+
+    def run() -> None:
+        with durable_models(limits=["model"], cost=lambda _: 7), durable_models():
+            chat(tasks.url, "hello")
+
+    handle = tasks.start(run)
+    handle.result(60)
+
+    assert (tasks.client.limits.get("model").spent, tasks.log(handle)) == (7, "")
+
+
+def test_an_unrelated_error_after_a_failed_request_is_retried(tasks: Tasks) -> None:
+    """The handler has dealt with the request's error."""
+    tasks.provider.refuse_next = [HttpRefusal(400)]
+
+    def run() -> None:
+        with durable_models():
+            with suppress(Exception):
+                chat(tasks.url, "hello")
+            if coordq.current_context().attempt == 1:
+                raise ConnectionError
+
+    tasks.start(run).result(60)
+
+
+def test_a_durable_tool_cleans_up_after_a_cancel(tasks: Tasks) -> None:
+    """A `finally` block has to work inside the block as it does outside."""
+    tasks.provider.held_call = 1
+
+    def run() -> None:
+        with durable_models():
+            try:
+                asyncio.run(async_chat(tasks.url, "hello"))
+            finally:
+                mail(1)
+
+    handle = tasks.start(run)
+    wait_until(lambda: tasks.provider.calls)
+    tasks.client.tasks.cancel(handle.id)
+
+    wait_until(lambda: handle.get().state == "cancelled")
+    assert effects == ["mail 1"]
 
 
 def test_the_block_works_in_unit_tests(provider: LocalProvider) -> None:

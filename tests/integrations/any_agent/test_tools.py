@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import secrets
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -71,6 +72,43 @@ def test_a_tool_that_keeps_state_for_later_calls_gets_a_warning(tasks: Tasks) ->
     handle.result(60)
 
     assert "the tool create_project has set folder" in tasks.log(handle)
+
+
+def test_a_retry_gets_a_file_that_has_not_been_read(tasks: Tasks) -> None:
+    """Only a replay can open it again."""
+
+    @durable_tool(max_attempts=2)
+    def upload(file: io.StringIO) -> str:
+        text = file.read()
+        if coordq.current_context().attempt == 1:
+            raise ConnectionError
+        return text
+
+    assert tasks.start(lambda: upload(io.StringIO("data"))).result(60) == "data"
+
+
+@pytest.mark.parametrize("has_names", [False, True])
+def test_parallel_tools_from_one_factory_need_names(tasks: Tasks, *, has_names: bool) -> None:
+    """With equal names and arguments, a replay could swap their results."""
+
+    def new_tool(source: str) -> Any:
+        @durable_tool
+        async def search(n: int) -> str:
+            return source
+
+        search.__name__ = source if has_names else "search"
+        return search
+
+    async def run() -> Any:
+        return await asyncio.gather(new_tool("docs")(1), new_tool("web")(1))
+
+    handle = tasks.start(run)
+
+    if has_names:
+        assert handle.result(60) == ["docs", "web"]
+    else:
+        with pytest.raises(TaskFailed, match="tell the tools apart"):
+            handle.result(60)
 
 
 def test_a_result_that_cannot_be_stored_fails_the_task(tasks: Tasks) -> None:

@@ -39,6 +39,8 @@ class FrameworkCall(NamedTuple):
     """The error that the application was handling when it called the framework."""
     is_optional: bool
     """Whether a replay may omit the call, because it has no effect apart from its cost."""
+    can_be_repeated: bool
+    """Whether a failed step may be called again with the same arguments, without a replay."""
 
 
 framework_call: Final[ContextVar[FrameworkCall | None]] = ContextVar(

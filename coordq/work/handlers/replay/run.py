@@ -23,7 +23,7 @@ from coordq.errors import PayloadTooLarge
 from coordq.work.handlers.replay.checkpoints import Checkpoints
 from coordq.work.handlers.replay.errors.cancellation import RunCancellation
 from coordq.work.handlers.replay.errors.clean_up import CleanUp, InnerCleanUps
-from coordq.work.handlers.replay.identity import running_task
+from coordq.work.handlers.replay.identity import framework_call, running_task
 from coordq.work.handlers.replay.inspection.loop_watch import LoopWatch
 from coordq.work.handlers.replay.order.handler_order import HandlerOrder
 from coordq.work.handlers.replay.order.outcome_order import OutcomeOrder
@@ -132,6 +132,8 @@ class DurableRun:
         self.in_memory = InMemoryWaits(self)
         self.agent_keys: dict[str, Any] | None = None
         """The `StepKeys` of `integrations/any_agent`, by the ID of their enclosing step."""
+        self.kept_alive: list[object] = []
+        """Objects that the handler's threads refer to weakly, and need until the run is over."""
 
     def new_scope(self, step_id: str, main: object = None) -> Scope:
         """Creates a scope for the calls inside a step, or for calls after the handler returns."""
@@ -328,6 +330,8 @@ class DurableRun:
         self.in_memory.has_begun_to_unwind = True
         if sys.exception() is not None or self.ended_by is None:
             return  # the handler is already unwinding
+        if framework_call.get():
+            return  # A framework's parallel tools and retries cannot know that the run has ended.
         self._ignored_ends += 1
         if self._ignored_ends != IGNORED_ENDS_MAX:
             return
@@ -364,6 +368,7 @@ class DurableRun:
         self._replayed_checkpoint = None
         self._parallel_outcomes.clear()
         self.agent_keys = None
+        self.kept_alive.clear()
         self.writer.release_data(self.claim)
         self.scope.release_data()
         self.steps.release_data()

@@ -53,6 +53,8 @@ REACTION_S: Final = 0.05
 Its threads would otherwise get their outcomes almost at once, and finish in a random order. That
 order often matters, as with `as_completed`. The framework's next call ends the delay.
 """
+REACTION_CALLS_MAX: Final = 32
+"""With more open calls than this, a replay skips that delay, which would add up to too much."""
 CALLS_PER_ROUND: Final = 200
 """The number of replayed calls after which a replay yields to the event loop.
 
@@ -191,7 +193,7 @@ class Scope:
         """
         self._changed = asyncio.Event()
         self._replayed_count = 0
-        self._reacting_to: OutcomeTurn | None = None
+        self._delayed_turn: OutcomeTurn | None = None
         self._is_out_of_order = False
         self._repeated_key = ""
 
@@ -224,9 +226,9 @@ class Scope:
             watch = current_watch()
             watch.tasks_in_calls.add(task)
             self.run.watch = watch
-        if self._reacting_to is not None:
-            self.order.release(self._reacting_to)
-            self._reacting_to = None
+        if self._delayed_turn is not None:
+            self.order.release(self._delayed_turn)
+            self._delayed_turn = None
         self.open_calls.add(call)
         self.order.note_call(call)
         self.run.note_call(call)
@@ -355,9 +357,12 @@ class Scope:
             current_watch().tasks_in_calls.discard(running_task())
         self.open_calls.discard(call)
         self.stop_running(call)
-        if call.framework and call.stored and call.turn and self.open_calls:
-            self._reacting_to, call.turn = call.turn, None
-            asyncio.get_running_loop().call_later(REACTION_S, self.order.release, self._reacting_to)
+        is_small_group = 0 < len(self.open_calls) <= REACTION_CALLS_MAX
+        if call.framework and call.stored and call.turn and is_small_group:
+            self._delayed_turn, call.turn = call.turn, None
+            asyncio.get_running_loop().call_later(
+                REACTION_S, self.order.release, self._delayed_turn
+            )
         self.release_turn(call)
         call.raised = error
         self.run.note_closed(call)

@@ -90,7 +90,7 @@ class LimitedAttempt:
     asked_at: float = 0.0
     is_invited: bool = False
     is_parked: bool = False
-    is_pause: bool = False
+    is_retry_delay: bool = False
     """Whether the step waits for the delay of a retry, and needs no permit yet."""
     woken: asyncio.Event = field(default_factory=asyncio.Event)
     released: asyncio.Event = field(default_factory=asyncio.Event)
@@ -105,7 +105,7 @@ class LimitedAttempt:
         """Whether the task may be suspended while this step waits for its permit."""
         if self.wait is None or self.wait.should_stay or self.is_invited:
             return False
-        if self.step.stays_for(self.wait.seconds):
+        if self.step.waits_in_worker(self.wait.seconds):
             return False
         # Do not suspend if the step is in an `except` or `finally` block for an error from outside
         # steps. Such an error may not recur in the replay, so the handler might never get back to
@@ -188,9 +188,9 @@ class StepLimits:
         finally:
             self._set_waiting(attempt, is_waiting=False)
 
-    async def pause(self, step: StepCall, seconds: float) -> None:
+    async def wait_for_retry(self, step: StepCall, seconds: float) -> None:
         """Waits before a retry as if for a limit: the task lends its slot, and no timeout runs."""
-        attempt = LimitedAttempt(step, self._request_for(step), from_task=0.0, is_pause=True)
+        attempt = LimitedAttempt(step, self._request_for(step), from_task=0.0, is_retry_delay=True)
         attempt.wait = StepWait("", 0.0, should_stay=True)
         attempt.asked_at = clock.monotonic() + seconds  # `_tick` does not invite it before then.
         timer = asyncio.get_running_loop().call_later(seconds, attempt.invite)
@@ -248,7 +248,7 @@ class StepLimits:
         return StepNeed(
             limiter,
             units,
-            needs_permit=limiter not in attempt.borrowed,
+            needs_permit=attempt.step.options.needs_permit and limiter not in attempt.borrowed,
             is_of_holder=is_of_task or holder is not None,
             # The task has reserved units only if it declares a `cost` above the default of 1.
             is_reserved=is_of_task and self._run.claim.spec.cost > 1,
@@ -355,12 +355,16 @@ class StepLimits:
             return
         self._lends_slot = is_lent
         report_wait(1 if is_lent else -1, "")
-        # Let the pool grow too. A sync handler's thread is still taken if it waits for its own
-        # threads or event loop, and the task that borrows the slot may need one.
-        if is_lent:
-            self._lent_thread.enter_context(blocking_call_hook.get()())
-        else:
+        if not is_lent:
             self._lent_thread.close()
+        elif any(map(self._is_beside_sync_handler, self._waiting)):
+            # The pool cannot see that the handler's thread is blocked. Let it grow, because the
+            # task that borrows the slot may need a thread.
+            self._lent_thread.enter_context(blocking_call_hook.get()())
+
+    def _is_beside_sync_handler(self, step: StepCall) -> bool:
+        """Returns whether a framework calls the step in its own thread or event loop."""
+        return step.framework is not None and self._run.main_thread not in {None, step.caller}
 
     def _may_park(self) -> bool:
         run = self._run
@@ -485,7 +489,7 @@ class StepLimits:
         for limiter, holder in attempt.borrowed.items():
             self._lent.discard((holder, limiter))
             for step, other in self._waiting.items():
-                needs_limiter = limiter in step.options.limits and not other.is_pause
+                needs_limiter = limiter in step.options.limits and not other.is_retry_delay
                 if needs_limiter and self._holder_of(other, limiter) is holder:
                     # Hand the freed permit to this waiting step now, before a newer step takes it.
                     self._need(other, limiter)

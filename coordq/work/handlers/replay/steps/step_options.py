@@ -20,6 +20,8 @@ class StepOptions(NamedTuple):
     limits: tuple[str, ...] = ()
     """The limiter names, encoded as Redis stores them."""
     cost: float = 1.0
+    needs_permit: bool = True
+    """False if the step blocks steps that hold concurrency permits, and so cannot wait for one."""
 
     def retry_delay(self, attempt: int, error: Exception) -> float | None:
         """Returns the seconds to wait before retrying, or None if the step must not be retried."""

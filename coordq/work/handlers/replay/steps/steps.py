@@ -61,7 +61,7 @@ if TYPE_CHECKING:
 
 Ending = Entry | BaseException
 """A step's stored outcome, or the exception to raise if the step ended without one."""
-STAY_S: Final = 600.0
+WAIT_IN_WORKER_MAX_S: Final = 600.0
 """How long a step of an agent framework waits for limits and retries without ending its run."""
 
 _log: Final = logging.getLogger("coordq.worker")
@@ -153,9 +153,10 @@ class StepCall(DurableCall):
         self.error = None
         self.task = None
 
-    def stays_for(self, seconds: float) -> bool:
+    def waits_in_worker(self, seconds: float) -> bool:
         """Returns whether the step keeps its run in the worker during a wait of this length."""
-        return self.framework is not None and clock.monotonic() + seconds < self.called_at + STAY_S
+        total_s = clock.monotonic() + seconds - self.called_at
+        return self.framework is not None and total_s < WAIT_IN_WORKER_MAX_S
 
     def cleans_up(self) -> bool:
         """Returns whether this step, or a step that encloses it, is a clean-up step.
@@ -560,8 +561,9 @@ class Steps:
     async def _wait_for_retry(self, step: StepCall, retry: StepRetry) -> bool:
         """Waits in memory for a step's next attempt. Returns False if the run has to end."""
         is_simple = not step.has_inner_calls and not step.cleans_up()
-        if is_simple and step.stays_for(retry.delay_s):
-            await self._pause(step, retry)
+        is_repeatable = step.framework is not None and step.framework.can_be_repeated
+        if is_simple and is_repeatable and step.waits_in_worker(retry.delay_s):
+            await self._wait_in_worker(step, retry)
             return True
         # The next run retries all failed steps at once, so it must wait for the longest delay.
         if self.latest_retry is None or retry.delay_s > self.latest_retry.delay_s:
@@ -571,20 +573,15 @@ class Steps:
             return True
         return False
 
-    async def _pause(self, step: StepCall, retry: StepRetry) -> None:
+    async def _wait_in_worker(self, step: StepCall, retry: StepRetry) -> None:
         """Waits for a step's next attempt, while the run keeps its claim."""
-        _log.warning(
-            "task %s: step %r is tried again in %.3g s, after %s: %s",
-            self._run.claim.id,
-            step.key,
-            retry.delay_s,
-            type(retry.error).__name__,
-            printable(stored_message(str(retry.error))[:200]),
-        )
-        if self._run.backend.permits is None:
-            await asyncio.sleep(retry.delay_s)  # A FakeContext has no slot to lend.
-        else:
-            await self._step_limits().pause(step, retry.delay_s)
+        cause = printable(stored_message(f"{type(retry.error).__name__}: {retry.error}")[:300])
+        message = "task %s: step %r is tried again in %.3g s, after %s"
+        _log.warning(message, self._run.claim.id, step.key, retry.delay_s, cause)
+        if self._run.backend.permits is not None:
+            await self._step_limits().wait_for_retry(step, retry.delay_s)
+        elif isinstance(retry.error, RateLimited):
+            await asyncio.sleep(retry.delay_s)  # A FakeContext skips all other delays.
 
     async def _wait_in_cache(self, step: StepCall, retry: StepRetry) -> bool:
         """Suspends the task until a step's next attempt. Returns whether the run has resumed."""

@@ -491,21 +491,25 @@ class Suspension:
             await scope.mark_failures_handled()
 
     async def _activity(self, call: WaitCall) -> Activity:
-        handler = await self._inspect_handler(call)
         if not all(blocked.framework for blocked in self._blocked or [call]):
-            return handler
-        # Ignore the timeouts and races of a framework, which only guard against slow tools. Do not
+            return await self._inspect_handler(call)
+        # The framework's own threads and event loops need time to reach their next calls.
+        await asyncio.sleep(POLL_S)
+        handler = await self._inspect_handler(call)
+        # Suspending withdraws the approvals that this run has not reached, and their answers.
+        has_missing_wait = self._run.order.first_open_wait() is not None
+        # Ignore the framework's timeouts and races, which only guard against slow tools. Do not
         # keep the run in memory, where those timeouts would fire.
         return Activity(
             awaits_wait=True,
-            is_busy=handler.is_busy,
+            is_busy=handler.is_busy or has_missing_wait,
             holds_resource=True,
             other_work=handler.other_work,
         )
 
     async def _inspect_handler(self, call: WaitCall) -> Activity:
         run = self._run
-        if isinstance(call.caller, threading.Thread):
+        if isinstance(call.caller, threading.Thread) or (call.framework and run.main_thread):
             callers = {blocked.caller for blocked in self._blocked}
             if run.main_thread is None or run.main_thread in callers:
                 return Activity(awaits_wait=True)
