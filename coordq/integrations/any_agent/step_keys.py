@@ -35,7 +35,7 @@ _NAME_MAX: Final = 100
 """The length to which a name is cut, so that its key needs no shortening."""
 _MODEL_KEY: Final = re.compile(r"model .*\[(\w{16})\.\w{8}\]( \d+)?")
 _START_KEY: Final = re.compile(rf"{START}.*\[\w{{16}}\]( \d+)?")
-_LONE_REQUESTS: Final = 3
+_LONE_REQUESTS: Final = 2
 """After this many requests in a row without an overlap, agents no longer count as parallel."""
 _lock: Final = threading.RLock()
 
@@ -193,8 +193,8 @@ class StepKeys:
 
     # -- Calls of tools ----------------------------------------------------------------------------
 
-    def start_tool(self, name: str, inputs: ToolInputs) -> str:
-        """Returns the key of a tool call.
+    def start_tool(self, name: str, inputs: ToolInputs) -> tuple[str, bool]:
+        """Returns a call's key, and whether the same turn had an equal call for another object.
 
         Raises:
             Refused: A replay could give this call the result of a call for another object.
@@ -213,7 +213,8 @@ class StepKeys:
                 "A replay could swap their results. Run each agent in a step or a child task, or "
                 "tell the tools apart with durable_tool(name=...)",
             )
-        return key
+        is_same_turn = earlier.requests == call.requests
+        return key, is_same_turn and _differ(earlier.inputs.objects, inputs.objects)
 
     def _may_be_swapped(self, first: _ToolCallRecord, second: _ToolCallRecord) -> bool:
         """Returns whether two equal calls may have different results, and come in either order."""

@@ -194,7 +194,13 @@ def _is_data(value: object) -> bool:
 
 def _next_key(block: Block, name: str, inputs: ToolInputs) -> str:
     block.repeats.note_durable_call(name)
-    return step_keys(block.ctx).start_tool(name, inputs)
+    key, depends_on_order = step_keys(block.ctx).start_tool(name, inputs)
+    if depends_on_order:
+        block.warn_once(
+            f"calls of {name} differ only in objects that are not JSON, so a replay tells them "
+            "apart by their order. Keep that order the same, or add an argument such as an ID"
+        )
+    return key
 
 
 async def _wait_for_approval(

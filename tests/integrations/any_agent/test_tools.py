@@ -74,6 +74,20 @@ def test_a_tool_that_keeps_state_for_later_calls_gets_a_warning(tasks: Tasks) ->
     assert "the tool create_project has set folder" in tasks.log(handle)
 
 
+def test_equal_calls_for_different_objects_get_a_warning(tasks: Tasks) -> None:
+    """A replay that took the objects in another order would repeat one call and skip the other."""
+
+    def run() -> None:
+        with durable_models():
+            for tool in (OrderTool(), OrderTool()):
+                tool.forward(RunContext(), number=7)
+
+    handle = tasks.start(run)
+    handle.result(60)
+
+    assert "tells them apart by their order" in tasks.log(handle)
+
+
 def test_a_retry_gets_a_file_that_has_not_been_read(tasks: Tasks) -> None:
     """Only a replay can open it again."""
 
