@@ -29,6 +29,11 @@ async def awaiting(function: str) -> Any:
     return await _functions[function]()
 
 
+@agent.task
+def other() -> str:
+    return "done"
+
+
 def look_up(n: int) -> str:
     effects.append(f"look_up {n}")
     return f"found {n}"

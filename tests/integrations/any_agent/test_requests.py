@@ -408,36 +408,43 @@ def test_a_faulty_cost_function_pays_for_one_answer(tasks: Tasks) -> None:
 def test_a_waiting_request_lends_its_slot_and_stops_the_timeout(
     client: Client, provider: LocalProvider, cause: str
 ) -> None:
-    """The handler's thread is in `asyncio.run`, so the other task needs a new thread too."""
+    """The other task comes after the timeout. It needs a new thread, as well as the only slot."""
     pytest.importorskip("openai")
     tasks = Tasks(client, provider)
     effects.clear()
-    chat(tasks.url, "Import the SDK outside the task's timeout.")
-    client.limits.set("model", rate="1/8s" if cause == "limit" else "100/s")
+    asyncio.run(async_chat(tasks.url, "Import the SDK outside the task's timeout."))
+    client.limits.set("model", rate="1/500s" if cause == "limit" else "100/s")
 
     def look_up(n: int) -> str:
         effects.append(f"look_up {n}")
         if cause == "429":
-            provider.refuse_next = [HttpRefusal(429, headers={"retry-after": "8"})]
+            provider.refuse_next = [HttpRefusal(429, headers={"retry-after": "500"})]
         return "found"
+
+    def run() -> None:
+        with durable_models(limits=["model"]):
+            asyncio.run(async_chat(tasks.url, calls("look_up 1"), look_up))
+
+    with InProcessWorker(client, support.agent, concurrency=1):
+        handle = tasks.start(run, timeout=10)
+        wait_until(lambda: effects)
+        other = client.tasks.enqueue("other", {}, delay=11)
+
+        assert other.result(60) == "done"
+        assert (handle.get().state, handle.get().attempt, effects) == ("running", 1, ["look_up 1"])
+        client.tasks.cancel(handle.id)
+        wait_until(lambda: handle.get().state == "cancelled")
+
+
+def test_a_request_continues_after_its_wait_for_a_limit(tasks: Tasks) -> None:
+    """An ordinary step would end its run for a wait this long, and the tool would run again."""
+    tasks.client.limits.set("model", rate="1/3s")
 
     def run() -> str:
         with durable_models(limits=["model"]):
-            answer = asyncio.run(async_chat(tasks.url, calls("look_up 1"), look_up))
-        effects.append("end")
-        return answer
+            return chat(tasks.url, calls("look_up 1"), look_up)
 
-    @support.agent.task(name=f"other_{cause}")
-    def other() -> None:
-        effects.append("other")
-
-    with InProcessWorker(client, support.agent, concurrency=1):
-        handle = tasks.start(run, timeout=5)
-        wait_until(lambda: effects)
-        other.enqueue(client)
-        assert handle.result(60) == "Done: found"
-
-    assert effects == ["look_up 1", "other", "end"]
+    assert (tasks.start(run).result(60), effects) == ("Done: found 1", ["look_up 1"])
 
 
 @pytest.mark.parametrize("place", ["loop", "async", "429"])
