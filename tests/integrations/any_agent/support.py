@@ -102,7 +102,7 @@ class Tasks:
         return request.proposal
 
     def held_message(self, handle: Any) -> str:
-        wait_until(lambda: handle.get().held, what="the task to be held")
+        wait_until(lambda: handle.get().held, within=200, what="the task to be held")
         return str(handle.get().error["message"])
 
     def log(self, handle: Any) -> str:

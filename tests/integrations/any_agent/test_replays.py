@@ -14,7 +14,7 @@ from coordq.errors import Refused, TaskFailed
 from coordq.integrations.any_agent import durable_models, durable_tool
 from coordq.testing import check_replay
 from tests.integrations.any_agent import support
-from tests.integrations.any_agent.sdk_agents import async_chat, chat, openai_client
+from tests.integrations.any_agent.sdk_agents import async_chat, chat, openai_client, responses
 from tests.integrations.any_agent.support import (
     Tasks,
     calls,
@@ -161,12 +161,16 @@ def test_a_task_fails_if_an_answer_was_lent_to_the_wrong_request(tasks: Tasks) -
         tasks.start(run).result(60)
 
 
+# The next agents run their tools in the handler's thread. Otherwise a replay would wait up to a
+# minute for the missing call, as long as any thread that other tests have left behind looks busy.
+
+
 def test_a_changed_tool_result_holds_a_task_that_has_had_an_effect(tasks: Tasks) -> None:
     """The usual advice, a rollback, would not help. `resume` keeps the result of an equal call."""
 
     def run() -> str:
         with durable_models():
-            answer = chat(tasks.url, calls("news 1", "mail 2"), news, mail)
+            answer = responses(tasks.url, calls("news 1", "mail 2"), news, mail)
         stop_once()
         return answer
 
@@ -176,12 +180,30 @@ def test_a_changed_tool_result_holds_a_task_that_has_had_an_effect(tasks: Tasks)
     assert "Most likely a tool without @durable_tool (news) has returned another result" in message
     assert f"`coordq resume {handle.id}`" in message
     assert "although they have already run: mail[" in message
-    assert "It ends: {'role': 'tool'" in tasks.log(handle)
+    assert "It ends: {'type': 'function_call_output'" in tasks.log(handle)
     with pytest.raises(Refused, match="does not match its journal"):
         check_replay(tasks.client.tasks.journal(handle.id), support.agent)
     assert (effects, len(tasks.provider.calls)) == (["mail 2"], 3)
     tasks.client.tasks.resume(handle.id)
     assert handle.result(60).endswith("sent 2")
+    assert effects == ["mail 2"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("has_event_loop", [False, True])
+def test_a_task_is_held_if_its_tools_run_in_parallel(tasks: Tasks, *, has_event_loop: bool) -> None:
+    """The replay first gives the other threads and asyncio tasks time to make the missing call."""
+    prompt = calls("news 1", "mail 2")
+
+    def run() -> None:
+        with durable_models():
+            if has_event_loop:
+                asyncio.run(async_chat(tasks.url, prompt, news, mail))
+            else:
+                chat(tasks.url, prompt, news, mail)
+        stop_once()
+
+    assert "already run: mail[" in tasks.held_message(tasks.start(run))
     assert effects == ["mail 2"]
 
 
@@ -195,7 +217,7 @@ def test_an_interrupted_tool_holds_a_task_that_takes_another_path(tasks: Tasks) 
     def run() -> None:
         with durable_models():
             try:
-                chat(tasks.url, calls("news 1", "mail 0"), news, mail)
+                responses(tasks.url, calls("news 1", "mail 0"), news, mail)
             except asyncio.CancelledError:
                 raise coordq.Retry(after=0) from None
 
@@ -210,7 +232,7 @@ def test_an_except_block_of_the_framework_changes_nothing(tasks: Tasks) -> None:
             try:
                 asyncio.get_running_loop()
             except RuntimeError:
-                asyncio.run(async_chat(tasks.url, calls("news 1", "mail 2"), news, mail))
+                responses(tasks.url, calls("news 1", "mail 2"), news, mail)
         stop_once()
 
     assert "already run: mail[" in tasks.held_message(tasks.start(run))
