@@ -66,7 +66,9 @@ async def with_langchain(sdk: Any, prompt: str) -> Answer:
 
     from coordq.integrations.langchain import CoordqMiddleware, arun_agent
 
-    model = init_chat_model(f"openai:{MODEL}", base_url=URL, api_key=KEY)
+    # LangChain never closes a client of its own.
+    clients = {"root_async_client": sdk, "async_client": sdk.chat.completions}
+    model = init_chat_model(f"openai:{MODEL}", base_url=URL, api_key=KEY, **clients)
     clerk = create_agent(model, system_prompt=INSTRUCTIONS, middleware=[CoordqMiddleware()])
     state = await arun_agent(clerk, {"messages": [("user", prompt)]})
     answer = state["messages"][-1]
