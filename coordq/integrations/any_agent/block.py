@@ -120,14 +120,14 @@ class Block:
             try:
                 yield
             except (Suspended, asyncio.CancelledError) as end:
-                self._help_to_unwind(end)
+                self._prevent_hang(end)
                 raise
             except Exception as error:
                 if unrepairable_cause(error) or isinstance(error, WaitExpired):
                     self.fatal_error = self.fatal_error or error
                 raise
 
-    def _help_to_unwind(self, end: BaseException) -> None:
+    def _prevent_hang(self, end: BaseException) -> None:
         """Keeps a handler from waiting for ever for the thread or asyncio task that `end` ends.
 
         Frameworks pass errors between these with `except Exception`, which misses `end`.
@@ -166,7 +166,7 @@ class Block:
         self.repeats.report(has_agent_finished=error is None)
         ended_by = stop_reason(self.ctx)
         if isinstance(ended_by, JournalMismatch):
-            self._explain(ended_by)
+            self._explain_divergence(ended_by)
         if not isinstance(error, Exception | None):
             return
         if ended_by is not None and self.ctx._step is None:  # noqa: SLF001 - internal API
@@ -175,11 +175,14 @@ class Block:
             raise self.fatal_error
         if error is None:
             self._warn_if_not_answered()
-        # An SDK turns the request's error into one of its own, which has the response.
-        elif self.request_error is not None and any(
-            cause is self.request_error or hasattr(cause, "response") for cause in causes(error)
-        ):
+        elif self._comes_from_failed_request(error):
             mark_final(error)  # A retry of the task would only replay the request's error.
+
+    def _comes_from_failed_request(self, error: Exception) -> bool:
+        failure = self.request_error
+        # An SDK turns the request's error into one of its own, which has the response.
+        related = (cause is failure or hasattr(cause, "response") for cause in causes(error))
+        return failure is not None and any(related)
 
     def _warn_if_not_answered(self) -> None:
         if self.request_error is not None:
@@ -191,9 +194,10 @@ class Block:
                 "turn off its cache. The guide 'Run any agent durably' lists the settings"
             )
 
-    def _explain(self, mismatch: JournalMismatch) -> None:
+    def _explain_divergence(self, mismatch: JournalMismatch) -> None:
         """Replaces the message of a held task, which advises a rollback, if the agent diverged."""
         problem = mismatch.facts["problem"]
+        # `HandlerOrder._stop_at` writes these words before the call that has no stored outcome.
         _, _, new_call = str(problem).partition("the handler asked for")
         if not AGENT_KEY.search(new_call):
             return
@@ -240,7 +244,7 @@ class RepeatedTools:
         """Records that a tool has been called as a step."""
         requested = self._requested.copy()
         # A framework may add a prefix to the name, or give the tool a completely different name.
-        similar = {tool for tool in requested if _letters(tool).endswith(_letters(name))}
+        similar = {tool for tool in requested if _normalized(tool).endswith(_normalized(name))}
         self._durable |= {name, *(requested if len(requested) == 1 else similar)}
 
     def names(self) -> list[str]:
@@ -264,5 +268,5 @@ class RepeatedTools:
             )
 
 
-def _letters(name: str) -> str:
+def _normalized(name: str) -> str:
     return re.sub(r"[\W_]", "", name.lower())

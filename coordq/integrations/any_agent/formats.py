@@ -218,16 +218,15 @@ class AnswerReader:
         usages = [self._usage, *(one for one in iterations if one.get("type") == "compaction")]
 
         def count(*names: str) -> int:
-            return sum(int(usage.get(name) or 0) for usage in usages for name in names)
+            return sum(int(part.get(name) or 0) for part in usages for name in names)
 
         # Anthropic counts cached tokens apart from its input tokens. The others include them.
         cached = count("cache_read_input_tokens")
         anthropic = count("input_tokens", "cache_creation_input_tokens") + cached
         input_tokens = count("prompt_tokens", "promptTokenCount") or anthropic
-        details = self._usage.get("prompt_tokens_details") or self._usage.get(
-            "input_tokens_details"
-        )
-        cached = (details or {}).get("cached_tokens") or cached or count("cachedContentTokenCount")
+        usage = self._usage
+        details = usage.get("prompt_tokens_details") or usage.get("input_tokens_details") or {}
+        cached = details.get("cached_tokens") or cached or count("cachedContentTokenCount")
         # Prefer the total, because some providers count reasoning only there.
         parts = input_tokens + count("output_tokens", "completion_tokens", "candidatesTokenCount")
         total = max(parts, count("total_tokens", "totalTokenCount"))

@@ -105,33 +105,34 @@ def durable_models(
 
 def _patch_httpx(httpx: Any) -> None:
     send = httpx.Client.send
+    send_blocking = as_async(send)
     send_async = httpx.AsyncClient.send
 
     @wraps(send)
     def send_in_step(client: Any, request: Any, **options: Any) -> Any:
-        call = _model_call(httpx, as_async(send), client, request, options)
+        call = _as_model_step(httpx, send_blocking, client, request, options)
         return call_blocking(call.run) if call else send(client, request, **options)
 
     @wraps(send_async)
     async def send_async_in_step(client: Any, request: Any, **options: Any) -> Any:
-        call = _model_call(httpx, send_async, client, request, options)
+        call = _as_model_step(httpx, send_async, client, request, options)
         return await (call.run() if call else send_async(client, request, **options))
 
     httpx.Client.send = send_in_step
     httpx.AsyncClient.send = send_async_in_step
 
 
-def _model_call(
+def _as_model_step(
     httpx: Any, send: AsyncFunction, client: Any, http_request: Any, options: dict[str, Any]
-) -> _HttpCall | None:
-    """Returns the call that runs an httpx request as a step, or None if it is sent as usual."""
+) -> _ModelStep | None:
+    """Returns the step for an httpx request, or None if the request is to be sent as usual."""
     request = ModelRequest.parse(http_request) if may_be_in_block() else None
     if request is None or (block := current_block()) is None:
         return None
     block.has_seen_request = True
     if agent_steps.in_model_call.get():
         return None  # An adapter has already made this request a step.
-    return _HttpCall(block, request, httpx, send, client, http_request, options)
+    return _ModelStep(block, request, httpx, send, client, http_request, options)
 
 
 class _Answer(TypedDict):
@@ -146,7 +147,9 @@ class _Answer(TypedDict):
 
 
 @dataclass(eq=False)
-class _HttpCall:
+class _ModelStep:
+    """Runs one request to a model as a step, and turns its outcome into an httpx response."""
+
     block: Block
     request: ModelRequest
     httpx: Any
@@ -165,6 +168,7 @@ class _HttpCall:
         block = self.block
         if block.fatal_error is not None:
             raise block.fatal_error  # The framework has hidden the error, so stop its agent here.
+        # The SDKs of OpenAI and Anthropic number their own retries in this header.
         is_sdk_retry = self.http_request.headers.get("x-stainless-retry-count", "0") != "0"
         if is_sdk_retry and block.connection_error is not None:
             # No header can tell an SDK not to retry after a lost connection.
@@ -282,7 +286,9 @@ class _HttpCall:
         return blocking() if self._is_blocking else response.aiter_bytes()
 
     async def _emit(self, ctx: Any, text: str) -> None:
-        for start in range(0, len(text) if self.block.options.emit else 0, TEXT_MAX):
+        if not self.block.options.emit:
+            return
+        for start in range(0, len(text), TEXT_MAX):
             await ctx.emit(text[start : start + TEXT_MAX])
 
     def _mask_api_key(self, error: Exception) -> None:
@@ -290,10 +296,9 @@ class _HttpCall:
         values = [self.http_request.headers.get(name, "") for name in _KEY_HEADERS]
         values.append(self.http_request.url.params.get("key", ""))
         keys = [value.removeprefix("Bearer ").strip() for value in values]
+        real_keys = [key for key in keys if len(key) >= _KEY_MIN]
         for cause in causes(error):
-            cause.args = tuple(
-                mask_texts(cause.args, [key for key in keys if len(key) >= _KEY_MIN])
-            )
+            cause.args = tuple(mask_texts(cause.args, real_keys))
 
     def _spend(self, reader: AnswerReader) -> None:
         model = self.request.model

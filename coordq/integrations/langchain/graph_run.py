@@ -53,7 +53,10 @@ def task_context(*, blocking: bool) -> Any:
     if not blocking:
         return find_async_context()
     ctx = find_task_context()
-    if ctx is not None and ctx._asynchronous and (ctx._step is None or running_task()):  # noqa: SLF001 - internal API
+    if ctx is None:
+        return None
+    is_in_sync_step = ctx._step is not None and running_task() is None  # noqa: SLF001 - internal API
+    if ctx._asynchronous and not is_in_sync_step:  # noqa: SLF001 - internal API
         run = active_run.get()
         place = repr(run.key_of(current_namespace())) if run else "its handler"
         raise refuse_agent(
@@ -61,7 +64,7 @@ def task_context(*, blocking: bool) -> Any:
             "so its steps cannot be stored. Make that code async and await ainvoke or arun_agent, "
             "or define the task with `def` and call run_agent."
         )
-    return ctx and BlockingContext(ctx)
+    return BlockingContext(ctx)
 
 
 def current_run() -> GraphRun:

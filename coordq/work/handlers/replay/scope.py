@@ -357,17 +357,21 @@ class Scope:
             current_watch().tasks_in_calls.discard(running_task())
         self.open_calls.discard(call)
         self.stop_running(call)
-        is_small_group = 0 < len(self.open_calls) <= REACTION_CALLS_MAX
-        if call.framework and call.stored and call.turn and is_small_group:
-            self._delayed_turn, call.turn = call.turn, None
-            asyncio.get_running_loop().call_later(
-                REACTION_S, self.order.release, self._delayed_turn
-            )
+        if call.framework and call.stored:
+            self._delay_next_outcome(call)
         self.release_turn(call)
         call.raised = error
         self.run.note_closed(call)
 
     # -- Helpers for the life cycle of a durable call ----------------------------------------------
+
+    def _delay_next_outcome(self, call: DurableCall) -> None:
+        """Keeps a replayed call's turn while the framework reacts to it. See `REACTION_S`."""
+        turn = call.turn
+        if turn is not None and 0 < len(self.open_calls) <= REACTION_CALLS_MAX:
+            call.turn = None
+            self._delayed_turn = turn
+            asyncio.get_running_loop().call_later(REACTION_S, self.order.release, turn)
 
     def is_alone(self, call: DurableCall) -> bool:
         """Returns whether nothing runs in parallel with this call, so it needs no ordering."""
