@@ -12,26 +12,44 @@ where the framework calls them:
 from __future__ import annotations
 
 import asyncio
+import sys
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final
-from weakref import WeakKeyDictionary
+from weakref import WeakSet
 
+from coordq.base.handler_state import original_thread
+from coordq.errors import CoordqError
 from coordq.integrations.agent_steps import unsupported
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.current import is_on_handler_loop
-from coordq.work.handlers.replay.identity import caller_awaits, running_task
+from coordq.work.handlers.current import find_task_context, is_on_handler_loop
+from coordq.work.handlers.replay.identity import (
+    FrameworkCall,
+    blocks_other_steps,
+    caller_awaits,
+    framework_call,
+    open_steps,
+    running_task,
+)
 from coordq.work.handlers.replay.steps.step_caller import StepCaller
 from coordq.work.handlers.replay.steps.step_options import StepOptions
 from coordq.work.handlers.replay.steps.steps import set_temporarily
+from coordq.work.handlers.run_control import stop_reason
+from coordq.work.tasks.control_exceptions import Suspended
 
 AsyncFunction = Callable[..., Coroutine[Any, Any, Any]]
 POLL_S: Final = 0.05
 """How often a step on another event loop checks whether its task has to stop."""
+UNWIND_S: Final = 1.0
+"""How long a suspension may take to leave an event loop, before that loop's tasks are cancelled."""
 
-_open_steps: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, int]] = WeakKeyDictionary()
-"""The number of unfinished steps on each event loop that is not the worker's."""
+_attempts: Final[ContextVar[list[Any]]] = ContextVar("coordq_attempts")
+"""The asyncio tasks that run the function of a step on another event loop."""
+_unwinding_loops: Final[WeakSet[asyncio.AbstractEventLoop]] = WeakSet()
+"""The event loops on which an agent may have missed that its task was suspended."""
 
 
 def as_async(function: Callable[..., Any]) -> AsyncFunction:
@@ -72,6 +90,52 @@ def awaitable_context(ctx: Context[Any], *, is_blocking: bool) -> Any:
     return ctx
 
 
+def find_awaitable_context() -> Any:
+    """Returns the running task's context for a coroutine on any event loop, or None."""
+    ctx = find_task_context()
+    return None if ctx is None else awaitable_context(ctx, is_blocking=False)
+
+
+@contextmanager
+def _preventing_hang(ctx: Context[Any]) -> Iterator[None]:
+    """Keeps a handler from waiting for ever for a thread or asyncio task that coordq has ended.
+
+    Frameworks pass errors between these with `except Exception`, which misses a suspension or a
+    cancellation.
+    """
+    try:
+        yield
+    except (Suspended, asyncio.CancelledError) as end:
+        if ctx._asynchronous:  # noqa: SLF001 - internal API
+            raise  # The worker cancels such a handler, whatever it waits for.
+        is_suspended = isinstance(end, Suspended)
+        # The futures of a pool do pass it on, but a plain thread would just end.
+        if ctx._main_thread not in {None, original_thread()}:  # noqa: SLF001 - internal API
+            if is_suspended or ctx.cancelled:
+                raise CoordqError(
+                    "The agent has to stop, since its task was suspended or cancelled."
+                ) from None
+        elif is_suspended and (task := running_task()):
+            _unwinding_loops.add(task.get_loop())
+            task.get_loop().call_later(UNWIND_S, _cancel_tasks_of_loop, ctx)
+        raise
+
+
+def _cancel_tasks_of_loop(ctx: Context[Any]) -> None:
+    # `run_sync` keeps the loop of its thread, which may be serving another task by now.
+    if ctx._over or stop_reason(ctx) is None:  # noqa: SLF001 - internal API
+        return
+    if asyncio.get_running_loop() in _unwinding_loops:
+        for task in asyncio.all_tasks():
+            task.cancel()
+
+
+def note_end_of_agent() -> None:
+    """Lets the application clean up on the caller's event loop for as long as it needs."""
+    if task := running_task():
+        _unwinding_loops.discard(task.get_loop())
+
+
 class _ContextView(ABC):
     """A context with an awaitable `step`, `emit` and `wait_approval`. The rest is unchanged."""
 
@@ -101,19 +165,19 @@ class BlockingContext(_ContextView):
     """A context for code inside `call_blocking`."""
 
     async def _call(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        with set_temporarily(caller_awaits, False):  # noqa: FBT003 - it is the value
+        with _preventing_hang(self._ctx), set_temporarily(caller_awaits, False):  # noqa: FBT003 - it is the value
             return method(*args, **kwargs)
 
     async def _run_step(
         self, options: StepOptions, key: str, function: AsyncFunction, args: Any, kwargs: Any
     ) -> Any:
         run_step = self._ctx._run_step  # noqa: SLF001 - internal API
-        options = options._replace(needs_permit=not _blocks_other_steps())
+        options = options._replace(needs_permit=not blocks_other_steps())
         return await self._call(run_step, options, key, call_blocking, (function, *args), kwargs)
 
     async def wait_approval(self, key: str, **options: Any) -> Any:
         # An approval first waits for the running steps, which need the loop that it would block.
-        if _blocks_other_steps():
+        if blocks_other_steps():
             raise unsupported(
                 "An approval in a sync tool that blocks the event loop of other durable calls",
                 "Make the tool async",
@@ -121,19 +185,22 @@ class BlockingContext(_ContextView):
         return await super().wait_approval(key, **options)
 
 
-def _blocks_other_steps() -> bool:
-    """Returns whether a sync caller is blocking an event loop that unfinished steps need."""
-    task = running_task()
-    return task is not None and bool(_open_steps.get(task.get_loop()))
-
-
 class LoopContext(_ContextView):
     """A context for coroutines on an event loop that the application or a framework has started."""
 
     async def _call(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        # Call the method here, since a call gets its identity from the asyncio task that makes it.
-        with set_temporarily(caller_awaits, True):  # noqa: FBT003 - it is the value
-            work = method(*args, **kwargs)
+        # The worker cannot inspect this loop, so every call on it counts as a framework's call.
+        call = framework_call.get() or FrameworkCall(
+            handling=sys.exception(), is_optional=False, can_be_repeated=False
+        )
+        with _preventing_hang(self._ctx):
+            # Call the method here, since a call gets its identity from its asyncio task.
+            with set_temporarily(caller_awaits, value=True), set_temporarily(framework_call, call):
+                work = method(*args, **kwargs)
+            return await self.on_worker_loop(work)
+
+    async def on_worker_loop(self, work: Coroutine[Any, Any, Any]) -> Any:
+        """Runs a coroutine on the worker's event loop, and returns its result."""
         backend = self._ctx._backend  # noqa: SLF001 - internal API
         assert backend is not None
         return await backend.run_from_other_loop(work)
@@ -143,23 +210,36 @@ class LoopContext(_ContextView):
     ) -> Any:
         run_step = self._ctx._run_step  # noqa: SLF001 - internal API
         loop = asyncio.get_running_loop()
-        arguments = loop, function, *args
-        _open_steps[loop] = _open_steps.get(loop, 0) + 1
+        arguments = self._ctx, loop, function, *args
+        open_steps[loop] = open_steps.get(loop, 0) + 1
+        attempts: list[Any] = []
         try:
-            return await self._call(run_step, options, key, self._run_on, arguments, kwargs)
+            with set_temporarily(_attempts, attempts):
+                return await self._call(run_step, options, key, _run_on, arguments, kwargs)
+        except asyncio.CancelledError:
+            # Let the function end too. `run_sync` would leave it to the thread's next task.
+            if attempts:
+                await asyncio.wait(attempts)
+            raise
         finally:
-            _open_steps[loop] -= 1
+            open_steps[loop] -= 1
 
-    async def _run_on(
-        self, loop: asyncio.AbstractEventLoop, function: AsyncFunction, /, *args: Any
-    ) -> Any:
-        """Runs a step's function on the caller's loop, to which its connections belong."""
-        call = asyncio.wrap_future(asyncio.run_coroutine_threadsafe(function(*args), loop))
-        try:
-            # The worker cannot cancel the asyncio tasks of another loop, so do that from here.
-            while not call.done():
-                self._ctx.raise_if_cancelled()
-                await asyncio.wait([call], timeout=POLL_S)
-            return call.result()
-        finally:
-            call.cancel()
+
+async def _run_on(
+    ctx: Context[Any], loop: asyncio.AbstractEventLoop, function: AsyncFunction, /, *args: Any
+) -> Any:
+    """Runs a step's function on the caller's loop, to which its connections belong."""
+
+    async def attempt() -> Any:
+        _attempts.get().append(asyncio.current_task())
+        return await function(*args)
+
+    call = asyncio.wrap_future(asyncio.run_coroutine_threadsafe(attempt(), loop))
+    try:
+        # The worker cannot cancel the asyncio tasks of another loop, so do that from here.
+        while not call.done():
+            ctx.raise_if_cancelled()
+            await asyncio.wait([call], timeout=POLL_S)
+        return call.result()
+    finally:
+        call.cancel()

@@ -60,11 +60,6 @@ async def run(ctx: Context) -> Any:
 
 
 @tasks.task
-def run_in_thread() -> Any:
-    return asyncio.run(new_agent().run("hello")).output
-
-
-@tasks.task
 async def double(n: int) -> int:
     paid.append(f"double {n}")
     return 2 * n
@@ -109,9 +104,9 @@ def new_agent(*calls: tuple[str, int], name: str = "writer", **options: Any) -> 
     return agent
 
 
-def start(client: Client, handler: Callable[[Any], Awaitable[Any]], name: str = "run") -> Any:
+def start(client: Client, handler: Callable[[Any], Awaitable[Any]]) -> Any:
     deployed[:] = [handler]
-    return client.tasks.enqueue(name)
+    return client.tasks.enqueue("run")
 
 
 def replayed(client: Client, handler: Callable[[Any], Awaitable[Any]]) -> tuple[Any, Any]:
@@ -517,19 +512,16 @@ async def with_a_result_that_is_no_json(_ctx: Context) -> str:
 
 
 @pytest.mark.parametrize(
-    ("name", "handler", "message"),
+    ("handler", "message"),
     [
-        ("run", in_parallel_without_ids, "run_id="),
-        ("run", over_its_limit, "request_limit"),
-        ("run", with_a_result_that_is_no_json, "JSON"),
-        ("run_in_thread", None, "Make the handler or the tool async"),
+        (in_parallel_without_ids, "run_id="),
+        (over_its_limit, "request_limit"),
+        (with_a_result_that_is_no_json, "JSON"),
     ],
 )
-def test_what_a_retry_cannot_cure_ends_the_task(
-    client: Client, name: str, handler: Any, message: str
-) -> None:
+def test_what_a_retry_cannot_cure_ends_the_task(client: Client, handler: Any, message: str) -> None:
     """Each later attempt would replay the same steps, and fail in the same way."""
-    handle = start(client, handler, name)
+    handle = start(client, handler)
 
     with pytest.raises(TaskFailed, match=message):
         handle.result(60)

@@ -14,17 +14,18 @@ from weakref import ref
 
 from coordq.base import handler_state
 from coordq.base.durations import Duration
-from coordq.errors import CoordqError, Refused, WaitExpired
+from coordq.errors import Refused, WaitExpired
 from coordq.integrations import agent_steps
 from coordq.integrations.agent_steps import ModelOptions
 from coordq.integrations.any_agent.step_keys import AGENT_KEY, step_keys
+from coordq.integrations.bridge import note_end_of_agent
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.current import find_task_context, may_serve_other_tenant
 from coordq.work.handlers.replay.errors.final_errors import causes, mark_final, unrepairable_cause
-from coordq.work.handlers.replay.identity import FrameworkCall, framework_call, running_task
+from coordq.work.handlers.replay.identity import FrameworkCall, framework_call
 from coordq.work.handlers.replay.steps.steps import set_temporarily
 from coordq.work.handlers.run_control import stop_reason
-from coordq.work.tasks.control_exceptions import JournalMismatch, Suspended
+from coordq.work.tasks.control_exceptions import JournalMismatch
 
 active_block: Final[ContextVar[ref[Block] | None]] = ContextVar("coordq_block", default=None)
 """The reference is weak, because idle threads and connections keep copies of this variable."""
@@ -36,8 +37,6 @@ _HANDLER_VARIABLES: Final[tuple[ContextVar[Any], ...]] = (
     handler_state.wait_observer,
 )
 """The variables through which a waiting step lends its task's slot. Threads may lack them."""
-UNWIND_S: Final = 1.0
-"""How long a suspension may take to leave an event loop, before that loop's tasks are cancelled."""
 
 
 def may_be_in_block() -> bool:
@@ -85,12 +84,10 @@ class Block:
     """The error of the latest request, if that request has used up its attempts."""
     connection_error: Exception | None = None
     """The latest error of a request that has used up its attempts without any response."""
-    _has_ended: bool = False
     _warnings: set[str] = field(default_factory=set)
 
     def __post_init__(self) -> None:
         self._handling = sys.exception()
-        self._thread = handler_state.original_thread()
         variables = copy_context()
         self._variables = {one: variables[one] for one in _HANDLER_VARIABLES if one in variables}
         self.repeats = RepeatedTools(self.ctx)
@@ -119,35 +116,10 @@ class Block:
                 stack.enter_context(set_temporarily(variable, value))
             try:
                 yield
-            except (Suspended, asyncio.CancelledError) as end:
-                self._prevent_hang(end)
-                raise
             except Exception as error:
                 if unrepairable_cause(error) or isinstance(error, WaitExpired):
                     self.fatal_error = self.fatal_error or error
                 raise
-
-    def _prevent_hang(self, end: BaseException) -> None:
-        """Keeps a handler from waiting for ever for the thread or asyncio task that `end` ends.
-
-        Frameworks pass errors between these with `except Exception`, which misses `end`.
-        """
-        if self.ctx._asynchronous:  # noqa: SLF001 - internal API
-            return  # The worker cancels such a handler, whatever it waits for.
-        is_suspended = isinstance(end, Suspended)
-        # The futures of a pool do pass it on, but a plain thread would just end.
-        if handler_state.original_thread() is not self._thread:
-            if is_suspended or self.ctx.cancelled:
-                raise CoordqError(
-                    "The agent has to stop, since its task was suspended or cancelled."
-                ) from None
-        elif is_suspended and running_task() is not None:
-            asyncio.get_running_loop().call_later(UNWIND_S, self._cancel_tasks_of_loop)
-
-    def _cancel_tasks_of_loop(self) -> None:
-        if not self._has_ended and stop_reason(self.ctx) is not None:
-            for task in asyncio.all_tasks():
-                task.cancel()
 
     def warn_once(self, warning: str) -> None:
         """Adds a warning to the task's log, unless this block has already done so."""
@@ -157,7 +129,7 @@ class Block:
 
     def end(self, error: BaseException | None) -> None:
         """Closes the block. `error` is the exception that leaves it, if any."""
-        self._has_ended = True
+        note_end_of_agent()
         # After an error or a suspension, the agent may still be running in a thread. Its next call
         # has to reach the run, which stops it, instead of going out as an ordinary request.
         self.is_open = error is not None

@@ -18,10 +18,12 @@ from openai.types.responses import Response
 from coordq.integrations import agent_steps
 from coordq.integrations.agent_events import emit_tool_call, emit_tool_result
 from coordq.integrations.agent_steps import unsupported
-from coordq.integrations.openai_agents.run import SdkRun, current_run, tracing_to
+from coordq.integrations.bridge import LoopContext
+from coordq.integrations.openai_agents.run import SdkRun, current_run, in_run_sync, tracing_to
 from coordq.work.handlers.replay.errors.final_errors import mark_final
 
 _ORIGINAL: Final = "_coordq_original"
+_FROM_DEFAULT_PROVIDER: Final = "_coordq_from_default_provider"
 _CUT_OFF: Final = ("response.incomplete", "finish_reason='length'")
 _PLAIN_FIELDS: Final = ("response_id", "request_id", "raw_usage", "checkpoint_reason", "end_turn")
 _POSITIONAL: Final = (
@@ -72,7 +74,10 @@ class DurableProvider(agents.ModelProvider):
         self._provider = provider
 
     def get_model(self, model_name: str | None) -> Any:
-        return durable_model(self._provider.get_model(model_name))
+        model = self._provider.get_model(model_name)
+        if isinstance(self._provider, agents.MultiProvider):
+            vars(model)[_FROM_DEFAULT_PROVIDER] = True
+        return durable_model(model)
 
 
 def _stream_response(model: agents.Model, *args: Any, **request: Any) -> Any:
@@ -179,6 +184,11 @@ async def _call(run: SdkRun, model: agents.Model, request: dict[str, Any]) -> An
     await emit_results(run, request["input"])
     is_streamed = run.emits and not _is_structured(request)
     answer = _stream(run, model, request) if is_streamed else model.get_response(**request)
+    # A client that outlives the task must not keep connections that belong to the task's own event
+    # loop. Only under `asyncio.run` can the application create a client for that loop.
+    may_be_shared = in_run_sync.get() or _FROM_DEFAULT_PROVIDER in vars(model)
+    if may_be_shared and isinstance(run.ctx, LoopContext):
+        answer = run.ctx.on_worker_loop(answer)
     try:
         with tracing_to(run.trace):
             response = await agent_steps.ask_provider(answer)

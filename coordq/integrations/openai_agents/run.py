@@ -13,22 +13,23 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final
 
 import agents
 from agents.tracing.scope import Scope
 
 from coordq.integrations.agent_steps import ModelOptions, numbered_key
-from coordq.work.handlers.context import Context
 
 current_run: Final[ContextVar[SdkRun | None]] = ContextVar("coordq_agent_run", default=None)
+in_run_sync: Final = ContextVar("coordq_in_run_sync", default=False)
 
 
 @dataclass(eq=False)
 class SdkRun:
     """The state of one `DurableRunner.run` call, or of a tool call that may run sub-agents."""
 
-    ctx: Context
+    ctx: Any
+    """The task's context, from `bridge.awaitable_context`."""
     name: str
     trace: agents.Trace
     """The SDK's trace.

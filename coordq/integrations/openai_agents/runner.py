@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
@@ -16,9 +17,10 @@ from coordq.base.durations import Duration
 from coordq.base.json_fields import read_json
 from coordq.integrations import agent_steps
 from coordq.integrations.agent_steps import unsupported
+from coordq.integrations.bridge import find_awaitable_context
 from coordq.integrations.openai_agents.arguments import may_be_invalid, missing_arguments
 from coordq.integrations.openai_agents.models import DurableProvider, durable_model, emit_results
-from coordq.integrations.openai_agents.run import SdkRun, current_run, tracing_to
+from coordq.integrations.openai_agents.run import SdkRun, current_run, in_run_sync, tracing_to
 from coordq.integrations.openai_agents.sessions import DurableSession
 from coordq.integrations.openai_agents.tools import (
     add_step_to_handoff,
@@ -27,7 +29,7 @@ from coordq.integrations.openai_agents.tools import (
     without_step,
 )
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.current import find_async_context
+from coordq.work.handlers.current import find_task_context
 from coordq.work.handlers.replay.errors.final_errors import (
     is_replayed,
     mark_final,
@@ -74,7 +76,7 @@ class DurableAgent(agents.Agent[TContext]):
     ) -> list[agents.Tool]:
         """Returns the tools for the next turn, including those of MCP servers."""
         tools = await super().get_all_tools(run_context)
-        if find_async_context() is None:
+        if find_task_context() is None:
             return tools
         run = current_run.get()
         # Reject nested use of the SDK's plain Runner, for example in a guardrail. Each Runner call
@@ -107,10 +109,10 @@ def _needs_instance(method: MethodT) -> MethodT:
     """
 
     @wraps(method)
-    async def checked(self: object = None, /, *args: Any, **options: Any) -> Any:
+    def checked(self: object = None, /, *args: Any, **options: Any) -> Any:
         if not isinstance(self, DurableRunner):
             raise unsupported("Calling run on the class", "Write DurableRunner().run(...)")
-        return await method(self, *args, **options)
+        return method(self, *args, **options)
 
     return cast("MethodT", checked)
 
@@ -168,7 +170,7 @@ class DurableRunner:
             InvalidInput: Parallel runs have no `run_id`, or share one (`ambiguous-key`).
             Refused: The run uses something that cannot be replayed (`no-durable-context`).
         """
-        ctx = find_async_context()
+        ctx = find_awaitable_context()
         if ctx is None:
             agent_steps.warn_if_in_listener(starting_agent.name)
             return await agents.Runner.run(starting_agent, input, **options)
@@ -198,7 +200,7 @@ class DurableRunner:
 
         Outside a task, this only calls `agents.Runner.run_streamed`.
         """
-        ctx = find_async_context()
+        ctx = find_awaitable_context()
         if ctx is None:
             agent_steps.warn_if_in_listener(starting_agent.name)
             return agents.Runner.run_streamed(starting_agent, input, **options)
@@ -252,13 +254,29 @@ class DurableRunner:
             if given_config is None:
                 await config.model_provider.aclose()
 
-    def run_sync(self, *_args: Any, **_options: Any) -> NoReturn:
-        """Always raises Refused.
-
-        The SDK's `run_sync` would use its own event loop, but steps work only on the handler's
-        loop.
-        """
-        raise unsupported("run_sync", "Make the handler async, and await run")
+    @_needs_instance
+    def run_sync(
+        self,
+        starting_agent: agents.Agent[Any],
+        input: str | list[agents.TResponseInputItem] | agents.RunState[Any],  # noqa: A002 - as in the SDK
+        **options: Any,
+    ) -> agents.RunResult:
+        """Calls `run` from sync code, such as a task that is defined with `def`."""
+        # Keep the thread's event loop, as the SDK does, since a session may be bound to it.
+        try:
+            loop = asyncio.get_event_loop()
+        except RuntimeError:
+            loop = asyncio.new_event_loop()
+            asyncio.set_event_loop(loop)
+        try:
+            with set_temporarily(in_run_sync, value=True):
+                return loop.run_until_complete(self.run(starting_agent, input, **options))
+        finally:
+            # The SDK does not await the tools that it has cancelled. They must end now, and not
+            # when another task uses this thread.
+            ending = [task for task in asyncio.all_tasks(loop) if task.cancelling()]
+            if ending and not loop.is_running():
+                loop.run_until_complete(asyncio.wait(ending))
 
     async def _answer_interruptions(self, run: SdkRun, result: Any) -> agents.RunState[Any]:
         """Waits for the approvals that a result asks for, and returns the state to resume."""

@@ -27,6 +27,7 @@ from coordq.base.content_hash import digest
 from coordq.base.durations import Duration
 from coordq.errors import InvalidInput
 from coordq.integrations import agent_steps
+from coordq.integrations.bridge import find_awaitable_context
 from coordq.integrations.pydantic_ai import retries, tool_events
 from coordq.integrations.pydantic_ai.outputs import OutputFunction
 from coordq.integrations.pydantic_ai.private_names import (
@@ -40,7 +41,7 @@ from coordq.integrations.pydantic_ai.result_codec import BytesPreservingCodec
 from coordq.integrations.pydantic_ai.tools import call_tool, check_workspace
 from coordq.integrations.tool_state import ToolChanges, allowing_changes
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.current import current_context, find_async_context
+from coordq.work.handlers.current import current_context, find_task_context
 from coordq.work.handlers.replay.errors.final_errors import is_marked_final, mark_final
 from coordq.work.handlers.replay.identity import running_task
 from coordq.work.handlers.replay.steps.steps import set_temporarily
@@ -111,7 +112,7 @@ class CoordqDurability(UsageAddingCapability):
 
     @property
     def in_durable_context(self) -> bool:
-        return find_async_context() is not None
+        return find_task_context() is not None
 
     @property
     def has_wrap_run_event_stream(self) -> bool:
@@ -127,7 +128,7 @@ class CoordqDurability(UsageAddingCapability):
         The ID contains the agent's name. If the task runs that agent several times, a number is
         added to keep the IDs unique.
         """
-        ctx = find_async_context()
+        ctx = find_awaitable_context()
         if ctx is None:
             return None
         example = 'agent.run(prompt, run_id=f"summary {url}")'
@@ -215,7 +216,7 @@ class CoordqDurability(UsageAddingCapability):
         self, ctx: ai.RunContext[Any], *, output_context: OutputContext, output: Any, handler: Any
     ) -> Any:
         """Runs an output function, together with the validators of its result, as a step."""
-        task = find_async_context()
+        task = find_awaitable_context()
         function = OutputFunction(ctx, output_context)
         # Do not create a step for a partial (streamed) output. The number of partial outputs
         # differs from run to run, so a replay would not match the journal.
@@ -235,7 +236,7 @@ class CoordqDurability(UsageAddingCapability):
         self, ctx: ai.RunContext[Any], *, requests: ai.DeferredToolRequests
     ) -> ai.DeferredToolResults | None:
         """Asks for approval of each tool call. The model gets a rejection's note as feedback."""
-        if not self._approvals or (task := find_async_context()) is None:
+        if not self._approvals or (task := find_awaitable_context()) is None:
             return None
         results = ai.DeferredToolResults()
         for call in requests.approvals:
@@ -254,7 +255,7 @@ class CoordqDurability(UsageAddingCapability):
         """Streams the model's text to the task's output, and the events to the user's handler."""
 
         async def emitting() -> AsyncIterator[ai.AgentStreamEvent]:
-            ctx = find_async_context()
+            ctx = find_awaitable_context()
             async for event in events:
                 if ctx is not None and (text := _text_of(event)):
                     await ctx.emit(text)
@@ -299,7 +300,7 @@ class _StepBackend(durable.JournalCallableOperationBackend[Any]):
                     await tool_events.emit_results(params, params.run_context.messages)
             result = await operation.handler(params)
             response = getattr(result, "response", result)
-            if isinstance(response, ai.ModelResponse) and find_async_context():
+            if isinstance(response, ai.ModelResponse) and find_task_context():
                 if self._options.emit:
                     _check_stream_has_ended(response)
                 tokens = response.usage.total_tokens
@@ -334,7 +335,7 @@ class _StepBackend(durable.JournalCallableOperationBackend[Any]):
     ) -> object:
         """Runs one operation as a step, or returns the result that an earlier attempt stored."""
         run, event, params = cache_key
-        ctx = find_async_context()
+        ctx = find_awaitable_context()
         if ctx is None or (event and not self._stores_events):
             return await body()
         label = name.removeprefix(f"{self._name}__")

@@ -8,7 +8,7 @@ from typing import Any
 import pydantic_ai as ai
 
 from coordq.integrations.agent_events import emit_tool_call, emit_tool_result
-from coordq.work.handlers.current import find_async_context
+from coordq.integrations.bridge import find_awaitable_context
 
 
 async def emit_results(request: Any, messages: list[ai.ModelMessage]) -> None:
@@ -16,7 +16,7 @@ async def emit_results(request: Any, messages: list[ai.ModelMessage]) -> None:
 
     Skips output tools, which the model calls only to return structured output.
     """
-    if (ctx := find_async_context()) is None:
+    if (ctx := find_awaitable_context()) is None:
         return
     for part in messages[-1].parts:
         if isinstance(part, ai.ToolReturnPart) and _is_shown(request, part.tool_name):
@@ -30,7 +30,7 @@ async def emit_calls(request: Any, response: ai.ModelResponse) -> None:
     for call in response.tool_calls:
         if _is_shown(request, call.tool_name):
             args = call.args_as_json_str()
-            await emit_tool_call(find_async_context(), call.tool_call_id, call.tool_name, args)
+            await emit_tool_call(find_awaitable_context(), call.tool_call_id, call.tool_name, args)
 
 
 async def emit_returned_events(result: object) -> None:
@@ -38,7 +38,7 @@ async def emit_returned_events(result: object) -> None:
     # Do not import AG-UI here. If nothing has imported it yet, the tool cannot have returned AG-UI
     # events.
     ag_ui = sys.modules.get("ag_ui.core")
-    if ag_ui is None or (ctx := find_async_context()) is None:
+    if ag_ui is None or (ctx := find_awaitable_context()) is None:
         return
     if isinstance(result, ai.ToolReturn):
         result = result.metadata or result.return_value

@@ -15,14 +15,14 @@ from pydantic_ai.workspaces import Workspace, WorkspaceUnavailableError, Wrapper
 
 from coordq.integrations.agent_steps import unsupported
 from coordq.integrations.pydantic_ai.tool_events import emit_returned_events
-from coordq.work.handlers.current import find_async_context
+from coordq.work.handlers.current import find_task_context
 
 
 async def call_tool(
     handler: Callable[[Any], Awaitable[Any]], params: Any, *, emits_events: bool
 ) -> Any:
     """Calls a tool inside its step, and adds the usage of its sub-agents to the result."""
-    if find_async_context() is None:
+    if find_task_context() is None:
         return await handler(params)
     run = copy.copy(params.ctx)
     usage_before = copy.deepcopy(run.usage)

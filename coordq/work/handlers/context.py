@@ -61,7 +61,12 @@ from coordq.work.handlers.hop_limit import next_hop, pop_max_hops
 from coordq.work.handlers.message_body import plain_body
 from coordq.work.handlers.replay.checkpoints import Checkpoints, dump_checkpoint
 from coordq.work.handlers.replay.errors.final_errors import mark_replayed
-from coordq.work.handlers.replay.identity import ambiguous_key, caller_awaits, running_task
+from coordq.work.handlers.replay.identity import (
+    ambiguous_key,
+    blocks_other_steps,
+    caller_awaits,
+    running_task,
+)
 from coordq.work.handlers.replay.steps.step_caller import StepCaller
 from coordq.work.handlers.replay.steps.step_options import StepOptions
 from coordq.work.handlers.sending import is_in_transaction
@@ -1323,6 +1328,11 @@ class Context(Generic[ClientT]):
         """
         check_key(key)
         self._refuse_inside_step(method)
+        # A wait begins after the running steps, which need the event loop that it would block.
+        if not self._is_awaited() and blocks_other_steps():
+            advice = f"Write `await asyncio.to_thread(ctx.{method}, ...)`"
+            text = f"ctx.{method} would block the event loop of an agent's other calls. {advice}."
+            raise self._fail(InvalidInput(text, code="unsupported-wait", key=key))
         kind = _WAIT_KINDS[method]
         name = about if kind == "signal" else ""
         subject = f"{kind} {about} {key}"

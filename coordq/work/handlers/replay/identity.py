@@ -12,6 +12,7 @@ import asyncio
 import threading
 from contextvars import ContextVar
 from typing import Any, Final, NamedTuple
+from weakref import WeakKeyDictionary
 
 from coordq.base.handler_state import inherited_variables
 from coordq.errors import InvalidInput
@@ -21,6 +22,8 @@ current_step: Final[ContextVar[Any]] = ContextVar("coordq_step", default=None)
 inherited_variables.append(current_step)
 caller_awaits: Final[ContextVar[bool | None]] = ContextVar("coordq_caller_awaits", default=None)
 """Whether the methods of `ctx` return coroutines, if `integrations/bridge.py` has decided that."""
+open_steps: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, int]] = WeakKeyDictionary()
+"""The number of unfinished steps on each event loop that is not the worker's."""
 
 
 class FrameworkCall(NamedTuple):
@@ -80,6 +83,12 @@ def running_task() -> asyncio.Task[object] | None:
         return asyncio.current_task()
     except RuntimeError:
         return None
+
+
+def blocks_other_steps() -> bool:
+    """Returns whether a sync caller is blocking an event loop that unfinished steps need."""
+    task = running_task()
+    return task is not None and bool(open_steps.get(task.get_loop()))
 
 
 def ambiguous_key(method: str, key: str, where: str, *, or_else: str = "") -> InvalidInput:
