@@ -121,23 +121,30 @@ def name_run(ctx: Context, name: str, *, example: str, run_id: str | None = None
     Raises:
         InvalidInput: A replay could number the agent runs differently (`ambiguous-key`).
     """
-    checkpoints, step = ctx._checkpoints(), ctx._step  # noqa: SLF001 - internal API
+    checkpoints, step = ctx._load_checkpoints(), ctx._step  # noqa: SLF001 - internal API
     try:
         number = checkpoints.count(f"agent {name}", "step", name, inside=step)
-    except InvalidInput as error:
-        advice = (
-            "Give each run an id that is the same in every attempt, as in "
-            f"`await asyncio.gather(*[{example} for url in urls])`"
-        )
-        if run_id is not None:
-            advice = f"They share the run_id {run_id!r}. Make the ids differ, as with an index"
-        mistake = InvalidInput(
-            f"The agent {name!r} runs in several asyncio tasks, or around a checkpoint, so a "
-            f"later attempt could mix up its runs. {advice}.",
-            code=error.code,
-        )
-        raise ctx._fail(mistake) from None  # noqa: SLF001 - internal API
+    except InvalidInput:
+        raise parallel_runs_error(ctx, name, example=example, run_id=run_id) from None
     return f"{name}#{number}" if number > 1 else name
+
+
+def parallel_runs_error(
+    ctx: Context, name: str, *, example: str, run_id: str | None = None
+) -> Exception:
+    """Fails the task because a replay could mix up an agent's runs. Returns the error to raise."""
+    advice = (
+        "Runs with equal or changing inputs need ids that are the same in every attempt, as in "
+        f"`await asyncio.gather(*[{example} for url in urls])`"
+    )
+    if run_id is not None:
+        advice = f"They share the run_id {run_id!r}. Make the ids differ, as with an index"
+    mistake = InvalidInput(
+        f"The agent {name!r} runs in several asyncio tasks or threads, and a later attempt could "
+        f"mix up its runs. {advice}.",
+        code="ambiguous-key",
+    )
+    return ctx._fail(mistake)  # noqa: SLF001 - internal API
 
 
 def warn_if_in_listener(agent: str) -> None:

@@ -494,7 +494,7 @@ def test_the_other_ways_to_run_an_agent_are_replayed_too(client: Client, method:
 
 async def in_parallel_without_ids(_ctx: Context) -> Any:
     agent = new_agent()
-    return await asyncio.gather(output(agent, "a"), output(agent, "b"))
+    return await asyncio.gather(output(agent, "a"), output(agent, "a"))
 
 
 async def over_its_limit(_ctx: Context) -> str:

@@ -28,6 +28,7 @@ from coordq.integrations.openai_agents.tools import (
     durable_tool,
     without_step,
 )
+from coordq.integrations.run_names import start_run
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.current import find_task_context
 from coordq.work.handlers.replay.errors.final_errors import (
@@ -162,19 +163,23 @@ class DurableRunner:
         Outside a task it only calls `agents.Runner.run`.
 
         Args:
-            run_id: Tells parallel runs of one agent apart. It must be the same in every replay.
+            run_id: Tells parallel runs of one agent apart if their inputs are equal, or change in a
+                replay. It must be the same in every replay.
             **options: The options of `agents.Runner.run`, such as `context` and `session`.
 
         Raises:
             BudgetExceeded: A budget of the task is used up.
-            InvalidInput: Parallel runs have no `run_id`, or share one (`ambiguous-key`).
+            InvalidInput: Parallel runs cannot be told apart (`ambiguous-key`).
             Refused: The run uses something that cannot be replayed (`no-durable-context`).
         """
         ctx = find_awaitable_context()
         if ctx is None:
             agent_steps.warn_if_in_listener(starting_agent.name)
             return await agents.Runner.run(starting_agent, input, **options)
-        async with self._start_run(ctx, starting_agent, run_id, options) as (run, durable_options):
+        async with self._start_run(ctx, starting_agent, input, run_id, options) as (
+            run,
+            durable_options,
+        ):
             given: Any = input
             while True:
                 with _calling_sdk(run), _translating_errors(run):
@@ -206,7 +211,7 @@ class DurableRunner:
             return agents.Runner.run_streamed(starting_agent, input, **options)
 
         async def events() -> AsyncIterator[agents.StreamEvent]:
-            starting = self._start_run(ctx, starting_agent, run_id, options)
+            starting = self._start_run(ctx, starting_agent, input, run_id, options)
             async with starting as (run, durable_options):
                 given: Any = input
                 while True:
@@ -231,6 +236,7 @@ class DurableRunner:
         self,
         ctx: Context,
         starting_agent: agents.Agent[Any],
+        prompt: object,
         run_id: str | None,
         options: dict[str, Any],
     ) -> AsyncIterator[tuple[SdkRun, dict[str, Any]]]:
@@ -239,7 +245,9 @@ class DurableRunner:
         name = starting_agent.name if run_id is None else f"{starting_agent.name}[{run_id}]"
         name = f"{outer.name}/{name}" if outer else name
         example = "runner.run(agent, prompt, run_id=url)"
-        name = agent_steps.name_run(ctx, name, example=example, run_id=run_id)
+        # A RunState holds agents and traces, which cannot identify a run.
+        prompt = None if isinstance(prompt, agents.RunState) else prompt
+        name = await start_run(ctx, name, prompt, example=example, run_id=run_id)
         given_config = options.get("run_config")
         config = _as_config(given_config or {})
         options = _durable_options(options | {"run_config": config})

@@ -1,8 +1,8 @@
 """Runs an agent's model calls, tools and output functions as steps of the current task.
 
 A step key is `<run>/<turn>/<call>`, such as `writer/2/model` or `writer/2/search[call_7]`. `<run>`
-is the agent's name. To tell several runs of one agent apart, it also includes a number or the
-user's `run_id`. `<turn>` counts the model's responses.
+is the agent's name. To tell several runs of one agent apart, it also includes a number, a
+hash of the input or the user's `run_id`. `<turn>` counts the model's responses.
 
 The journals of existing tasks contain these keys, so the format must not change.
 """
@@ -31,7 +31,7 @@ from coordq.integrations.bridge import find_awaitable_context
 from coordq.integrations.pydantic_ai import retries, tool_events
 from coordq.integrations.pydantic_ai.outputs import OutputFunction
 from coordq.integrations.pydantic_ai.private_names import (
-    UsageAddingCapability,
+    CapabilityBase,
     falls_back_on,
     inspects_responses,
     make_durable,
@@ -39,6 +39,7 @@ from coordq.integrations.pydantic_ai.private_names import (
 from coordq.integrations.pydantic_ai.proposals import proposed_args
 from coordq.integrations.pydantic_ai.result_codec import BytesPreservingCodec
 from coordq.integrations.pydantic_ai.tools import call_tool, check_workspace
+from coordq.integrations.run_names import start_run
 from coordq.integrations.tool_state import ToolChanges, allowing_changes
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.current import current_context, find_task_context
@@ -55,7 +56,7 @@ The prefix is set only while a tool with `durable=False` is running.
 _run_steps: Final[ContextVar[_AgentSteps]] = ContextVar("coordq_agent_steps")
 
 
-class CoordqDurability(UsageAddingCapability):
+class CoordqDurability(CapabilityBase):
     """A capability that runs an agent's model calls, tools and output functions as steps.
 
     Outside a task it does nothing. The agent needs a `name`.
@@ -122,17 +123,16 @@ class CoordqDurability(UsageAddingCapability):
         stores_events = self._users_handler is not None
         return _StepBackend(self.name, self._options, stores_events=stores_events)
 
-    def get_default_run_id(self) -> str | None:
+    async def default_run_id(self, prompt: object) -> str | None:
         """Returns an ID for the agent run that is the same in a replay, or None outside a task.
 
-        The ID contains the agent's name. If the task runs that agent several times, a number is
-        added to keep the IDs unique.
+        The ID contains the agent's name. A number or a hash of the input tells its runs apart.
         """
         ctx = find_awaitable_context()
         if ctx is None:
             return None
         example = 'agent.run(prompt, run_id=f"summary {url}")'
-        name = agent_steps.name_run(ctx, _tool_call.get() + self.name, example=example)
+        name = await start_run(ctx, _tool_call.get() + self.name, prompt, example=example)
         return f"{ctx.idempotency_key}/{name}"
 
     def get_default_conversation_id(self, run_id: str) -> str | None:
@@ -537,7 +537,7 @@ def _key(agent: str, run: ai.RunContext[Any] | None, label: str) -> str:
     if run is None:
         return agent_steps.short_key(f"{agent}/{label}")
     # Derive the run's name from its ID. A default ID has the form `coordq:.../<name>` (see
-    # `get_default_run_id`). For an ID that the user chose, the name is `<agent>[<ID>]`.
+    # `default_run_id`). For an ID that the user chose, the name is `<agent>[<ID>]`.
     prefix, slash, name = (run.run_id or "").partition("/")
     if not (slash and prefix.startswith("coordq:")):
         name = f"{agent}[{run.run_id}]"

@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import Callable
 from typing import Any
 
@@ -18,6 +19,7 @@ require_private_names(
     "pydantic_ai._output.ObjectOutputProcessor._choice_values",
     "pydantic_ai._output.ObjectOutputProcessor._function_schema",
     "pydantic_ai._output.UnionOutputProcessor._processors",
+    "pydantic_ai.capabilities.AbstractCapability._get_default_run_id_for_inputs",
     "pydantic_ai.capabilities.ModelFallback._predicates",
     "pydantic_ai.models.fallback.FallbackModel._predicates",
     "pydantic_ai.durable_exec.BaseDurabilityCapability._rolls_up_child_workflow_usage",
@@ -25,13 +27,21 @@ require_private_names(
 )
 
 
-class UsageAddingCapability(BaseDurabilityCapability[Any]):
-    """Makes Pydantic AI add the usage of sub-agents to the usage of the calling agent.
+class CapabilityBase(BaseDurabilityCapability[Any]):
+    """Overrides the private hooks of a capability."""
 
-    `call_tool` stores a sub-agent's usage with the tool's result, so this also works in a replay.
-    """
+    @abstractmethod
+    async def default_run_id(self, prompt: object) -> str | None:
+        """Returns the ID for a run with this input, if the user has passed none."""
+
+    async def _get_default_run_id_for_inputs(self, get_inputs: Any) -> str | None:
+        inputs = get_inputs()
+        history = [message.parts for message in inputs["messages"]]
+        return await self.default_run_id([inputs["prompt"], history])
 
     def _rolls_up_child_workflow_usage(self) -> bool:
+        # Add the usage of sub-agents to the usage of the calling agent. `call_tool` stores it with
+        # the tool's result, so this also works in a replay.
         return True
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -15,6 +16,8 @@ from benchmarks.provider import HttpRefusal, LocalProvider, script
 from coordq import Client
 from coordq.errors import TaskFailed
 from coordq.testing import InProcessWorker
+from coordq.work.handlers.replay.order import outcome_order
+from coordq.work.tasks.model import format_state
 from tests.integrations.frameworks.application import new_client
 from tests.waiting import wait_until
 
@@ -242,3 +245,124 @@ def test_run_sync_sends_all_requests_from_one_event_loop(clerk: Clerk) -> None:
         clerk.start("in_thread", handler).result(60)
 
     assert len(loops) == 1
+
+
+# -- Telling runs apart ----------------------------------------------------------------------------
+
+
+def search(n: int, attempt: int = 0) -> str:
+    """Returns a prompt that is answered with "Done: found <n>". Its text depends on `attempt`."""
+    return script([("search", {"n": n})]) + " " * attempt
+
+
+def retry_once(ctx: Any) -> None:
+    if ctx.attempt == 1:
+        raise coordq.Retry
+
+
+def test_parallel_runs_with_different_inputs_need_no_id(clerk: Clerk) -> None:
+    """The replay starts them in the opposite order, and beside a run of the handler itself."""
+
+    async def handler(ctx: coordq.Context) -> list[str]:
+        order = (1, 2) if ctx.attempt == 1 else (2, 1)
+        runs = {n: asyncio.create_task(clerk.run(search(n))) for n in order}
+        answers = [await clerk.run(search(0)), await runs[1], await runs[2]]
+        retry_once(ctx)
+        return answers
+
+    assert clerk.start("on_loop", handler).result(60) == [f"Done: found {n}" for n in range(3)]
+    assert len(clerk.provider.calls) == 6
+
+
+def test_a_run_without_an_answer_does_not_get_that_of_another(clerk: Clerk) -> None:
+    """The second run has stored no answer, and the replay starts it first."""
+    scripted = clerk.provider.model
+    first_has_ended = threading.Event()
+
+    def model(request: Any) -> Any:
+        if request["messages"][-1]["content"] == search(2):
+            first_has_ended.wait()
+        return scripted(request)
+
+    async def handler(ctx: coordq.Context) -> list[str]:
+        order = (1, 2) if ctx.attempt == 1 else (2, 1)
+        runs = {n: asyncio.create_task(clerk.run(search(n))) for n in order}
+        first = await runs[1]
+        if ctx.attempt == 1:
+            runs[2].cancel()
+            await asyncio.wait([runs[2]])
+            first_has_ended.set()
+            raise coordq.Retry
+        return [first, await runs[2]]
+
+    clerk.provider.model = model
+
+    assert clerk.start("on_loop", handler).result(60) == ["Done: found 1", "Done: found 2"]
+
+
+def test_a_run_that_had_not_started_cannot_succeed_with_other_answers(clerk: Clerk) -> None:
+    """Until the other run starts, it looks like a lone run whose input has changed."""
+
+    async def handler(ctx: coordq.Context) -> None:
+        for n in (1, 2) if ctx.attempt == 1 else (2, 1):
+            await asyncio.create_task(clerk.run(search(n)))
+            retry_once(ctx)
+
+    with pytest.raises(TaskFailed, match="could mix up its runs"):
+        clerk.start("on_loop", handler).result(60)
+
+
+@only_sdk
+def test_parallel_runs_with_changing_inputs_are_held(
+    clerk: Clerk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Nothing tells which of the stored answers belong to which run."""
+    monkeypatch.setattr(outcome_order, "PATIENCE_S", 0.01)
+
+    async def handler(ctx: coordq.Context) -> None:
+        await asyncio.gather(*[clerk.run(search(n, ctx.attempt)) for n in (1, 2)])
+        retry_once(ctx)
+
+    handle = clerk.start("on_loop", handler)
+
+    wait_until(lambda: "held" in format_state(handle.get()))
+    assert len(clerk.provider.calls) == 4
+
+
+@pytest.mark.parametrize("task", ["on_loop", "in_thread"])
+def test_runs_in_sequence_may_have_changing_inputs(clerk: Clerk, task: str) -> None:
+    """A prompt may hold the time, even in a branch or in the asyncio tasks of `run_sync`."""
+
+    async def in_branch(ctx: coordq.Context) -> list[str]:
+        async def both() -> list[str]:
+            return [await clerk.run(search(n, ctx.attempt)) for n in (1, 2)]
+
+        answers = await asyncio.create_task(both())
+        retry_once(ctx)
+        return answers
+
+    def with_run_sync(ctx: coordq.SyncContext) -> list[str]:
+        answers = [clerk.run_sync(search(n, ctx.attempt)) for n in (1, 2)]
+        retry_once(ctx)
+        return answers
+
+    handle = clerk.start(task, in_branch if task == "on_loop" else with_run_sync)
+
+    assert handle.result(60) == ["Done: found 1", "Done: found 2"]
+    assert len(clerk.provider.calls) == 4
+
+
+@pytest.mark.parametrize("clerk", ["pydantic_ai"], indirect=True)
+def test_the_timestamps_of_a_history_do_not_identify_a_run(clerk: Clerk) -> None:
+    """The runs differ only in their histories, which each attempt creates again."""
+
+    async def handler(ctx: coordq.Context) -> list[str]:
+        parts = [pydantic_ai.UserPromptPart(search(n)) for n in (1, 2)]
+        histories = [[pydantic_ai.ModelRequest([part])] for part in parts]
+        runs = [clerk.agent().run(message_history=history) for history in histories]
+        results = await asyncio.gather(*runs)
+        retry_once(ctx)
+        return [result.output for result in results]
+
+    assert clerk.start("on_loop", handler).result(60) == ["Done: found 1", "Done: found 2"]
+    assert len(clerk.provider.calls) == 4

@@ -16,6 +16,7 @@ from weakref import WeakKeyDictionary
 
 from coordq.base.handler_state import inherited_variables
 from coordq.errors import InvalidInput
+from coordq.work.handlers.replay.inspection.asyncio_tasks import is_awaited_by_thread
 
 current_step: Final[ContextVar[Any]] = ContextVar("coordq_step", default=None)
 """The `StepCall` inside which the caller runs, or None."""
@@ -68,7 +69,7 @@ class Occurrences:
         Raises:
             InvalidInput: Another asyncio task or thread has used the subject (`ambiguous-key`).
         """
-        caller = running_task() or threading.current_thread()
+        caller = sequential_caller()
         number, first_caller = self._counts.setdefault(subject, (0, caller))
         if first_caller is not caller:
             where = "in two asyncio tasks or threads, whose order may differ in the next run"
@@ -83,6 +84,12 @@ def running_task() -> asyncio.Task[object] | None:
         return asyncio.current_task()
     except RuntimeError:
         return None
+
+
+def sequential_caller() -> object:
+    """Returns the asyncio task or thread that fixes the order of the caller's calls."""
+    task = running_task()
+    return threading.current_thread() if task is None or is_awaited_by_thread(task) else task
 
 
 def blocks_other_steps() -> bool:

@@ -108,6 +108,12 @@ def as_completed_groups(futures: Iterable[object]) -> list[set[object]]:
     return list(groups.values())
 
 
+def is_awaited_by_thread(task: asyncio.Task[Any]) -> bool:
+    """Returns whether a thread runs its event loop for this task, as in `asyncio.run`."""
+    names = (getattr(callback, "__qualname__", "") for callback in _callbacks_of(task))
+    return any("run_until_complete" in name for name in names)
+
+
 def errors_handled_by(task: asyncio.Task[Any]) -> list[BaseException]:
     """Returns the errors that a paused asyncio task is handling, innermost last."""
     # Python has no public way to ask which exception a paused coroutine is handling. But
