@@ -18,7 +18,7 @@ from coordq.engine.durability import Durability
 from coordq.engine.redis_url import RedisURL, split_url, wrong_url
 from coordq.errors import SchemaMismatch, UnsafeServer
 
-SCHEMA: Final = 4
+SCHEMA: Final = 5
 OLDEST_SERVER: Final = (7, 0)
 
 

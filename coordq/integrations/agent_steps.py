@@ -121,9 +121,9 @@ def name_run(ctx: Context, name: str, *, example: str, run_id: str | None = None
     Raises:
         InvalidInput: A replay could number the agent runs differently (`ambiguous-key`).
     """
-    checkpoints, step = ctx._load_checkpoints(), ctx._step  # noqa: SLF001 - internal API
+    checkpoints, outer = ctx._load_checkpoints(), ctx._enclosing  # noqa: SLF001 - internal API
     try:
-        number = checkpoints.count(f"agent {name}", "step", name, inside=step)
+        number = checkpoints.count(f"agent {name}", "step", name, inside=outer)
     except InvalidInput:
         raise parallel_runs_error(ctx, name, example=example, run_id=run_id) from None
     return f"{name}#{number}" if number > 1 else name
@@ -173,6 +173,11 @@ class ModelOptions:
         check_limits(self.limits)
         self.limits = tuple(self.limits)
 
+    def inside(self, outer: ModelOptions) -> ModelOptions:
+        """Returns the options for an agent inside another one. It cannot lift a limit."""
+        limits = list(dict.fromkeys([*outer.limits, *self.limits]))
+        return dataclasses.replace(self, limits=limits, cost=self.cost or outer.cost)
+
     def spend(self, answer: object, *, model: str | None, tokens: int) -> None:
         """Reports the cost of a model's answer.
 
@@ -216,6 +221,12 @@ def warn(ctx: Context[Any], warning: str) -> None:
     """Writes a warning to both the task's log and the worker's."""
     _log.warning("task %s: %s", ctx.task_id, printable(stored_message(warning)))
     ctx.log(f"warning: {warning}")
+
+
+def max_tokens_in(settings: Mapping[str, Any]) -> int | None:
+    """Returns the longest answer that a request's settings allow, under any of the usual names."""
+    names = "max_tokens", "max_completion_tokens", "max_output_tokens"
+    return next(filter(None, map(settings.get, names)), None)
 
 
 def estimate_tokens(request: object, max_tokens: int | None = None) -> int:
@@ -282,7 +293,7 @@ def blame_response(ctx: Context, error: Exception, key: str) -> None:
     if not key or is_replayed(error):
         # Do nothing if there was no model step, or if the error was replayed from the journal.
         return
-    outer = ctx._step  # noqa: SLF001 - internal API
+    outer = ctx._enclosing  # noqa: SLF001 - internal API
     name = step_name(f"{outer.id}/{key}") if outer else key
     vars(mark_final(error)).setdefault(ORIGIN, {"retry_from": stored_message(name)})
 

@@ -32,7 +32,7 @@ from coordq.work.tasks.journal.model import STEP, SUCCEEDED
 
 _START: Final = "start of "
 _changed_inputs: Final[WeakKeyDictionary[DurableRun, set[tuple[object, str]]]] = WeakKeyDictionary()
-"""The agents that a replay has given another input, each with the step around it."""
+"""The agents that a replay has given another input, each with its step or section."""
 
 
 async def start_run(
@@ -56,13 +56,14 @@ async def start_run(
         return name_run(ctx, name, example=example, run_id=run_id)
 
     run = ctx._run or ctx._durable_run("step")
+    outer = run.enclosing
     changed = _changed_inputs.setdefault(run, set())
     start = {"agent": name, "input": _hash_of(prompt), "is_parallel": False}
     try:
-        number = run.checkpoints.count(f"branch {name}", "step", name, inside=step)
+        number = run.checkpoints.count(f"branch {name}", "step", name, inside=outer)
     except InvalidInput:
         start["is_parallel"] = True
-        if (step, name) in changed:
+        if (outer, name) in changed:
             # The first branch was not alone after all, so it may have taken this run's name.
             raise parallel_runs_error(ctx, name, example=example) from None
     else:
@@ -71,7 +72,7 @@ async def start_run(
         was_alone = not any(one["is_parallel"] for one in stored)
         if was_alone and not is_known and number <= len(stored):
             start = stored[number - 1]
-            changed.add((step, name))
+            changed.add((outer, name))
 
     async def record() -> Any:
         return start
@@ -82,12 +83,12 @@ async def start_run(
 
 
 def _stored_starts(run: DurableRun, name: str) -> list[dict[str, Any]]:
-    """Returns the starts of an agent that the journal has for the current step or the handler."""
-    step = run.steps.current
-    prefix = f"{STEP} {step.id}/{_START}" if step else f"{STEP} {_START}"
+    """Returns the stored starts of an agent for the current step, section or handler."""
+    outer = run.enclosing
+    prefix = f"{STEP} {outer.id}/{_START}" if outer else f"{STEP} {_START}"
     entries = [one for call, one in list(run.journal.outcomes.items()) if call.startswith(prefix)]
-    bodies = [one.body for one in entries if one.status == SUCCEEDED and not run.is_skipped(one)]
-    starts = map(read_json, bodies)
+    current = (one for one in entries if one.number > run.skipped_until())
+    starts = [read_json(one.body) for one in current if one.status == SUCCEEDED]
     return [one for one in starts if isinstance(one, dict) and one.get("agent") == name]
 
 

@@ -54,7 +54,7 @@ class ContextSnapshot:
         while pending:
             owner = pending.pop()
             if id(owner) not in self._members:
-                members = _members_of(owner, is_context=owner is context)
+                members = members_of(owner, is_context=owner is context)
                 self._members[id(owner)] = members
                 pending += filter(is_inspected, members.values())
 
@@ -140,7 +140,8 @@ def _is_same_scalar(first: object, second: object) -> bool:
     return type(first) in _SCALARS and type(first) is type(second) and first == second
 
 
-def _members_of(owner: Any, *, is_context: bool) -> dict[Any, Any]:
+def members_of(owner: Any, *, is_context: bool = False) -> dict[Any, Any]:
+    """Returns the items or the public attributes of an object, by key, position or name."""
     if isinstance(owner, list | tuple | deque):
         return dict(enumerate(list(owner)))
     if isinstance(owner, set):

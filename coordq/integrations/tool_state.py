@@ -35,7 +35,6 @@ from coordq.integrations.snapshots import ContextSnapshot, Path, apply_change, f
 from coordq.integrations.stored_values import TypedValues, excluded_fields
 from coordq.work.handlers.current import current_context
 from coordq.work.handlers.replay.errors.stored_exceptions import ATTACHMENT
-from coordq.work.handlers.replay.identity import current_step
 from coordq.work.handlers.replay.steps.steps import set_temporarily
 
 _log: Final = logging.getLogger("coordq.worker")
@@ -101,7 +100,9 @@ class _PatchLog:
         return bool(self.shared_ids) and any(id(owner) in self.shared_ids for owner in owners)
 
 
-class _ContextValues(TypedValues):
+class ValuesWithoutSecrets(TypedValues):
+    """Rejects models that have a field with `exclude=True`."""
+
     def _describe(self, value: Any) -> tuple[str, Any]:
         # Fields with `exclude=True` may hold secrets, which must not be written to Redis.
         if excluded_fields(value):
@@ -142,25 +143,28 @@ def _was_in_other_run(root: object) -> bool:
     return _first_users.setdefault(root_id, users)[1]() is not ctx
 
 
-def _log_of(context: object, settings: Mapping[str, Any] | None) -> _PatchLog:
-    roots = {f"config {key}": one for key, one in (settings or {}).items() if is_inspected(one)}
+def _log_of(context: object, others: Mapping[str, Any] | None, group: object) -> _PatchLog:
+    roots = {name: one for name, one in (others or {}).items() if is_inspected(one)}
     roots["context"] = context
-    # Keep a separate log of context changes for each enclosing step. A replay skips a finished
-    # step, including any sub-agent that ran inside it. Changes by that sub-agent's tools must
-    # therefore stay out of the outer agent's log.
-    key = current_context().task_id, current_step.get(), *map(id, roots.values())
+    # Keep a separate log of context changes for each enclosing step or section. A replay skips a
+    # finished one, including any sub-agent that ran inside it. Changes by that sub-agent's tools
+    # must therefore stay out of the outer agent's log.
+    ctx = current_context()
+    key = ctx.task_id, group or ctx._enclosing, *roots, *map(id, roots.values())  # noqa: SLF001 - internal API
     with _logs_lock:
         return _logs.get(key) or _logs.setdefault(key, _PatchLog(roots))
 
 
 @contextmanager
-def allowing_changes(context: object, settings: Mapping[str, Any] | None = None) -> Iterator[None]:
+def allowing_changes(
+    context: object, others: Mapping[str, Any] | None = None, group: object = None
+) -> Iterator[None]:
     """Wraps the call of a tool that is not a step, so that it may change the agent's context.
 
     Tools that are steps record how the context object changed while they ran. Without this wrapper,
     such a tool running in parallel would record the wrapped tool's changes as its own.
     """
-    log = _log_of(context, settings)
+    log = _log_of(context, others, group)
     with log.lock:
         log.running_without_step += 1
         log.has_tool_without_step = True
@@ -181,7 +185,9 @@ class ToolChanges:
         context: The object that the framework passes to each tool.
         place: How error messages refer to the tool, such as "the tool 'search'".
         workaround: Advice for error messages on how to run the tool outside a step.
-        settings: Other values that the tool can access, keyed by name.
+        others: Further values that the tool can change, keyed by name.
+        group: Identifies the calls that may run in parallel, and so share a log. By default, these
+            are the calls in the same step or section.
     """
 
     def __init__(
@@ -189,12 +195,13 @@ class ToolChanges:
         context: object,
         place: str,
         workaround: str,
-        settings: Mapping[str, Any] | None = None,
+        others: Mapping[str, Any] | None = None,
+        group: object = None,
     ) -> None:
-        self._log = _log_of(context, settings)
+        self._log = _log_of(context, others, group)
         self._place = place
         self._workaround = workaround
-        self._values = _ContextValues(place)
+        self._values = ValuesWithoutSecrets(place)
         self._is_in_sub_agent = _is_in_tool_without_step.get()
         self._restored_fields = _restored_fields.setdefault(current_context(), set())
         self._step_id = ""
@@ -205,49 +212,55 @@ class ToolChanges:
         Raises:
             Refused: A new value cannot be stored (`no-durable-context`).
         """
+        with self.watching():
+            try:
+                result = await call()
+            except Exception as error:
+                # Store the tool's context changes with the error. The agent may catch the error and
+                # continue, so a replay needs those changes too.
+                vars(error)[ATTACHMENT] = self.add_patch()
+                raise
+            patches = self.add_patch()
+        return {**result, _PATCHES: patches} if patches else result
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Looks for changes while the current step or section runs. Call `add_patch` at its end."""
         log = self._log
-        step: Any = current_step.get()
-        self._step_id = step.id
+        outer: Any = current_context()._enclosing  # noqa: SLF001 - internal API
+        self._step_id = outer.id
         with log.lock:
             if not log.running_steps:
                 log.snapshot = ContextSnapshot(log.roots)
                 log.has_tool_without_step = log.running_without_step > 0
                 log.find_shared_objects()
-            log.running_steps.append(step.id)
+            log.running_steps.append(outer.id)
         try:
-            result = await call()
-        except Exception as error:
-            # Store the tool's context changes with the error. The agent may catch the error and
-            # continue, so a replay needs those changes too.
-            vars(error)[ATTACHMENT] = self._add_patch()
-            raise
-        else:
-            patches = self._add_patch()
-            return {**result, _PATCHES: patches} if patches else result
+            yield
         finally:
             with log.lock:
-                log.running_steps.remove(step.id)
+                log.running_steps.remove(outer.id)
 
     async def restore(self, step: Awaitable[Any]) -> Any:
         """Awaits the step and returns the tool's result. In a replay, applies stored changes."""
         try:
             result = dict(await step)
         except Exception as error:
-            self._apply(vars(error).pop(ATTACHMENT, ()))
+            self.apply(vars(error).pop(ATTACHMENT, ()))
             raise
-        self._apply(result.pop(_PATCHES, ()))
+        self.apply(result.pop(_PATCHES, ()))
         return result
 
-    def _add_patch(self) -> list[Any]:
+    def add_patch(self) -> list[Any]:
         """Records the context changes since the last snapshot as a patch (a list of changes).
 
         Returns the patches to store with the step's result.
         """
         log = self._log
         with log.lock:
-            earlier, log.snapshot = log.snapshot, ContextSnapshot(log.roots)
+            snapshot = ContextSnapshot(log.roots)
             patch = []
-            for action, path, value in log.snapshot.changes_since(earlier):
+            for action, path, value in snapshot.changes_since(log.snapshot):
                 self._check_owner(path)
                 self._warn_if_repeated(_field_of(action, path))
                 if log.is_excluded(path):
@@ -263,13 +276,16 @@ class ToolChanges:
                     "A replay could make the change twice. Turn off parallel tool calls, or make "
                     "both tools steps",
                 )
+            # After an error, keep the old snapshot, or a parallel call would miss its own changes.
+            log.snapshot = snapshot
             if patch:
                 patch_id = uuid4().hex
                 log.unstored[patch_id] = {"changes": patch, "steps": log.running_steps.copy()}
                 log.applied.add(patch_id)
             return [[patch_id, patch] for patch_id, patch in log.unstored.items()]
 
-    def _apply(self, patches: Any) -> None:
+    def apply(self, patches: Any) -> None:
+        """Applies stored patches, unless this run has already made their changes."""
         log = self._log
         with log.lock:
             for patch_id, patch in patches:
@@ -305,11 +321,15 @@ class ToolChanges:
 
     def _check_owner(self, path: Path) -> None:
         if self._log.is_shared(path):
-            raise unsupported(
+            raise self._refuse(
                 f"Changing {_name_of(path)}, which other runs share, during {self._place}",
                 "Create the context inside the handler. If it needs a shared cache, begin the name "
                 "of that field with an underscore",
             )
+
+    def _refuse(self, what: str, advice: str) -> Exception:
+        """Returns the error for a change that cannot be stored."""
+        return unsupported(what, advice)
 
     def _reject(self, path: Path, value: object) -> None:
         what = f"Storing the {type(value).__name__} at {_name_of(path)} in {self._place}"
@@ -321,7 +341,7 @@ class ToolChanges:
             "not inside a ctx.step"
         )
         if not self._log.has_tool_without_step:
-            raise unsupported(what, advice) from None
+            raise self._refuse(what, advice) from None
         warn_once(_log, f"{what} is not safe, unless a parallel non-durable tool did it. {advice}")
 
 

@@ -290,7 +290,7 @@ class FakeContext(Context[Any]):
         """Adds the message to `published`; nothing is sent."""
         self._envelope(topic, options)
         content = plain_body(body), options.get("kind"), options.get("schema")
-        position = key or self._checkpoints().next_message(str(topic), content, self._step)
+        position = key or self._checkpoints().next_message(str(topic), content, self._enclosing)
 
         async def record(_: object) -> None:
             if (topic, position) not in self._message_ids:

@@ -144,10 +144,10 @@ with coordq.connect(redis_timeout=1) as client:
 """,
     "langchain": """
 import coordq, coordq.testing
-from coordq.integrations.langchain import CoordqMiddleware, arun_agent
+from coordq.integrations.langchain import arun_agent
 from langchain.agents import create_agent
 from langchain_core.language_models import FakeListChatModel
-writer = create_agent(FakeListChatModel(responses=["hi"]), middleware=[CoordqMiddleware()])
+writer = create_agent(FakeListChatModel(responses=["hi"]))
 agent = coordq.Agent("a")
 @agent.task
 async def write() -> str:

@@ -119,6 +119,7 @@ def test_a_graph_continues_after_an_approval_and_a_kill(
     assert approve(client, handle.id) == {"publish": "draft of bees"}
     assert handle.result(60) == "publication of draft of bees"
     assert (tmp_path / "calls").read_text().split() == ["draft", "publication", "publication"]
+    assert [item.chunk for item in handle.stream() if item.chunk] == [{"status": "drafting"}]
 
 
 def test_a_graph_keeps_its_chat_in_sqlite(

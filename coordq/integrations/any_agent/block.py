@@ -95,8 +95,7 @@ class Block:
     def inherit_from(self, outer: Block) -> None:
         """Adds the options of the enclosing block, so that an inner block never lifts a limit."""
         outer.has_seen_request = True  # This block warns if it sees none.
-        self.options.limits = tuple(dict.fromkeys([*outer.options.limits, *self.options.limits]))
-        self.options.cost = self.options.cost or outer.options.cost
+        self.options = self.options.inside(outer.options)
         self.approval_timeout = self.approval_timeout or outer.approval_timeout
         self.exclude_mcp_tools += outer.exclude_mcp_tools
 

@@ -32,7 +32,6 @@ _ANSWER_FORMATS: Final = ("response_format", "text", "output_config")
 _TURNS: Final = ("messages", "input", "contents")
 _REFERENCES: Final = ("previous_response_id", "conversation", "thread", "prompt", "cachedContent")
 """The fields that refer to parts of the conversation that the provider keeps."""
-_MAX_TOKENS: Final = ("max_tokens", "max_completion_tokens", "max_output_tokens")
 _CALL_IDS: Final = ("call_id", "tool_call_id", "tool_use_id")
 _TOOL_DATA: Final = ("args", "input", "response")
 """The fields that hold a tool's arguments or result, in which an `id` is the application's data."""
@@ -128,7 +127,7 @@ class ModelRequest:
 
     def estimate(self) -> int:
         """Estimates the tokens of the request and its answer."""
-        max_tokens = next(filter(None, map(self.body.get, _MAX_TOKENS)), None)
+        max_tokens = agent_steps.max_tokens_in(self.body)
         return agent_steps.estimate_tokens(self.body, 1 if self.is_embedding else max_tokens)
 
 

@@ -23,6 +23,7 @@ from coordq.integrations.any_agent.formats import ModelRequest
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.current import refuse_agent
 from coordq.work.handlers.replay.identity import running_task
+from coordq.work.handlers.replay.sections import enclosing_ids
 from coordq.work.handlers.replay.steps.steps import StepCall
 from coordq.work.handlers.spawn import value_digest
 from coordq.work.tasks.blobs.model import MARK
@@ -67,17 +68,18 @@ class _StoredAnswer(NamedTuple):
 
 
 def step_keys(ctx: Context[Any]) -> StepKeys:
-    """Returns the keys of the handler, or of the step inside which the caller runs."""
+    """Returns the keys of the handler, or of the step or section inside which the caller runs."""
     run = ctx._run or ctx._durable_run("step")  # noqa: SLF001 - internal API
-    step = run.steps.current
+    outer = run.enclosing
     with _lock:
         if run.agent_keys is None:
             run.agent_keys = defaultdict(StepKeys)
             for entry in list(run.journal.outcomes.values()):
                 if entry.kind == STEP:
                     is_required = entry.call not in run.journal.passed_over
-                    run.agent_keys[entry.parent].add_stored(entry, is_required=is_required)
-        keys: StepKeys = run.agent_keys[step.id if step else ""]
+                    *_, outer_id = "", *enclosing_ids(entry)
+                    run.agent_keys[outer_id].add_stored(entry, outer_id, is_required=is_required)
+        keys: StepKeys = run.agent_keys[outer.id if outer else ""]
     keys.skipped_until = run.skipped_until()
     return keys
 
@@ -107,9 +109,9 @@ class StepKeys:
         """The value of `requests` from which agents no longer count as parallel."""
         self._tool_calls: dict[str, _ToolCallRecord] = {}
 
-    def add_stored(self, entry: Entry, *, is_required: bool) -> None:
+    def add_stored(self, entry: Entry, outer_id: str, *, is_required: bool) -> None:
         """Records a step of an earlier run."""
-        key = entry.id.removeprefix(entry.parent and f"{entry.parent}/").rpartition("#")[0]
+        key = entry.id.removeprefix(outer_id and f"{outer_id}/").rpartition("#")[0]
         self._numbers[key] = entry.number
         if entry.status != SUCCEEDED:
             return

@@ -1,52 +1,110 @@
-"""Serializes the results of models and tools, such as messages and commands."""
+"""Serializes the results of nodes and tools, without repeating what the journal already has."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any
+from collections import deque
+from typing import Any, Final
 
-from langchain_core.messages import BaseMessage
 from langgraph.types import Send
 
+from coordq.integrations.snapshots import Path, find_at, is_inspected, members_of
 from coordq.integrations.stored_values import TypedValues
+
+_TEXT_MIN: Final = 32
+"""Shorter strings are stored again. The ID of a message is longer."""
 
 
 class StoredValues(TypedValues):
-    """Converts the result of one step to JSON and back.
+    """Converts values to JSON and back. A value that is part of `roots` is stored as its path.
 
-    LangGraph gives messages new random ids in each run, and merges them by id. A stored id would
-    therefore match nothing in a replay. So if a tool's result refers to an existing message, that
-    message's position in the conversation is stored instead.
+    A node often returns the old messages with a new one, so its record would otherwise grow with
+    the conversation. LangGraph also gives messages new random IDs in each run and merges them by
+    ID, so a stored ID would match nothing in a replay.
 
     Args:
-        source: The model or tool that returned the value, for error messages.
-        conversation: The messages that the tool has received.
+        source: The node or tool that returned the values, for error messages.
     """
 
-    def __init__(self, source: str, conversation: Sequence[BaseMessage] = ()) -> None:
+    def __init__(self, source: str) -> None:
         super().__init__(source)
-        self._conversation = conversation
-        # Count positions from the end of the conversation, so that they stay valid if a deploy adds
-        # a message at its start.
-        numbered = enumerate(conversation, -len(conversation))
-        self._positions = {message.id: position for position, message in numbered if message.id}
+        self.roots: dict[Any, Any] = {}
+        """What a replay has too, such as the fields of the state."""
+        self.used_roots: set[Any] = set()
+        self._paths: dict[int | str, Path] = {}
+        """The path of each object by its `id()`, and of each long string by its text."""
+        self._items: dict[int, tuple[Path, list[Any], int]] = {}
+        """The path of the list that holds an object, that list, and the object's position."""
+
+    def refer_to(self, name: object, root: Any, *, only_text: bool = False) -> None:
+        """Lets later values refer to the parts of `root`, or only to its strings."""
+        self.roots[name] = root
+        pending: deque[tuple[Path, Any]] = deque([((name,), root)])
+        seen = set()
+        while pending:
+            path, value = pending.popleft()
+            if type(value) is str and len(value) >= _TEXT_MIN:
+                self._paths.setdefault(value, path)
+            elif is_inspected(value) and id(value) not in seen and not isinstance(value, set):
+                seen.add(id(value))
+                if not only_text:
+                    self._note_object(path, value)
+                members = members_of(value).items()
+                pending += [((*path, key), one) for key, one in members if type(key) in (str, int)]
+
+    def _note_object(self, path: Path, value: Any) -> None:
+        self._paths.setdefault(id(value), path)
+        for position, item in enumerate(value if type(value) is list else ()):
+            self._items.setdefault(id(item), (path, value, position))
+
+    def dump(self, value: Any) -> Any:
+        """Returns a value as JSON. Raises InvalidInput (`result-not-json`)."""
+        if path := self._paths.get(value if type(value) is str else id(value)):
+            return self._reference("same", path)
+        if type(value) is list and len(value) > 1:
+            return self._dump_list(value)
+        return super().dump(value)
+
+    def _dump_list(self, value: list[Any]) -> Any:
+        """Stores each stretch of items that an existing list also has as a slice of that list."""
+        parts = []
+        done = 0
+        while done < len(value):
+            path, source, start = self._items.get(id(value[done]), ((), [], 0))
+            most = min(len(value) - done, len(source) - start)
+            differing = (n for n in range(most) if value[done + n] is not source[start + n])
+            length = next(differing, most)
+            if length > 1:
+                parts.append(self._reference("slice", path, start, start + length))
+            else:
+                parts.append(self.dump(value[done]))
+            done += max(length, 1)
+        return parts
+
+    def _reference(self, tag: str, path: Path, *bounds: int) -> Any:
+        self.used_roots.add(path[0])
+        return {"$": tag, "value": [list(path), *bounds]}
+
+    def load(self, stored: Any) -> Any:
+        """Returns the value that `dump` has stored. Raises InvalidInput (`result-not-json`)."""
+        if not isinstance(stored, list):
+            return super().load(stored)
+        items: list[Any] = []
+        for part in stored:
+            is_slice = isinstance(part, dict) and part.get("$") == "slice"
+            items += self.load(part) if is_slice else [self.load(part)]
+        return items
 
     def _describe(self, value: Any) -> tuple[str, Any]:
-        if isinstance(value, BaseMessage) and value.id in self._positions:
-            position = self._positions[value.id]
-            is_same = value == self._conversation[position]
-            changed = None if is_same else value.model_copy(update={"id": None})
-            return "earlier", self.dump([position, changed])
         if isinstance(value, Send):
-            return "send", self.dump([value.node, value.arg])
+            return "send", self.dump([value.node, value.arg, value.timeout])
         return super()._describe(value)
 
     def _rebuild(self, tag: str, parts: list[Any]) -> Any:
-        match tag:
-            case "earlier":
-                position, changed = parts
-                earlier = self._conversation[position]
-                return earlier if changed is None else changed.model_copy(update={"id": earlier.id})
-            case "send":
-                return Send(*parts)
+        match tag, parts:
+            case "same", [path]:
+                return find_at(self.roots, path)
+            case "slice", [path, start, stop]:
+                return find_at(self.roots, path)[start:stop]
+            case "send", [node, arg, timeout]:
+                return Send(node, arg, timeout=timeout)
         return super()._rebuild(tag, parts)

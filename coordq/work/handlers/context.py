@@ -90,6 +90,7 @@ if TYPE_CHECKING:
     from coordq.fleet.bus.publishing import PublishResult
     from coordq.work.handlers.handler import Handler
     from coordq.work.handlers.replay.run import DurableRun
+    from coordq.work.handlers.replay.sections import Section
     from coordq.work.handlers.replay.steps.steps import StepCall
     from coordq.work.handlers.replay.waits.waits import Approval, Winner
     from coordq.work.handlers.task_function import TaskFunction
@@ -279,8 +280,8 @@ class Context(Generic[ClientT]):
         The key is the same in every attempt, so a repeated request is recognized. Inside a step,
         the key is specific to that step. Add a suffix if a run or a step makes several requests.
         """
-        step = self._step
-        suffix = f":{short_hash(step.effect_id.encode())}" if step else ""
+        outer = self._enclosing
+        suffix = f":{short_hash(outer.effect_id.encode())}" if outer else ""
         return self._in_this_round(f"coordq:{self._claim.id}{suffix}")
 
     @property
@@ -571,9 +572,9 @@ class Context(Generic[ClientT]):
             InvalidInput: A value is not valid.
             PayloadTooLarge: The value is too large.
         """
-        step = self._step
-        step_id = step.id if step else ""
-        return self._run_on_backend("emit", lambda run: run.output.emit(step_id, chunk))
+        outer = self._enclosing
+        emitter = outer.id if outer else ""
+        return self._run_on_backend("emit", lambda run: run.output.emit(emitter, chunk))
 
     @overload
     def patched(self: Context[AsyncClient], name: str) -> Coroutine[Any, Any, bool]: ...
@@ -706,8 +707,8 @@ class Context(Generic[ClientT]):
             if self._count(subject, "spawn", key) > 1:
                 where = f"after another call has made {child_key!r}"
                 raise self._fail(ambiguous_key("spawn", key, where))
-        if step:
-            child_key = f"{step.id}/{child_key}"
+        if outer := self._enclosing:
+            child_key = f"{outer.id}/{child_key}"
         child_key = self._in_this_round(child_key)
         child = SpawnRequest(task, args, child_key, bool(key), after_ids, options, detached)
         return self._run_on_backend("spawn", lambda run: run.spawns.spawn(name, child, step))
@@ -1240,7 +1241,9 @@ class Context(Generic[ClientT]):
     def _message_id(self, topic: str, key: str, content: object) -> str:
         """Returns a message id that is the same in each run, but differs between listeners."""
         checkpoints = self._checkpoints()
-        position = f"={key}" if key else checkpoints.next_message(str(topic), content, self._step)
+        position = (
+            f"={key}" if key else checkpoints.next_message(str(topic), content, self._enclosing)
+        )
         listener = self._in_this_round(getattr(self._claim, "handled_by", ""))
         seed = f"{listener}\0{position}"
         message_id: str = self._any_client.bus.derive_id(topic, self._claim.id, seed)
@@ -1264,6 +1267,11 @@ class Context(Generic[ClientT]):
     def _step(self) -> StepCall | None:
         """The step inside which the caller runs."""
         return self._run.steps.current if self._run else None
+
+    @property
+    def _enclosing(self) -> StepCall | Section | None:
+        """The innermost step or section inside which the caller runs."""
+        return self._run.enclosing if self._run else None
 
     def _in_this_round(self, key: str) -> str:
         """Makes a key unique to the task's current round. Each `continue_as_new` starts a round."""
@@ -1308,7 +1316,7 @@ class Context(Generic[ClientT]):
 
     def _count(self, subject: str, method: str, key: str) -> int:
         try:
-            return self._checkpoints().count(subject, method, key, inside=self._step)
+            return self._checkpoints().count(subject, method, key, inside=self._enclosing)
         except InvalidInput as error:
             raise self._fail(error) from None
 
@@ -1335,7 +1343,9 @@ class Context(Generic[ClientT]):
             raise self._fail(InvalidInput(text, code="unsupported-wait", key=key))
         kind = _WAIT_KINDS[method]
         name = about if kind == "signal" else ""
-        subject = f"{kind} {about} {key}"
+        section = self._enclosing
+        path = f"{section.id}/{key or name or kind}" if section else key
+        subject = f"{kind} {about} {path}"
         if kind == "tasks" and timeout is None:
             # Allow parallel waits with the same key. Without a timeout, all waits for the same
             # tasks get the same result, so a replay may number them in any order.

@@ -107,21 +107,6 @@ def find_task_context() -> Context[Any] | None:
     return None if ctx is None or _is_listener_context(ctx) else ctx
 
 
-def find_async_context() -> Context | None:
-    """Like `find_task_context`, but for framework integrations that await their steps.
-
-    Raises:
-        Refused: The caller is in a thread, where it cannot await steps (`no-durable-context`).
-    """
-    ctx = find_task_context()
-    if ctx is not None and not is_on_handler_loop(ctx):
-        raise refuse_agent(
-            f"Task {ctx.name!r} runs an agent in a thread, where its steps cannot be stored. "
-            "Make the handler or the tool async, and await the run of the agent."
-        )
-    return ctx
-
-
 def refuse_agent(message: str, **facts: Any) -> Exception:
     """Returns the error for an unsupported use of an agent framework, such as LangChain.
 

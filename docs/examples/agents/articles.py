@@ -1,5 +1,6 @@
 from typing import TypedDict
 
+from langgraph.config import get_stream_writer
 from langgraph.graph import START, StateGraph
 from langgraph.types import interrupt
 
@@ -18,14 +19,13 @@ async def call_service(action: str, text: str) -> str:
 
 
 async def draft(state: Article) -> Article:
-    ctx: coordq.Context = coordq.current_context()
-    return {"text": await ctx.step("draft", call_service, "draft", state["text"])}
+    get_stream_writer()({"status": "drafting"})
+    return {"text": await call_service("draft", state["text"])}
 
 
 async def publish(state: Article) -> Article:
     interrupt({"publish": state["text"]})
-    ctx: coordq.Context = coordq.current_context()
-    return {"text": await ctx.step("publish", call_service, "publication", state["text"])}
+    return {"text": await call_service("publication", state["text"])}
 
 
 graph = StateGraph(Article).add_sequence([draft, publish]).add_edge(START, "draft").compile()

@@ -4,7 +4,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode, tools_condition
 
 import coordq
-from coordq.integrations.langchain import CoordqMiddleware, arun_agent
+from coordq.integrations.langchain import arun_agent
 
 agent = coordq.Agent("chat")
 
@@ -14,7 +14,7 @@ def track(order: int) -> str:
     return "shipped"
 
 
-model = CoordqMiddleware().wrap_model(init_chat_model("openai:gpt-5-mini")).bind_tools([track])
+model = init_chat_model("openai:gpt-5-mini").bind_tools([track])
 
 
 async def think(state: MessagesState) -> MessagesState:

@@ -2,7 +2,7 @@ from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware
 
 import coordq
-from coordq.integrations.langchain import CoordqMiddleware, arun_agent
+from coordq.integrations.langchain import arun_agent
 
 agent = coordq.Agent("support")
 
@@ -16,7 +16,7 @@ clerk = create_agent(
     "openai:gpt-5-mini",
     [refund],
     name="clerk",
-    middleware=[HumanInTheLoopMiddleware({"refund": True}), CoordqMiddleware()],
+    middleware=[HumanInTheLoopMiddleware({"refund": True})],
 )
 
 

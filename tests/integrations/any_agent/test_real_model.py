@@ -64,12 +64,12 @@ async def with_langchain(sdk: Any, prompt: str) -> Answer:
     from langchain.agents import create_agent
     from langchain.chat_models import init_chat_model
 
-    from coordq.integrations.langchain import CoordqMiddleware, arun_agent
+    from coordq.integrations.langchain import arun_agent
 
     # LangChain never closes a client of its own.
     clients = {"root_async_client": sdk, "async_client": sdk.chat.completions}
     model = init_chat_model(f"openai:{MODEL}", base_url=URL, api_key=KEY, **clients)
-    clerk = create_agent(model, system_prompt=INSTRUCTIONS, middleware=[CoordqMiddleware()])
+    clerk = create_agent(model, system_prompt=INSTRUCTIONS)
     state = await arun_agent(clerk, {"messages": [("user", prompt)]})
     answer = state["messages"][-1]
     return str(answer.text), answer.usage_metadata["total_tokens"]

@@ -178,19 +178,17 @@ async def with_langchain(job: Job, _client: Any) -> str:
     from langchain.agents.middleware import HumanInTheLoopMiddleware
     from langchain.chat_models import init_chat_model
 
-    from coordq.integrations.langchain import CoordqMiddleware, arun_agent
+    from coordq.integrations.langchain import arun_agent
 
     clerk = create_agent(
         init_chat_model(f"openai:{MODEL}", base_url=job.url, api_key="none"),
         [job.search, job.refund],
         name="clerk",
         system_prompt=INSTRUCTIONS,
-        middleware=[
-            HumanInTheLoopMiddleware({"refund": True}),
-            CoordqMiddleware(limits=job.limits, events=job.events, **OPTIONS),
-        ],
+        middleware=[HumanInTheLoopMiddleware({"refund": True})],
     )
-    state = await arun_agent(clerk, {"messages": [("user", job.prompt)]}, context=job.notes)
+    options = {"context": job.notes, "limits": job.limits, "events": job.events, **OPTIONS}
+    state = await arun_agent(clerk, {"messages": [("user", job.prompt)]}, **options)
     return str(state["messages"][-1].text)
 
 

@@ -66,13 +66,12 @@ async def with_langchain(client: Any, prompt: str) -> Any:
     from langchain.agents.structured_output import ProviderStrategy
     from langchain.chat_models import init_chat_model
 
-    from coordq.integrations.langchain import CoordqMiddleware, arun_agent
+    from coordq.integrations.langchain import arun_agent
 
     agent = create_agent(
         init_chat_model("openai:m", base_url=str(client.base_url), api_key="none"),
         name=NAME,
         response_format=ProviderStrategy(Answer),
-        middleware=[CoordqMiddleware()],
     )
     return (await arun_agent(agent, {"messages": [("user", prompt)]}))["structured_response"]
 

@@ -6,12 +6,13 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import re
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import date
-from typing import Annotated, Any, NamedTuple, cast
+from typing import Annotated, Any, NamedTuple
 
 import pytest
 from pydantic import BaseModel, ValidationError
@@ -30,7 +31,6 @@ from langchain.agents import create_agent, middleware
 from langchain.agents.structured_output import ProviderStrategy
 from langchain.chat_models import init_chat_model
 from langchain.tools import ToolRuntime, tool
-from langchain_core.decisions import BaseDecisionModel
 from langchain_core.documents import Document
 from langchain_core.exceptions import ModelInvalidRequestError
 from langchain_core.language_models import BaseChatModel
@@ -41,10 +41,9 @@ from langchain_core.runnables import RunnableLambda
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import START, MessagesState, StateGraph, add_messages
 from langgraph.prebuilt import ToolNode, tools_condition
-from langgraph.store.memory import InMemoryStore
 from langgraph.types import Command, Send, interrupt
 
-from coordq.integrations.langchain import CoordqMiddleware, arun_agent, run_agent
+from coordq.integrations.langchain import arun_agent, run_agent
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("exact_replays")]
 
@@ -52,6 +51,7 @@ tasks = coordq.Agent("service")
 paid: list[str] = []
 results: list[Any] = []
 deployed: list[Any] = []
+run_options: dict[str, Any] = {}
 call_ids = itertools.count()
 Start = Callable[..., Any]
 
@@ -71,12 +71,13 @@ def replay_once(state: Any) -> list[str]:
 @tasks.task(backoff=coordq.Backoff.fixed(0), max_attempts=2)
 async def awaiting(ctx: Context, text: str = "hi") -> list[str]:
     agent = deployed[0]
-    return replay_once(await (agent() if callable(agent) else arun_agent(agent, prompt(text))))
+    run = agent() if callable(agent) else arun_agent(agent, prompt(text), **run_options)
+    return replay_once(await run)
 
 
 @tasks.task(backoff=coordq.Backoff.fixed(0), max_attempts=2)
 def blocking(text: str = "hi") -> list[str]:
-    state = run_agent(deployed[0], prompt(text))
+    state = run_agent(deployed[0], prompt(text), **run_options)
     return replay_once(state)
 
 
@@ -85,6 +86,7 @@ def start(client: Client, request: pytest.FixtureRequest) -> Iterator[Start]:
     """Enqueues a task that runs an agent, in each kind of handler."""
     paid.clear()
     results.clear()
+    run_options.clear()
 
     def enqueue(agent: Any, args: Any = None, **options: Any) -> Any:
         deployed[:] = [agent]
@@ -137,7 +139,7 @@ def pay(n: int) -> str:
 
 def new_agent(*numbers: int, uses: Any = pay, before: Any = None, **options: Any) -> Any:
     model = Scripted(calls=[(uses.name, {"n": n}) for n in numbers])
-    layers = [*filter(None, [before]), CoordqMiddleware()]
+    layers = [before] if before else []
     return create_agent(model, [uses], middleware=layers, **{"name": "clerk", **options})
 
 
@@ -168,11 +170,17 @@ def test_of_parallel_tools_only_the_failed_one_runs_again(client: Client, start:
 
     assert handle.result(60) == ["hi", "paid 1", "paid -2", "<paid -2>"]
     assert sorted(paid) == ["model", "model", "pay -2", "pay -2", "pay 1", "replay"]
-    tools = {f"clerk/pay[{call['id']}]" for call in results[1]["messages"][1].tool_calls}
-    assert {step.key for step in client.tasks.steps(handle.id)} == {
+    first, second = (call["id"] for call in results[1]["messages"][1].tool_calls)
+    keys = [step.key for step in client.tasks.steps(handle.id)]
+    assert {re.sub(r"model\[\w+]", "model[]", key) for key in keys} == {
         "clerk/model",
+        "clerk/model#1/model[]",
+        "clerk/tools[0]",
+        f"clerk/tools[0]#1/pay[{first}]",
+        "clerk/tools[1]",
+        f"clerk/tools[1]#1/pay[{second}]",
         "clerk/model 2",
-        *tools,
+        "clerk/model 2#1/model[]",
     }
 
 
@@ -228,10 +236,12 @@ def test_each_interrupt_of_a_tool_gets_its_own_answer(client: Client, start: Sta
     """The questions are equal, and their ids change in each run."""
     handle = start(new_agent(1, 2, uses=confirm))
 
-    asked = [approve(client, handle, value) for value in ("a", None, "c", "d")]
+    for _ in range(4):
+        request = next_request(client, handle)
+        value = f"{request.proposal}{'[0]' in request.key}"
+        client.tasks.approve(handle.id, request=request.id, value=value)
 
-    assert asked == ["sure?", "sure?", "really?", "really?"]
-    assert sorted(handle.result(60)[1:3]) == ["True d", "a c"]
+    assert handle.result(60)[1:3] == ["sure?True really?True", "sure?False really?False"]
     assert len(paid) == 5
 
 
@@ -245,27 +255,35 @@ def test_a_tool_does_not_go_on_after_a_rejected_interrupt(client: Client, start:
     assert paid == ["model"]
 
 
-def test_a_sub_agent_asks_for_approval_through_a_tool_that_is_no_step(
-    client: Client, start: Start
+@pytest.mark.parametrize("is_step", [True, False])
+def test_a_sub_agent_in_a_tool_asks_for_approvals(
+    client: Client, start: Start, *, is_step: bool
 ) -> None:
-    """Inside a step, the sub-agent would start over after the answer."""
-    expert = new_agent(5, before=middleware.HumanInTheLoopMiddleware({"pay": True}))
+    """The task cannot wait inside the tool's step, and the sub-agent must not start over."""
+    ask = as_tool(new_agent(5, 6, before=middleware.HumanInTheLoopMiddleware({"pay": True})))
+    ask.metadata = {"durable": is_step}
 
-    async def ask_async(n: int) -> str:
-        return str((await expert.ainvoke(prompt(str(n))))["messages"][-1].text)
-
-    ask = as_tool(expert)
-    ask.coroutine = ask_async
-    with pytest.raises(TaskFailed, match="The tool 'ask' is a step"):
-        start(new_agent(1, uses=ask)).result(60)
-    paid.clear()
-
-    ask.metadata = {"durable": False}
     handle = start(new_agent(1, uses=ask))
-    approve(client, handle)
 
-    assert handle.result(60)[-1] == "<<paid 5>>"
-    assert paid == ["model", "model", "pay 5", "model", "model", "replay"]
+    assert [approve(client, handle)["args"]["n"] for _ in range(2)] == [5, 6]
+    assert handle.result(60)[-1] == "<<paid 6>>"
+    assert sorted(paid) == ["model", "model", "model", "model", "pay 5", "pay 6", "replay"]
+
+
+def test_a_tool_that_is_no_step_may_wait(start: Start) -> None:
+    """The error for an ordinary tool says how."""
+
+    @tool
+    def nap(n: int) -> str:
+        """Waits."""
+        coordq.current_context().sleep(0.01)
+        return "awake"
+
+    with pytest.raises(TaskFailed, match="The tool 'nap' is a step"):
+        start(new_agent(1, uses=nap)).result(60)
+
+    nap.metadata = {"durable": False}
+    assert start(new_agent(1, uses=nap)).result(60)[-1] == "<awake>"
 
 
 def test_a_handoff_passes_on_messages_whose_ids_change_in_each_run(start: Start) -> None:
@@ -291,8 +309,7 @@ def test_a_handoff_passes_on_messages_whose_ids_change_in_each_run(start: Start)
 @only_async
 def test_a_router_streams_only_its_answer(start: Start, provider: LocalProvider) -> None:
     """Its classifier and its experts write for its code, and not for readers."""
-    plain = init_chat_model("openai:first", base_url=provider.url, api_key="none")
-    model = CoordqMiddleware().wrap_model(plain)
+    model = init_chat_model("openai:first", base_url=provider.url, api_key="none")
 
     async def route() -> None:
         await model.with_structured_output(Delivery).ainvoke('{"day": "0001-01-01"}')
@@ -315,7 +332,7 @@ class Delivery(BaseModel):
 @pytest.mark.parametrize("start", ["blocking"], indirect=True)
 def test_a_node_goes_on_with_the_draft_that_was_approved(client: Client, start: Start) -> None:
     """LangGraph starts the node again after each answer, and a model would write another text."""
-    model = CoordqMiddleware().wrap_model(Scripted())
+    model = Scripted()
 
     def write(state: MessagesState) -> Any:
         drafts = []
@@ -361,7 +378,7 @@ def test_a_structured_response_has_its_type_in_a_replay(start: Start) -> None:
     """Only the model's answer is stored."""
     model = Scripted(calls=[("Delivery", {"day": "0001-01-01"})])
 
-    start(create_agent(model, response_format=Delivery, middleware=[CoordqMiddleware()])).result(60)
+    start(create_agent(model, response_format=Delivery)).result(60)
 
     assert [state["structured_response"] for state in results] == [Delivery(day=date.min)] * 2
 
@@ -374,7 +391,7 @@ def test_runs_in_sequence_and_in_parallel_keep_their_own_answers(start: Start) -
     fan_out.add_conditional_edges(START, lambda _: [Send("one", prompt(text)) for text in "ef"])
 
     async def both(state: Any = None) -> Any:
-        states = await asyncio.gather(*[arun_agent(clerk, prompt(one), run_id=one) for one in "cd"])
+        states = await asyncio.gather(*[arun_agent(clerk, prompt(one)) for one in "cd"])
         return {"messages": [one["messages"][-1] for one in states]}
 
     async def handler() -> Any:
@@ -425,7 +442,7 @@ class Chat:
 
 
 def react_graph(uses: Any, *numbers: int, route: Any = tools_condition) -> Any:
-    model = CoordqMiddleware().wrap_model(Scripted(calls=[(uses.name, {"n": n}) for n in numbers]))
+    model = Scripted(calls=[(uses.name, {"n": n}) for n in numbers])
 
     async def think_async(state: Chat) -> Any:
         return {"messages": [await model.ainvoke(state.messages)]}
@@ -444,37 +461,8 @@ def test_each_call_in_a_tool_node_is_a_step(start: Start) -> None:
     assert sorted(paid) == ["model", "model", "pay -2", "pay -2", "pay 1", "replay"]
 
 
-def test_an_interrupt_outside_a_step_cannot_restart_other_calls(
-    client: Client, start: Start
-) -> None:
-    """LangGraph would run the whole ToolNode again, including tools that have already paid."""
-
-    @tool
-    def ask(n: int) -> str:
-        """Has no side effect."""
-        return str(interrupt("sure?"))
-
-    ask.metadata = {"durable": False}
-
-    with pytest.raises(TaskFailed, match="beside other calls"):
-        start(react_graph(ask, 1, 2)).result(60)
-
-    alone = start(react_graph(ask, 1))
-    approve(client, alone, "yes")
-    assert alone.result(60)[-1] == "<yes>"
-
-
-def test_a_wrapped_tool_in_a_tool_node_is_one_step(client: Client, start: Start) -> None:
-    """An application may use the same tools in both kinds of node."""
-    handle = start(react_graph(CoordqMiddleware().wrap_tool(pay), 1))
-
-    assert handle.result(60)[-1] == "<paid 1>"
-    assert len([step for step in client.tasks.steps(handle.id) if "pay" in step.key]) == 1
-
-
-def test_a_node_of_the_user_calls_wrapped_tools(client: Client, start: Start) -> None:
+def test_a_node_of_the_user_calls_tools(client: Client, start: Start) -> None:
     """They run in parallel, two are equal, and the node starts again after its interrupt."""
-    wrapped = CoordqMiddleware().wrap_tool(pay)
     whole_call = {"type": "tool_call", "name": "pay", "id": "c", "args": {"n": 3}}
     calls: Any = [{"n": 1}, {"n": -2}, {"n": 1}, whole_call]
 
@@ -483,9 +471,9 @@ def test_a_node_of_the_user_calls_wrapped_tools(client: Client, start: Start) ->
         return {"messages": receipts}
 
     async def act_async(state: Any) -> Any:
-        return review(await wrapped.abatch(calls))
+        return review(await pay.abatch(calls))
 
-    act = RunnableLambda(lambda _: review(wrapped.batch(calls)), act_async)
+    act = RunnableLambda(lambda _: review(pay.batch(calls)), act_async)
     handle = start(StateGraph(MessagesState).add_node("act", act).add_edge(START, "act").compile())
     approve(client, handle)
 
@@ -494,22 +482,12 @@ def test_a_node_of_the_user_calls_wrapped_tools(client: Client, start: Start) ->
 
 
 @only_async
-def test_a_wrapped_tool_with_other_arguments_holds_the_replay(start: Start) -> None:
-    """The arguments are part of the key, but a new key must not lead to a second payment."""
-    wrapped = CoordqMiddleware().wrap_tool(pay)
-    handle = start(in_node(lambda: wrapped.ainvoke({"n": len(results)})))
-
-    wait_until(lambda: (handle.get().error or {}).get("code") == "journal-mismatch")
-    assert paid == ["pay 0", "replay"]
-
-
-@only_async
-def test_wrong_arguments_for_a_wrapped_tool_are_not_retried(client: Client, start: Start) -> None:
+def test_wrong_arguments_for_a_nodes_tool_are_not_retried(client: Client, start: Start) -> None:
     """The node can pass the error to the model at once."""
 
     async def call() -> None:
         with pytest.raises(ValidationError):
-            await CoordqMiddleware().wrap_tool(pay).ainvoke({}, {"configurable": {"user": "ann"}})
+            await pay.ainvoke({}, {"configurable": {"user": "ann"}})
 
     handle = start(in_node(call))
     handle.result(60)
@@ -521,7 +499,8 @@ def test_wrong_arguments_for_a_wrapped_tool_are_not_retried(client: Client, star
 @pytest.mark.parametrize("has_template", [False, True])
 def test_readers_get_one_result_for_each_call(start: Start, *, has_template: bool) -> None:
     """After a handoff, a supervisor also reads the results of calls that readers have not seen."""
-    model: Any = CoordqMiddleware(events=True).wrap_model(Scripted(calls=[("transfer", {})]))
+    run_options["events"] = True
+    model: Any = Scripted(calls=[("transfer", {})])
     if has_template:
         model = ChatPromptTemplate([MessagesPlaceholder("messages")]) | model
 
@@ -547,10 +526,9 @@ def test_a_tool_in_a_tool_node_may_interrupt(client: Client, start: Start) -> No
     assert handle.result(60)[-1] == "<a b>"
 
 
-def test_parallel_tools_may_interrupt_if_each_call_is_sent_separately(
-    client: Client, start: Start
-) -> None:
-    """The error for a shared ToolNode recommends this form."""
+@pytest.mark.parametrize("form", ["one node", "one node, no steps", "a node for each call"])
+def test_a_tool_may_interrupt_beside_other_calls(client: Client, start: Start, form: str) -> None:
+    """LangGraph would run the whole ToolNode again, and could swap the answers."""
 
     @tool
     def ask(n: int, runtime: ToolRuntime[Any, Any]) -> str:
@@ -562,12 +540,12 @@ def test_parallel_tools_may_interrupt_if_each_call_is_sent_separately(
     def send_each_call(state: Chat) -> list[Send]:
         return [Send("tools", [call]) for call in state.messages[-1].tool_calls]
 
-    with pytest.raises(TaskFailed, match=r'Send\("tools", \[call\]\)'):
-        start(react_graph(ask, 1, 2)).result(60)
-
-    handle = start(react_graph(ask, 0, 1, 2, route=send_each_call))
+    ask.metadata = {"durable": "no steps" not in form}
+    route = send_each_call if "each call" in form else tools_condition
+    handle = start(react_graph(ask, 0, 1, 2, route=route))
     for _ in range(2):
-        approve(client, handle, next_request(client, handle).proposal * 10)
+        request = next_request(client, handle)
+        client.tasks.approve(handle.id, request=request.id, value=request.proposal * 10)
 
     assert handle.result(60)[1:4] == ["0 got nothing", "1 got 10", "2 got 20"]
     assert sorted(entry for entry in paid if "ask" in entry) == ["ask 0", "ask 1", "ask 2"]
@@ -593,19 +571,18 @@ def test_a_supervisor_hands_over_to_a_graph_that_a_function_calls(start: Start) 
     assert paid == ["model", "transfer", "model", "pay 1", "model", "replay"]
 
 
-def test_a_model_in_a_tool_cannot_escape_the_budget(start: Start) -> None:
-    """Without a budget or a limit there is nothing to count."""
-    clerk = new_agent(1, uses=as_tool(create_agent(Scripted())))
+def test_a_model_in_a_tool_counts_for_the_budget(client: Client, start: Start) -> None:
+    """Nobody has pointed it out."""
+    handle = start(new_agent(1, uses=as_tool(create_agent(Scripted()))), budget=1000)
 
-    with pytest.raises(TaskFailed, match="wrap_model for the model 'Scripted'"):
-        start(clerk, budget=1000).result(60)
-    assert start(clerk).result(60)[-1] == "<<1>>"
+    assert handle.result(60)[-1] == "<<1>>"
+    assert client.tasks.budgets(handle.id)[0].spent == 30
 
 
 def deep_agent(*calls: tuple[str, Any], **options: Any) -> Any:
     deepagents = pytest.importorskip("deepagents")
     model = Scripted(calls=list(calls))
-    return deepagents.create_deep_agent(model, [pay], middleware=[CoordqMiddleware()], **options)
+    return deepagents.create_deep_agent(model, [pay], **options)
 
 
 def write_file(name: str) -> tuple[str, Any]:
@@ -652,25 +629,21 @@ def test_parallel_writes_to_one_file_keep_their_order(client: Client, start: Sta
 
 
 @only_async
-def test_a_deep_agents_summary_needs_a_wrapped_model(start: Start) -> None:
+def test_a_deep_agents_summary_is_paid_once(start: Start) -> None:
     """Its middleware calls the model itself."""
     deepagents = pytest.importorskip("deepagents")
-    durable = CoordqMiddleware()
     model = Scripted(profile={"max_input_tokens": 20_000})
     chat = {"messages": [(role, "word " * 800) for role in ["user", "ai"] * 10 + ["user"]]}
 
-    def with_long_chat(model: Any) -> Any:
-        clerk = deepagents.create_deep_agent(model, middleware=[durable])
-        return lambda: arun_agent(clerk, chat)
+    clerk = deepagents.create_deep_agent(model)
 
-    with pytest.raises(TaskFailed, match="wrap_model for the model 'Scripted'"):
-        start(with_long_chat(model)).result(60)
-    start(with_long_chat(durable.wrap_model(model))).result(60)
+    start(lambda: arun_agent(clerk, chat)).result(60)
+
     assert paid == ["model", "model", "replay"]
 
 
 def test_a_deep_agents_sub_agent_is_approved_and_counted(client: Client, start: Start) -> None:
-    """Nobody has given it the middleware."""
+    """Deepagents builds it, and calls it from a tool."""
     model = Scripted(calls=[("pay", {"n": 5}), write_file("a")])
     expert = {"name": "expert", "description": "Pays.", "system_prompt": "Pay.", "model": model}
     task = "task", {"description": "go", "subagent_type": "expert"}
@@ -761,8 +734,8 @@ def test_a_providers_structured_response_is_counted_once(
     model = init_chat_model(
         "openai:first", base_url=provider.url, api_key="none", use_responses_api=responses
     )
-    layers = [CoordqMiddleware(emit=emit, limits=["model"])]
-    clerk = create_agent(model, response_format=ProviderStrategy(Delivery), middleware=layers)
+    run_options.update(emit=emit, limits=["model"])
+    clerk = create_agent(model, response_format=ProviderStrategy(Delivery))
     client.limits.set("model", quota="100000/365d")
     provider.refuse_next = [HttpRefusal(429, headers={"retry-after": "0.01"}), HttpRefusal(503)]
 
@@ -771,7 +744,7 @@ def test_a_providers_structured_response_is_counted_once(
 
     assert [state["structured_response"] for state in results] == [Delivery(day=date.min)] * 2
     (call,) = provider.calls
-    step = client.tasks.steps(handle.id)[-1]
+    step = client.tasks.steps(handle.id)[0]
     assert (step.cost, step.attempt) == (call.tokens, 2)
     wait_until(lambda: client.limits.get("model").spent >= call.tokens)
 
@@ -798,8 +771,8 @@ def summarizing(model: BaseChatModel) -> Any:
 
 
 def test_a_summary_is_paid_once_and_is_not_streamed(client: Client, start: Start) -> None:
-    """Its model is called outside the hooks of our middleware."""
-    handle = start(new_agent(1, before=summarizing(CoordqMiddleware().wrap_model(Scripted()))))
+    """The middleware calls its model itself."""
+    handle = start(new_agent(1, before=summarizing(Scripted())))
 
     assert "summary" in handle.result(60)[0]
     assert sum(step.cost for step in client.tasks.steps(handle.id)) == 30
@@ -819,7 +792,7 @@ def test_readers_get_no_text_that_is_yet_to_be_filtered(start: Start, *, delegat
 def test_the_selection_of_tools_is_paid_once(start: Start) -> None:
     """It shares its node with the agent's own call."""
     model = Scripted(calls=[("ToolSelectionResponse", {"tools": ["pay"]})])
-    selector: Any = middleware.LLMToolSelectorMiddleware(model=CoordqMiddleware().wrap_model(model))
+    selector: Any = middleware.LLMToolSelectorMiddleware(model=model)
 
     assert start(new_agent(1, before=selector)).result(60)[-1] == "<paid 1>"
     assert paid.count("model") == 4
@@ -827,7 +800,7 @@ def test_the_selection_of_tools_is_paid_once(start: Start) -> None:
 
 def test_a_replay_falls_back_without_asking_the_first_model(start: Start) -> None:
     """The stored error has to lead the middleware the same way."""
-    layers: Any = [middleware.ModelFallbackMiddleware(Scripted()), CoordqMiddleware()]
+    layers: Any = [middleware.ModelFallbackMiddleware(Scripted())]
 
     assert start(create_agent(Scripted(refuses=True), middleware=layers)).result(60)[-1] == "<hi>"
     assert paid == ["model", "model", "replay"]
@@ -864,20 +837,6 @@ def test_a_tool_keeps_its_idempotency_key_when_middleware_retries_it(start: Star
 # -- what is refused -----------------------------------------------------------------------------
 
 
-class Judge(BaseDecisionModel):
-    """A classifier, as AutoModeMiddleware has one."""
-
-    @property
-    def _provider(self) -> str:
-        return "test"
-
-    def _classify(self, *_: Any, **__: Any) -> Any:
-        raise AssertionError
-
-    async def _aclassify(self, *_: Any, **__: Any) -> Any:
-        raise AssertionError
-
-
 def in_node(function: Callable[[], Any]) -> Any:
     async def node(state: MessagesState) -> None:
         await function()
@@ -910,73 +869,18 @@ def test_what_tools_in_threads_have_collected_is_restored(start: Start, place: s
     assert sorted(lists[0]) == list(range(6))
 
 
-@tool
-def remember(n: int, runtime: ToolRuntime[Any]) -> str:
-    """Reads from the store, and writes what it lacks."""
-    assert runtime.store is not None
-    if runtime.store.get(("numbers",), str(n)) is None:
-        runtime.store.put(("numbers",), str(n), {})
-    return "known"
-
-
-def test_a_tool_may_only_read_a_store_in_memory(start: Start) -> None:
-    """The next run would miss what it has written."""
-    store = InMemoryStore()
-    store.put(("numbers",), "1", {})
-
-    with pytest.raises(TaskFailed, match="Writing to an InMemoryStore"):
-        start(new_agent(2, uses=remember, store=store)).result(60)
-
-    assert "known" in start(new_agent(1, uses=remember, store=store)).result(60)
-
-
-@only_async
-def test_a_step_before_an_interrupt_is_explained(start: Start, client: Client) -> None:
-    """Another key, which the usual message suggests, would not help."""
-
-    async def ask() -> None:
-        interrupt(await coordq.current_context().step("draft", int))
-
-    handle = start(in_node(ask))
-    wait_until(client.tasks.approvals)
-    client.tasks.approve(handle.id)
-
-    with pytest.raises(TaskFailed, match="starts a node again"):
-        handle.result(60)
-
-
+OWN_THREAD: Any = {"configurable": {"thread_id": "1"}}
 REFUSED: dict[str, Callable[[], Any]] = {
-    "beside other calls": lambda: react_graph(confirm, 1, 2),
-    "in a node of your own": lambda: in_node(
-        lambda: CoordqMiddleware().wrap_tool(confirm).ainvoke({"n": 1})
-    ),
     "own checkpointer": lambda: in_node(lambda: new_agent(checkpointer=True).ainvoke(prompt())),
-    "or thread_id": lambda: in_node(
-        lambda: new_agent().ainvoke(prompt(), {"configurable": {"thread_id": "1"}})
+    "only the outermost": lambda: in_node(
+        lambda: new_agent(checkpointer=InMemorySaver()).ainvoke(prompt(), OWN_THREAD)
     ),
     "interrupt_before": lambda: new_agent(interrupt_before=["tools"]),
     "ShellToolMiddleware": lambda: new_agent(before=middleware.ShellToolMiddleware()),
-    "'tool_selection' outside": lambda: new_agent(before=middleware.LLMToolSelectorMiddleware()),
-    "'model' outside": lambda: create_agent(Scripted()),
-    "'pay' outside": lambda: in_node(lambda: pay.ainvoke({"n": 1})),
-    "'node' outside": lambda: in_node(
-        lambda: Judge(model="m").ainvoke({"state": "", "questions": {}})
-    ),
-    "RunnableWithFallbacks": lambda: create_agent(
-        cast("Any", Scripted().with_fallbacks([Scripted()])), middleware=[CoordqMiddleware()]
-    ),
-    "A direct call": lambda: lambda: new_agent().ainvoke(prompt()),
-    "without await": lambda: lambda: run_agent(new_agent(), prompt()),
-    "without await in 'LangGraph/node/model'": lambda: in_node(
-        lambda: new_agent().invoke(prompt())
-    ),
+    "Await arun_agent": lambda: lambda: run_agent(new_agent(), prompt()),
     "A checkpoint_id": lambda: (
         lambda: arun_agent(new_agent(), prompt(), {"configurable": {"checkpoint_id": "1"}})
     ),
-    "plain model in ctx.step": lambda: (
-        lambda: CoordqMiddleware().wrap_model(Scripted()).ainvoke("hi")
-    ),
-    "in parallel": lambda: in_node(lambda: new_agent().abatch([prompt("a"), prompt("b")])),
     "run_id": lambda: lambda: asyncio.gather(*[arun_agent(new_agent(), prompt()) for _ in "ab"]),
 }
 

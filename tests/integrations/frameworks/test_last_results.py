@@ -63,15 +63,15 @@ async def with_langchain(client: Any) -> None:
     from langchain.chat_models import init_chat_model
     from langchain.tools import tool
 
-    from coordq.integrations.langchain import CoordqMiddleware, arun_agent
+    from coordq.integrations.langchain import arun_agent
 
     clerk = create_agent(
         init_chat_model("openai:m", base_url=str(client.base_url), api_key="none"),
         [tool(search, return_direct=True)],
-        middleware=[CoordqMiddleware(events=True)],
     )
-    state = await arun_agent(clerk, {"messages": [("user", script([FIRST]))]})
-    await arun_agent(clerk, {"messages": [*state["messages"], ("user", script([SECOND]))]})
+    state = await arun_agent(clerk, {"messages": [("user", script([FIRST]))]}, events=True)
+    second_turn = {"messages": [*state["messages"], ("user", script([SECOND]))]}
+    await arun_agent(clerk, second_turn, events=True)
 
 
 CHATS = {

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.integration
 @pytest.mark.parametrize(
     ("adapter", "name"),
     [
-        ("langchain", "langgraph._internal._constants.CONFIG_KEY_SEND"),
+        ("langchain", "langgraph._internal._constants.CONFIG_KEY_SCRATCHPAD"),
         ("openai_agents", "agents.run_internal.guardrails._input_guardrail_tool_gate"),
         ("openai_agents", "agents.usage.serialize_usage"),
         ("pydantic_ai", "pydantic_ai._output.UnionOutputProcessor"),

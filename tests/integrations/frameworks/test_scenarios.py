@@ -110,7 +110,7 @@ def test_after_a_kill_only_the_interrupted_call_or_tool_runs_again(
     hold = runs.folder / "hold 3"
     hold.touch()
     in_tool = runs.start([search(2), search(3)])
-    wait_until(lambda: not hold.exists() and len(runs.client.tasks.steps(in_tool.id)) == 2)
+    wait_until(lambda: not hold.exists() and "found 2" in str(runs.client.tasks.steps(in_tool.id)))
 
     os.kill(int((runs.folder / "pid").read_text()), signal.SIGKILL)
 

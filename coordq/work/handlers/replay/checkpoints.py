@@ -18,6 +18,7 @@ from coordq.work.handlers.replay.identity import Occurrences, ambiguous_key
 from coordq.work.tasks.journal.saved_state import SavedState
 
 if TYPE_CHECKING:
+    from coordq.work.handlers.replay.sections import Section
     from coordq.work.handlers.replay.steps.steps import StepCall
 
 
@@ -64,18 +65,18 @@ class Checkpoints:
         is_skipping = self.state_was_read or self.saved.pending_result
         return self.saved.entries if is_skipping else 0
 
-    def next_message(self, topic: str, content: object, step: StepCall | None = None) -> str:
+    def next_message(self, topic: str, content: object, inside: StepCall | Section | None) -> str:
         """Returns a hash for the next outgoing message, so that a replay gives it the same ID.
 
         The hash is chained: it covers `content` and the earlier messages to the same topic. A
         replay does not always repeat those earlier messages, so a new chain starts in two places:
 
         - When the handler reads its checkpoint, because it may skip the code before the checkpoint.
-        - In each step, because a replay skips completed steps.
+        - In each step and section, because a replay skips completed ones.
         """
-        if step is not None:
-            published = step.published
-            since = step.effect_id
+        if inside is not None:
+            published = inside.published
+            since = inside.effect_id
         else:
             published = self._published
             since = self._state_digest if self.state_was_read else ""
@@ -86,7 +87,9 @@ class Checkpoints:
         """Returns the index of the next output chunk that the handler emits outside any step."""
         return max(self.chunks, self._chunks_before_checkpoint if self.state_was_read else 0)
 
-    def count(self, subject: str, method: str, key: str, *, inside: StepCall | None = None) -> int:
+    def count(
+        self, subject: str, method: str, key: str, *, inside: StepCall | Section | None = None
+    ) -> int:
         """Counts a step, spawn or wait, and returns how often its key has now been used.
 
         Raises InvalidInput (ambiguous-key) if a later run might count differently.

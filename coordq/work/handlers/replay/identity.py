@@ -20,7 +20,9 @@ from coordq.work.handlers.replay.inspection.asyncio_tasks import is_awaited_by_t
 
 current_step: Final[ContextVar[Any]] = ContextVar("coordq_step", default=None)
 """The `StepCall` inside which the caller runs, or None."""
-inherited_variables.append(current_step)
+current_section: Final[ContextVar[Any]] = ContextVar("coordq_section", default=None)
+"""The innermost `Section` inside which the caller runs, or None."""
+inherited_variables.extend([current_step, current_section])
 caller_awaits: Final[ContextVar[bool | None]] = ContextVar("coordq_caller_awaits", default=None)
 """Whether the methods of `ctx` return coroutines, if `integrations/bridge.py` has decided that."""
 open_steps: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, int]] = WeakKeyDictionary()

@@ -27,8 +27,9 @@ class OutputWriter:
     def __init__(self, run: DurableRun) -> None:
         self._run = run
         self._counts: dict[str, int] = {}
-        self.earlier_emitters = set(run.checkpoints.saved.emitters)
-        """The IDs of the steps that emitted output in earlier runs.
+        emitters = run.checkpoints.saved.emitters
+        self.earlier_emitters = {one for one in emitters if not run.sections.has_ended(one)}
+        """The IDs of the steps and sections that emitted output in earlier runs, and may run again.
 
         A step is removed once this run has replayed it or dropped its old output.
         """

@@ -23,12 +23,13 @@ from coordq.errors import PayloadTooLarge
 from coordq.work.handlers.replay.checkpoints import Checkpoints
 from coordq.work.handlers.replay.errors.cancellation import RunCancellation
 from coordq.work.handlers.replay.errors.clean_up import CleanUp, InnerCleanUps
-from coordq.work.handlers.replay.identity import framework_call, running_task
+from coordq.work.handlers.replay.identity import current_section, framework_call, running_task
 from coordq.work.handlers.replay.inspection.loop_watch import LoopWatch
 from coordq.work.handlers.replay.order.handler_order import HandlerOrder
 from coordq.work.handlers.replay.order.outcome_order import OutcomeOrder
 from coordq.work.handlers.replay.output import OutputWriter
 from coordq.work.handlers.replay.scope import DurableCall, Scope
+from coordq.work.handlers.replay.sections import Section, Sections
 from coordq.work.handlers.replay.spawns import Spawns
 from coordq.work.handlers.replay.steps.steps import StepCall, Steps
 from coordq.work.handlers.replay.waits.in_memory_waits import InMemoryWaits
@@ -122,6 +123,7 @@ class DurableRun:
         self.dry_replay: DryReplay | None = getattr(claim, "dry_replay", None)
         if self.dry_replay is not None:
             self.dry_replay.run = self
+        self.sections = Sections(self)
         self.order = HandlerOrder(self)
         self.scope = Scope(self, "", main_task or main_thread, self.order)
         """Tracks the handler's top-level steps, spawns and waits."""
@@ -131,9 +133,17 @@ class DurableRun:
         self.waits = Waits(self)
         self.in_memory = InMemoryWaits(self)
         self.agent_keys: dict[str, Any] | None = None
-        """The `StepKeys` of `integrations/any_agent`, by the ID of their enclosing step."""
+        """The `StepKeys` of `integrations/any_agent`, by the ID of their step or section."""
         self.kept_alive: list[object] = []
         """Objects that the handler's threads refer to weakly, and need until the run is over."""
+
+    @property
+    def enclosing(self) -> StepCall | Section | None:
+        """The innermost step or section inside which the caller runs. It numbers the calls."""
+        step = self.steps.current
+        section: Section | None = current_section.get()
+        is_innermost = section is not None and section.run is self and section.step is step
+        return section if is_innermost else step
 
     def new_scope(self, step_id: str, main: object = None) -> Scope:
         """Creates a scope for the calls inside a step, or for calls after the handler returns."""
@@ -154,7 +164,7 @@ class DurableRun:
         # checkpoint by its kind and key instead.
         if entry.number > self.journal.length:
             return self.checkpoints.may_skip(entry.id.rpartition("#")[0])
-        return entry.number <= self.skipped_until()
+        return entry.number <= self.skipped_until() or self.sections.may_skip(entry)
 
     @property
     def ended_by(self) -> Suspended | None:
@@ -368,6 +378,7 @@ class DurableRun:
         self._replayed_checkpoint = None
         self._parallel_outcomes.clear()
         self.agent_keys = None
+        self.sections = Sections(self)
         self.kept_alive.clear()
         self.writer.release_data(self.claim)
         self.scope.release_data()

@@ -31,7 +31,12 @@ from coordq.base import clock
 from coordq.base.tracebacks import drop_tracebacks
 from coordq.work.handlers.replay.errors.final_errors import is_replayed, mark_replayed
 from coordq.work.handlers.replay.errors.stored_exceptions import dump_exception, load_exception
-from coordq.work.handlers.replay.identity import ambiguous_key, framework_call, running_task
+from coordq.work.handlers.replay.identity import (
+    ambiguous_key,
+    current_section,
+    framework_call,
+    running_task,
+)
 from coordq.work.handlers.replay.inspection import outer_errors
 from coordq.work.handlers.replay.inspection.loop_watch import current_watch
 from coordq.work.handlers.replay.order.outcome_order import OutcomeOrder, OutcomeTurn
@@ -75,6 +80,9 @@ class DurableCall:
         self.name = f"{kind} {call_id}"
         """The call's key in the journal, which equals `Entry.call`."""
         self.scope = scope
+        section = current_section.get()
+        self.section_id: str = section.id if section and section.run is scope.run else ""
+        """The ID of the innermost section inside which the call was made, or ""."""
         self.framework = framework_call.get()
         """Set if the call was made from inside an agent framework."""
         self.handling = self.framework.handling if self.framework else sys.exception()
@@ -191,6 +199,7 @@ class Scope:
 
         A call is removed once the handler has caught the error and continued.
         """
+        self._sections_of_failures: dict[str, str] = {}
         self._changed = asyncio.Event()
         self._replayed_count = 0
         self._delayed_turn: OutcomeTurn | None = None
@@ -290,7 +299,7 @@ class Scope:
         call.after = self.last_received if self._has_had_branches else ""
         # Copy the failures now. Another call may fail while `check` is awaited, and starting this
         # call would not show that the handler has caught that later error.
-        failures = dict(self._unhandled)
+        failures = self._failures_seen_by(call)
         if not self.is_closed:
             self.run.check_may_start(call)
             if check is not None:
@@ -342,6 +351,7 @@ class Scope:
         cancellation.replayed_until = max(cancellation.replayed_until, entry.number)
         if entry.status in {FAILED, REFUSED} and call.name not in self.run.journal.handled:
             self._unhandled[call.name] = entry.status
+            self._sections_of_failures[call.name] = call.section_id
 
     def close(self, call: DurableCall, error: BaseException | None = None) -> None:
         """Records that a call has ended. `error` is the exception that the call raises, if any."""
@@ -364,6 +374,15 @@ class Scope:
         self.run.note_closed(call)
 
     # -- Helpers for the life cycle of a durable call ----------------------------------------------
+
+    def _failures_seen_by(self, call: DurableCall) -> dict[str, str]:
+        """Returns the unhandled failures, apart from those of the sections beside a call's own."""
+        seen = {}
+        for name, status in self._unhandled.items():
+            failed_in = self._sections_of_failures.get(name, "")
+            if failed_in.startswith(call.section_id) or call.section_id.startswith(failed_in):
+                seen[name] = status
+        return seen
 
     def _delay_next_outcome(self, call: DurableCall) -> None:
         """Keeps a replayed call's turn while the framework reacts to it. See `REACTION_S`."""

@@ -15,10 +15,10 @@ from hypothesis import strategies as st
 
 from coordq import Depends, Middleware
 from coordq.base import clock
-from coordq.errors import CoordqError, InvalidArguments, InvalidInput, Refused
+from coordq.errors import CoordqError, InvalidArguments, InvalidInput
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.current import find_async_context
+from coordq.work.handlers.current import find_task_context
 from coordq.work.tasks.backoff import Backoff
 from coordq.work.tasks.blobs.model import VALUE_MAX
 from coordq.work.tasks.calls.claim import Claim
@@ -411,32 +411,19 @@ def test_thousand_parallel_tasks_leave_nothing_behind() -> None:
 
 
 async def test_an_integration_finds_the_context_of_the_async_task_that_calls_it() -> None:
-    """Also beside other executors. A listener has none, and a thread could not store steps."""
+    """Also beside other executors. A listener has none."""
     agent = Agent("a")
     found: list[Any] = []
 
     async def look() -> None:
-        ctx = find_async_context()
+        ctx = find_task_context()
         found.append(ctx and ctx.name)
-
-    def look_on_own_loop() -> None:
-        with pytest.raises(Refused, match="runs an agent in a thread"):
-            asyncio.run(look())
-
-    @agent.task
-    async def in_thread() -> None:
-        await asyncio.to_thread(look_on_own_loop)
-
-    @agent.task
-    def sync() -> None:
-        with pytest.raises(Refused, match="runs an agent in a thread"):
-            find_async_context()
 
     agent.task(look)
     agent.on("topic")(look)
     executors = [Executor([agent]), Executor([agent])]
     for executor in executors:
-        for name in ("look", "@a.look", "in_thread", "sync"):
+        for name in ("look", "@a.look"):
             outcome = await executor.run(claim_of(name))
             assert outcome is not None
             assert outcome.kind == "succeeded"

@@ -22,6 +22,8 @@ class StepOptions(NamedTuple):
     cost: float = 1.0
     needs_permit: bool = True
     """False if the step blocks steps that hold concurrency permits, and so cannot wait for one."""
+    is_record: bool = False
+    """Whether the step only stores a record of a section. A used-up budget does not stop it."""
 
     def retry_delay(self, attempt: int, error: Exception) -> float | None:
         """Returns the seconds to wait before retrying, or None if the step must not be retried."""

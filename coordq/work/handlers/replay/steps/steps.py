@@ -35,6 +35,7 @@ from coordq.work.handlers.replay.errors.stored_exceptions import dump_exception,
 from coordq.work.handlers.replay.identity import Occurrences, current_step
 from coordq.work.handlers.replay.inspection import activity
 from coordq.work.handlers.replay.scope import DurableCall, Scope
+from coordq.work.handlers.replay.sections import END, Section
 from coordq.work.handlers.replay.steps.step_results import (
     ResultMismatch,
     dump_result,
@@ -87,22 +88,24 @@ class StepCall(DurableCall):
         options: StepOptions,
         parent: StepCall | None,
     ) -> None:
+        outer = run.enclosing
         try:
-            occurrence = run.checkpoints.count(f"step {key}", "step", key, inside=parent)
+            occurrence = run.checkpoints.count(f"step {key}", "step", key, inside=outer)
         except InvalidInput as error:
             run.note_mistake(error)
             raise
         own_id = f"{key}#{occurrence}"
-        if parent is None:
-            super().__init__(STEP, own_id, run.scope)
-        else:
-            super().__init__(STEP, f"{parent.id}/{own_id}", parent.inner_scope)
+        step_id = f"{outer.id}/{own_id}" if outer else own_id
+        if key == END and isinstance(outer, Section):
+            key, step_id = outer.key, outer.id
+        super().__init__(STEP, step_id, parent.inner_scope if parent else run.scope)
         self.key = key
         self.function = function
         self.options = options
         self.parent = parent
         """The enclosing step, or None for a top-level step."""
-        self.effect_path: str = f"{parent.effect_path}/{own_id}" if parent else own_id
+        self._effect_prefix = f"{outer.effect_path}/" if outer else ""
+        self.effect_path: str = self._effect_prefix + own_id
         """The step ID from which the idempotency key is derived.
 
         Normally it is this step's own ID. If the handler repeats a failed step with the same
@@ -175,7 +178,7 @@ class StepCall(DurableCall):
 
         This is for agent frameworks that retry a failed call as a new step.
         """
-        self.effect_path = f"{self.parent.effect_path}/{key}#1" if self.parent else f"{key}#1"
+        self.effect_path = f"{self._effect_prefix}{key}#1"
 
     @property
     def effect_id(self) -> str:
@@ -415,8 +418,12 @@ class Steps:
 
     async def _start(self, step: StepCall) -> None:
         run = self._run
-        await step.scope.start(step, partial(self._check_budget, step))
+        check = None if step.options.is_record else partial(self._check_budget, step)
+        await step.scope.start(step, check)
         await run.waits.suspension.before_step(step)
+        if step.options.is_record:
+            # The last record has the ID of its section, whose new output must stay.
+            run.output.earlier_emitters.discard(step.id)
         if run.output.earlier_emitters:
             await run.output.restart(step.id)
         step.task = asyncio.current_task()
@@ -687,7 +694,7 @@ class Steps:
             self._run.output.earlier_emitters.discard(step.id)
         else:
             step.scope.close(step, outcome)
-        if step.parent is None:
+        if step.parent is None and not step.section_id:
             self._run.checkpoints.completed(f"step {step.key}")
         if not isinstance(outcome, Entry) or outcome.status != SUCCEEDED:
             step.is_abandoned = True

@@ -478,7 +478,8 @@ class Suspension:
                 await scope.wait_until(lambda: scope.is_closed or self._are_all_blocked())
 
     def _are_all_blocked(self) -> bool:
-        return self._run.scope.open_calls <= self._blocked.keys()
+        has_no_other_call = self._run.scope.open_calls <= self._blocked.keys()
+        return has_no_other_call and self._run.sections.are_all_waiting(self._blocked)
 
     async def _let_handler_react(self, call: WaitCall) -> None:
         """Waits until all outcomes are delivered and the handler has reached its next calls."""
@@ -491,7 +492,7 @@ class Suspension:
             await scope.mark_failures_handled()
 
     async def _activity(self, call: WaitCall) -> Activity:
-        if not all(blocked.framework for blocked in self._blocked or [call]):
+        if not all(wait.framework or wait.section_id for wait in self._blocked or [call]):
             return await self._inspect_handler(call)
         # The framework's own threads and event loops need time to reach their next calls.
         await asyncio.sleep(POLL_S)

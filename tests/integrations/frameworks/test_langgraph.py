@@ -1,0 +1,667 @@
+"""A graph keeps LangGraph's promises. Each task that succeeds is replayed once more."""
+
+# ruff: noqa: ARG001 - LangGraph passes arguments by their names
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import operator
+import os
+import subprocess
+import sys
+import threading
+import uuid
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Annotated, Any, TypedDict
+
+import pytest
+from pydantic import BaseModel
+
+import coordq
+from benchmarks.provider import LocalProvider
+from coordq import Client
+from coordq.errors import TaskFailed
+from coordq.testing import FakeContext, InProcessWorker
+from tests.waiting import wait_until
+
+pytest.importorskip("langchain")
+
+from langchain.chat_models import init_chat_model
+from langchain.tools import ToolRuntime, tool
+from langchain_core.language_models import BaseChatModel
+from langchain_core.messages import AIMessage, RemoveMessage
+from langchain_core.output_parsers import StrOutputParser
+from langchain_core.outputs import ChatGeneration, ChatResult
+from langchain_core.prompts import ChatPromptTemplate
+from langchain_core.runnables import RunnableLambda
+from langgraph.config import get_stream_writer
+from langgraph.graph import END, START, StateGraph, add_messages
+from langgraph.prebuilt import ToolNode
+from langgraph.runtime import Runtime
+from langgraph.store.base import BaseStore
+from langgraph.store.memory import InMemoryStore
+from langgraph.types import Send, interrupt
+
+from coordq.integrations.langchain import arun_agent, run_agent
+
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("exact_replays")]
+
+agent = coordq.Agent("graphs")
+
+
+@dataclass
+class Scene:
+    """A graph, and what has happened while a task ran it."""
+
+    client: Client
+    handler: str
+    graph: Any = None
+    options: Callable[[], dict[str, Any]] = dict
+    effects: list[str] = field(default_factory=list)
+    states: list[Any] = field(default_factory=list)
+    """The graph's result in the run that finished it, and in the replay."""
+    handle: Any = None
+
+    def start(self, graph: Any, **task_options: Any) -> None:
+        self.graph = graph
+        self.handle = self.client.tasks.enqueue(self.handler, {}, **task_options)
+
+    def run(self, graph: Any, **task_options: Any) -> Any:
+        self.start(graph, **task_options)
+        return self.finish()
+
+    def finish(self) -> Any:
+        """Approves each request with its own proposal, and returns the replay's result."""
+        while not self.handle.get().state.ended:
+            for request in wait_until(self._requests_or_end) or ():
+                if request:
+                    self.client.tasks.approve(
+                        self.handle.id, request=request.id, value=request.proposal
+                    )
+        self.handle.result()
+        return self.states[-1]
+
+    def _requests_or_end(self) -> list[Any]:
+        has_ended = self.handle.get().state.ended
+        return [None] if has_ended else self.client.tasks.approvals(self.handle.id)[:1]
+
+    def chunks(self) -> list[Any]:
+        """Returns what a reader shows who applies the drops."""
+        kept: list[Any] = []
+        for item in self.handle.stream():
+            if item.kind == "chunk":
+                kept.append(item)
+            elif item.kind == "drop":
+                kept = [one for one in kept if one.step != item.step or one.index < item.index]
+        return [one.chunk for one in kept]
+
+
+scenes: list[Scene] = []
+
+
+def note(effect: str) -> int:
+    scenes[0].effects.append(effect)
+    return scenes[0].effects.count(effect)
+
+
+def arguments() -> tuple[Any, Any]:
+    graph = scenes[0].graph
+    state = {"messages": [("user", "hi")], "log": [], "data": {"seen": []}}
+    return graph() if callable(graph) else graph, state
+
+
+def replay_once(state: Any) -> None:
+    scenes[0].states.append(state)
+    if len(scenes[0].states) == 1:
+        raise coordq.Retry
+
+
+@agent.task(backoff=coordq.Backoff.fixed(0), max_attempts=3)
+async def awaiting() -> None:
+    replay_once(await arun_agent(*arguments(), **scenes[0].options()))
+
+
+@agent.task(backoff=coordq.Backoff.fixed(0), max_attempts=3)
+def blocking() -> None:
+    replay_once(run_agent(*arguments(), **scenes[0].options()))
+
+
+@agent.task(backoff=coordq.Backoff.fixed(0), max_attempts=3)
+def on_own_loop() -> None:
+    replay_once(asyncio.run(arun_agent(*arguments(), **scenes[0].options())))
+
+
+@agent.task
+def double(n: int) -> int:
+    return 2 * n
+
+
+@pytest.fixture(params=["awaiting", "blocking"])
+def scene(client: Client, request: pytest.FixtureRequest) -> Iterator[Scene]:
+    scenes[:] = [Scene(client, request.param)]
+    with InProcessWorker(client, agent):
+        yield scenes[0]
+
+
+def only(*handlers: str) -> pytest.MarkDecorator:
+    return pytest.mark.parametrize("scene", handlers, indirect=True)
+
+
+class Writer(BaseChatModel):
+    """Like a real model, it never gives the same answer twice."""
+
+    @property
+    def _llm_type(self) -> str:
+        return "writer"
+
+    def _generate(self, messages: Any, *_: Any, **__: Any) -> ChatResult:
+        topic = messages[-1].text
+        answer = AIMessage(f"{topic} v{note(f'model {topic}')}")
+        answer.usage_metadata = {"input_tokens": 7, "output_tokens": 3, "total_tokens": 10}
+        return ChatResult(generations=[ChatGeneration(message=answer)])
+
+
+class State(TypedDict):
+    messages: Annotated[list[Any], add_messages]
+    log: Annotated[list[Any], operator.add]
+    data: Any
+
+
+def sequence(*nodes: Any, state: Any = State, **options: Any) -> Any:
+    graph = StateGraph(state).add_sequence(nodes)
+    return graph.add_edge(START, nodes[0].__name__).compile(**options)
+
+
+def parallel(*nodes: Any) -> Any:
+    graph = StateGraph(State)
+    for node in nodes:
+        graph.add_node(node).add_edge(START, node.__name__)
+    return graph.compile()
+
+
+def confirm(state: Any) -> None:
+    interrupt("fine?")
+
+
+# -- Finished nodes -------------------------------------------------------------------------------
+
+
+@pytest.mark.timeout(600)
+def test_a_graph_is_as_safe_as_on_its_own_checkpointer(
+    client: Client, redis_url: str, tmp_path: Path
+) -> None:
+    """Each node has an approval, and is killed before and after it."""
+    pytest.importorskip("langgraph.checkpoint.sqlite")
+    command: Any = [sys.executable, Path(__file__).with_name("killed_graphs.py"), tmp_path]
+    environment = os.environ | {"COORDQ_URL": redis_url, "COORDQ_NAMESPACE": client.namespace}
+
+    output = subprocess.run(command, env=environment, stdout=subprocess.PIPE, check=True).stdout
+
+    for name, runs in json.loads(output).items():
+        theirs, ours = runs["langgraph"], runs["coordq"]
+        assert (name, ours["result"]) == (name, theirs["result"])
+        assert ours["kills"] == theirs["kills"] > 0
+        assert ours["effects"].keys() == theirs["effects"].keys()
+        for effect, count in ours["effects"].items():
+            assert count <= theirs["effects"][effect], (name, effect)
+            # A node starts once, and again after each of its two kills and after its approval.
+            assert count <= {"model": 1, "start": 4}.get(effect.split()[0], count), (name, effect)
+
+
+@only("awaiting", "blocking", "on_own_loop")
+def test_a_finished_node_and_its_router_do_not_run_again(scene: Scene) -> None:
+    """The router's choice could differ in a replay."""
+
+    def search(state: State) -> Any:
+        return {"log": [f"page {note('search')}"]}
+
+    graph = StateGraph(State).add_node(search).add_node(confirm).add_edge(START, "search")
+    graph.add_conditional_edges("search", lambda _: "search" if note("route") < 2 else "confirm")
+
+    assert scene.run(graph.compile())["log"] == ["page 1", "page 2"]
+    assert scene.effects == ["search", "route"] * 2
+
+
+def test_a_sub_agent_before_an_interrupt_runs_once(scene: Scene) -> None:
+    """Its input has changed meanwhile, but the draft that was approved has to be sent."""
+
+    def reserve(state: State) -> Any:
+        return {"log": [f"room {note('reserve')}"]}
+
+    def offer(state: State) -> Any:
+        draft = sequence(reserve).invoke({"data": f"time {note('offer')}"})["log"]
+        return {"log": [draft, interrupt(draft)]}
+
+    assert scene.run(sequence(offer))["log"] == [["room 1"], ["room 1"]]
+    assert scene.effects == ["offer", "reserve", "offer"]
+
+
+@dataclass
+class Account:
+    visits: list[str] = field(default_factory=list)
+    count: int = 0
+
+
+def test_changes_in_place_take_effect_once(scene: Scene) -> None:
+    """Parallel nodes change the state and the context, and return all of the state or nothing."""
+    accounts: list[Account] = []
+    lock = threading.Lock()
+
+    def new_options() -> dict[str, Any]:
+        accounts.append(Account())
+        return {"context": accounts[-1]}
+
+    def visit(sent: Any, runtime: Runtime[Account]) -> None:
+        with lock:
+            note("visit")
+            sent["data"]["seen"].append(sent["name"])
+            runtime.context.visits.append(sent["name"])
+            runtime.context.count += 1
+
+    def sign(state: State) -> Any:
+        state["messages"][-1].name = "ann"
+        state["messages"].append(AIMessage("signed"))
+        state["data"] = {**state["data"], "title": "t" * 50}
+        return state
+
+    def fan_out(state: State) -> list[Send]:
+        return [Send("visit", {"data": state["data"], "name": name}) for name in "abcdefgh"]
+
+    graph: Any = StateGraph(State)
+    graph.add_node("visit", visit).add_sequence([sign, confirm])
+    graph.add_conditional_edges(START, fan_out).add_edge("visit", "sign")
+    scene.options = new_options
+
+    state = scene.run(graph.compile())
+
+    assert (state["data"]["seen"], state["data"]["title"]) == (accounts[0].visits, "t" * 50)
+    assert [(one.name, one.text) for one in state["messages"]] == [("ann", "hi"), (None, "signed")]
+    assert accounts[-1] == Account(accounts[0].visits, 8)
+    assert scene.effects == ["visit"] * 8
+
+
+class Form(BaseModel):
+    messages: Annotated[list[Any], add_messages]
+    title: str = "an old title that is long enough to be referred to"
+
+
+@only("awaiting")
+def test_a_node_may_edit_a_pydantic_state_and_remove_a_message(scene: Scene) -> None:
+    """The message has another ID in each run."""
+
+    def edit(state: Form) -> Form:
+        state.title = "a new title that is long enough to be referred to"
+        return state
+
+    def tidy(state: Form) -> Any:
+        return {"messages": [RemoveMessage(state.messages[0].id), AIMessage("summary")]}
+
+    state = scene.run(sequence(edit, tidy, state=Form))
+
+    assert state["title"].startswith("a new")
+    assert [one.text for one in state["messages"]] == ["summary"]
+
+
+@only("awaiting")
+def test_the_journal_has_each_text_once(scene: Scene, client: Client) -> None:
+    """Each node returns the whole state, with all earlier messages."""
+    topics = [f"{uuid.uuid4().hex} " * 5 for _ in range(20)]
+
+    def talk(state: Any) -> Any:
+        answer = Writer().invoke(topics[len(state["log"])])
+        return {**state, "messages": [*state["messages"], answer], "log": [*state["log"], 1]}
+
+    graph = StateGraph(dict).add_node(talk).add_edge(START, "talk")  # type: ignore[type-var]
+    graph.add_conditional_edges("talk", lambda state: END if len(state["log"]) == 20 else "talk")
+
+    state = scene.run(graph.compile())
+
+    assert [one.text for one in state["messages"][1:]] == [f"{topic} v1" for topic in topics]
+    steps = client.tasks.steps(scene.handle.id)
+    assert [str(steps).count(topic) for topic in topics] == [1] * 20
+    sizes = [len(str(step.result)) for step in steps if "model" not in step.key]
+    assert sizes[-1] < sizes[3] * 1.1
+
+
+@only("awaiting")
+@pytest.mark.parametrize("place", ["result", "state", "context", "size"])
+def test_a_node_whose_writes_cannot_be_stored_runs_again(
+    scene: Scene, place: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Its model call and the other nodes do not."""
+
+    def connect(state: State, runtime: Runtime[Any]) -> Any:
+        note("connect")
+        Writer().invoke("a")
+        owner = {"state": state["data"], "context": runtime.context}.get(place, {})
+        owner["lock"] = "x" * 2**21 if place == "size" else threading.Lock()
+        return {"log": [owner["lock"]]} if place in {"result", "size"} else None
+
+    def later(state: State) -> None:
+        note("later")
+
+    scene.options = lambda: {"context": {"user": "ann"}}
+    scene.run(sequence(connect, later))
+
+    assert scene.effects == ["connect", "model a", "later", "connect"]
+    assert "the node 'connect' runs again in each replay" in caplog.text
+
+
+@only("awaiting")
+def test_a_used_up_budget_does_not_discard_the_last_node(scene: Scene) -> None:
+    """Its record costs nothing."""
+
+    def write(state: State) -> Any:
+        return {"messages": [Writer().invoke("a")]}
+
+    assert scene.run(sequence(write, confirm), budget=5)["messages"][-1].text == "a v1"
+
+
+# -- The store ------------------------------------------------------------------------------------
+
+
+@tool
+def remember(runtime: ToolRuntime[Any, Any]) -> str:
+    """Saves a memory."""
+    assert runtime.store is not None
+    runtime.store.put(("memories",), uuid.uuid4().hex, {"by": "tool"})
+    return "saved"
+
+
+def remembering_graph(store: BaseStore) -> Any:
+    def save(state: State, store: BaseStore) -> Any:
+        store.put(("memories",), uuid.uuid4().hex, {"by": "node"})
+        store.put(("settings",), "drink", {"name": "tea"})
+        return {
+            "messages": [AIMessage("", tool_calls=[{"name": "remember", "args": {}, "id": "1"}])]
+        }
+
+    graph: Any = StateGraph(State)
+    graph.add_sequence([save, ("tools", ToolNode([remember])), confirm])
+    return graph.add_edge(START, "save").compile(store=store)
+
+
+def test_another_process_gets_the_writes_to_a_store_in_memory(scene: Scene) -> None:
+    """Each run has a new store, as after a crash."""
+    stores: list[BaseStore] = []
+
+    def new_graph() -> Any:
+        stores.append(InMemoryStore())
+        return remembering_graph(stores[-1])
+
+    scene.run(new_graph)
+
+    first, *_, last = ({one.key: one.value for one in it.search(("memories",))} for it in stores)
+    assert last == first
+    assert len(last) == 2
+
+
+@only("awaiting")
+def test_a_replay_does_not_undo_a_newer_write_to_the_store(scene: Scene, client: Client) -> None:
+    """Another task of the process has changed the value while this one waited."""
+    store = InMemoryStore()
+    scene.start(remembering_graph(store))
+    wait_until(client.tasks.approvals)
+    store.put(("settings",), "drink", {"name": "coffee"})
+
+    scene.finish()
+
+    assert [one.value for one in store.search(("settings",))] == [{"name": "coffee"}]
+    assert len(store.search(("memories",))) == 2
+
+
+@only("awaiting")
+def test_a_node_that_writes_to_another_store_in_memory_runs_again(
+    scene: Scene, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A replay could not find that store."""
+
+    def save(state: State) -> None:
+        InMemoryStore().put(("memories",), "a", {"count": note("save")})
+
+    scene.run(sequence(save))
+
+    assert scene.effects == ["save", "save"]
+    assert "compile(store=...)" in caplog.text
+
+
+# -- Unfinished nodes -----------------------------------------------------------------------------
+
+
+@only("blocking")
+def test_nodes_in_a_loop_may_use_steps_waits_spawns_and_output(scene: Scene) -> None:
+    """Each round uses the same keys, although a replay skips the earlier rounds."""
+
+    def turn(state: State) -> Any:
+        ctx: Any = coordq.current_context()
+        number = ctx.step("count", note, "step")
+        ctx.emit(f"round {number}")
+        draft = Writer().invoke("a").text
+        doubled = ctx.wait_for(ctx.spawn(double, {"n": number}))
+        ctx.wait_approval("go on")
+        return {"log": [(interrupt(draft), doubled)]}
+
+    graph = StateGraph(State).add_node(turn).add_edge(START, "turn")
+    graph.add_conditional_edges("turn", lambda state: END if len(state["log"]) == 2 else "turn")
+
+    assert scene.run(graph.compile())["log"] == [("a v1", 2), ("a v2", 4)]
+    assert scene.effects == ["step", "model a"] * 2
+    assert sorted(scene.chunks()) == ["a v1", "a v2", "round 1", "round 2"]
+
+
+@only("awaiting", "blocking", "on_own_loop")
+def test_an_approval_lets_a_parallel_node_finish(scene: Scene, client: Client) -> None:
+    """A suspension would interrupt that node, which would then run again."""
+    has_asked = threading.Event()
+
+    def ask(state: State) -> None:
+        interrupt("fine?")
+
+    def slow(state: State) -> None:
+        note("slow")
+        assert has_asked.wait(60)
+
+    scene.start(parallel(ask, slow))
+    wait_until(lambda: "pause" in str(client.tasks.steps(scene.handle.id)))
+    has_asked.set()
+    scene.finish()
+
+    assert scene.effects == ["slow"]
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* never awaited")  # LangGraph cancels queued nodes.
+def test_many_parallel_nodes_get_their_own_answers(scene: Scene) -> None:
+    """There are more of them than LangGraph has threads."""
+    graph = StateGraph(State).add_node("ask", lambda name: {"log": [(name, interrupt(name))]})
+    graph.add_conditional_edges(START, lambda _: [Send("ask", name) for name in "abcde"])
+    scene.options = lambda: {"config": {"max_concurrency": 3}}
+
+    assert scene.run(graph.compile())["log"] == [(name, name) for name in "abcde"]
+
+
+@only("blocking")
+@pytest.mark.parametrize("was_approved", [True, False])
+def test_a_changed_prompt_is_sent_again_unless_its_answer_was_used(
+    scene: Scene, caplog: pytest.LogCaptureFixture, *, was_approved: bool
+) -> None:
+    """The prompt may hold just the time, or be about another mail."""
+
+    def reply(state: State) -> Any:
+        execution = note("reply")
+        draft = Writer().invoke(f"mail {execution}").text
+        if was_approved:
+            interrupt(draft)
+        elif execution == 1:
+            raise ConnectionError
+        return {"log": [draft]}
+
+    assert scene.run(sequence(reply))["log"] == ["mail 1 v1" if was_approved else "mail 2 v1"]
+    assert ("differs from that of an earlier attempt" in caplog.text) == was_approved
+
+
+@only("blocking")
+def test_a_manual_retry_repeats_a_step_that_failed_beside_another_node(
+    scene: Scene, client: Client
+) -> None:
+    """The other node's record must not count as having handled the failure."""
+
+    @tool
+    def charge() -> int:
+        """Fails at first."""
+        if note("charge") == 1:
+            raise coordq.Reject("the card is locked")
+        return 1
+
+    def pay(state: State) -> None:
+        charge.invoke({})
+
+    def slow(state: State) -> None:
+        wait_until(lambda: "card is locked" in str(client.tasks.steps(scene.handle.id)))
+
+    with pytest.raises(TaskFailed):
+        scene.run(parallel(pay, slow))
+    client.tasks.retry(scene.handle.id)
+    scene.finish()
+
+    assert scene.effects == ["charge", "charge"]
+
+
+# -- Ordinary code --------------------------------------------------------------------------------
+
+
+@only("awaiting", "on_own_loop")
+@pytest.mark.parametrize("form", ["abatch", "gather", "threads", "subgraphs"])
+def test_parallel_calls_in_a_node_keep_their_own_answers(scene: Scene, form: str) -> None:
+    """After the approval they start in the opposite order, and one prompt occurs twice."""
+    chain = ChatPromptTemplate.from_template("{topic}") | Writer() | StrOutputParser()
+
+    def write(state: State) -> Any:
+        return {"data": chain.invoke({"topic": state["data"]})}
+
+    async def ask(topics: list[str]) -> list[str]:
+        inputs = [{"topic": topic} for topic in topics]
+        if form == "abatch":
+            return await chain.abatch(inputs)
+        if form == "gather":
+            return await asyncio.gather(*map(chain.ainvoke, inputs))
+        if form == "threads":
+            with ThreadPoolExecutor() as pool:
+                return await asyncio.to_thread(lambda: list(pool.map(chain.invoke, inputs)))
+        states = await sequence(write).abatch([{"data": topic} for topic in topics])
+        return [state["data"] for state in states]
+
+    async def research(state: State) -> Any:
+        topics = ["a", "b", "c", "a"][:: 1 if note("research") == 1 else -1]
+        answers = sorted(zip(topics, await ask(topics), strict=True))
+        interrupt("fine?")
+        return {"log": answers}
+
+    answers = scene.run(sequence(research))["log"]
+
+    assert answers == [("a", "a v1"), ("a", "a v2"), ("b", "b v1"), ("c", "c v1")]
+    assert len(scene.effects) == 2 + 4
+
+
+def test_a_plain_chain_runs_once(scene: Scene) -> None:
+    """Its retriever would find other pages in a replay."""
+    retriever: Any = RunnableLambda(lambda _: {"page": f"page {note('retrieve')}"})
+    chain = retriever | ChatPromptTemplate.from_template("{page}") | Writer() | StrOutputParser()
+
+    assert scene.run(chain) == "page 1 v1"
+    assert scene.chunks() == ["page 1 v1"]
+
+
+@only("awaiting")
+def test_a_configurable_model_may_stream_in_a_node(
+    scene: Scene, client: Client, provider: LocalProvider
+) -> None:
+    """The node chooses the model, and reads its chunks itself."""
+
+    async def write(state: State) -> Any:
+        model = init_chat_model(
+            configurable_fields=["model"], base_url=provider.url, api_key="none"
+        )
+        chunks = [chunk.text async for chunk in model.astream("one two")]
+        return {"log": [interrupt("".join(chunks))]}
+
+    scene.options = lambda: {"config": {"configurable": {"model": "openai:chosen"}}}
+
+    assert scene.run(sequence(write), budget=1000)["log"] == ["one two"]
+    (call,) = provider.calls
+    assert call.request["model"] == "chosen"
+    assert client.tasks.budgets(scene.handle.id)[0].spent == call.tokens
+
+
+@only("awaiting")
+def test_a_sync_call_in_an_async_node_works_unless_it_would_escape_a_budget(
+    scene: Scene, caplog: pytest.LogCaptureFixture
+) -> None:
+    """It cannot wait for its step, since it blocks the worker's event loop."""
+
+    async def write(state: State) -> Any:
+        return {"log": [Writer().invoke("a").text]}
+
+    assert scene.run(sequence(write))["log"] == ["a v1"]
+    assert "blocks the worker" in caplog.text
+    with pytest.raises(TaskFailed, match="Await ainvoke"):
+        scene.run(sequence(write), budget=1000)
+
+
+@only("awaiting", "on_own_loop")
+def test_the_events_of_the_stream_writer_reach_readers_once(scene: Scene) -> None:
+    """They come from a thread, the event loop, a subgraph and a tool."""
+    numbers = itertools.count(1)
+
+    def report(state: Any = None) -> None:
+        """Sends an event."""
+        get_stream_writer()({"number": next(numbers)})
+
+    async def report_async(state: State) -> None:
+        report()
+        await sequence(report).ainvoke(state)
+        await tool(report).ainvoke({})
+
+    def last(state: State) -> None:
+        report()
+
+    scene.run(sequence(report, report_async, confirm, last))
+
+    assert scene.chunks() == [{"number": number} for number in range(1, 6)]
+
+
+@only("blocking")
+def test_a_node_may_use_a_tools_result_that_cannot_be_stored(scene: Scene) -> None:
+    """Only what the node returns has to be stored."""
+
+    @tool
+    def connect() -> Any:
+        """Returns a client."""
+        note("connect")
+        return threading.Lock()
+
+    def check(state: State) -> Any:
+        return {"log": [connect.invoke({}).locked()]}
+
+    assert scene.run(sequence(check))["log"] == [False]
+    assert scene.effects == ["connect"]
+
+
+async def test_a_restarted_node_keeps_its_draft_with_a_fake_context(client: Client) -> None:
+    """A unit test answers the interrupt at once, without a replay."""
+
+    def write(state: State) -> Any:
+        draft = Writer().invoke("a").text
+        return {"log": [draft, interrupt(draft)]}
+
+    scenes[:] = [Scene(client, "")]
+
+    @coordq.Agent("unit").task
+    async def run(ctx: coordq.Context) -> Any:
+        return (await arun_agent(sequence(write), {"log": []}))["log"]
+
+    assert await run(FakeContext(approval="yes")) == ["a v1", "yes"]
