@@ -15,20 +15,24 @@ may have inserted it.
 from __future__ import annotations
 
 import dataclasses
+import sys
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from functools import cached_property, lru_cache
+from enum import Enum
+from functools import cache, cached_property, lru_cache, partial
 from types import MemberDescriptorType
 from typing import Any, Final
 
 from pydantic import BaseModel
 
 from coordq.work.handlers.context import Context
+from coordq.work.worker.child.startup.release_hash import file_of, is_library
 
 Path = Sequence[Any]
 Change = tuple[str, Path, Any]
 _SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
+_CONTAINERS: Final = dict, list, tuple, set, deque, BaseModel
 _MISSING: Final = object()
 
 
@@ -36,10 +40,12 @@ class ContextSnapshot:
     """A record of an agent's context at one moment, used to find out what a tool has changed.
 
     It holds a shallow copy of each object in `roots`, and of each nested object that `is_inspected`
-    accepts.
+    accepts. If there is an `is_tracked(owner, member)`, that function decides instead.
     """
 
-    def __init__(self, roots: dict[str, Any]) -> None:
+    def __init__(
+        self, roots: dict[str, Any], is_tracked: Callable[[object, object], bool] | None = None
+    ) -> None:
         self._roots = roots
         self._members: dict[int, dict[Any, Any]] = {id(roots): dict(roots)}
         """Maps each tracked object's `id()` to its items or attributes.
@@ -48,7 +54,7 @@ class ContextSnapshot:
         """
         context = roots.get("context")
         # Track the top-level objects whatever their class, because the user's context can be any
-        # object. Nested objects are tracked only if `is_inspected` accepts them.
+        # object.
         pending = [one for one in roots.values() if type(one) not in _SCALARS]
         pending = [one for one in pending if not isinstance(one, Context)]
         while pending:
@@ -56,7 +62,8 @@ class ContextSnapshot:
             if id(owner) not in self._members:
                 members = members_of(owner, is_context=owner is context)
                 self._members[id(owner)] = members
-                pending += filter(is_inspected, members.values())
+                tracks = partial(is_tracked, owner) if is_tracked else is_inspected
+                pending += filter(tracks, members.values())
 
     def ids_in_common(self, other: ContextSnapshot) -> set[int]:
         """Returns the `id()` of each object that appears in both snapshots."""
@@ -118,7 +125,10 @@ class ContextSnapshot:
             if old_value is _MISSING and isinstance(owner, list | deque):
                 yield "insert", (*path, key), value
             elif value is old_value:
-                if id(value) in self._members and id(value) not in outer:
+                is_tracked = id(value) in self._members and id(value) in earlier._members
+                # Visit an ordinary object once. Those of an ORM are linked by countless paths.
+                visited = outer if is_inspected(value) else paths
+                if is_tracked and id(value) not in visited:
                     yield from self._compare(earlier, value, (*path, key), paths, outer)
             elif not _is_same_scalar(value, old_value):
                 yield "set", (*path, key), value
@@ -127,13 +137,28 @@ class ContextSnapshot:
 def is_inspected(value: object) -> bool:
     """Returns whether changes inside a value are tracked: containers, dataclasses and models.
 
-    Other objects, such as HTTP clients, change their internal state all the time.
+    Other objects of libraries, such as HTTP clients, change their internal state all the time.
     """
     kind = type(value)
     if kind in _SCALARS:
         return False
-    containers = dict, list, tuple, set, deque, BaseModel
-    return issubclass(kind, containers) or dataclasses.is_dataclass(kind)
+    return issubclass(kind, _CONTAINERS) or dataclasses.is_dataclass(kind)
+
+
+@lru_cache(maxsize=1024)
+def is_own_class(kind: type, task_package: str) -> bool:
+    """Returns whether a class is the application's, and `is_inspected` does not cover it."""
+    is_covered = issubclass(kind, _CONTAINERS) or dataclasses.is_dataclass(kind)
+    is_data = not issubclass(kind, Enum | type | Context)
+    return is_data and not is_covered and is_own_module(kind.__module__, task_package)
+
+
+@cache
+def is_own_module(name: str, task_package: str) -> bool:
+    """Returns whether a module is the application's. The task's package is, even if installed."""
+    package = name.partition(".")[0]
+    path = file_of(sys.modules.get(name))
+    return package != "coordq" and (package == task_package or bool(path and not is_library(path)))
 
 
 def _is_same_scalar(first: object, second: object) -> bool:

@@ -20,10 +20,12 @@ made by B. This has two consequences:
 from __future__ import annotations
 
 import logging
+import sys
 import threading
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from functools import cached_property
 from typing import Any, Final
 from uuid import uuid4
 from weakref import WeakKeyDictionary, WeakValueDictionary, ref
@@ -31,8 +33,17 @@ from weakref import WeakKeyDictionary, WeakValueDictionary, ref
 from coordq.base.wording import warn_once
 from coordq.errors import InvalidInput
 from coordq.integrations.agent_steps import unsupported
-from coordq.integrations.snapshots import ContextSnapshot, Path, apply_change, find_at, is_inspected
+from coordq.integrations.snapshots import (
+    ContextSnapshot,
+    Path,
+    apply_change,
+    find_at,
+    is_inspected,
+    is_own_class,
+    is_own_module,
+)
 from coordq.integrations.stored_values import TypedValues, excluded_fields
+from coordq.work.handlers.catalog_entry import module_of
 from coordq.work.handlers.current import current_context
 from coordq.work.handlers.replay.errors.stored_exceptions import ATTACHMENT
 from coordq.work.handlers.replay.steps.steps import set_temporarily
@@ -70,6 +81,41 @@ class _PatchLog:
 
         Tools must not change these.
         """
+        handler = current_context()._handler  # noqa: SLF001 - internal API
+        self._package = module_of(handler).partition(".")[0] if handler else ""
+
+    def is_tracked(self, owner: object, member: object) -> bool:
+        """Returns whether snapshots look into `member`, which is an item or attribute of `owner`.
+
+        They look into the application's own objects too, but not into those that other tasks use.
+        """
+        if self._is_own(member) or (is_inspected(member) and self._is_own(owner)):
+            return id(member) not in self._global_ids and not _was_in_other_run(member)
+        return is_inspected(member)
+
+    def _is_own(self, value: Any) -> bool:
+        return value is not self.roots["context"] and is_own_class(type(value), self._package)
+
+    @cached_property
+    def _global_ids(self) -> set[int]:
+        """The `id()` of each module-level object of the application."""
+        modules = sys.modules.copy()
+        own = [module for name, module in modules.items() if is_own_module(name, self._package)]
+        return {id(value) for module in own for value in list(vars(module).values())}
+
+    def is_in_own_object(self, path: Path) -> bool:
+        """Returns whether `path` leads through an ordinary object of the application.
+
+        Such an object may be a service, so a change that cannot be restored is no error there.
+        """
+        return any(self._is_own(find_at(self.roots, path[:end])) for end in range(2, len(path)))
+
+    def is_ignored(self, path: Path) -> bool:
+        """Returns whether `path` leads through such an object, and is not this run's own data."""
+        if not self.is_in_own_object(path):
+            return False
+        owners = [find_at(self.roots, path[:end]) for end in range(1, len(path))]
+        return self.is_shared(path) or not all(map(self.is_tracked, owners, owners[1:]))
 
     def find_shared_objects(self) -> None:
         """Finds context objects that are shared with other tasks, and adds them to `shared_ids`.
@@ -112,7 +158,7 @@ class ValuesWithoutSecrets(TypedValues):
 
 _logs: Final[WeakValueDictionary[object, _PatchLog]] = WeakValueDictionary()
 _logs_lock: Final = threading.Lock()
-_first_users: Final[dict[int, tuple[ref[Any], ref[Any]]]] = {}
+_first_users: Final[dict[int, tuple[ref[Any], Callable[[], object]]]] = {}
 """Records which handler run first used each agent context object, keyed by the object's `id()`.
 
 Each value holds weak references to the object and to that run's `ctx`.
@@ -140,7 +186,11 @@ def _was_in_other_run(root: object) -> bool:
     # and lists.
     except TypeError:
         return False
-    return _first_users.setdefault(root_id, users)[1]() is not ctx
+    if _first_users.setdefault(root_id, users)[1]() is ctx:
+        return False
+    # The first run may still be going on, and has to learn that the object is shared.
+    _first_users[root_id] = users[0], lambda: None
+    return True
 
 
 def _log_of(context: object, others: Mapping[str, Any] | None, group: object) -> _PatchLog:
@@ -231,7 +281,7 @@ class ToolChanges:
         self._step_id = outer.id
         with log.lock:
             if not log.running_steps:
-                log.snapshot = ContextSnapshot(log.roots)
+                log.snapshot = ContextSnapshot(log.roots, log.is_tracked)
                 log.has_tool_without_step = log.running_without_step > 0
                 log.find_shared_objects()
             log.running_steps.append(outer.id)
@@ -258,9 +308,11 @@ class ToolChanges:
         """
         log = self._log
         with log.lock:
-            snapshot = ContextSnapshot(log.roots)
+            snapshot = ContextSnapshot(log.roots, log.is_tracked)
             patch = []
             for action, path, value in snapshot.changes_since(log.snapshot):
+                if log.is_ignored(path):
+                    continue
                 self._check_owner(path)
                 self._warn_if_repeated(_field_of(action, path))
                 if log.is_excluded(path):
@@ -311,8 +363,14 @@ class ToolChanges:
 
     def _apply_change(self, action: str, path: Path, value: Any) -> None:
         try:
-            self._check_owner(path)
-            apply_change(self._log.roots, action, path, value)
+            if not self._log.is_in_own_object(path):
+                self._check_owner(path)
+                apply_change(self._log.roots, action, path, value)
+                return
+            # The path may lead through a value that could not be stored, such as a client.
+            with suppress(LookupError, AttributeError, TypeError):
+                if not self._log.is_ignored(path):
+                    apply_change(self._log.roots, action, path, value)
         except (LookupError, AttributeError, TypeError) as error:
             raise unsupported(
                 f"A context that no longer has the {_name_of(path)} that {self._place} has changed",
@@ -332,6 +390,8 @@ class ToolChanges:
         return unsupported(what, advice)
 
     def _reject(self, path: Path, value: object) -> None:
+        if self._log.is_in_own_object(path):
+            return
         what = f"Storing the {type(value).__name__} at {_name_of(path)} in {self._place}"
         advice = (
             "A replay can restore only plain data, dataclasses and pydantic models, without "

@@ -880,6 +880,88 @@ def test_new_values_in_deps_keep_their_types_and_their_identity(client: Client) 
     assert replayed(client, handler)[0] == (repr(values), {})
 
 
+class Account:
+    """An ordinary class of the application."""
+
+    def __init__(self) -> None:
+        self.balance = 10
+        self.payments: list[str] = []
+        self.client: Any = None
+
+    def pay(self, payment: str) -> None:
+        self.client = self.client or Account()  # It cannot be stored.
+        self.client.balance += 1
+        self.balance -= 1
+        self.payments.append(payment)
+
+
+@dataclass
+class Bank:
+    account: Account
+
+
+def paying_agent(*calls: tuple[str, int]) -> Agent[Any, str]:
+    agent = new_agent(*calls)
+
+    @agent.tool(sequential=True)
+    async def pay(run: RunContext[Any], n: int) -> None:
+        run.deps.account.pay(f"payment {n}")
+
+    return agent
+
+
+def stored_steps(client: Client, handle: Any) -> str:
+    return str([step.result for step in client.tasks.steps(handle.id)])
+
+
+SHARED_ACCOUNT = Account()
+
+
+def test_a_change_inside_an_ordinary_object_in_deps_is_restored(client: Client) -> None:
+    """Its lazily created client is lost, together with the later changes of that client."""
+    agent = paying_agent(("pay", 1), ("pay", 2))
+
+    async def handler(_: Context) -> Any:
+        bank = Bank(Account())
+        await output(agent, deps=bank)
+        return bank.account.balance, bank.account.payments
+
+    assert replayed(client, handler)[0] == (8, ["payment 1", "payment 2"])
+
+
+def test_a_module_level_object_in_deps_is_neither_stored_nor_reset(client: Client) -> None:
+    """Any other task may write to it while the tool runs."""
+    agent = paying_agent(("pay", 1))
+    balance = SHARED_ACCOUNT.balance
+
+    for _ in range(2):
+        _, handle = replayed(client, lambda _: output(agent, deps=Bank(SHARED_ACCOUNT)))
+        assert "payment 1" not in stored_steps(client, handle)
+
+    assert SHARED_ACCOUNT.balance == balance - 2
+
+
+def test_tasks_that_share_an_ordinary_object_do_not_store_each_others_data(client: Client) -> None:
+    """No module has the object, so the first task takes it for its own until the second starts."""
+    account = Account()
+    agent = new_agent(("pay", 1))
+    second_has_paid = asyncio.Event()
+
+    @agent.tool
+    async def pay(run: RunContext[Any], n: int) -> None:
+        run.deps.account.pay(f"payment {n} of {coordq.current_context().task_id}")
+        if len(account.payments) == 1:
+            await second_has_paid.wait()
+        second_has_paid.set()
+
+    first = start(client, lambda _: output(agent, deps=Bank(account)))
+    wait_until(lambda: account.payments)
+
+    for handle in (first, client.tasks.enqueue("run")):
+        handle.result(60)
+        assert "payment" not in stored_steps(client, handle)
+
+
 def test_a_change_inside_an_excluded_field_of_deps_is_not_stored(client: Client) -> None:
     """Such a field usually holds credentials."""
     agent = new_agent(("log_in", 1))

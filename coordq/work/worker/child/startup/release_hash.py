@@ -29,12 +29,12 @@ def hash_of_code(agents: Iterable[Agent]) -> str:
     digests: set[str] = set()
     for name, module in list(sys.modules.items()):
         package = name.partition(".")[0]
-        if package not in {"coordq", "__main__"} and (path := _file_of(module)):
+        if package not in {"coordq", "__main__"} and (path := file_of(module)):
             digests.update(_module_digests(path, has_handlers=package in with_handlers))
     return short_hash(repr(sorted(digests)).encode())[:HASH_LENGTH]
 
 
-def _file_of(module: object) -> str:
+def file_of(module: object) -> str:
     """Returns a module's source file or "", without triggering the import of a lazy module."""
     try:
         path = object.__getattribute__(module, "__dict__").get("__file__")
@@ -44,13 +44,14 @@ def _file_of(module: object) -> str:
 
 
 def _module_digests(path: str, *, has_handlers: bool) -> tuple[str, ...]:
-    if _is_library(path) and not has_handlers:
+    if is_library(path) and not has_handlers:
         return ()
     file = Path(path)
     return _package_digests(file.parent) if file.name == "__init__.py" else (_digest(file),)
 
 
-def _is_library(path: str) -> bool:
+def is_library(path: str) -> bool:
+    """Returns whether a source file is installed, or is part of the standard library."""
     is_installed = "/site-packages/" in path or "/dist-packages/" in path
     return is_installed or path.startswith(_STANDARD_LIBRARY)
 
