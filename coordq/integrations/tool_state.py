@@ -81,8 +81,7 @@ class _PatchLog:
 
         Tools must not change these.
         """
-        handler = current_context()._handler  # noqa: SLF001 - internal API
-        self._package = module_of(handler).partition(".")[0] if handler else ""
+        self._package = _package_of_task()
 
     def is_tracked(self, owner: object, member: object) -> bool:
         """Returns whether snapshots look into `member`, which is an item or attribute of `owner`.
@@ -93,8 +92,9 @@ class _PatchLog:
             return id(member) not in self._global_ids and not _was_in_other_run(member)
         return is_inspected(member)
 
-    def _is_own(self, value: Any) -> bool:
-        return value is not self.roots["context"] and is_own_class(type(value), self._package)
+    def _is_own(self, value: object) -> bool:
+        kind: type = type(value)
+        return value is not self.roots["context"] and is_own_class(kind, self._package)
 
     @cached_property
     def _global_ids(self) -> set[int]:
@@ -193,8 +193,17 @@ def _was_in_other_run(root: object) -> bool:
     return True
 
 
+def _package_of_task() -> str:
+    handler = current_context()._handler  # noqa: SLF001 - internal API
+    return module_of(handler).partition(".")[0] if handler else ""
+
+
 def _log_of(context: object, others: Mapping[str, Any] | None, group: object) -> _PatchLog:
-    roots = {name: one for name, one in (others or {}).items() if is_inspected(one)}
+    roots = {
+        name: one
+        for name, one in (others or {}).items()
+        if is_inspected(one) or is_own_class(one.__class__, _package_of_task())
+    }
     roots["context"] = context
     # Keep a separate log of context changes for each enclosing step or section. A replay skips a
     # finished one, including any sub-agent that ran inside it. Changes by that sub-agent's tools

@@ -9,9 +9,16 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
-from coordq.base.masking import MASK, mask_fields, mask_keywords, mask_texts, secret_texts
+from coordq.base.masking import (
+    MASK,
+    is_secret_name,
+    mask_fields,
+    mask_keywords,
+    mask_texts,
+    secret_texts,
+)
 from coordq.base.names import NAME
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.codes import END_NOTICE
@@ -27,6 +34,9 @@ if TYPE_CHECKING:
     from coordq.work.tasks.catalog.model import TaskDefinition
     from coordq.work.tasks.journal.model import StepRecord
     from coordq.work.tasks.model import Task
+
+_PATCH_KEYS: Final = ("context_changes", "state_changes")
+"""The keys under which a step of an agent stores its changes. See `integrations/tool_state.py`."""
 
 
 def _declared_secret_names(definition: TaskDefinition | None) -> frozenset[str]:
@@ -81,9 +91,28 @@ class TaskMask:
     def steps(self, steps: list[StepRecord]) -> list[StepRecord]:
         """Returns the task's steps, with secrets masked in their results and errors."""
         return [
-            replace(step, result=self._result(step.result), errors=self.value(step.errors))
+            replace(step, result=self._step_result(step.result), errors=self.value(step.errors))
             for step in steps
         ]
+
+    def _step_result(self, result: Any) -> Any:
+        """Masks a step's result, including secret fields that an agent's tool has changed."""
+        for key in _PATCH_KEYS:
+            with suppress(*READ_ERRORS):  # Most results have no patches.
+                patches = [[patch_id, self._patch(patch)] for patch_id, patch in result[key]]
+                result = result | {key: patches}
+        return self._result(result)
+
+    def _patch(self, patch: dict[str, Any]) -> dict[str, Any]:
+        return patch | {"changes": [self._change(*change) for change in patch["changes"]]}
+
+    def _change(self, action: str, path: list[Any], value: Any) -> list[Any]:
+        for length, name in enumerate(path, start=1):
+            if is_secret_name(name, self._names):
+                # Mask the rest of the path too, since it holds the items of a set.
+                path = path[:length] + [MASK] * (len(path) - length)
+                return [action, path, mask_fields({name: value}, self._names)[name]]
+        return [action, path, mask_fields(value, self._names)]
 
     def _result(self, result: Any) -> Any:
         """Masks the values of secret arguments in a result.

@@ -19,6 +19,7 @@ import coordq
 from coordq import Client, Context
 from coordq.errors import TaskFailed
 from coordq.testing import FakeContext, InProcessWorker
+from tests.fixtures.commands import Shell
 from tests.waiting import wait_until
 
 pytest.importorskip("pydantic_ai")
@@ -57,6 +58,11 @@ deployed: list[Callable[[Any], Awaitable[Any]]] = []
 @tasks.task(backoff=coordq.Backoff.fixed(0), max_attempts=3)
 async def run(ctx: Context) -> Any:
     return await deployed[0](ctx)
+
+
+@tasks.task
+async def run_with_secret(password: str) -> Any:
+    return await deployed[0](password)
 
 
 @tasks.task
@@ -960,6 +966,49 @@ def test_tasks_that_share_an_ordinary_object_do_not_store_each_others_data(clien
     for handle in (first, client.tasks.enqueue("run")):
         handle.result(60)
         assert "payment" not in stored_steps(client, handle)
+
+
+def test_secrets_in_the_changes_of_deps_are_not_displayed(client: Client, shell: Shell) -> None:
+    """They are recognized by the names of their fields, and a replay still gets them."""
+    agent = new_agent(("refresh", 1))
+
+    @agent.tool
+    async def refresh(run: RunContext[Any], n: int) -> None:
+        run.deps["access_token"] = f"hidden {n}"
+        run.deps["api_keys"].add("hidden in a set")
+        run.deps["login"] = {"user": "visible", "password": "hidden in a dict"}
+
+    async def handler(_: Context) -> Any:
+        deps: Any = {"api_keys": set()}
+        await output(agent, deps=deps)
+        return deps["access_token"]
+
+    token, handle = replayed(client, handler)
+
+    shown = shell("show", handle.id, "--json").stdout
+    assert token == "hidden 1"
+    assert "visible" in shown
+    assert "hidden" not in shown
+
+
+def test_secret_arguments_are_masked_in_events(client: Client) -> None:
+    """The model still gets the real value."""
+    ag_ui = pytest.importorskip("ag_ui.core")
+    agent = new_agent(("log_in", 0), ("log_in", 1), events=True)
+
+    @agent.tool
+    async def log_in(run: RunContext[Any], n: int) -> Any:
+        if n:
+            raise ModelRetry(f"{run.deps} is wrong")
+        return ag_ui.StateSnapshotEvent(snapshot={"tried": run.deps})
+
+    deployed[:] = [lambda password: output(agent, deps=password)]
+    handle = client.tasks.enqueue("run_with_secret", {"password": "open sesame"})
+
+    assert "open sesame is wrong" in handle.result(60)
+    events = str([item.chunk for item in handle.stream() if isinstance(item.chunk, dict)])
+    assert "********** is wrong" in events
+    assert "sesame" not in events
 
 
 def test_a_change_inside_an_excluded_field_of_deps_is_not_stored(client: Client) -> None:

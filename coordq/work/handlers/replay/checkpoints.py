@@ -65,7 +65,9 @@ class Checkpoints:
         is_skipping = self.state_was_read or self.saved.pending_result
         return self.saved.entries if is_skipping else 0
 
-    def next_message(self, topic: str, content: object, inside: StepCall | Section | None) -> str:
+    def next_message(
+        self, topic: str, content: object, inside: StepCall | Section | None = None
+    ) -> str:
         """Returns a hash for the next outgoing message, so that a replay gives it the same ID.
 
         The hash is chained: it covers `content` and the earlier messages to the same topic. A
