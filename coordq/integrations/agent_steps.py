@@ -54,6 +54,8 @@ Answers are rarely longer than this.
 """
 _FILE_TYPES: Final = ("audio", "document", "file", "image", "image_url", "video")
 
+ALTERNATIVE: Final = "Without this adapter, the agent can run inside `with durable_models():`."
+
 PERMANENT_STATUSES: Final = frozenset({400, 401, 402, 403, 404, 413, 422})
 _PERMANENT_429_PHRASES: Final = ("insufficient_quota", "Request too large")
 """Phrases that identify OpenAI's HTTP 429 errors for which waiting does not help.
@@ -62,12 +64,14 @@ Either the account has no credit, or a single request is larger than the rate li
 """
 
 
-def unsupported(what: str, advice: str) -> Exception:
+def unsupported(what: str, advice: str, *, has_alternative: bool = False) -> Exception:
     """Fails the task because it uses a feature that cannot be replayed.
 
-    Returns the error for the caller to raise.
+    Returns the error for the caller to raise. Pass `has_alternative` if `durable_models` supports
+    the feature.
     """
-    return refuse_agent(f"{what} is not supported for a durable agent. {advice}.", what=what)
+    message = f"{what} is not supported for a durable agent. {advice}."
+    return refuse_agent(f"{message} {ALTERNATIVE}" if has_alternative else message, what=what)
 
 
 def require_private_names(package: str, *names: str) -> None:

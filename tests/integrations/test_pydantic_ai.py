@@ -239,7 +239,7 @@ def test_a_dynamic_toolset_that_is_given_to_a_run_fails_without_retries(client: 
         paid.append("attempt")
         return await output(new_agent(), toolsets=[DynamicToolset(lambda _: None, id="late")])
 
-    with pytest.raises(TaskFailed, match="cannot be added at runtime"):
+    with pytest.raises(TaskFailed, match=r"(?s)cannot be added at runtime.*durable_models"):
         start(client, handler).result(60)
 
     assert paid == ["attempt"]

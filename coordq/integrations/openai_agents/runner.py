@@ -86,7 +86,8 @@ class DurableAgent(agents.Agent[TContext]):
         if run is not None and run.owner is None:
             run.owner = run_context.usage
         if run is None or run.owner is not run_context.usage:
-            raise unsupported("agents.Runner", "Use DurableRunner, also in tools and guardrails")
+            advice = "Use DurableRunner, also in tools and guardrails"
+            raise unsupported("agents.Runner", advice, has_alternative=True)
         for handoff in self.handoffs:
             add_step_to_handoff(handoff)
         return [durable_tool(run, tool) for tool in tools]
@@ -400,7 +401,8 @@ def _check_agent(users_filter: Any, call: Any) -> Any:
     This also catches an agent that was reached through a handoff.
     """
     if current_run.get() and not isinstance(call.agent, DurableAgent):
-        raise unsupported(f"The plain Agent {call.agent.name!r}", "Make it a DurableAgent")
+        what = f"The plain Agent {call.agent.name!r}"
+        raise unsupported(what, "Make it a DurableAgent", has_alternative=True)
     return users_filter(call) if users_filter else call.model_data
 
 

@@ -41,7 +41,7 @@ def _as_step(session: agents.Session, name: str) -> Any:
         run = current_run.get()
         if run and str(getattr(session, "db_path", "")) == ":memory:":
             advice = "It would be empty after a replay. Use a database that all workers can reach"
-            raise unsupported("A session in memory", advice)
+            raise unsupported("A session in memory", advice, has_alternative=True)
         return await (run.ctx.step(run.key(f"session.{name}"), call) if run else call())
 
     return durable

@@ -65,11 +65,11 @@ def durable_tool(run: SdkRun, tool: agents.Tool) -> agents.Tool:
     if isinstance(tool, _HOSTED) or (isinstance(tool, agents.ShellTool) and not tool.executor):
         return tool
     if not isinstance(tool, agents.FunctionTool):
-        raise unsupported(type(tool).__name__, "Do its work in a function tool")
+        advice = "Do its work in a function tool"
+        raise unsupported(type(tool).__name__, advice, has_alternative=True)
     if _runs_agent(tool) and _WITHOUT_STEP not in vars(tool):
-        raise unsupported(
-            f"The plain Agent behind the tool {tool.name!r}", "Make it a DurableAgent"
-        )
+        what = f"The plain Agent behind the tool {tool.name!r}"
+        raise unsupported(what, "Make it a DurableAgent", has_alternative=True)
     durable = _raising(tool)
     durable.on_invoke_tool = partial(_invoke, run, tool)
     # Turn off the SDK's timeout. coordq applies the timeout inside the tool's step, so that a

@@ -154,8 +154,7 @@ class CoordqDurability(CapabilityBase):
         except ai.UserError as error:
             # Mark this usage error as not retryable. `wrap_run` does that for other errors, but has
             # not started yet.
-            mark_final(error)
-            raise
+            raise mark_final(ai.UserError(f"{error} {agent_steps.ALTERNATIVE}")) from error
 
     async def wrap_run(self, ctx: ai.RunContext[Any], *, handler: Any) -> ai.AgentRunResult[Any]:
         """Runs the agent with a new `_AgentSteps`, which numbers this agent run's step keys."""

@@ -626,7 +626,7 @@ REFUSED: dict[str, Callable[[], Any]] = {
     "plain Agent behind": lambda: answer(new_agent(plain().as_tool("ask", ""))),
     "agents.Runner": lambda: agents.Runner.run(new_agent(), "a"),
     "also in tools and guardrails": lambda: answer(guarded(agents.Runner.run, in_parallel=False)),
-    "LocalShellTool": lambda: answer(new_agent(agents.LocalShellTool(str))),
+    "LocalShellTool .* durable_models": lambda: answer(new_agent(agents.LocalShellTool(str))),
     "AsyncOpenAI at context.client .* runs again in each replay": storing_a_client,
     "session in memory": with_session_in_memory,
     "for tool_use_behavior": stopping_at_untyped_tool,
