@@ -122,14 +122,17 @@ async def _on_graph(call: _Call, graph: Any, input: Any, config: Any = None, **k
 
 def _check_graph(graph: Pregel[Any, Any, Any, Any], caller: Caller, settings: Any) -> None:
     if graph.interrupt_before_nodes or graph.interrupt_after_nodes:
-        raise unsupported("interrupt_before or interrupt_after", "Call interrupt() in the node")
+        what = "interrupt_before or interrupt_after"
+        raise unsupported(what, "Call interrupt() in the node", has_alternative=True)
     if graph.cache is not None:
-        raise unsupported("A cache of nodes", "A replay would skip their steps, so leave it out")
+        advice = "A replay would skip their steps, so leave it out"
+        raise unsupported("A cache of nodes", advice, has_alternative=True)
     has_own_thread = str(settings.get("thread_id")) != str(caller.run.thread_id)
     if graph.checkpointer is True or (graph.checkpointer and has_own_thread):
         raise unsupported(
             "A sub-agent's own checkpointer",
             "Leave it out, since only the outermost graph can keep a thread",
+            has_alternative=True,
         )
 
 
