@@ -15,6 +15,7 @@ may have inserted it.
 from __future__ import annotations
 
 import dataclasses
+import marshal
 import sys
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -52,6 +53,8 @@ class ContextSnapshot:
 
         Holding these values keeps the objects alive, so that Python cannot reuse their IDs.
         """
+        self._hashes: dict[int, int] = {}
+        """Maps each message's `id()` to a hash of its fields, which are not tracked one by one."""
         context = roots.get("context")
         # Track the top-level objects whatever their class, because the user's context can be any
         # object.
@@ -59,7 +62,10 @@ class ContextSnapshot:
         pending = [one for one in pending if not isinstance(one, Context)]
         while pending:
             owner = pending.pop()
-            if id(owner) not in self._members:
+            if (fields_hash := _hash_of_message(owner)) is not None:
+                self._hashes[id(owner)] = fields_hash
+                self._members[id(owner)] = {}
+            elif id(owner) not in self._members:
                 members = members_of(owner, is_context=owner is context)
                 self._members[id(owner)] = members
                 tracks = partial(is_tracked, owner) if is_tracked else is_inspected
@@ -114,7 +120,20 @@ class ContextSnapshot:
             outer: The IDs of the objects that contain `owner`, for detecting cycles.
         """
         paths.setdefault(id(owner), path)
-        outer = outer | {id(owner)}
+        if id(owner) in self._hashes or id(owner) in earlier._hashes:
+            if self._hashes.get(id(owner)) != earlier._hashes.get(id(owner)):
+                yield from (("set", (*path, key), one) for key, one in vars(owner).items())
+            return
+        yield from self._compare_members(earlier, owner, path, paths, outer | {id(owner)})
+
+    def _compare_members(
+        self,
+        earlier: ContextSnapshot,
+        owner: Any,
+        path: Path,
+        paths: dict[int, Path],
+        outer: set[int],
+    ) -> Iterator[Change]:
         old, new = earlier._members[id(owner)], self._members[id(owner)]
         # Delete in reverse order, so that the remaining list indexes stay valid.
         for key in reversed(old):
@@ -132,6 +151,20 @@ class ContextSnapshot:
                     yield from self._compare(earlier, value, (*path, key), paths, outer)
             elif not _is_same_scalar(value, old_value):
                 yield "set", (*path, key), value
+
+
+def _hash_of_message(value: object) -> int | None:
+    """Returns a hash of a LangChain message that holds only plain data, and otherwise None.
+
+    Each node of a graph gets the whole conversation. Hashing it is ten times as fast as copying it.
+    """
+    if not type(value).__module__.startswith("langchain_core.messages."):
+        return None
+    try:
+        # Later versions of the format also depend on reference counts.
+        return hash(marshal.dumps(vars(value), 2))
+    except (TypeError, ValueError):
+        return None
 
 
 def is_inspected(value: object) -> bool:

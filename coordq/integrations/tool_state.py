@@ -88,9 +88,10 @@ class _PatchLog:
 
         They look into the application's own objects too, but not into those that other tasks use.
         """
-        if self._is_own(member) or (is_inspected(member) and self._is_own(owner)):
+        is_data = is_inspected(member)
+        if self._is_own(owner if is_data else member):
             return id(member) not in self._global_ids and not _was_in_other_run(member)
-        return is_inspected(member)
+        return is_data
 
     def _is_own(self, value: object) -> bool:
         kind: type = type(value)

@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections import deque
 from typing import Any, Final
 
+from langchain_core.messages import BaseMessage
 from langgraph.types import Send
 
 from coordq.integrations.snapshots import Path, find_at, is_inspected, members_of
 from coordq.integrations.stored_values import TypedValues
 
-_TEXT_MIN: Final = 32
-"""Shorter strings are stored again. The ID of a message is longer."""
+_TEXT_MIN: Final = 100
+"""Shorter strings are stored again, since a path would save nothing."""
 
 
 class StoredValues(TypedValues):
@@ -44,6 +45,10 @@ class StoredValues(TypedValues):
             path, value = pending.popleft()
             if type(value) is str and len(value) >= _TEXT_MIN:
                 self._paths.setdefault(value, path)
+            elif isinstance(value, BaseMessage):
+                self._paths.setdefault(id(value), path)
+                self._paths.setdefault(value.id or id(value), (*path, "id"))
+                pending.append(((*path, "content"), value.content))
             elif is_inspected(value) and id(value) not in seen and not isinstance(value, set):
                 seen.add(id(value))
                 if not only_text:
