@@ -31,8 +31,8 @@ from coordq.work.handlers.spawn import value_digest
 from coordq.work.tasks.journal.model import STEP, SUCCEEDED
 
 _START: Final = "start of "
-_changed_inputs: Final[WeakKeyDictionary[DurableRun, set[tuple[object, str]]]] = WeakKeyDictionary()
-"""The agents that a replay has given another input, each with its step or section."""
+_changed_inputs: Final[WeakKeyDictionary[DurableRun, set[tuple[str, str]]]] = WeakKeyDictionary()
+"""The agents that a replay has given another input, each after the ID of its step or section."""
 
 
 async def start_run(
@@ -57,13 +57,14 @@ async def start_run(
 
     run = ctx._run or ctx._durable_run("step")
     outer = run.enclosing
+    place = outer.id if outer else "", name
     changed = _changed_inputs.setdefault(run, set())
     start = {"agent": name, "input": _hash_of(prompt), "is_parallel": False}
     try:
         number = run.checkpoints.count(f"branch {name}", "step", name, inside=outer)
     except InvalidInput:
         start["is_parallel"] = True
-        if (outer, name) in changed:
+        if place in changed:
             # The first branch was not alone after all, so it may have taken this run's name.
             raise parallel_runs_error(ctx, name, example=example) from None
     else:
@@ -72,7 +73,7 @@ async def start_run(
         was_alone = not any(one["is_parallel"] for one in stored)
         if was_alone and not is_known and number <= len(stored):
             start = stored[number - 1]
-            changed.add((outer, name))
+            changed.add(place)
 
     async def record() -> Any:
         return start

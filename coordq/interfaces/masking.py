@@ -37,6 +37,8 @@ if TYPE_CHECKING:
 
 _PATCH_KEYS: Final = ("context_changes", "state_changes")
 """The keys under which a step of an agent stores its changes. See `integrations/tool_state.py`."""
+_GRAPH_KEYS: Final = ("graph_values", "graph_effects")
+"""The keys of a node's writes. See `integrations/langchain/recording.py`."""
 
 
 def _declared_secret_names(definition: TaskDefinition | None) -> frozenset[str]:
@@ -101,6 +103,9 @@ class TaskMask:
             with suppress(*READ_ERRORS):  # Most results have no patches.
                 patches = [[patch_id, self._patch(patch)] for patch_id, patch in result[key]]
                 result = result | {key: patches}
+        for key in _GRAPH_KEYS:
+            with suppress(*READ_ERRORS):
+                result = result | {key: mask_fields(result[key], self._names)}
         return self._result(result)
 
     def _patch(self, patch: dict[str, Any]) -> dict[str, Any]:

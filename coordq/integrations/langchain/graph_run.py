@@ -17,12 +17,13 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Any, Final
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Final
 
 from langchain_core.messages import BaseMessage
 
@@ -30,7 +31,7 @@ from coordq.base import handler_state
 from coordq.base.durations import Duration
 from coordq.integrations import agent_steps
 from coordq.integrations.agent_steps import ModelOptions, numbered_key, unsupported
-from coordq.integrations.bridge import as_async, awaitable_context
+from coordq.integrations.bridge import as_async
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.current import find_task_context, is_on_handler_loop
 from coordq.work.handlers.replay.identity import FrameworkCall, framework_call
@@ -40,6 +41,9 @@ from coordq.work.handlers.replay.steps.step_caller import StepCaller
 from coordq.work.handlers.replay.steps.steps import set_temporarily
 from coordq.work.handlers.spawn import value_digest
 from coordq.work.tasks.journal.model import STEP, Entry
+
+if TYPE_CHECKING:
+    from coordq.integrations.langchain.recording import Recording
 
 _HASH_LENGTH: Final = 10
 _caller: Final[ContextVar[Caller | None]] = ContextVar("coordq_graph_caller", default=None)
@@ -96,10 +100,10 @@ class Caller:
     """Whether the innermost step around the caller is a tool call."""
     pending_tool: str = ""
     """The tool whose step has begun in a ToolNode, and which therefore needs no second step."""
-    writes: Any = None
+    writes: deque[tuple[str, Any]] | None = None
     """The list in which LangGraph collects the state updates of the innermost node."""
-    recording: Any = None
-    """The `Recording` of a node or a tool."""
+    recording: Recording | None = None
+    """Set for a node or a tool."""
     results: dict[str, Any] = field(default_factory=dict)
     """The stored results of the caller's models, tools and nodes, by key."""
     failed_tools: dict[str, str] = field(default_factory=dict)
@@ -174,15 +178,17 @@ class Caller:
             content: What the call's result depends on.
             may_reuse: Whether a stored call may stand for this call although its content differs.
         """
-        stored = self.stored_calls()
+        stored = self.stored_calls
         with self.run.lock:
-            key = self.numbered(f"{name[:80]}[{value_digest(plain(content))[:_HASH_LENGTH]}]")
+            key = self.numbered(
+                f"{name[:80]}[{value_digest(without_message_ids(content))[:_HASH_LENGTH]}]"
+            )
             is_new = key not in stored
             self._has_overlap |= PARALLEL in stored
             stores_overlap = is_new and self._running_count > 0 and not self._has_overlap
             self._has_overlap |= stores_overlap
             # Beside parallel calls, an unused result may belong to a call that has yet to come.
-            if is_new and may_reuse and not self._has_overlap:
+            if is_new and stored and may_reuse and not self._has_overlap:
                 key = self._next_unused(stored, name, may_reuse) or key
             elif key in self._reused:
                 raise unsupported(
@@ -222,8 +228,9 @@ class Caller:
                 return key
         return None
 
+    @cached_property
     def stored_calls(self) -> dict[str, Entry]:
-        """Returns the first journal entry of each call that earlier runs have made from here."""
+        """The first journal entry of each call that earlier runs have made from here."""
         durable_run = self.run.durable_run
         outer = durable_run.enclosing
         calls: dict[str, Entry] = {}
@@ -260,26 +267,21 @@ def _note_blocked_loop(caller: Caller) -> None:
     )
 
 
-def context_for(caller: Caller, *, is_blocking: bool) -> Any:
-    """Returns the task's context with awaitable methods."""
-    return awaitable_context(caller.run.ctx, is_blocking=is_blocking)
-
-
 async def store_record(ctx: Any, key: str, record: object = None) -> Any:
-    """Stores a value as a step that needs no budget. Returns the stored value, as in any replay."""
+    """Stores a value as a step that needs no budget. A replay gets the earlier value instead."""
     options = ctx.step._options._replace(max_attempts=1, is_record=True)  # noqa: SLF001 - internal API
     step = StepCaller[Any](ctx.step._run_step, options)  # noqa: SLF001 - internal API
     return await step(key, as_async(lambda: record))
 
 
-def plain(value: Any) -> Any:
+def without_message_ids(value: Any) -> Any:
     """Returns a value without its messages' IDs and metadata, which may differ in a replay."""
     if isinstance(value, BaseMessage):
         return value.type, value.content, getattr(value, "tool_calls", None)
     if isinstance(value, Mapping):
-        return {key: plain(item) for key, item in value.items()}
+        return {key: without_message_ids(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return list(map(plain, value))
+        return list(map(without_message_ids, value))
     return value
 
 

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import pkgutil
 from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, nullcontext
+from dataclasses import replace
 from functools import cache, wraps
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from langchain_core.language_models import BaseChatModel
 from langchain_core.messages import AIMessage, AIMessageChunk
@@ -18,17 +20,19 @@ from langgraph.pregel import Pregel
 from langgraph.store.memory import InMemoryStore
 
 from coordq.integrations.agent_steps import unsupported
-from coordq.integrations.bridge import AsyncFunction, as_async, call_blocking
+from coordq.integrations.bridge import AsyncFunction, as_async, awaitable_context, call_blocking
 from coordq.integrations.langchain import private_names, tools
 from coordq.integrations.langchain.graph_run import (
     Caller,
-    context_for,
     current_caller,
     settings_of,
 )
 from coordq.integrations.langchain.models import ModelCall
 from coordq.integrations.langchain.nodes import run_node
 from coordq.integrations.langchain.recording import note_store_operations
+
+_GRAPH_CALLER: Final = "__coordq_caller"
+"""A key in `configurable`. A context variable would leak out of the generator `stream`."""
 
 
 class _Call(NamedTuple):
@@ -48,8 +52,8 @@ def install() -> None:
     _patch(private_names.RUN_TOOL_CALL, private_names.ARUN_TOOL_CALL, _on_tool_call)
     _patch(f"{tool}.run", f"{tool}.arun", _on_tool)
     _patch(f"{model}.invoke", f"{model}.ainvoke", _on_model)
-    _patch("langgraph.pregel.Pregel.invoke", "langgraph.pregel.Pregel.ainvoke", _on_graph)
-    _patch_streams(BaseChatModel)
+    _patch_graphs(Pregel)
+    _patch_model_streams(BaseChatModel)
     _patch_store(InMemoryStore)
 
 
@@ -61,7 +65,7 @@ def _patch(name: str, async_name: str, hook: AsyncFunction) -> None:
     def blocking(*args: Any, **kwargs: Any) -> Any:
         if (caller := current_caller(is_blocking=True)) is None:
             return original(*args, **kwargs)
-        ctx = context_for(caller, is_blocking=True)
+        ctx = awaitable_context(caller.run.ctx, is_blocking=True)
         call = _Call(caller, ctx, as_async(original), is_blocking=True)
         return call_blocking(lambda: hook(call, *args, **kwargs))
 
@@ -69,7 +73,7 @@ def _patch(name: str, async_name: str, hook: AsyncFunction) -> None:
     async def awaiting(*args: Any, **kwargs: Any) -> Any:
         if (caller := current_caller()) is None:
             return await async_original(*args, **kwargs)
-        ctx = context_for(caller, is_blocking=False)
+        ctx = awaitable_context(caller.run.ctx, is_blocking=False)
         return await hook(_Call(caller, ctx, async_original, is_blocking=False), *args, **kwargs)
 
     for target, function in ((name, blocking), (async_name, awaiting)):
@@ -78,9 +82,10 @@ def _patch(name: str, async_name: str, hook: AsyncFunction) -> None:
 
 
 async def _on_node(call: _Call, task: Any, *args: Any, **kwargs: Any) -> Any:
-    return await run_node(
-        call.caller, call.ctx, task, lambda task: call.original(task, *args, **kwargs)
-    )
+    settings = dict(task.config["configurable"])
+    caller = settings.pop(_GRAPH_CALLER, call.caller)
+    task = replace(task, config={**task.config, "configurable": settings})
+    return await run_node(caller, call.ctx, task, lambda task: call.original(task, *args, **kwargs))
 
 
 async def _on_tool_call(call: _Call, node: Any, request: Any, input_type: Any, config: Any) -> Any:
@@ -107,17 +112,49 @@ async def _on_model(call: _Call, model: Any, input: Any, config: Any = None, **k
     return await model_call.run()
 
 
-async def _on_graph(call: _Call, graph: Any, input: Any, config: Any = None, **kwargs: Any) -> Any:  # noqa: A002 - as in LangGraph
-    """Gives the nodes of a graph that a node or a tool calls their own keys."""
-    caller = call.caller
+def _patch_graphs(graph_class: Any) -> None:
+    """Gives the nodes of each graph their own keys. A graph's `invoke` calls these methods too."""
+    stream, astream = graph_class.stream, graph_class.astream
+
+    @wraps(stream)
+    def stream_nodes(graph: Any, input: Any, config: Any = None, **kwargs: Any) -> Iterator[Any]:  # noqa: A002 - as in LangGraph
+        stack = AsyncExitStack()
+        if caller := current_caller(is_blocking=True):
+            starting = _starting_graph(caller, graph, (input, kwargs), config, is_blocking=True)
+            config = call_blocking(stack.enter_async_context, starting)
+        try:
+            yield from stream(graph, input, config, **kwargs)
+        finally:
+            call_blocking(stack.aclose)
+
+    @wraps(astream)
+    async def astream_nodes(graph: Any, input: Any, config: Any = None, **kwargs: Any) -> Any:  # noqa: A002 - as in LangGraph
+        async with AsyncExitStack() as stack:
+            if caller := current_caller():
+                starting = _starting_graph(
+                    caller, graph, (input, kwargs), config, is_blocking=False
+                )
+                config = await stack.enter_async_context(starting)
+            async with aclosing(astream(graph, input, config, **kwargs)) as chunks:
+                async for chunk in chunks:
+                    yield chunk
+
+    graph_class.stream, graph_class.astream = stream_nodes, astream_nodes
+
+
+@asynccontextmanager
+async def _starting_graph(
+    caller: Caller, graph: Any, arguments: object, config: Any, *, is_blocking: bool
+) -> AsyncIterator[Any]:
+    """Yields the config for a graph, through which its nodes find their caller."""
     settings = settings_of(graph.config or {}) | settings_of(ensure_config(config))
     _check_graph(graph, caller, settings)
-    if graph is caller.graph:
-        return await call.original(graph, input, config, **kwargs)
-    content = sorted(graph.nodes), input, settings, kwargs.get("context")
-    async with caller.sub_run(call.ctx, graph.get_name(), content) as inner:
-        with inner.entered():
-            return await call.original(graph, input, config, **kwargs)
+    ctx = awaitable_context(caller.run.ctx, is_blocking=is_blocking)
+    content = sorted(graph.nodes), arguments, settings
+    naming = caller.sub_run(ctx, graph.get_name(), content)
+    async with nullcontext(caller) if graph is caller.graph else naming as inner:
+        config = config or {}
+        yield {**config, "configurable": {**config.get("configurable", {}), _GRAPH_CALLER: inner}}
 
 
 def _check_graph(graph: Pregel[Any, Any, Any, Any], caller: Caller, settings: Any) -> None:
@@ -128,15 +165,16 @@ def _check_graph(graph: Pregel[Any, Any, Any, Any], caller: Caller, settings: An
         advice = "A replay would skip their steps, so leave it out"
         raise unsupported("A cache of nodes", advice, has_alternative=True)
     has_own_thread = str(settings.get("thread_id")) != str(caller.run.thread_id)
-    if graph.checkpointer is True or (graph.checkpointer and has_own_thread):
+    is_in_chain = caller.writes is None and caller.outer is not None
+    if graph.checkpointer is True or (graph.checkpointer and (has_own_thread or is_in_chain)):
         raise unsupported(
-            "A sub-agent's own checkpointer",
+            "A checkpointer in a sub-agent or inside a chain",
             "Leave it out, since only the outermost graph can keep a thread",
             has_alternative=True,
         )
 
 
-def _patch_streams(model_class: Any) -> None:
+def _patch_model_streams(model_class: Any) -> None:
     """Makes `stream` yield the whole answer of a step, so that a replay gets the same chunks."""
     stream, astream = model_class.stream, model_class.astream
 

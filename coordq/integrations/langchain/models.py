@@ -22,7 +22,7 @@ from langgraph.constants import TAG_NOSTREAM
 from coordq.errors import BudgetExceeded
 from coordq.integrations import agent_steps
 from coordq.integrations.agent_events import emit_tool_call, emit_tool_result
-from coordq.integrations.langchain.graph_run import Caller, GraphRun, plain
+from coordq.integrations.langchain.graph_run import Caller, GraphRun, without_message_ids
 from coordq.integrations.langchain.recording import note_tool_calls
 from coordq.integrations.stored_values import TypedValues
 from coordq.work.handlers.replay.errors.final_errors import mark_final
@@ -83,7 +83,7 @@ class ModelCall:
         The node then keeps the answer even if its prompt has changed, for example with the time.
         Otherwise the model is asked again, since the new prompt may be about something else.
         """
-        calls = self.caller.stored_calls().items()
+        calls = self.caller.stored_calls.items()
         others = (entry for key, entry in calls if not key.startswith(f"{_MODEL}["))
         return any(entry.number > answer.number for entry in others)
 
@@ -97,7 +97,9 @@ class ModelCall:
 
     def _estimate(self) -> int:
         max_tokens = agent_steps.max_tokens_in(vars(self.model) | self.settings)
-        return agent_steps.estimate_tokens([plain(self._prompt()), self.settings], max_tokens)
+        return agent_steps.estimate_tokens(
+            [without_message_ids(self._prompt()), self.settings], max_tokens
+        )
 
     async def _attempt(self) -> Any:
         emits_events = self._emits_events()

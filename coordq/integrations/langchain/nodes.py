@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, Final
 
 from langgraph.constants import START
 from langgraph.errors import GraphInterrupt
@@ -27,6 +27,8 @@ from coordq.integrations.tool_state import ToolChanges, ValuesWithoutSecrets
 from coordq.work.handlers.replay.errors.stored_exceptions import loaded_class
 from coordq.work.handlers.replay.identity import Occurrences
 from coordq.work.handlers.replay.sections import END, PAUSE, Section
+
+_CANNOT_BE_STORED: Final = ("result-not-json", "payload-too-large", "no-blob-store")
 
 
 async def run_node(
@@ -124,24 +126,24 @@ class Node:
         with self._section.entered(), self._caller.entered():
             if not run.durable_run.sections.has_ended(self._section.id):
                 return await self._execute(stores_record=True)
-            record = await store_record(self.ctx, END)
+            record = await self._read(END)
             if missing := next(_missing_classes(record), None):
                 self._warn(f"The class {missing} is not loaded. Define or import it in a module.")
                 return await self._execute(stores_record=False)
             for name, changes in self._changes.items():
                 changes.apply(record.get(name, ()))
-            results = {key: await self._result_of(key) for key in record.get("uses", ())}
+            results = {key: await self._read(key) for key in record.get("uses", ())}
             return self._recording.restore(record, results)
 
-    async def _result_of(self, key: str) -> Any:
-        """Returns what a step inside this finished node has stored."""
-        try:
-            return await store_record(self.ctx, key)
-        except InvalidInput as error:
-            if error.code != "invalid-limit":
-                raise
-        # The step has started only at its next try, with a lower estimate. See `model_step`.
-        return await self._result_of(key)
+    async def _read(self, key: str) -> Any:
+        """Returns what an earlier attempt has stored under a key of this node."""
+        while True:
+            try:
+                return await store_record(self.ctx, key)
+            except InvalidInput as error:
+                # A model's step is called again if its estimate exceeds a quota. See `model_step`.
+                if error.code != "invalid-limit":
+                    raise
 
     async def _execute(self, *, stores_record: bool) -> list[Any]:
         run = self.outer.run
@@ -193,9 +195,6 @@ class Node:
     def _warn(self, problem: str) -> None:
         warning = f"{self.place} runs again in each replay, since its writes cannot be stored"
         self.outer.run.warn_once(f"{warning}. {problem}")
-
-
-_CANNOT_BE_STORED = ("result-not-json", "payload-too-large", "no-blob-store")
 
 
 def _missing_classes(stored: Any) -> Iterator[str]:

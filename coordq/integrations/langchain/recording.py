@@ -2,9 +2,9 @@
 
 A record is a dict. Its keys are left out if they are empty.
 
-- "values": the results, such as a node's writes to the state. See `stored_values.py`.
+- "graph_values": the results, such as a node's writes to the state. See `stored_values.py`.
 - "uses": the keys of the inner steps whose text these values refer to.
-- "effects": writes to an InMemoryStore, and the tool calls whose events are open.
+- "graph_effects": writes to an InMemoryStore, and the tool calls whose events are open.
 - "context_changes" and "state_changes": changes in place. See `tool_state.py`.
 """
 
@@ -12,24 +12,37 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
-from uuid import uuid4
 from weakref import WeakKeyDictionary
 
 from langgraph.store.base import BaseStore, PutOp
 from langgraph.store.memory import InMemoryStore
+from pydantic_core import to_jsonable_python
 
-from coordq.integrations.agent_steps import unsupported
-from coordq.integrations.bridge import call_blocking
-from coordq.integrations.langchain.graph_run import Caller, context_for, current_caller
+from coordq.base import clock
+from coordq.base.masking import mask_fields
+from coordq.errors import InvalidInput
+from coordq.integrations.agent_steps import short_key, unsupported
+from coordq.integrations.bridge import BlockingContext, call_blocking
+from coordq.integrations.langchain.graph_run import (
+    Caller,
+    current_caller,
+    store_record,
+    without_message_ids,
+)
 from coordq.integrations.langchain.stored_values import StoredValues
 from coordq.integrations.snapshots import is_inspected, members_of
+from coordq.integrations.tool_state import ValuesWithoutSecrets
 from coordq.work.handlers.current import is_on_handler_loop
+from coordq.work.handlers.spawn import value_digest
 
 _STEP_ROOT: Final = "step "
-_applied_puts: Final[WeakKeyDictionary[BaseStore, set[str]]] = WeakKeyDictionary()
-"""The IDs of the writes that each store has received. A repeated one could undo a newer write."""
+_INPUT_VALUE_MAX: Final = 2000
+"""The most characters with which a field of the input is stored."""
+_write_times: Final[WeakKeyDictionary[BaseStore, dict[object, int]]] = WeakKeyDictionary()
+"""When each item of a store was last written, in milliseconds. A replay skips older writes."""
 
 
 class Recording:
@@ -66,7 +79,7 @@ class Recording:
         effects = codec.dump(self.effects)
         steps = [root for root in codec.used_roots if str(root).startswith(_STEP_ROOT)]
         uses = sorted(root.removeprefix(_STEP_ROOT) for root in steps)
-        record = {"values": dumped, "uses": uses, "effects": effects}
+        record = {"graph_values": dumped, "uses": uses, "graph_effects": effects}
         return {name: part for name, part in record.items() if part}
 
     def restore(self, record: Mapping[str, Any], results: Mapping[str, Any]) -> list[Any]:
@@ -75,10 +88,10 @@ class Recording:
         codec.roots = self.state | {_STEP_ROOT + key: one for key, one in results.items()}
         values = []
         try:
-            for position, stored in enumerate(record.get("values", ())):
+            for position, stored in enumerate(record.get("graph_values", ())):
                 values.append(codec.load(stored))
                 codec.roots[position] = values[-1]
-            effects = codec.load(record.get("effects", []))
+            effects = codec.load(record.get("graph_effects", []))
         except (LookupError, AttributeError, TypeError) as error:
             raise unsupported(
                 f"A replay in which {self._place} gets a state with other content",
@@ -90,10 +103,10 @@ class Recording:
 
     def _repeat(self, effect: Any) -> None:
         match effect:
-            case ["put", put_id, put] if isinstance(self.store, InMemoryStore):
-                applied = _applied_puts.setdefault(self.store, set())
-                if put_id not in applied:
-                    applied.add(put_id)
+            case ["put", written_ms, put] if isinstance(self.store, InMemoryStore):
+                times = _write_times.setdefault(self.store, {})
+                if written_ms > times.get((put.namespace, put.key), 0):
+                    times[put.namespace, put.key] = written_ms
                     _write_unnoticed(self.store, [put])
                 _add_effect(self._caller, effect, self.store)
             case ["tool calls", opened, closed]:
@@ -115,6 +128,40 @@ def _add_effect(caller: Caller, effect: Any, store: BaseStore | None = None) -> 
             recording.effects.append(effect)
         else:
             recording.has_other_store = True
+            if caller.is_in_tool:
+                return  # Running its node again would not repeat the tool.
+
+
+async def first_input(caller: Caller, ctx: Any, state: Any) -> Any:
+    """Returns a graph's input with the values that it had in the first attempt.
+
+    Inputs often hold the time or a random ID, on which the results of finished nodes depend. A long
+    value, such as a conversation, is not stored again, so a change there is only reported.
+    """
+    if type(state) is not dict:
+        return state
+    codec = ValuesWithoutSecrets("the input")
+    record: dict[str, Any] = {"hashes": {}, "values": {}}
+    for name, value in state.items():
+        with suppress(InvalidInput, RecursionError):
+            dumped = {name: codec.dump(value)}
+            if type(name) is str and mask_fields(dumped, ()) == dumped:
+                record["hashes"][name] = value_digest(without_message_ids(value))
+                record["values"] |= dumped if len(str(dumped)) <= _INPUT_VALUE_MAX else {}
+    stored = await store_record(ctx, short_key(f"{caller.prefix}<input>"), record)
+    state = dict(state)
+    for name, first_hash in stored["hashes"].items():
+        if record["hashes"].get(name) == first_hash:
+            continue  # Keep the application's object, which nodes may change in place.
+        if name in stored["values"]:
+            state[name] = codec.load(stored["values"][name])
+            ctx.log(f"the graph's input {name!r} has changed, and keeps its first value")
+        else:
+            caller.run.warn_once(
+                f"the graph's input {name!r} differs from that of the first attempt, but finished "
+                "nodes do not run again. Compute it in ctx.step"
+            )
+    return state
 
 
 def note_tool_calls(caller: Caller, opened: list[str], closed: list[str]) -> None:
@@ -127,8 +174,12 @@ def note_tool_calls(caller: Caller, opened: list[str], closed: list[str]) -> Non
 
 def note_store_operations(store: InMemoryStore, operations: Iterable[Any]) -> None:
     """Records the writes to an InMemoryStore, which another process would not have."""
-    caller = current_caller()
     puts = [one for one in operations if isinstance(one, PutOp)]
+    times = _write_times.setdefault(store, {})
+    for put in puts:
+        item = put.namespace, put.key
+        times[item] = max(clock.redis_now_ms(), times.get(item, 0) + 1)
+    caller = current_caller()
     if caller is None or not puts:
         return
     step = caller.run.durable_run.steps.current
@@ -138,9 +189,7 @@ def note_store_operations(store: InMemoryStore, operations: Iterable[Any]) -> No
             "A replay would skip the write. Use a store with a database, such as PostgresStore",
         )
     for put in puts:
-        put_id = uuid4().hex[:16]
-        _applied_puts.setdefault(store, set()).add(put_id)
-        _add_effect(caller, ["put", put_id, put], store)
+        _add_effect(caller, ["put", times[put.namespace, put.key], put], store)
 
 
 @dataclass(frozen=True)
@@ -153,8 +202,9 @@ class EmittingWriter:
         self.write(event)
         if (caller := current_caller()) is None:
             return
+        event = to_jsonable_python(event, fallback=str)  # LangGraph accepts any object.
         if not is_on_handler_loop(caller.run.ctx):
-            call_blocking(context_for(caller, is_blocking=True).emit, event)
+            call_blocking(BlockingContext(caller.run.ctx).emit, event)
             return
         # This function cannot await, so the node or tool does that before it stores its record.
         owner = next(one for one in caller.chain() if one.recording)

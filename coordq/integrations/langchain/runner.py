@@ -26,11 +26,12 @@ from coordq.integrations.langchain.graph_run import (
     Caller,
     GraphRun,
     current_caller,
-    plain,
     settings_of,
+    without_message_ids,
 )
 from coordq.integrations.langchain.models import emit_results
 from coordq.integrations.langchain.nodes import Node
+from coordq.integrations.langchain.recording import first_input
 from coordq.integrations.langchain.saved_thread import SavedThread
 from coordq.integrations.run_names import start_run
 from coordq.work.handlers.context import Context
@@ -68,7 +69,7 @@ async def arun_agent(
         state: The input, such as `{"messages": [...]}`.
         config: As for `ainvoke`. If the graph has a checkpointer, the saved conversation is read
             when the run starts, and written when the run ends.
-        context: As for a graph's `ainvoke`.
+        context: As for a graph's `ainvoke`. A chain has no context.
         version: With "v2", a graph returns a `GraphOutput`, whose `value` is the state.
         limits: Each model call waits until these limits have room for its estimated tokens.
         cost: A function that returns how much an answer costs the task's budget. By default, the
@@ -128,7 +129,7 @@ class _Arguments(NamedTuple):
     version: str
 
 
-@dataclass(frozen=True, repr=False)  # No repr, because the arguments may hold secrets.
+@dataclass(repr=False)  # No repr, because the arguments may hold secrets.
 class _Runner:
     agent: Any
     arguments: _Arguments
@@ -138,36 +139,38 @@ class _Runner:
     is_blocking: bool
 
     async def run(self) -> Any:
-        task = find_task_context()
-        if task is None:
+        task_ctx = find_task_context()
+        if task_ctx is None:
             agent_steps.warn_if_in_listener(self.agent.get_name())
             return await self._invoke(self.agent)
-        if self.is_blocking and is_on_handler_loop(task):
+        if self.is_blocking and is_on_handler_loop(task_ctx):
             raise unsupported("run_agent in async code", "Await arun_agent")
         hooks.install()
-        ctx = awaitable_context(task, is_blocking=self.is_blocking)
+        ctx = awaitable_context(task_ctx, is_blocking=self.is_blocking)
         name = self.agent.get_name() + ("" if self.run_id is None else f"[{self.run_id}]")
         state, config, context, _ = self.arguments
-        content = plain([state, settings_of(config or {}), context])
+        content = without_message_ids([state, settings_of(config or {}), context])
         if outer := current_caller():
             async with outer.sub_run(ctx, name, content) as caller:
                 caller.options = self.options.inside(outer.options)
                 return await self._run(caller, ctx, self.agent)
         name = await start_run(ctx, name, content, example=_RUN_ID_EXAMPLE, run_id=self.run_id)
         try:
-            return await self._run_outermost(task, ctx, name)
+            return await self._run_outermost(task_ctx, ctx, name)
         finally:
             note_end_of_agent()
 
-    async def _run_outermost(self, task: Context[Any], ctx: Any, name: str) -> Any:
+    async def _run_outermost(self, task_ctx: Context[Any], ctx: Any, name: str) -> Any:
         agent = self.agent
         configs = getattr(agent, "config", None), self.arguments.config
         settings = merge_configs(*configs).get("configurable", {})
         if "checkpoint_id" in settings:
             raise unsupported("A checkpoint_id", "A run continues the latest state of its thread")
-        durable_run = task._durable_run("step")  # noqa: SLF001 - internal API
-        run = GraphRun(task, durable_run, self.approval_timeout, settings.get("thread_id"))
+        durable_run = task_ctx._durable_run("step")  # noqa: SLF001 - internal API
+        run = GraphRun(task_ctx, durable_run, self.approval_timeout, settings.get("thread_id"))
         caller = Caller(run, self.options, prefix=f"{name}/")
+        state = await first_input(caller, ctx, self.arguments.state)
+        self.arguments = self.arguments._replace(state=state)
         try:
             if not isinstance(agent, Pregel):
                 output = await self._run(caller, ctx, agent)
@@ -178,7 +181,7 @@ class _Runner:
         except (OutputParserException, StructuredOutputError) as error:
             outer = durable_run.enclosing
             key = run.last_model_id.removeprefix(f"{outer.id}/" if outer else "")
-            agent_steps.blame_response(task, error, key)
+            agent_steps.blame_response(task_ctx, error, key)
             raise
         state = output.value if isinstance(output, GraphOutput) else output
         messages = state.get("messages") if isinstance(state, dict) else None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Hashable
 from typing import Any, Final
 
 from langchain_core.messages import BaseMessage
@@ -54,12 +55,13 @@ class StoredValues(TypedValues):
                 if not only_text:
                     self._note_object(path, value)
                 members = members_of(value).items()
-                pending += [((*path, key), one) for key, one in members if type(key) in (str, int)]
+                pending += [((*path, key), one) for key, one in members if _has_place(key, one)]
 
     def _note_object(self, path: Path, value: Any) -> None:
         self._paths.setdefault(id(value), path)
         for position, item in enumerate(value if type(value) is list else ()):
-            self._items.setdefault(id(item), (path, value, position))
+            if position == 0 or _has_place(position, item):
+                self._items.setdefault(id(item), (path, value, position))
 
     def dump(self, value: Any) -> Any:
         """Returns a value as JSON. Raises InvalidInput (`result-not-json`)."""
@@ -78,11 +80,12 @@ class StoredValues(TypedValues):
             most = min(len(value) - done, len(source) - start)
             differing = (n for n in range(most) if value[done + n] is not source[start + n])
             length = next(differing, most)
-            if length > 1:
+            if length > 1 and (length == len(source) or _has_place(start, value[done])):
                 parts.append(self._reference("slice", path, start, start + length))
+                done += length
             else:
                 parts.append(self.dump(value[done]))
-            done += max(length, 1)
+                done += 1
         return parts
 
     def _reference(self, tag: str, path: Path, *bounds: int) -> Any:
@@ -113,3 +116,9 @@ class StoredValues(TypedValues):
             case "send", [node, arg, timeout]:
                 return Send(node, arg, timeout=timeout)
         return super()._rebuild(tag, parts)
+
+
+def _has_place(key: object, member: object) -> bool:
+    """Returns whether a replay will find this member of an object under the same key."""
+    # A reducer such as `list(set(old + new))` orders its items differently in each process.
+    return type(key) is str or (type(key) is int and not isinstance(member, Hashable))

@@ -141,10 +141,10 @@ class _ToolCall:
             return await changes.restore(self.outer.step(key, run_step))
 
     async def _restore(self, stored: Any) -> Any:
-        if "values" not in stored:
+        if "graph_values" not in stored:
             return await self.execute(with_answers(self.config, self._own_answers))
         result, writes = self._new_recording(self.outer).restore(stored, {})
-        if writes:
+        if writes and self.outer.writes is not None:
             with self.outer.run.lock:
                 self.outer.writes.extend(writes[len(self.outer.writes) :])
         return result
@@ -180,6 +180,10 @@ class _ToolCall:
 
     def _record(self, caller: Caller, result: Any) -> Any:
         caller.results.clear()  # A replay cannot read the steps inside a finished step.
+        assert caller.recording is not None
+        if caller.recording.has_other_store:
+            problem = "writes to an InMemoryStore that was not passed to compile(store=...)"
+            self.outer.run.warn_once(f"{self._place} {problem}. Other workers will miss that write")
         try:
             return caller.recording.dump([result, list(self.outer.writes or ())])
         except InvalidInput as error:

@@ -73,7 +73,9 @@ async def with_langchain(client: Any, prompt: str) -> Any:
         name=NAME,
         response_format=ProviderStrategy(Answer),
     )
-    return (await arun_agent(agent, {"messages": [("user", prompt)]}))["structured_response"]
+    # A short input would keep its first value, and the provider would repeat the bad response.
+    messages = [("user", prompt.ljust(3000))]
+    return (await arun_agent(agent, {"messages": messages}))["structured_response"]
 
 
 FRAMEWORKS = {

@@ -173,6 +173,7 @@ def test_of_parallel_tools_only_the_failed_one_runs_again(client: Client, start:
     first, second = (call["id"] for call in results[1]["messages"][1].tool_calls)
     keys = [step.key for step in client.tasks.steps(handle.id)]
     assert {re.sub(r"model\[\w+]", "model[]", key) for key in keys} == {
+        "clerk/<input>",
         "clerk/model",
         "clerk/model#1/model[]",
         "clerk/tools[0]",
@@ -744,7 +745,7 @@ def test_a_providers_structured_response_is_counted_once(
 
     assert [state["structured_response"] for state in results] == [Delivery(day=date.min)] * 2
     (call,) = provider.calls
-    step = client.tasks.steps(handle.id)[0]
+    step = client.tasks.steps(handle.id)[1]
     assert (step.cost, step.attempt) == (call.tokens, 2)
     wait_until(lambda: client.limits.get("model").spent >= call.tokens)
 
@@ -871,9 +872,14 @@ def test_what_tools_in_threads_have_collected_is_restored(start: Start, place: s
 
 OWN_THREAD: Any = {"configurable": {"thread_id": "1"}}
 REFUSED: dict[str, Callable[[], Any]] = {
-    "own checkpointer": lambda: in_node(lambda: new_agent(checkpointer=True).ainvoke(prompt())),
+    "A checkpointer in": lambda: in_node(lambda: new_agent(checkpointer=True).ainvoke(prompt())),
     "only the outermost": lambda: in_node(
         lambda: new_agent(checkpointer=InMemorySaver()).ainvoke(prompt(), OWN_THREAD)
+    ),
+    "inside a chain": lambda: (
+        lambda: arun_agent(
+            RunnableLambda(prompt) | new_agent(checkpointer=InMemorySaver()), "hi", OWN_THREAD
+        )
     ),
     "interrupt_before": lambda: new_agent(interrupt_before=["tools"]),
     "ShellToolMiddleware": lambda: new_agent(before=middleware.ShellToolMiddleware()),

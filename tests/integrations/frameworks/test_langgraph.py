@@ -27,6 +27,7 @@ from benchmarks.provider import LocalProvider
 from coordq import Client
 from coordq.errors import TaskFailed
 from coordq.testing import FakeContext, InProcessWorker
+from tests.fixtures.commands import Shell
 from tests.waiting import wait_until
 
 pytest.importorskip("langchain")
@@ -62,6 +63,11 @@ class Scene:
     handler: str
     graph: Any = None
     options: Callable[[], dict[str, Any]] = dict
+    input: Callable[[], Any] = lambda: {
+        "messages": [("user", "hi")],
+        "log": [],
+        "data": {"seen": []},
+    }
     effects: list[str] = field(default_factory=list)
     states: list[Any] = field(default_factory=list)
     """The graph's result in the run that finished it, and in the replay."""
@@ -111,8 +117,7 @@ def note(effect: str) -> int:
 
 def arguments() -> tuple[Any, Any]:
     graph = scenes[0].graph
-    state = {"messages": [("user", "hi")], "log": [], "data": {"seen": []}}
-    return graph() if callable(graph) else graph, state
+    return graph() if callable(graph) else graph, scenes[0].input()
 
 
 def replay_once(state: Any) -> None:
@@ -324,7 +329,7 @@ def test_the_journal_has_each_text_once(scene: Scene, client: Client) -> None:
     assert [one.text for one in state["messages"][1:]] == [f"{topic} v1" for topic in topics]
     steps = client.tasks.steps(scene.handle.id)
     assert [str(steps).count(topic) for topic in topics] == [1] * 20
-    sizes = [len(str(step.result)) for step in steps if "model" not in step.key]
+    sizes = [len(str(step.result)) for step in steps if "model" not in step.key][1:]
     assert sizes[-1] < sizes[3] * 1.1
 
 
@@ -350,6 +355,59 @@ def test_a_node_whose_writes_cannot_be_stored_runs_again(
 
     assert scene.effects == ["connect", "model a", "later", "connect"]
     assert "the node 'connect' runs again in each replay" in caplog.text
+
+
+@only("awaiting")
+def test_a_replay_picks_the_same_item_from_a_list_in_another_order(scene: Scene) -> None:
+    """A reducer that uses a set gives another order in each process."""
+    urls = [letter * 200 for letter in "abc"]
+
+    def pick(state: Any) -> Any:
+        return {"data": [state["urls"][0], state["urls"][:2]]}
+
+    def new_graph() -> Any:
+        order = 1 if note("graph") == 1 else -1
+        fields: Any = {"urls": Annotated[list[str], lambda _, new: new[::order]], "data": Any}
+        graph: Any = StateGraph(TypedDict("Pages", fields))  # type: ignore[operator]
+        graph.add_sequence([("find", lambda _: {"urls": urls}), pick])
+        return graph.add_edge(START, "find").compile()
+
+    assert scene.run(new_graph)["data"] == [urls[0], urls[:2]]
+
+
+@only("blocking")
+def test_a_graph_keeps_the_input_of_the_first_attempt(
+    scene: Scene, client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A long value is only reported, and a secret is neither stored nor kept."""
+
+    def new_input() -> Any:
+        attempt = note("input")
+        return {"mail": f"mail {attempt}", "book": f"{attempt}" * 3000, "api_key": f"key {attempt}"}
+
+    scene.input = new_input
+
+    state = scene.run(sequence(confirm, state=dict))
+
+    assert (state["mail"], state["api_key"]) == ("mail 1", "key 3")
+    assert "the graph's input 'book' differs" in caplog.text
+    assert "key 1" not in str(client.tasks.steps(scene.handle.id))
+
+
+@only("blocking")
+def test_the_commands_mask_the_secrets_that_a_node_writes(scene: Scene, shell: Shell) -> None:
+    """It writes them to the state, in place, and to the store."""
+
+    def log_in(state: State, store: BaseStore) -> Any:
+        state["data"]["access_token"] = "hunter2"
+        store.put(("logins",), "ann", {"password": "hunter2"})
+        return {"log": [{"api_key": "hunter2", "user": "visible"}]}
+
+    scene.run(sequence(log_in, store=InMemoryStore()))
+
+    shown = shell("show", scene.handle.id, "--json").stdout
+    assert "visible" in shown
+    assert "hunter2" not in shown
 
 
 @only("awaiting")
@@ -416,18 +474,23 @@ def test_a_replay_does_not_undo_a_newer_write_to_the_store(scene: Scene, client:
 
 
 @only("awaiting")
-def test_a_node_that_writes_to_another_store_in_memory_runs_again(
+def test_a_write_to_another_store_in_memory_is_reported(
     scene: Scene, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A replay could not find that store."""
+    """A replay could not find that store. A node runs again, but a tool must not."""
 
-    def save(state: State) -> None:
-        InMemoryStore().put(("memories",), "a", {"count": note("save")})
+    def save(state: Any = None) -> None:
+        """Writes."""
+        InMemoryStore().put(("memories",), "a", {"count": note("node" if state else "tool")})
 
-    scene.run(sequence(save))
+    def use_tool(state: State) -> None:
+        tool(save).invoke({})
 
-    assert scene.effects == ["save", "save"]
-    assert "compile(store=...)" in caplog.text
+    scene.run(sequence(save, use_tool))
+
+    assert scene.effects == ["node", "tool", "node"]
+    assert "the node 'save' runs again" in caplog.text
+    assert "the tool 'save' writes to an InMemoryStore" in caplog.text
 
 
 # -- Unfinished nodes -----------------------------------------------------------------------------
@@ -535,13 +598,17 @@ def test_a_manual_retry_repeats_a_step_that_failed_beside_another_node(
 
 
 @only("awaiting", "on_own_loop")
-@pytest.mark.parametrize("form", ["abatch", "gather", "threads", "subgraphs"])
-def test_parallel_calls_in_a_node_keep_their_own_answers(scene: Scene, form: str) -> None:
+@pytest.mark.parametrize("form", ["abatch", "gather", "threads", "subgraphs", "streams"])
+def test_parallel_calls_in_a_node_keep_their_own_answers(scene: Scene, form: str) -> None:  # noqa: C901 - one for each form
     """After the approval they start in the opposite order, and one prompt occurs twice."""
     chain = ChatPromptTemplate.from_template("{topic}") | Writer() | StrOutputParser()
 
     def write(state: State) -> Any:
         return {"data": chain.invoke({"topic": state["data"]})}
+
+    async def last_update(topic: str) -> str:
+        (update,) = [one async for one in sequence(write).astream({"data": topic})]
+        return str(update["write"]["data"])
 
     async def ask(topics: list[str]) -> list[str]:
         inputs = [{"topic": topic} for topic in topics]
@@ -552,6 +619,8 @@ def test_parallel_calls_in_a_node_keep_their_own_answers(scene: Scene, form: str
         if form == "threads":
             with ThreadPoolExecutor() as pool:
                 return await asyncio.to_thread(lambda: list(pool.map(chain.invoke, inputs)))
+        if form == "streams":
+            return await asyncio.gather(*map(last_update, topics))
         states = await sequence(write).abatch([{"data": topic} for topic in topics])
         return [state["data"] for state in states]
 
@@ -619,7 +688,7 @@ def test_the_events_of_the_stream_writer_reach_readers_once(scene: Scene) -> Non
 
     def report(state: Any = None) -> None:
         """Sends an event."""
-        get_stream_writer()({"number": next(numbers)})
+        get_stream_writer()({"number": next(numbers), "source": Path("a"), "lock": object})
 
     async def report_async(state: State) -> None:
         report()
@@ -631,7 +700,7 @@ def test_the_events_of_the_stream_writer_reach_readers_once(scene: Scene) -> Non
 
     scene.run(sequence(report, report_async, confirm, last))
 
-    assert scene.chunks() == [{"number": number} for number in range(1, 6)]
+    assert [event["number"] for event in scene.chunks()] == [1, 2, 3, 4, 5]
 
 
 @only("blocking")
