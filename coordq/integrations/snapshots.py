@@ -34,6 +34,8 @@ Path = Sequence[Any]
 Change = tuple[str, Path, Any]
 _SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
 _CONTAINERS: Final = dict, list, tuple, set, deque, BaseModel
+LARGE_CONTAINER: Final = 200
+"""A list or dict with more items is not examined item by item."""
 _MISSING: Final = object()
 
 
@@ -53,8 +55,8 @@ class ContextSnapshot:
 
         Holding these values keeps the objects alive, so that Python cannot reuse their IDs.
         """
-        self._hashes: dict[int, int] = {}
-        """Maps each message's `id()` to a hash of its fields, which are not tracked one by one."""
+        self._frozen: dict[int, bytes] = {}
+        """The content of the objects whose members are not tracked one by one. See `_freeze`."""
         context = roots.get("context")
         # Track the top-level objects whatever their class, because the user's context can be any
         # object.
@@ -62,8 +64,8 @@ class ContextSnapshot:
         pending = [one for one in pending if not isinstance(one, Context)]
         while pending:
             owner = pending.pop()
-            if (fields_hash := _hash_of_message(owner)) is not None:
-                self._hashes[id(owner)] = fields_hash
+            if owner is not context and (content := _freeze(owner)):
+                self._frozen[id(owner)] = content
                 self._members[id(owner)] = {}
             elif id(owner) not in self._members:
                 members = members_of(owner, is_context=owner is context)
@@ -104,7 +106,7 @@ class ContextSnapshot:
             elif not isinstance(value, tuple):
                 yield "set link", (*path, key), list(paths[id(member)])
 
-    def _compare(
+    def _compare(  # noqa: C901 - one case for each kind of change
         self,
         earlier: ContextSnapshot,
         owner: Any,
@@ -120,21 +122,11 @@ class ContextSnapshot:
             outer: The IDs of the objects that contain `owner`, for detecting cycles.
         """
         paths.setdefault(id(owner), path)
-        if id(owner) in self._hashes or id(owner) in earlier._hashes:
-            if self._hashes.get(id(owner)) != earlier._hashes.get(id(owner)):
-                yield from (("set", (*path, key), one) for key, one in vars(owner).items())
+        outer = outer | {id(owner)}
+        is_frozen = id(owner) in self._frozen or id(owner) in earlier._frozen
+        if is_frozen and self._frozen.get(id(owner)) == earlier._frozen.get(id(owner)):
             return
-        yield from self._compare_members(earlier, owner, path, paths, outer | {id(owner)})
-
-    def _compare_members(
-        self,
-        earlier: ContextSnapshot,
-        owner: Any,
-        path: Path,
-        paths: dict[int, Path],
-        outer: set[int],
-    ) -> Iterator[Change]:
-        old, new = earlier._members[id(owner)], self._members[id(owner)]
+        old, new = earlier._members_of(owner), self._members_of(owner)
         # Delete in reverse order, so that the remaining list indexes stay valid.
         for key in reversed(old):
             if key not in new:
@@ -149,22 +141,37 @@ class ContextSnapshot:
                 visited = outer if is_inspected(value) else paths
                 if is_tracked and id(value) not in visited:
                     yield from self._compare(earlier, value, (*path, key), paths, outer)
-            elif not _is_same_scalar(value, old_value):
+            elif not (_is_same_data if is_frozen else _is_same_scalar)(value, old_value):
                 yield "set", (*path, key), value
 
+    def _members_of(self, owner: object) -> dict[Any, Any]:
+        if content := self._frozen.get(id(owner)):
+            return members_of(marshal.loads(content))  # noqa: S302 - this process has written it
+        return self._members[id(owner)]
 
-def _hash_of_message(value: object) -> int | None:
-    """Returns a hash of a LangChain message that holds only plain data, and otherwise None.
 
-    Each node of a graph gets the whole conversation. Hashing it is ten times as fast as copying it.
+def _freeze(value: Any) -> bytes | None:
+    """Returns the content of a LangChain message or a large container, if it is plain data.
+
+    Each node of a graph gets the whole state. Comparing bytes is ten times as fast as visiting each
+    member, but a changed member is then restored as a whole.
     """
-    if not type(value).__module__.startswith("langchain_core.messages."):
-        return None
+    if type(value) in (list, dict) and len(value) > LARGE_CONTAINER:
+        return _as_bytes(value)
+    is_message = type(value).__module__.startswith("langchain_core.messages.")
+    return _as_bytes(vars(value)) if is_message else None
+
+
+def _as_bytes(value: Any) -> bytes | None:
     try:
-        # Later versions of the format also depend on reference counts.
-        return hash(marshal.dumps(vars(value), 2))
-    except (TypeError, ValueError):
+        return marshal.dumps(value, 2)  # Later versions also depend on reference counts.
+    except ValueError:
         return None
+
+
+def _is_same_data(first: object, second: object) -> bool:
+    content = _as_bytes(first)
+    return content is not None and content == _as_bytes(second)
 
 
 def is_inspected(value: object) -> bool:

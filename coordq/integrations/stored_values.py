@@ -10,6 +10,7 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections import Counter, defaultdict, deque
+from contextlib import suppress
 from typing import Any, Final
 
 from pydantic import AnyUrl, BaseModel
@@ -52,13 +53,15 @@ class TypedValues:
         tag, content = self._describe(value)
         return {"$": tag, "value": content}
 
-    def _describe(self, value: Any) -> tuple[str, Any]:
+    def _describe(self, value: Any) -> tuple[str, Any]:  # noqa: PLR0911 - one for each type
         name = f"{type(value).__module__}:{type(value).__qualname__}"
         if (fields := _fields_of(value)) is not None:
             given = sorted(value.model_fields_set) if isinstance(value, BaseModel) else []
             return "object", self.dump([name, fields, given])
         if isinstance(value, deque):
             return "deque", self.dump([list(value), value.maxlen])
+        if isinstance(value, float):  # JSON has no infinity.
+            return "float", str(value)
         if isinstance(value, AnyUrl):
             return "url", [name, str(value)]
         if isinstance(value, tuple):
@@ -89,6 +92,8 @@ class TypedValues:
             case "defaultdict":
                 factory, items = parts
                 return defaultdict(_FACTORIES[factory], items)
+            case "float":
+                return float(str(parts))
             case "deque":
                 return deque(*parts)
             case "url":
@@ -107,8 +112,10 @@ class TypedValues:
         if not isinstance(kind, type) or not dataclasses.is_dataclass(kind):
             raise self._not_json(name, "Keep that class, and import it when the worker starts")
         value = object.__new__(kind)
-        for field in dataclasses.fields(kind):
-            object.__setattr__(value, field.name, fields.get(field.name, field.default))
+        defaults = {field.name: field.default for field in dataclasses.fields(kind)}
+        for attribute, content in (defaults | fields).items():
+            with suppress(AttributeError):  # A deploy has removed this slot.
+                object.__setattr__(value, attribute, content)
         return value
 
     def _not_json(self, name: str, advice: str) -> InvalidInput:

@@ -40,7 +40,7 @@ from coordq.work.handlers.replay.sections import PARALLEL
 from coordq.work.handlers.replay.steps.step_caller import StepCaller
 from coordq.work.handlers.replay.steps.steps import set_temporarily
 from coordq.work.handlers.spawn import value_digest
-from coordq.work.tasks.journal.model import STEP, Entry
+from coordq.work.tasks.journal.model import STEP, Entry, step_name
 
 if TYPE_CHECKING:
     from coordq.integrations.langchain.recording import Recording
@@ -67,6 +67,8 @@ class GraphRun:
     """The answers to the interrupts so far, by `Question.id`."""
     open_tool_calls: set[str] = field(default_factory=set)
     """The IDs of the tool calls that were emitted, but whose results were not emitted yet."""
+    unstored_writes: list[object] = field(default_factory=list)
+    """What the nodes without a record have written. A replay may compute other values."""
     lock: threading.RLock = field(default_factory=threading.RLock)
     _warnings: set[str] = field(default_factory=set)
 
@@ -222,8 +224,9 @@ class Caller:
             if is_unused and key.startswith(f"{name[:80]}[") and may_reuse(entry):
                 self._reused.add(key)
                 self.run.warn_once(
-                    f"the input of {key!r} differs from that of an earlier attempt, whose results "
-                    "the task still uses. Compute the input in an earlier node"
+                    f"the input of a call in {step_name(entry.id)!r} differs from that of an "
+                    "earlier attempt, whose results the task still uses. That is harmless if only "
+                    "the time differs. Otherwise compute the input in an earlier node"
                 )
                 return key
         return None

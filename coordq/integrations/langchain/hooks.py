@@ -144,21 +144,23 @@ def _patch_graphs(graph_class: Any) -> None:
 
 @asynccontextmanager
 async def _starting_graph(
-    caller: Caller, graph: Any, arguments: object, config: Any, *, is_blocking: bool
+    caller: Caller, graph: Any, arguments: tuple[Any, Any], config: Any, *, is_blocking: bool
 ) -> AsyncIterator[Any]:
     """Yields the config for a graph, through which its nodes find their caller."""
     settings = settings_of(graph.config or {}) | settings_of(ensure_config(config))
-    _check_graph(graph, caller, settings)
+    _check_graph(graph, caller, settings | arguments[1])
     ctx = awaitable_context(caller.run.ctx, is_blocking=is_blocking)
     content = sorted(graph.nodes), arguments, settings
     naming = caller.sub_run(ctx, graph.get_name(), content)
     async with nullcontext(caller) if graph is caller.graph else naming as inner:
+        inner.graph = graph
         config = config or {}
         yield {**config, "configurable": {**config.get("configurable", {}), _GRAPH_CALLER: inner}}
 
 
 def _check_graph(graph: Pregel[Any, Any, Any, Any], caller: Caller, settings: Any) -> None:
-    if graph.interrupt_before_nodes or graph.interrupt_after_nodes:
+    breakpoints = graph.interrupt_before_nodes, graph.interrupt_after_nodes
+    if any([*breakpoints, settings.get("interrupt_before"), settings.get("interrupt_after")]):
         what = "interrupt_before or interrupt_after"
         raise unsupported(what, "Call interrupt() in the node", has_alternative=True)
     if graph.cache is not None:

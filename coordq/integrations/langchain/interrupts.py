@@ -14,7 +14,7 @@ from pydantic_core import to_jsonable_python
 from coordq.errors import CoordqError
 from coordq.integrations import agent_steps
 from coordq.integrations.agent_events import emit_approval
-from coordq.integrations.agent_steps import short_key, unsupported
+from coordq.integrations.agent_steps import short_key
 from coordq.integrations.langchain.graph_run import Caller
 from coordq.work.tasks.journal.model import step_name
 
@@ -43,8 +43,6 @@ class QuestionInTool(GraphBubbleUp):
 
 def value_of(pause: GraphInterrupt) -> Any:
     """Returns what was passed to `interrupt`, as JSON."""
-    if not pause.args[0]:
-        raise unsupported("interrupt_before or interrupt_after", "Call interrupt() in the node")
     return to_jsonable_python(pause.args[0][0].value, fallback=str)
 
 

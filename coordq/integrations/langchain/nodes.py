@@ -5,26 +5,37 @@ A node cannot be a step, because it may wait. See `work/handlers/replay/sections
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
-from dataclasses import dataclass, replace
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from contextlib import ExitStack
+from dataclasses import dataclass, is_dataclass, replace
 from typing import Any, Final
+from uuid import uuid4
 
+from langchain_core.messages import BaseMessage
+from langgraph.channels import UntrackedValue
 from langgraph.constants import START
-from langgraph.errors import GraphInterrupt
+from langgraph.errors import GraphBubbleUp, GraphInterrupt
 from langgraph.prebuilt import ToolNode
 from langgraph.runtime import Runtime
 from langgraph.types import PregelExecutableTask
 
 from coordq.errors import CoordqError, InvalidInput
 from coordq.integrations.agent_steps import unsupported
+from coordq.integrations.bridge import call_blocking
 from coordq.integrations.langchain import interrupts
 from coordq.integrations.langchain.graph_run import Caller, settings_of, store_record
 from coordq.integrations.langchain.interrupts import Question
 from coordq.integrations.langchain.private_names import state_of_tools, with_answers
 from coordq.integrations.langchain.recording import EmittingWriter, Recording, finish_emitting
 from coordq.integrations.langchain.stored_values import StoredValues
+from coordq.integrations.snapshots import members_of
 from coordq.integrations.tool_state import ToolChanges, ValuesWithoutSecrets
-from coordq.work.handlers.replay.errors.stored_exceptions import loaded_class
+from coordq.work.handlers.replay.errors.final_errors import unrepairable_cause
+from coordq.work.handlers.replay.errors.stored_exceptions import (
+    dump_exception,
+    load_exception,
+    loaded_class,
+)
 from coordq.work.handlers.replay.identity import Occurrences
 from coordq.work.handlers.replay.sections import END, PAUSE, Section
 
@@ -49,17 +60,59 @@ async def run_node(
         state = state_of_tools(runnable, task.input, task.config)
 
     async def execute(config: Any) -> list[Any]:
-        result = await call(replace(task, config=config))
+        proc: Any = _RetriedRunnable(task.proc, node) if task.retry_policy else task.proc
+        result = await call(replace(task, config=config, proc=proc))
+        _give_ids_to_messages(task.writes)
+        if any(_is_private(outer.graph, channel, value) for channel, value in task.writes):
+            node.obstacle = "It writes to an UntrackedValue."
         # Each write is a dict, so that the dashboard masks the channels with secret names.
         writes = [{channel: value} for channel, value in task.writes]
         return [*writes, result if is_function else None]
 
     config = _with_emitting_writer(task.config)
     node = Node(outer, ctx, key, f"the node {task.name!r}", state, config, execute)
+    declared = getattr(outer.graph, "nodes", {}).get(task.name)
+    node.stores_errors = bool(declared and declared.error_handler_node)
     *writes, result = await node.run(graph=runnable, writes=task.writes)
     task.writes.clear()
     task.writes.extend(pair for write in writes for pair in write.items())
+    if not node.is_stored:
+        outer.run.unstored_writes.extend(value for _, value in task.writes)
     return result
+
+
+def _is_private(graph: Any, channel: str, value: object) -> bool:
+    """Returns whether a write must not be stored. The counters of LangChain's middleware may be."""
+    is_untracked = isinstance(getattr(graph, "channels", {}).get(channel), UntrackedValue)
+    parts = value.values() if isinstance(value, dict) else [value]
+    return is_untracked and not all(isinstance(part, int) for part in parts)
+
+
+def _give_ids_to_messages(writes: Iterable[tuple[str, Any]]) -> None:
+    """Sets the IDs before the messages are stored, or LangGraph would choose others in a replay."""
+    for _, value in writes:
+        for message in value if isinstance(value, list) else [value]:
+            if isinstance(message, BaseMessage) and message.id is None:
+                message.id = str(uuid4())
+
+
+@dataclass(frozen=True)
+class _RetriedRunnable:
+    """The code of a node that has a RetryPolicy. LangGraph calls it once for each try."""
+
+    runnable: Any
+    node: Node
+
+    def invoke(self, *args: Any) -> Any:
+        with call_blocking(self.node.start_try):
+            return self.runnable.invoke(*args)
+
+    async def ainvoke(self, *args: Any) -> Any:
+        with await self.node.start_try():
+            return await self.runnable.ainvoke(*args)
+
+    async def astream(self, *args: Any) -> AsyncIterator[Any]:
+        yield await self.ainvoke(*args)
 
 
 def _with_emitting_writer(config: Any) -> Any:
@@ -82,7 +135,13 @@ def roots_of(config: Any) -> dict[str, Any]:
 
 
 class _NodeValues(StoredValues, ValuesWithoutSecrets):
-    pass
+    def _describe(self, value: Any) -> tuple[str, Any]:
+        tag, content = super()._describe(value)
+        if is_dataclass(value):  # Add the attributes that its `__post_init__` has set.
+            name, fields, given = content
+            others = {key: one for key, one in members_of(value).items() if key not in fields}
+            return tag, [name, fields | self.dump(others), given]
+        return tag, content
 
 
 class _NodeChanges(ToolChanges):
@@ -105,6 +164,16 @@ class Node:
     config: Any
     execute: Callable[[Any], Awaitable[list[Any]]]
     """Runs the code with a config, and returns the values to store."""
+    stores_errors: bool = False
+    """Whether the graph handles the node's error and continues, so a replay has to get it too."""
+    is_stored: bool = False
+    obstacle: str = ""
+    """Why the values must not be stored, if there is a reason."""
+
+    def __post_init__(self) -> None:
+        self._answers: list[Any] = []
+        self._failed_tries = 0
+        self._has_tried = False
 
     async def run(self, **fields: Any) -> list[Any]:
         """Returns the values from `execute` or from the journal. `fields` are those of `Caller`."""
@@ -132,8 +201,27 @@ class Node:
                 return await self._execute(stores_record=False)
             for name, changes in self._changes.items():
                 changes.apply(record.get(name, ()))
+            self.is_stored = True
             results = {key: await self._read(key) for key in record.get("uses", ())}
-            return self._recording.restore(record, results)
+            values = self._recording.restore(record, results)
+            if "error" in record:
+                raise load_exception(record["error"].encode())
+            return values
+
+    async def start_try(self) -> ExitStack:
+        """Returns the context manager for the next try of a node that has a RetryPolicy."""
+        if self._has_tried and not self._answers:
+            await self._pause({"failed": True})
+        elif self._has_tried:
+            self._start_again()  # The next try has to use the draft that a person has approved.
+        self._has_tried = True
+        stack = ExitStack()
+        if self._failed_tries:
+            # Give each try its own calls, so that a replay can continue with the last try.
+            section = Section(self.outer.run.durable_run, f"try {self._failed_tries + 1}")
+            stack.enter_context(section.entered())
+            stack.enter_context(self._caller.inner(graph=self._caller.graph).entered())
+        return stack
 
     async def _read(self, key: str) -> Any:
         """Returns what an earlier attempt has stored under a key of this node."""
@@ -147,40 +235,58 @@ class Node:
 
     async def _execute(self, *, stores_record: bool) -> list[Any]:
         run = self.outer.run
-        answers: list[Any] = []
         # Read the earlier questions from the journal, so that the code runs only once more.
         for _ in run.durable_run.sections.pauses(self._section.id):
-            await self._ask(answers)
+            await self._pause()
         with self._changes["context_changes"].watching(), self._changes["state_changes"].watching():
-            while True:
-                try:
-                    values = await self.execute(with_answers(self.config, answers))
-                    break
-                except GraphInterrupt as pause:
-                    question = interrupts.value_of(pause)
-                finally:
-                    await finish_emitting(self._caller)
-                await self._ask(answers, question)
-                # Only a FakeContext gets here. A real approval suspends the task.
-                self._caller.start_again()
-                self._section.occurrences = Occurrences()
+            try:
+                values = await self._execute_until_answered()
+            except Exception as error:
+                is_own = not isinstance(error, GraphBubbleUp) and not unrepairable_cause(error)
+                if self.stores_errors and stores_record and is_own and run.fatal_error is None:
+                    with run.as_framework_call():  # The record is no clean-up after this error.
+                        await self._store([], error=dump_exception(error).decode())
+                raise
             if run.fatal_error is not None:
                 raise run.fatal_error
             if stores_record:
                 await self._store(values)
         return values
 
-    async def _ask(self, answers: list[Any], value: object = None) -> None:
-        stored = await store_record(self.ctx, PAUSE, value)
-        question = Question(self._section.id, len(answers), stored)
-        answers.append(await interrupts.answer(self._caller, self.ctx, question))
+    async def _execute_until_answered(self) -> list[Any]:
+        while True:
+            try:
+                return await self.execute(with_answers(self.config, self._answers))
+            except GraphInterrupt as pause:
+                question = interrupts.value_of(pause)
+            finally:
+                await finish_emitting(self._caller)
+            await self._pause({"question": question})
+            # Only a FakeContext gets here. A real approval suspends the task.
+            self._start_again()
 
-    async def _store(self, values: list[Any]) -> None:
+    def _start_again(self) -> None:
+        self._caller.start_again()
+        self._section.occurrences = Occurrences()
+
+    async def _pause(self, reason: object = None) -> None:
+        """Stores or replays why the code has to start again. A question is then answered."""
+        number = len(self._answers) + self._failed_tries + 1
+        stored = await store_record(self.ctx, f"{PAUSE} {number}", reason)
+        if "question" in stored:
+            question = Question(self._section.id, len(self._answers), stored["question"])
+            self._answers.append(await interrupts.answer(self._caller, self.ctx, question))
+        else:
+            self._failed_tries += 1
+
+    async def _store(self, values: list[Any], **facts: str) -> None:
         if self._recording.has_other_store:
-            self._warn("It writes to an InMemoryStore that was not passed to compile(store=...).")
+            self.obstacle = "It writes to an InMemoryStore that is not the graph's own store."
+        if self.obstacle:
+            self._warn(self.obstacle)
             return
         try:
-            record = self._recording.dump(values, _NodeValues)
+            record = self._recording.dump(values, _NodeValues) | facts
             patches = {name: changes.add_patch() for name, changes in self._changes.items()}
             record |= {name: found for name, found in patches.items() if found}
             await store_record(self.ctx, END, record)
@@ -189,6 +295,7 @@ class Node:
                 raise
             self._warn(str(error))
             return
+        self.is_stored = True
         for name, changes in self._changes.items():
             changes.apply(patches[name])  # This only notes that the patches are stored.
 

@@ -68,7 +68,8 @@ class Recording:
         """Returns the record. Raises InvalidInput (`result-not-json`)."""
         codec = kind(self._place)
         for name, value in self.state.items():
-            codec.refer_to(name, value)
+            if not any(value is one for one in self._caller.run.unstored_writes):
+                codec.refer_to(name, value)
         for key, result in self._caller.results.copy().items():
             codec.refer_to(_STEP_ROOT + key, result, only_text=True)
         dumped = []

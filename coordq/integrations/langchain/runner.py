@@ -5,7 +5,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, NamedTuple
+from uuid import uuid5
 
 from langchain.agents.structured_output import StructuredOutputError
 from langchain_core.exceptions import OutputParserException
@@ -41,7 +42,8 @@ _log: Final = logging.getLogger("coordq.worker")
 _RUN_ID_EXAMPLE: Final = 'arun_agent(agent, state, run_id=f"summary {url}")'
 _IN_MEMORY_WARNING: Final = (
     "an InMemorySaver keeps a chat in one process only, so other workers and restarted ones have "
-    "forgotten it. Use a checkpointer with a database, such as AsyncPostgresSaver"
+    "forgotten it. Use a checkpointer with a database, such as AsyncPostgresSaver, or leave it out "
+    "if it serves only interrupt()"
 )
 
 
@@ -50,14 +52,13 @@ async def arun_agent(
     state: Any,
     config: RunnableConfig | None = None,
     *,
-    context: Any = None,
-    version: Literal["v1", "v2"] = "v1",
     limits: Sequence[str] = (),
     cost: Callable[[AIMessage], float] | None = None,
     emit: bool = True,
     events: bool = False,
     run_id: str | None = None,
     approval_timeout: Duration | None = None,
+    **keywords: Any,
 ) -> Any:
     """Runs a graph, an agent or a chain durably. Replaces `agent.ainvoke`.
 
@@ -69,8 +70,6 @@ async def arun_agent(
         state: The input, such as `{"messages": [...]}`.
         config: As for `ainvoke`. If the graph has a checkpointer, the saved conversation is read
             when the run starts, and written when the run ends.
-        context: As for a graph's `ainvoke`. A chain has no context.
-        version: With "v2", a graph returns a `GraphOutput`, whose `value` is the state.
         limits: Each model call waits until these limits have room for its estimated tokens.
         cost: A function that returns how much an answer costs the task's budget. By default, the
             cost is the token count. With `limits`, the cost is charged to the limits too, so it
@@ -81,6 +80,7 @@ async def arun_agent(
             task to the next. It must be the same in every attempt.
         approval_timeout: How long each approval may take, in seconds. None means no limit. For a
             sub-agent, the outermost call's timeout applies.
+        **keywords: Passed to `ainvoke`, such as a graph's `context`, `version` and `stream_mode`.
 
     Returns:
         What `ainvoke` returns, such as `{"messages": [...], "structured_response": ...}`.
@@ -94,7 +94,7 @@ async def arun_agent(
         WaitExpired: An approval has not come in time.
     """
     options = ModelOptions(limits=limits, emit=emit, cost=cost, events=events)
-    arguments = _Arguments(state, config, context, version)
+    arguments = _Arguments(state, config, keywords)
     runner = _Runner(agent, arguments, options, run_id, approval_timeout, is_blocking=False)
     return await runner.run()
 
@@ -104,18 +104,17 @@ def run_agent(
     state: Any,
     config: RunnableConfig | None = None,
     *,
-    context: Any = None,
-    version: Literal["v1", "v2"] = "v1",
     limits: Sequence[str] = (),
     cost: Callable[[AIMessage], float] | None = None,
     emit: bool = True,
     events: bool = False,
     run_id: str | None = None,
     approval_timeout: Duration | None = None,
+    **keywords: Any,
 ) -> Any:
     """Runs an agent durably in a sync handler, in place of `agent.invoke`. See `arun_agent`."""
     options = ModelOptions(limits=limits, emit=emit, cost=cost, events=events)
-    arguments = _Arguments(state, config, context, version)
+    arguments = _Arguments(state, config, keywords)
     runner = _Runner(agent, arguments, options, run_id, approval_timeout, is_blocking=True)
     return call_blocking(runner.run)
 
@@ -125,8 +124,7 @@ class _Arguments(NamedTuple):
 
     state: Any
     config: Any
-    context: Any
-    version: str
+    keywords: dict[str, Any]
 
 
 @dataclass(repr=False)  # No repr, because the arguments may hold secrets.
@@ -148,8 +146,8 @@ class _Runner:
         hooks.install()
         ctx = awaitable_context(task_ctx, is_blocking=self.is_blocking)
         name = self.agent.get_name() + ("" if self.run_id is None else f"[{self.run_id}]")
-        state, config, context, _ = self.arguments
-        content = without_message_ids([state, settings_of(config or {}), context])
+        state, config, keywords = self.arguments
+        content = without_message_ids([state, settings_of(config or {}), keywords])
         if outer := current_caller():
             async with outer.sub_run(ctx, name, content) as caller:
                 caller.options = self.options.inside(outer.options)
@@ -170,7 +168,10 @@ class _Runner:
         run = GraphRun(task_ctx, durable_run, self.approval_timeout, settings.get("thread_id"))
         caller = Caller(run, self.options, prefix=f"{name}/")
         state = await first_input(caller, ctx, self.arguments.state)
-        self.arguments = self.arguments._replace(state=state)
+        # LangGraph derives the IDs of the input's messages from this entry. They would be random.
+        run_id = uuid5(task_ctx.uuid, f"{task_ctx.idempotency_key} {name}")
+        config = merge_configs({"configurable": {"run_id": str(run_id)}}, self.arguments.config)
+        self.arguments = self.arguments._replace(state=state, config=config)
         try:
             if not isinstance(agent, Pregel):
                 output = await self._run(caller, ctx, agent)
@@ -224,9 +225,8 @@ class _Runner:
         return output
 
     async def _invoke(self, agent: Any, config: Any = None, **options: Any) -> Any:
-        state, given_config, context, version = self.arguments
-        if isinstance(agent, Pregel):
-            options |= {"context": context, "version": version}
+        state, given_config, keywords = self.arguments
+        options = keywords | options
         if self.is_blocking:
             return agent.invoke(state, config or given_config, **options)
         return await agent.ainvoke(state, config or given_config, **options)

@@ -7,6 +7,7 @@ from shlex import quote
 from typing import Any, Final
 
 from langgraph.checkpoint.base import empty_checkpoint
+from langgraph.graph.state import CompiledStateGraph
 
 from coordq.errors import Conflict
 from coordq.integrations.langchain.stored_values import StoredValues
@@ -32,7 +33,14 @@ class SavedThread:
     async def read(self) -> Any:
         """Returns the latest state and the id of its checkpoint, as JSON."""
         snapshot = await self._call(self.graph, "get_state", self.config)
-        return {"values": _STATE.dump(snapshot.values), "id": _id_of(snapshot)}
+        return {"values": _STATE.dump(await self._values_of(snapshot)), "id": _id_of(snapshot)}
+
+    async def _values_of(self, snapshot: Any) -> Any:
+        if isinstance(self.graph, CompiledStateGraph):
+            return snapshot.values
+        # The snapshot of an `@entrypoint` has only its result, but it needs `previous` too.
+        saved = await self._call(self.graph.checkpointer, "get_tuple", self.config)
+        return saved.checkpoint["channel_values"] if saved else {}
 
     async def write(self, stored: Any) -> None:
         """Adds a checkpoint with the state that `read` has returned."""
@@ -62,7 +70,7 @@ class SavedThread:
             )
             raise mark_final(Conflict(message))
         snapshot = await self._call(other.graph, "get_state", other.config)
-        await self._put(snapshot.values, writer=ctx.idempotency_key)
+        await self._put(await other._values_of(snapshot), writer=ctx.idempotency_key)
 
     async def _put(self, values: dict[str, Any], writer: str = "") -> None:
         """Stores `values` directly as the thread's new checkpoint.

@@ -9,7 +9,7 @@ from typing import Any, Final
 from langchain_core.messages import BaseMessage
 from langgraph.types import Send
 
-from coordq.integrations.snapshots import Path, find_at, is_inspected, members_of
+from coordq.integrations.snapshots import LARGE_CONTAINER, Path, find_at, is_inspected, members_of
 from coordq.integrations.stored_values import TypedValues
 
 _TEXT_MIN: Final = 100
@@ -54,7 +54,7 @@ class StoredValues(TypedValues):
                 seen.add(id(value))
                 if not only_text:
                     self._note_object(path, value)
-                members = members_of(value).items()
+                members = () if _is_large_list(value) else members_of(value).items()
                 pending += [((*path, key), one) for key, one in members if _has_place(key, one)]
 
     def _note_object(self, path: Path, value: Any) -> None:
@@ -122,3 +122,9 @@ def _has_place(key: object, member: object) -> bool:
     """Returns whether a replay will find this member of an object under the same key."""
     # A reducer such as `list(set(old + new))` orders its items differently in each process.
     return type(key) is str or (type(key) is int and not isinstance(member, Hashable))
+
+
+def _is_large_list(value: object) -> bool:
+    """Returns whether a list has too many items to refer to their parts, which would be slow."""
+    is_large = type(value) is list and len(value) > LARGE_CONTAINER
+    return is_large and not isinstance(value[0], BaseMessage)  # type: ignore[index]

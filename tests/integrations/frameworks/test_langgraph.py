@@ -40,13 +40,16 @@ from langchain_core.output_parsers import StrOutputParser
 from langchain_core.outputs import ChatGeneration, ChatResult
 from langchain_core.prompts import ChatPromptTemplate
 from langchain_core.runnables import RunnableLambda
+from langgraph.channels import UntrackedValue
+from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.config import get_stream_writer
+from langgraph.func import entrypoint
 from langgraph.graph import END, START, StateGraph, add_messages
 from langgraph.prebuilt import ToolNode
 from langgraph.runtime import Runtime
 from langgraph.store.base import BaseStore
 from langgraph.store.memory import InMemoryStore
-from langgraph.types import Send, interrupt
+from langgraph.types import RetryPolicy, Send, interrupt
 
 from coordq.integrations.langchain import arun_agent, run_agent
 
@@ -420,6 +423,95 @@ def test_a_used_up_budget_does_not_discard_the_last_node(scene: Scene) -> None:
     assert scene.run(sequence(write, confirm), budget=5)["messages"][-1].text == "a v1"
 
 
+@dataclass
+class Score:
+    best: float
+
+    def __post_init__(self) -> None:
+        self.worst = -self.best
+
+
+@only("awaiting")
+def test_a_replay_has_the_same_values_ids_and_updates(scene: Scene) -> None:
+    """A large list is compared as a whole, and a dataclass may have more than its fields."""
+
+    def rate(state: State) -> Any:
+        note("rate")
+        state["data"][7]["seen"] = True
+        state["data"].append({"row": "new"})
+        return {"messages": [AIMessage("rated")], "log": [Score(float("inf"))]}
+
+    def index(state: State) -> Any:
+        return {"log": [{message.id: message.text for message in state["messages"]}]}
+
+    scene.input = lambda: {"messages": ["hi"], "data": [{"row": row} for row in range(300)]}
+    scene.options = lambda: {"stream_mode": ["updates", "values"]}
+
+    chunks = scene.run(sequence(rate, index))
+
+    assert chunks == scene.states[0]
+    assert [name for mode, chunk in chunks if mode == "updates" for name in chunk] == [
+        "rate",
+        "index",
+    ]
+    state = chunks[-1][1]
+    assert (state["log"][0].worst, state["data"][7]["seen"]) == (float("-inf"), True)
+    assert [state["log"][1][message.id] for message in state["messages"]] == ["hi", "rated"]
+    assert scene.effects == ["rate"]
+
+
+@only("awaiting")
+def test_an_untracked_value_is_not_stored_but_what_was_picked_from_it_is(
+    scene: Scene, client: Client
+) -> None:
+    """The node that runs again writes another value."""
+
+    class Session(TypedDict):
+        session: Annotated[Any, UntrackedValue]
+        title: str
+
+    def log_in(state: Session) -> Any:
+        return {"session": {"cookie": "hunter2", "title": str(note("log in")) * 200}}
+
+    def pick(state: Session) -> Any:
+        return {"title": state["session"]["title"]}
+
+    assert scene.run(sequence(log_in, pick, state=Session))["title"] == "1" * 200
+    assert "hunter2" not in str(client.tasks.steps(scene.handle.id))
+
+
+def test_a_node_whose_error_was_handled_does_not_run_again(scene: Scene) -> None:
+    """It might succeed in the replay, and the graph would take another path."""
+
+    def charge(state: State) -> Any:
+        if note("charge") == 1:
+            raise ValueError("declined")
+        return {"log": ["charged"]}
+
+    def handle(state: State) -> Any:
+        return {"log": ["declined"]}
+
+    graph: Any = StateGraph(State)
+    graph.add_node(charge, error_handler=handle).add_edge(START, "charge")
+
+    assert scene.run(graph.compile())["log"] == ["declined"]
+    assert scene.effects == ["charge"]
+
+
+@only("blocking")
+def test_an_entrypoint_gets_its_previous_result_from_the_checkpointer(scene: Scene) -> None:
+    """Each task is replayed, and must add to it only once."""
+
+    @entrypoint(checkpointer=InMemorySaver())
+    def count(_: Any, *, previous: Any = None) -> Any:
+        return (previous or 0) + 1
+
+    scene.options = lambda: {"config": {"configurable": {"thread_id": "ann"}}}
+    assert scene.run(count) == 1
+    scene.states.clear()
+    assert scene.run(count) == 2
+
+
 # -- The store ------------------------------------------------------------------------------------
 
 
@@ -592,6 +684,47 @@ def test_a_manual_retry_repeats_a_step_that_failed_beside_another_node(
     scene.finish()
 
     assert scene.effects == ["charge", "charge"]
+
+
+@only("blocking")
+def test_a_task_is_retried_after_an_error_beside_another_node(scene: Scene) -> None:
+    """The other node stores its record while LangGraph is handling the error."""
+
+    def flaky(state: State) -> None:
+        if note("flaky") == 1:
+            raise ConnectionError
+
+    def slow(state: State) -> None:
+        note("slow")
+        wait_until(lambda: "flaky" in scene.effects)
+        scene.client.tasks.get(scene.handle.id)
+
+    scene.run(parallel(flaky, slow))
+
+    assert sorted(scene.effects) == ["flaky", "flaky", "slow"]
+
+
+@pytest.mark.parametrize("is_subgraph", [False, True])
+def test_a_retry_policy_asks_again_until_a_person_has_answered(
+    scene: Scene, *, is_subgraph: bool
+) -> None:
+    """The first draft is bad, and the first attempt to send the second one fails."""
+
+    def write(state: State) -> Any:
+        draft = Writer().invoke("a").text
+        if draft == "a v1":
+            raise ConnectionError
+        approved = interrupt(draft)
+        if not is_subgraph and note("send") == 1:
+            raise ConnectionError
+        return {"data": [approved, draft]}
+
+    graph: Any = StateGraph(State)
+    policy = RetryPolicy(initial_interval=0, jitter=False)
+    graph.add_node("write", sequence(write) if is_subgraph else write, retry_policy=policy)
+
+    assert scene.run(graph.add_edge(START, "write").compile())["data"] == ["a v2", "a v2"]
+    assert scene.effects.count("model a") == 2
 
 
 # -- Ordinary code --------------------------------------------------------------------------------

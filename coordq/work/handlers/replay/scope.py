@@ -120,7 +120,8 @@ class DurableCall:
 
     def _find_outer_errors(self) -> outer_errors.OuterErrors:
         run = self.scope.run
-        if self.framework is not None:
+        # A section is part of a framework's graph, which may be ending for another node's error.
+        if self.framework is not None or self.section_id:
             return outer_errors.OuterErrors()
         if self.scope.step_id:
             return outer_errors.inside_step(self.caller)

@@ -9,8 +9,8 @@ A section stores *records*, which are steps with special keys:
 
 - `END` has the section's result, and the section's own ID. A replay reads it instead of running the
   code, and so need not repeat any call in the section.
-- `PAUSE` says that the code has stopped, and will start again from its beginning. A replay need not
-  repeat the earlier calls, but gets their stored outcomes if it does.
+- `PAUSE`, followed by a number, says that the code has stopped, and will start again from its
+  beginning. A replay need not repeat the earlier calls, but gets their outcomes if it does.
 - `PARALLEL` says that calls of the section have overlapped, so a replay may make them in another
   order. A replay need not repeat this record, since its own calls may not overlap.
 """
@@ -101,7 +101,7 @@ class Sections:
         """Returns the `PAUSE` records that earlier runs have stored in a section."""
         found: list[Entry] = []
         outcomes = self._run.journal.outcomes
-        while entry := outcomes.get(f"{STEP} {section_id}/{PAUSE}#{len(found) + 1}"):
+        while entry := outcomes.get(f"{STEP} {section_id}/{PAUSE} {len(found) + 1}#1"):
             found.append(entry)
         return found
 
