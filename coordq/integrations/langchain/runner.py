@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from typing import Any, Final, NamedTuple
+from dataclasses import dataclass, replace
+from typing import Any, Final
 from uuid import uuid5
 
 from langchain.agents.structured_output import StructuredOutputError
@@ -94,8 +94,7 @@ async def arun_agent(
         WaitExpired: An approval has not come in time.
     """
     options = ModelOptions(limits=limits, emit=emit, cost=cost, events=events)
-    arguments = _Arguments(state, config, keywords)
-    runner = _Runner(agent, arguments, options, run_id, approval_timeout, is_blocking=False)
+    runner = _Runner(agent, state, config, keywords, options, run_id, approval_timeout)
     return await runner.run()
 
 
@@ -114,27 +113,20 @@ def run_agent(
 ) -> Any:
     """Runs an agent durably in a sync handler, in place of `agent.invoke`. See `arun_agent`."""
     options = ModelOptions(limits=limits, emit=emit, cost=cost, events=events)
-    arguments = _Arguments(state, config, keywords)
-    runner = _Runner(agent, arguments, options, run_id, approval_timeout, is_blocking=True)
-    return call_blocking(runner.run)
-
-
-class _Arguments(NamedTuple):
-    """What `invoke` gets."""
-
-    state: Any
-    config: Any
-    keywords: dict[str, Any]
+    runner = _Runner(agent, state, config, keywords, options, run_id, approval_timeout)
+    return call_blocking(replace(runner, is_blocking=True).run)
 
 
 @dataclass(repr=False)  # No repr, because the arguments may hold secrets.
 class _Runner:
     agent: Any
-    arguments: _Arguments
+    state: Any
+    config: Any
+    keywords: dict[str, Any]
     options: ModelOptions
     run_id: str | None
     approval_timeout: Duration | None
-    is_blocking: bool
+    is_blocking: bool = False
 
     async def run(self) -> Any:
         task_ctx = find_task_context()
@@ -146,8 +138,7 @@ class _Runner:
         hooks.install()
         ctx = awaitable_context(task_ctx, is_blocking=self.is_blocking)
         name = self.agent.get_name() + ("" if self.run_id is None else f"[{self.run_id}]")
-        state, config, keywords = self.arguments
-        content = without_message_ids([state, settings_of(config or {}), keywords])
+        content = without_message_ids([self.state, settings_of(self.config or {}), self.keywords])
         if outer := current_caller():
             async with outer.sub_run(ctx, name, content) as caller:
                 caller.options = self.options.inside(outer.options)
@@ -160,18 +151,17 @@ class _Runner:
 
     async def _run_outermost(self, task_ctx: Context[Any], ctx: Any, name: str) -> Any:
         agent = self.agent
-        configs = getattr(agent, "config", None), self.arguments.config
+        configs = getattr(agent, "config", None), self.config
         settings = merge_configs(*configs).get("configurable", {})
         if "checkpoint_id" in settings:
             raise unsupported("A checkpoint_id", "A run continues the latest state of its thread")
         durable_run = task_ctx._durable_run("step")  # noqa: SLF001 - internal API
         run = GraphRun(task_ctx, durable_run, self.approval_timeout, settings.get("thread_id"))
         caller = Caller(run, self.options, prefix=f"{name}/")
-        state = await first_input(caller, ctx, self.arguments.state)
+        self.state = await first_input(caller, ctx, self.state)
         # LangGraph derives the IDs of the input's messages from this entry. They would be random.
         run_id = uuid5(task_ctx.uuid, f"{task_ctx.idempotency_key} {name}")
-        config = merge_configs({"configurable": {"run_id": str(run_id)}}, self.arguments.config)
-        self.arguments = self.arguments._replace(state=state, config=config)
+        self.config = merge_configs({"configurable": {"run_id": str(run_id)}}, self.config)
         try:
             if not isinstance(agent, Pregel):
                 output = await self._run(caller, ctx, agent)
@@ -217,16 +207,15 @@ class _Runner:
             with caller.entered():
                 output = await self._invoke(agent, **options)
         else:
-            state, config = self.arguments.state, ensure_config(self.arguments.config)
+            config = ensure_config(self.config)
             key, place = caller.numbered("chain"), f"the chain {agent.get_name()!r}"
-            (output,) = await Node(caller, ctx, key, place, state, config, execute).run()
+            (output,) = await Node(caller, ctx, key, place, self.state, config, execute).run()
         if caller.run.fatal_error is not None:
             raise caller.run.fatal_error
         return output
 
     async def _invoke(self, agent: Any, config: Any = None, **options: Any) -> Any:
-        state, given_config, keywords = self.arguments
-        options = keywords | options
+        options = self.keywords | options
         if self.is_blocking:
-            return agent.invoke(state, config or given_config, **options)
-        return await agent.ainvoke(state, config or given_config, **options)
+            return agent.invoke(self.state, config or self.config, **options)
+        return await agent.ainvoke(self.state, config or self.config, **options)

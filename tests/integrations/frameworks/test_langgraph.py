@@ -27,6 +27,7 @@ from benchmarks.provider import LocalProvider
 from coordq import Client
 from coordq.errors import TaskFailed
 from coordq.testing import FakeContext, InProcessWorker
+from coordq.work.handlers.replay.inspection.threads import error_handled_by
 from tests.fixtures.commands import Shell
 from tests.waiting import wait_until
 
@@ -200,12 +201,15 @@ def confirm(state: Any) -> None:
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    "graphs", [["subgraphs", "tools"], pytest.param([], marks=pytest.mark.long)], ids=["two", "all"]
+)
 def test_a_graph_is_as_safe_as_on_its_own_checkpointer(
-    client: Client, redis_url: str, tmp_path: Path
+    client: Client, redis_url: str, tmp_path: Path, graphs: list[str]
 ) -> None:
     """Each node has an approval, and is killed before and after it."""
     pytest.importorskip("langgraph.checkpoint.sqlite")
-    command: Any = [sys.executable, Path(__file__).with_name("killed_graphs.py"), tmp_path]
+    command: Any = [sys.executable, Path(__file__).with_name("killed_graphs.py"), tmp_path, *graphs]
     environment = os.environ | {"COORDQ_URL": redis_url, "COORDQ_NAMESPACE": client.namespace}
 
     output = subprocess.run(command, env=environment, stdout=subprocess.PIPE, check=True).stdout
@@ -696,10 +700,14 @@ def test_a_task_is_retried_after_an_error_beside_another_node(scene: Scene) -> N
 
     def slow(state: State) -> None:
         note("slow")
-        wait_until(lambda: "flaky" in scene.effects)
-        scene.client.tasks.get(scene.handle.id)
+        wait_until(lambda: error_handled_by(handler_threads[0]))
 
-    scene.run(parallel(flaky, slow))
+    def new_graph() -> Any:
+        handler_threads.append(threading.current_thread())
+        return parallel(flaky, slow)
+
+    handler_threads: list[threading.Thread] = []
+    scene.run(new_graph)
 
     assert sorted(scene.effects) == ["flaky", "flaky", "slow"]
 
