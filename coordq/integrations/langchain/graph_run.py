@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from coordq.integrations.langchain.recording import Recording
 
 _HASH_LENGTH: Final = 10
-_caller: Final[ContextVar[Caller | None]] = ContextVar("coordq_graph_caller", default=None)
+_caller: Final[ContextVar[GraphCaller | None]] = ContextVar("coordq_graph_caller", default=None)
 handler_state.inherited_variables.append(_caller)
 
 
@@ -64,7 +64,7 @@ class GraphRun:
     """An error that ends the run, even if a node or middleware has caught it."""
     last_model_id: str = ""
     answers: dict[str, Any] = field(default_factory=dict)
-    """The answers to the interrupts so far, by `Question.id`."""
+    """The answers to the interrupts so far, by `InterruptCall.id`."""
     open_tool_calls: set[str] = field(default_factory=set)
     """The IDs of the tool calls that were emitted, but whose results were not emitted yet."""
     unstored_writes: list[object] = field(default_factory=list)
@@ -86,12 +86,12 @@ class GraphRun:
 
 
 @dataclass(eq=False)
-class Caller:
+class GraphCaller:
     """A running graph, node, tool or step, from which models, tools and nodes are called."""
 
     run: GraphRun
     options: ModelOptions
-    outer: Caller | None = None
+    outer: GraphCaller | None = None
     prefix: str = ""
     """The start of the keys of a graph's nodes."""
     graph: object = None
@@ -110,29 +110,29 @@ class Caller:
     """The stored results of the caller's models, tools and nodes, by key."""
     failed_tools: dict[str, str] = field(default_factory=dict)
     """Maps the ID of each failed tool call to the key of its first step."""
-    emitting: list[asyncio.Task[None]] = field(default_factory=list)
+    emitting: list[asyncio.Future[None]] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         self._step = self.run.durable_run.steps.current
-        self._inside_steps: dict[object, Caller] = {}
+        self._inside_steps: dict[object, GraphCaller] = {}
         self._counts: Counter[str] = Counter()
         self._reused: set[str] = set()
         self._running_count = 0
         self._has_overlap = False
 
-    def inner(self, **fields: Any) -> Caller:
+    def inner(self, **fields: Any) -> GraphCaller:
         """Returns the caller for something that this caller starts."""
         names = "options", "is_delegated", "is_in_tool", "writes"
         inherited = {name: getattr(self, name) for name in names}
-        return Caller(self.run, outer=self, **inherited | fields)
+        return GraphCaller(self.run, outer=self, **inherited | fields)
 
-    def chain(self) -> Iterator[Caller]:
+    def chain(self) -> Iterator[GraphCaller]:
         """Yields this caller and those around it."""
         yield self
         if self.outer is not None:
             yield from self.outer.chain()
 
-    def for_current_step(self) -> Caller:
+    def for_current_step(self) -> GraphCaller:
         """Returns this caller, or an inner one if the application has started a step since."""
         step = self.run.durable_run.steps.current
         if step is self._step:
@@ -207,7 +207,7 @@ class Caller:
                 self._running_count -= 1
 
     @asynccontextmanager
-    async def sub_run(self, ctx: Any, name: str, content: object) -> AsyncIterator[Caller]:
+    async def sub_run(self, ctx: Any, name: str, content: object) -> AsyncIterator[GraphCaller]:
         """Yields the caller for a graph that this node or tool starts with the input `content`."""
         name = name.replace("/", " ").replace("#", " ")
         # As in LangGraph, a graph continues where it has stopped, even if its input has changed.
@@ -243,7 +243,7 @@ class Caller:
         return calls
 
 
-def current_caller(*, is_blocking: bool = False) -> Caller | None:
+def current_caller(*, is_blocking: bool = False) -> GraphCaller | None:
     """Returns the part of a durable run from which a call is made, or None outside such runs."""
     handler_state.inherit_variables()
     caller = _caller.get()
@@ -259,7 +259,7 @@ def current_caller(*, is_blocking: bool = False) -> Caller | None:
     return caller.for_current_step()
 
 
-def _note_blocked_loop(caller: Caller) -> None:
+def _note_blocked_loop(caller: GraphCaller) -> None:
     """Reports a sync call on the worker's event loop, where it could not wait for its step."""
     advice = "Await ainvoke there, or define the task with `def` and call asyncio.run"
     if caller.options.limits or agent_steps.has_budget(caller.run.ctx):

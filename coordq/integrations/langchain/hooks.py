@@ -23,7 +23,7 @@ from coordq.integrations.agent_steps import unsupported
 from coordq.integrations.bridge import AsyncFunction, as_async, awaitable_context, call_blocking
 from coordq.integrations.langchain import private_names, tools
 from coordq.integrations.langchain.graph_run import (
-    Caller,
+    GraphCaller,
     current_caller,
     settings_of,
 )
@@ -38,7 +38,7 @@ _GRAPH_CALLER: Final = "__coordq_caller"
 class _Call(NamedTuple):
     """A call of a patched function inside a durable run."""
 
-    caller: Caller
+    caller: GraphCaller
     ctx: Any
     original: AsyncFunction
     is_blocking: bool
@@ -144,7 +144,7 @@ def _patch_graphs(graph_class: Any) -> None:
 
 @asynccontextmanager
 async def _starting_graph(
-    caller: Caller, graph: Any, arguments: tuple[Any, Any], config: Any, *, is_blocking: bool
+    caller: GraphCaller, graph: Any, arguments: tuple[Any, Any], config: Any, *, is_blocking: bool
 ) -> AsyncIterator[Any]:
     """Yields the config for a graph, through which its nodes find their caller."""
     settings = settings_of(graph.config or {}) | settings_of(ensure_config(config))
@@ -158,7 +158,7 @@ async def _starting_graph(
         yield {**config, "configurable": {**config.get("configurable", {}), _GRAPH_CALLER: inner}}
 
 
-def _check_graph(graph: Pregel[Any, Any, Any, Any], caller: Caller, settings: Any) -> None:
+def _check_graph(graph: Pregel[Any, Any, Any, Any], caller: GraphCaller, settings: Any) -> None:
     breakpoints = graph.interrupt_before_nodes, graph.interrupt_after_nodes
     if any([*breakpoints, settings.get("interrupt_before"), settings.get("interrupt_after")]):
         what = "interrupt_before or interrupt_after"

@@ -15,11 +15,11 @@ from coordq.errors import CoordqError
 from coordq.integrations import agent_steps
 from coordq.integrations.agent_events import emit_approval
 from coordq.integrations.agent_steps import short_key
-from coordq.integrations.langchain.graph_run import Caller
+from coordq.integrations.langchain.graph_run import GraphCaller
 from coordq.work.tasks.journal.model import step_name
 
 
-class Question(NamedTuple):
+class InterruptCall(NamedTuple):
     """One call of `interrupt`."""
 
     asker: str
@@ -33,10 +33,10 @@ class Question(NamedTuple):
         return f"{self.asker} {self.number}"
 
 
-class QuestionInTool(GraphBubbleUp):
+class InterruptInTool(GraphBubbleUp):
     """Carries a sub-agent's question out of a tool's step, in which a task cannot wait."""
 
-    def __init__(self, question: Question) -> None:
+    def __init__(self, question: InterruptCall) -> None:
         super().__init__()
         self.question = question
 
@@ -46,12 +46,12 @@ def value_of(pause: GraphInterrupt) -> Any:
     return to_jsonable_python(pause.args[0][0].value, fallback=str)
 
 
-async def answer(caller: Caller, ctx: Any, question: Question) -> Any:
+async def answer(caller: GraphCaller, ctx: Any, question: InterruptCall) -> Any:
     """Returns the value with which `interrupt` continues. Raises ApprovalRejected, WaitExpired."""
     run = caller.run
     if question.id not in run.answers:
         if caller.is_in_tool:
-            raise QuestionInTool(question)
+            raise InterruptInTool(question)
         try:
             with run.as_framework_call():
                 run.answers[question.id] = await _ask(caller, ctx, question)
@@ -61,7 +61,7 @@ async def answer(caller: Caller, ctx: Any, question: Question) -> Any:
     return run.answers[question.id]
 
 
-async def _ask(caller: Caller, ctx: Any, question: Question) -> Any:
+async def _ask(caller: GraphCaller, ctx: Any, question: InterruptCall) -> Any:
     key = step_name(question.asker)
     match question.value:  # HumanInTheLoopMiddleware asks in one of these two formats.
         case {"action_requests": calls, "review_configs": _}:
@@ -77,13 +77,13 @@ async def _ask(caller: Caller, ctx: Any, question: Question) -> Any:
     return True if approval.value is None else approval.value
 
 
-async def _announce(caller: Caller, ctx: Any, key: str, tool: str | None) -> None:
+async def _announce(caller: GraphCaller, ctx: Any, key: str, tool: str | None) -> None:
     if caller.options.events:
         # Use a step, or the node's own output would replace the event when the node starts again.
         await ctx.step(f"announce {key}", emit_approval, ctx, key, tool)
 
 
-async def _decide(caller: Caller, ctx: Any, key: str, call: Any) -> dict[str, Any]:
+async def _decide(caller: GraphCaller, ctx: Any, key: str, call: Any) -> dict[str, Any]:
     await _announce(caller, ctx, short_key(key), call["name"])
     timeout = caller.run.approval_timeout
     decision = await agent_steps.ask_approval(

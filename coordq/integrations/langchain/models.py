@@ -22,7 +22,7 @@ from langgraph.constants import TAG_NOSTREAM
 from coordq.errors import BudgetExceeded
 from coordq.integrations import agent_steps
 from coordq.integrations.agent_events import emit_tool_call, emit_tool_result
-from coordq.integrations.langchain.graph_run import Caller, GraphRun, without_message_ids
+from coordq.integrations.langchain.graph_run import GraphCaller, GraphRun, without_message_ids
 from coordq.integrations.langchain.recording import note_tool_calls
 from coordq.integrations.stored_values import TypedValues
 from coordq.work.handlers.replay.errors.final_errors import mark_final
@@ -49,7 +49,7 @@ def _new_results(run: GraphRun, messages: Any) -> dict[str, Any]:
 class ModelCall:
     """One call of a chat model. `settings` are the keyword arguments, such as the tools."""
 
-    caller: Caller
+    caller: GraphCaller
     ctx: Any
     model: BaseChatModel
     messages: Any

@@ -23,8 +23,8 @@ from coordq.errors import CoordqError, InvalidInput
 from coordq.integrations.agent_steps import unsupported
 from coordq.integrations.bridge import call_blocking
 from coordq.integrations.langchain import interrupts
-from coordq.integrations.langchain.graph_run import Caller, settings_of, store_record
-from coordq.integrations.langchain.interrupts import Question
+from coordq.integrations.langchain.graph_run import GraphCaller, settings_of, store_record
+from coordq.integrations.langchain.interrupts import InterruptCall
 from coordq.integrations.langchain.private_names import state_of_tools, with_answers
 from coordq.integrations.langchain.recording import EmittingWriter, Recording, finish_emitting
 from coordq.integrations.langchain.stored_values import StoredValues
@@ -43,7 +43,7 @@ _CANNOT_BE_STORED: Final = ("result-not-json", "payload-too-large", "no-blob-sto
 
 
 async def run_node(
-    outer: Caller, ctx: Any, task: PregelExecutableTask, call: Callable[[Any], Awaitable[Any]]
+    outer: GraphCaller, ctx: Any, task: PregelExecutableTask, call: Callable[[Any], Awaitable[Any]]
 ) -> Any:
     """Runs one of LangGraph's tasks, or gives it the writes that an earlier attempt has stored."""
     if task.name == START and len(task.writers) == 1:
@@ -70,7 +70,7 @@ async def run_node(
         return [*writes, result if is_function else None]
 
     config = _with_emitting_writer(task.config)
-    node = Node(outer, ctx, key, f"the node {task.name!r}", state, config, execute)
+    node = NodeRun(outer, ctx, key, f"the node {task.name!r}", state, config, execute)
     declared = getattr(outer.graph, "nodes", {}).get(task.name)
     node.stores_errors = bool(declared and declared.error_handler_node)
     *writes, result = await node.run(graph=runnable, writes=task.writes)
@@ -101,7 +101,7 @@ class _RetriedRunnable:
     """The code of a node that has a RetryPolicy. LangGraph calls it once for each try."""
 
     runnable: Any
-    node: Node
+    node: NodeRun
 
     def invoke(self, *args: Any) -> Any:
         with call_blocking(self.node.start_try):
@@ -152,10 +152,10 @@ class _NodeChanges(ToolChanges):
 
 
 @dataclass(eq=False, repr=False)  # No repr, because the state and the config may hold secrets.
-class Node:
+class NodeRun:
     """A node of a graph, a plain chain, or a tool that is not a step."""
 
-    outer: Caller
+    outer: GraphCaller
     ctx: Any
     key: str
     place: str
@@ -176,7 +176,7 @@ class Node:
         self._has_tried = False
 
     async def run(self, **fields: Any) -> list[Any]:
-        """Returns the values from `execute` or from the journal. `fields` are those of `Caller`."""
+        """Returns the values from `execute` or the journal. `fields` go to its `GraphCaller`."""
         run = self.outer.run
         # LangGraph starts its queued nodes even after another one has suspended the task.
         if end := run.durable_run.ended_by or run.fatal_error:
@@ -274,7 +274,7 @@ class Node:
         number = len(self._answers) + self._failed_tries + 1
         stored = await store_record(self.ctx, f"{PAUSE} {number}", reason)
         if "question" in stored:
-            question = Question(self._section.id, len(self._answers), stored["question"])
+            question = InterruptCall(self._section.id, len(self._answers), stored["question"])
             self._answers.append(await interrupts.answer(self._caller, self.ctx, question))
         else:
             self._failed_tries += 1

@@ -22,12 +22,13 @@ from langgraph.store.memory import InMemoryStore
 from pydantic_core import to_jsonable_python
 
 from coordq.base import clock
+from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.masking import mask_fields
 from coordq.errors import InvalidInput
 from coordq.integrations.agent_steps import short_key, unsupported
 from coordq.integrations.bridge import BlockingContext, call_blocking
 from coordq.integrations.langchain.graph_run import (
-    Caller,
+    GraphCaller,
     current_caller,
     store_record,
     without_message_ids,
@@ -55,7 +56,9 @@ class Recording:
         store: The store of its graph.
     """
 
-    def __init__(self, caller: Caller, place: str, state: Any, store: BaseStore | None) -> None:
+    def __init__(
+        self, caller: GraphCaller, place: str, state: Any, store: BaseStore | None
+    ) -> None:
         self.store = store
         self.effects: list[Any] = []
         self.has_other_store = False
@@ -122,7 +125,7 @@ def _fields_of(state: Any) -> dict[Any, Any]:
     return members_of(state) if has_fields else {"": state}
 
 
-def _add_effect(caller: Caller, effect: Any, store: BaseStore | None = None) -> None:
+def _add_effect(caller: GraphCaller, effect: Any, store: BaseStore | None = None) -> None:
     # A replay may skip any of the enclosing nodes and tools, so each of them stores the effect.
     for recording in (one.recording for one in caller.chain() if one.recording):
         if store is None or store is recording.store:
@@ -133,7 +136,7 @@ def _add_effect(caller: Caller, effect: Any, store: BaseStore | None = None) -> 
                 return  # Running its node again would not repeat the tool.
 
 
-async def first_input(caller: Caller, ctx: Any, state: Any) -> Any:
+async def first_input(caller: GraphCaller, ctx: Any, state: Any) -> Any:
     """Returns a graph's input with the values that it had in the first attempt.
 
     Inputs often hold the time or a random ID, on which the results of finished nodes depend. A long
@@ -165,7 +168,7 @@ async def first_input(caller: Caller, ctx: Any, state: Any) -> Any:
     return state
 
 
-def note_tool_calls(caller: Caller, opened: list[str], closed: list[str]) -> None:
+def note_tool_calls(caller: GraphCaller, opened: list[str], closed: list[str]) -> None:
     """Records which tool calls were emitted, and which of them have had their result emitted."""
     if opened or closed:
         caller.run.open_tool_calls.difference_update(closed)
@@ -209,10 +212,10 @@ class EmittingWriter:
             return
         # This function cannot await, so the node or tool does that before it stores its record.
         owner = next(one for one in caller.chain() if one.recording)
-        owner.emitting.append(asyncio.ensure_future(caller.run.ctx.emit(event)))
+        owner.emitting.append(BackgroundTasks.start_awaited(caller.run.ctx.emit(event)))
 
 
-async def finish_emitting(caller: Caller) -> None:
+async def finish_emitting(caller: GraphCaller) -> None:
     """Waits until the events of a node's or tool's stream writer are in the task's output."""
     if caller.emitting:
         await asyncio.gather(*caller.emitting)

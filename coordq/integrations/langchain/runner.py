@@ -24,14 +24,14 @@ from coordq.integrations.agent_steps import ModelOptions, short_key, unsupported
 from coordq.integrations.bridge import awaitable_context, call_blocking, note_end_of_agent
 from coordq.integrations.langchain import hooks
 from coordq.integrations.langchain.graph_run import (
-    Caller,
+    GraphCaller,
     GraphRun,
     current_caller,
     settings_of,
     without_message_ids,
 )
 from coordq.integrations.langchain.models import emit_results
-from coordq.integrations.langchain.nodes import Node
+from coordq.integrations.langchain.nodes import NodeRun
 from coordq.integrations.langchain.recording import first_input
 from coordq.integrations.langchain.saved_thread import SavedThread
 from coordq.integrations.run_names import start_run
@@ -157,7 +157,7 @@ class _Runner:
             raise unsupported("A checkpoint_id", "A run continues the latest state of its thread")
         durable_run = task_ctx._durable_run("step")  # noqa: SLF001 - internal API
         run = GraphRun(task_ctx, durable_run, self.approval_timeout, settings.get("thread_id"))
-        caller = Caller(run, self.options, prefix=f"{name}/")
+        caller = GraphCaller(run, self.options, prefix=f"{name}/")
         self.state = await first_input(caller, ctx, self.state)
         # LangGraph derives the IDs of the input's messages from this entry. They would be random.
         run_id = uuid5(task_ctx.uuid, f"{task_ctx.idempotency_key} {name}")
@@ -179,7 +179,7 @@ class _Runner:
         await emit_results(run, ctx, messages if isinstance(messages, list) else ())
         return output
 
-    async def _run_on_thread(self, caller: Caller, ctx: Any, config: Any) -> Any:
+    async def _run_on_thread(self, caller: GraphCaller, ctx: Any, config: Any) -> Any:
         saver = self.agent.checkpointer
         if type(saver) is InMemorySaver:
             warn_once(_log, _IN_MEMORY_WARNING)
@@ -196,7 +196,7 @@ class _Runner:
         await ctx.step(write_key, saved.copy_from, in_memory, base["id"], read_key)
         return output
 
-    async def _run(self, caller: Caller, ctx: Any, agent: Any, **options: Any) -> Any:
+    async def _run(self, caller: GraphCaller, ctx: Any, agent: Any, **options: Any) -> Any:
         """Runs a graph, or any other runnable as if it were a single node."""
 
         async def execute(config: Any) -> list[Any]:
@@ -209,7 +209,7 @@ class _Runner:
         else:
             config = ensure_config(self.config)
             key, place = caller.numbered("chain"), f"the chain {agent.get_name()!r}"
-            (output,) = await Node(caller, ctx, key, place, self.state, config, execute).run()
+            (output,) = await NodeRun(caller, ctx, key, place, self.state, config, execute).run()
         if caller.run.fatal_error is not None:
             raise caller.run.fatal_error
         return output

@@ -19,9 +19,9 @@ from coordq.errors import InvalidInput
 from coordq.integrations import agent_steps
 from coordq.integrations.agent_steps import short_key
 from coordq.integrations.langchain import interrupts
-from coordq.integrations.langchain.graph_run import Caller
-from coordq.integrations.langchain.interrupts import Question, QuestionInTool
-from coordq.integrations.langchain.nodes import Node, roots_of, runtime_of
+from coordq.integrations.langchain.graph_run import GraphCaller
+from coordq.integrations.langchain.interrupts import InterruptCall, InterruptInTool
+from coordq.integrations.langchain.nodes import NodeRun, roots_of, runtime_of
 from coordq.integrations.langchain.private_names import with_answers
 from coordq.integrations.langchain.recording import Recording, finish_emitting
 from coordq.integrations.tool_state import ToolChanges, allowing_changes
@@ -34,7 +34,7 @@ Execute = Callable[[Any], Awaitable[Any]]
 
 
 async def run_in_tool_node(
-    outer: Caller, ctx: Any, request: ToolCallRequest, config: Any, execute: Execute
+    outer: GraphCaller, ctx: Any, request: ToolCallRequest, config: Any, execute: Execute
 ) -> Any:
     """Runs one tool call of a ToolNode or an agent, including the ToolNode's error handling."""
     name = request.tool_call["name"]
@@ -51,7 +51,7 @@ async def run_in_tool_node(
 
 
 async def run_directly(
-    outer: Caller, ctx: Any, tool: BaseTool, tool_input: Any, execute: Execute, *, config: Any
+    outer: GraphCaller, ctx: Any, tool: BaseTool, tool_input: Any, execute: Execute, *, config: Any
 ) -> Any:
     """Runs a tool that a node or another tool calls itself. Its input identifies the call."""
     config = ensure_config(config)
@@ -73,12 +73,12 @@ async def run_directly(
 class _ToolCall:
     """One call of a tool, which is one step, and one more after each of its interrupts.
 
-    A step stores either a record (see `recording.py`) or, under "question", the `Question` at which
+    A step stores either a record (see `recording.py`) or, under "question", the interrupt at which
     the tool or its sub-agent has stopped. The record's values are the tool's result and the node's
     writes so far. Some tools write to the state directly, such as those of deepagents.
     """
 
-    outer: Caller
+    outer: GraphCaller
     ctx: Any
     name: str
     key: str
@@ -101,7 +101,7 @@ class _ToolCall:
             return await self._run_as_node()
         key = self.key
         while "question" in (stored := await self._step(key)):
-            question = Question(*stored["question"])
+            question = InterruptCall(*stored["question"])
             answer = await interrupts.answer(self.outer, self.ctx, question)
             if question.asker == self._first_step_id:
                 self._own_answers.append(answer)
@@ -113,7 +113,9 @@ class _ToolCall:
             with allowing_changes(self._runtime.context, self._roots(), self._group):
                 return [await self.execute(config)]
 
-        node = Node(self.outer, self.ctx, self.key, self._place, self.state, self.config, execute)
+        node = NodeRun(
+            self.outer, self.ctx, self.key, self._place, self.state, self.config, execute
+        )
         (result,) = await node.run(is_delegated=True, pending_tool=self._pending_tool)
         return result
 
@@ -129,7 +131,7 @@ class _ToolCall:
     def _roots(self) -> dict[str, Any]:
         return roots_of(self.config) | self._new_recording(self.outer).state
 
-    def _new_recording(self, caller: Caller) -> Recording:
+    def _new_recording(self, caller: GraphCaller) -> Recording:
         return Recording(caller, self._place, self.state, self._runtime.store)
 
     async def _step(self, key: str) -> Any:
@@ -169,7 +171,7 @@ class _ToolCall:
             except GraphInterrupt as pause:
                 value = interrupts.value_of(pause)
                 return {"question": [self._first_step_id, len(self._own_answers), value]}
-            except QuestionInTool as pause:
+            except InterruptInTool as pause:
                 return {"question": list(pause.question)}
             finally:
                 await finish_emitting(caller)
@@ -178,7 +180,7 @@ class _ToolCall:
         self._result = [result]
         return self._record(caller, result)
 
-    def _record(self, caller: Caller, result: Any) -> Any:
+    def _record(self, caller: GraphCaller, result: Any) -> Any:
         caller.results.clear()  # A replay cannot read the steps inside a finished step.
         assert caller.recording is not None
         if caller.recording.has_other_store:

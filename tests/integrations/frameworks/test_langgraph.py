@@ -680,7 +680,7 @@ def test_a_manual_retry_repeats_a_step_that_failed_beside_another_node(
         charge.invoke({})
 
     def slow(state: State) -> None:
-        wait_until(lambda: "card is locked" in str(client.tasks.steps(scene.handle.id)))
+        wait_until(lambda: scene.handle and "is locked" in str(client.tasks.steps(scene.handle.id)))
 
     with pytest.raises(TaskFailed):
         scene.run(parallel(pay, slow))
@@ -696,15 +696,22 @@ def test_a_task_is_retried_after_an_error_beside_another_node(scene: Scene) -> N
 
     def flaky(state: State) -> None:
         if note("flaky") == 1:
+            # LangGraph overlooks an error that comes before it has started all nodes.
+            wait_until(
+                lambda: scene.handle and "last" in str(scene.client.tasks.steps(scene.handle.id))
+            )
             raise ConnectionError
 
     def slow(state: State) -> None:
         note("slow")
         wait_until(lambda: error_handled_by(handler_threads[0]))
 
+    def start_last(state: State) -> None:
+        pass
+
     def new_graph() -> Any:
         handler_threads.append(threading.current_thread())
-        return parallel(flaky, slow)
+        return parallel(flaky, slow, start_last)
 
     handler_threads: list[threading.Thread] = []
     scene.run(new_graph)
