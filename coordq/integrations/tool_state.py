@@ -402,7 +402,7 @@ class ToolChanges:
     def _reject(self, path: Path, value: object) -> None:
         if self._log.is_in_own_object(path):
             if self._log.is_excluded(path):
-                warning = f"a replay loses the change of {_name_of(path)}, which has exclude=True"
+                warning = f"a replay loses changes in {_name_of(path[:2])} that have exclude=True"
                 warn_once(_log, warning)
             return
         what = f"Storing the {type(value).__name__} at {_name_of(path)} in {self._place}"

@@ -216,6 +216,9 @@ class _Runner:
 
     async def _invoke(self, agent: Any, config: Any = None, **options: Any) -> Any:
         options = self.keywords | options
+        if isinstance(agent, Pregel) and options.get("stream_mode", "values") != "values":
+            # Return what `stream` yields. `invoke` would keep only the keys of the output schema.
+            options.setdefault("output_keys", agent.stream_channels_asis)
         if self.is_blocking:
             return agent.invoke(self.state, config or self.config, **options)
         return await agent.ainvoke(self.state, config or self.config, **options)

@@ -464,6 +464,20 @@ def test_a_replay_has_the_same_values_ids_and_updates(scene: Scene) -> None:
     assert scene.effects == ["rate"]
 
 
+@only("blocking")
+def test_a_stream_mode_gives_what_stream_would_yield(scene: Scene) -> None:
+    """That includes keys which the output schema lacks."""
+
+    class Output(TypedDict):
+        data: Any
+
+    graph: Any = StateGraph(State, output_schema=Output)
+    graph.add_node("a", lambda _: {"log": [1]}).add_edge(START, "a")
+    scene.options = lambda: {"stream_mode": "updates"}
+
+    assert scene.run(graph.compile()) == [{"a": {"log": [1]}}]
+
+
 @only("awaiting")
 def test_an_untracked_value_is_not_stored_but_what_was_picked_from_it_is(
     scene: Scene, client: Client
