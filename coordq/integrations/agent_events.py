@@ -33,7 +33,7 @@ Even if JSON escapes every character, the event stays within the size limit of `
 async def emit_tool_call(ctx: Any, call_id: str, name: str, args: object) -> None:
     """Emits the start, the arguments and the end of a tool call that the model has requested."""
     await ctx.emit({"type": "TOOL_CALL_START", "toolCallId": call_id, "toolCallName": name})
-    text = masked(ctx, _as_text(args))
+    text = mask_secrets(ctx, _as_text(args))
     for start in range(0, len(text), TEXT_MAX):
         delta = text[start : start + TEXT_MAX]
         await ctx.emit({"type": "TOOL_CALL_ARGS", "toolCallId": call_id, "delta": delta})
@@ -42,7 +42,7 @@ async def emit_tool_call(ctx: Any, call_id: str, name: str, args: object) -> Non
 
 async def emit_tool_result(ctx: Any, call_id: str, result: object) -> None:
     """Emits what the model is told about a tool call: its result, its error or its rejection."""
-    text = masked(ctx, _as_text(result))
+    text = mask_secrets(ctx, _as_text(result))
     # Truncate a long result, because AG-UI cannot split a result across events.
     if len(text) > TEXT_MAX:
         text = f"{text[:TEXT_MAX]}... ({len(text) - TEXT_MAX:,} more characters)"
@@ -60,7 +60,7 @@ async def emit_approval(ctx: Any, key: str, tool: str | None) -> None:
     await ctx.emit({"type": "CUSTOM", "name": APPROVAL, "value": {"key": key, "tool": tool}})
 
 
-def masked(ctx: Any, content: Any) -> Any:
+def mask_secrets(ctx: Any, content: Any) -> Any:
     """Masks the task's secret arguments in an event's content. Call it before cutting a text."""
     return mask_texts(content, current_secrets(ctx._claim))  # noqa: SLF001 - internal API
 

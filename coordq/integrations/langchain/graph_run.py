@@ -126,11 +126,11 @@ class GraphCaller:
         inherited = {name: getattr(self, name) for name in names}
         return GraphCaller(self.run, outer=self, **inherited | fields)
 
-    def chain(self) -> Iterator[GraphCaller]:
+    def self_and_outer_callers(self) -> Iterator[GraphCaller]:
         """Yields this caller and those around it."""
         yield self
         if self.outer is not None:
-            yield from self.outer.chain()
+            yield from self.outer.self_and_outer_callers()
 
     def for_current_step(self) -> GraphCaller:
         """Returns this caller, or an inner one if the application has started a step since."""

@@ -148,7 +148,8 @@ async def _starting_graph(
 ) -> AsyncIterator[Any]:
     """Yields the config for a graph, through which its nodes find their caller."""
     settings = settings_of(graph.config or {}) | settings_of(ensure_config(config))
-    _check_graph(graph, caller, settings | arguments[1])
+    _, keywords = arguments
+    _check_graph(graph, caller, settings | keywords)
     ctx = awaitable_context(caller.run.ctx, is_blocking=is_blocking)
     content = sorted(graph.nodes), arguments, settings
     naming = caller.sub_run(ctx, graph.get_name(), content)
@@ -203,13 +204,14 @@ def _as_chunk(answer: AIMessage) -> AIMessageChunk:
 
 
 def _patch_store(store_class: Any) -> None:
-    def noting(batch: Callable[..., Any]) -> Callable[..., Any]:
+    def with_recording(batch: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(batch)
-        def noted(store: InMemoryStore, ops: Any) -> Any:
+        def recorded_batch(store: InMemoryStore, ops: Any) -> Any:
             operations = list(ops)
             note_store_operations(store, operations)
             return batch(store, operations)
 
-        return noted
+        return recorded_batch
 
-    store_class.batch, store_class.abatch = noting(store_class.batch), noting(store_class.abatch)
+    store_class.batch = with_recording(store_class.batch)
+    store_class.abatch = with_recording(store_class.abatch)

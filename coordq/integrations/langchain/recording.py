@@ -111,13 +111,14 @@ class Recording:
                 times = _write_times.setdefault(self.store, {})
                 if written_ms > times.get((put.namespace, put.key), 0):
                     times[put.namespace, put.key] = written_ms
-                    _write_unnoticed(self.store, [put])
+                    _unpatched_batch(self.store, [put])
                 _add_effect(self._caller, effect, self.store)
             case ["tool calls", opened, closed]:
                 note_tool_calls(self._caller, opened, closed)
 
 
-_write_unnoticed: Final = InMemoryStore.batch
+_unpatched_batch: Final = InMemoryStore.batch
+"""The method before `hooks.install` patches it, so that a replayed write is not recorded anew."""
 
 
 def _fields_of(state: Any) -> dict[Any, Any]:
@@ -127,7 +128,7 @@ def _fields_of(state: Any) -> dict[Any, Any]:
 
 def _add_effect(caller: GraphCaller, effect: Any, store: BaseStore | None = None) -> None:
     # A replay may skip any of the enclosing nodes and tools, so each of them stores the effect.
-    for recording in (one.recording for one in caller.chain() if one.recording):
+    for recording in (one.recording for one in caller.self_and_outer_callers() if one.recording):
         if store is None or store is recording.store:
             recording.effects.append(effect)
         else:
@@ -211,7 +212,7 @@ class EmittingWriter:
             call_blocking(BlockingContext(caller.run.ctx).emit, event)
             return
         # This function cannot await, so the node or tool does that before it stores its record.
-        owner = next(one for one in caller.chain() if one.recording)
+        owner = next(one for one in caller.self_and_outer_callers() if one.recording)
         owner.emitting.append(BackgroundTasks.start_awaited(caller.run.ctx.emit(event)))
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pydantic_ai as ai
 
-from coordq.integrations.agent_events import emit_tool_call, emit_tool_result, masked
+from coordq.integrations.agent_events import emit_tool_call, emit_tool_result, mask_secrets
 from coordq.integrations.bridge import find_awaitable_context
 
 
@@ -45,7 +45,7 @@ async def emit_returned_events(result: object) -> None:
     for item in result if isinstance(result, list | tuple) else [result]:
         # Ignore dictionaries, which may be untrusted JSON that the tool has fetched.
         if isinstance(item, ag_ui.BaseEvent):
-            await ctx.emit(masked(ctx, item.model_dump(mode="json", by_alias=True)))
+            await ctx.emit(mask_secrets(ctx, item.model_dump(mode="json", by_alias=True)))
 
 
 def _is_shown(request: Any, tool: str | None) -> bool:
