@@ -452,6 +452,7 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         "log-trimmed": (
             "The entries were trimmed from the log. Start from a snapshot. Facts: trimmed_index."
         ),
+        "journal-deleted": "A nearly full Redis has deleted the steps of a task. Use its result.",
         "memory-entry-not-found": (
             "No memory entry has this id. It may have been forgotten, or have expired."
         ),

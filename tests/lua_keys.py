@@ -30,11 +30,15 @@ LUA_KEYS = {
     "spare-arguments:<seconds>": (
         "Tasks whose arguments may be deleted to free memory: STREAM, expires."
     ),
+    "spare-journals:<seconds>": (
+        "Tasks whose journal and output may be deleted to free memory: STREAM, expires."
+    ),
+    "spare-postponed:<seconds>": (
+        "Tasks whose journal and output were spared for an unfinished task: STREAM, expires."
+    ),
     "spare-results:<seconds>": "Tasks whose result of None may expire early: STREAM, expires.",
     "short-of-memory": "Exists if Redis was recently above `FILL_LEVEL.HISTORY`: STRING, expires.",
-    "spare-arguments-cursor": (
-        "The position of the scan for stale `spare-arguments` entries: STRING, expires."
-    ),
+    "spare-cursor:<kind>": "The position of the scan for stale `spare-*` entries: STRING, expires.",
     "blob-counts": "How many large values each task has in the blob store: HASH.",
     "blob-holds": "How long to keep each large value whose task does not exist: HASH.",
     "blob-owners": "Tasks that received large arguments from a later enqueue: HASH, by blob.",

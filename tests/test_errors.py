@@ -113,6 +113,7 @@ EXPECTED = {
     "plan-not-found": ("NotFound", 3),
     "question-cycle": ("AskFailed", 1),
     "queue-full": ("QueueFull", 5),
+    "journal-deleted": ("NotFound", 3),
     "output-lost": ("NotFound", 3),
     "queue-not-found": ("NotFound", 3),
     "read-only": ("ReadOnly", 5),

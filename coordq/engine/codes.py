@@ -249,6 +249,10 @@ class FLAG:
 
     See `tasks/lib/delete_arguments`.
     """
+    JOURNAL_DELETED: Final = "J"
+    """The task's journal was deleted to free memory. See `tasks/lib/delete_journal`."""
+    OUTPUT_DELETED: Final = "T"
+    """The task's output was deleted to free memory. See `tasks/lib/delete_journal`."""
     RELEASED_NEEDS: Final = "e"
     """The task was purged or has expired. Its outcome can be read, but it cannot be requeued."""
 
@@ -473,7 +477,7 @@ class ENQUEUED:
     SUPERSEDED: Final = ">"
     """The task must not run again, because a later task with its unique key was accepted."""
     ARGUMENTS_DELETED: Final = "%"
-    """The task cannot run again, because its arguments were deleted."""
+    """The task cannot run again, because its arguments, journal or output were deleted."""
 
 
 class UNIQUE_MODE:

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from coordq._sync.client import Client
     from coordq.interfaces.masking import TaskMask
     from coordq.work.tasks.history.model import AttemptFailure, TaskSummary
+    from coordq.work.tasks.journal.model import StepRecord
     from coordq.work.tasks.model import Task
 
 UNFINISHED: Final = ("waiting", "scheduled", "ready", "running", "suspended")
@@ -39,6 +40,11 @@ def read_summary_and_errors(
     if summary is None:
         return None, masked
     return replace(summary, errors=tuple(masked)), masked
+
+
+def stored_steps(client: Client, task: Task) -> list[StepRecord]:
+    """Returns a task's steps. A caller has to say that they are gone if `task.journal_deleted`."""
+    return [] if task.journal_deleted else client.tasks.steps(task.id, load_blobs=False)
 
 
 class TaskTimes(NamedTuple):

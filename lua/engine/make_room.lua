@@ -8,8 +8,8 @@ Returns  {has_deleted, has_reserve}
          has_reserve  1 if running tasks may still write, see lib/reserve
 
 Data is only deleted while memory use is above FILL_LEVEL.NEARLY_FULL. The history goes first. Next
-come the large arguments of ended tasks, and then results that are None (see tasks/lib/spare_data).
-Within each kind, the oldest data goes first.
+come the large arguments of ended tasks, the journals and output of succeeded tasks, and then
+results that are None (see tasks/lib/spare_data). Within each kind, the oldest data goes first.
 
 The leader calls this script regularly. Any client also calls it when Redis has rejected a script
 for lack of memory.
@@ -18,11 +18,16 @@ for lack of memory.
 --- @include lib/memory_use
 --- @include history/lib/maintain
 --- @include tasks/lib/delete_arguments
+--- @include tasks/lib/delete_journal
 --- @include tasks/lib/expire_result
+--- @include tasks/lib/list_needed_data
+--- @include tasks/lib/retention
 --- @include tasks/lib/spare_data
--- Never delete results younger than this, so that a client that has just enqueued a task has time
--- to ask for its result.
+-- Never delete results or output younger than this, so that a client that has just enqueued a task
+-- has time to read them.
 local RESULT_KEPT_MS = 5000
+local wanted_bytes = bytes_above(FILL_LEVEL.NEARLY_FULL)
+if wanted_bytes == 0 then return { 0, 1 } end
 
 -- Returns the oldest stream entry whose ID is at most `last_id`, or nil.
 local function read_first_entry(key, last_id)
@@ -40,10 +45,9 @@ local function oldest_of(entries)
   return oldest
 end
 
--- Calls free(task) for the tasks whose 'arguments' or 'results' (`kind`) are expendable, oldest
--- first. Stops when `wanted_bytes` are freed or the work budget is used up. Returns whether there
--- were any such tasks.
-local function free_oldest(kind, last_id, wanted_bytes, free)
+-- Calls free(task) for the tasks that are listed under `kind`, oldest first. Stops when
+-- `wanted_bytes` are freed or the work budget is used up. Returns whether there were any.
+local function free_oldest(kind, last_id, free)
   local first_entries = {}
   for _, period_s in ipairs(SPARE_PERIODS_S) do
     local key = spare_key(kind, period_s)
@@ -67,12 +71,29 @@ local function free_arguments(task)
   return has_spare_arguments(task) and delete_arguments(task) or 0
 end
 
-local excess_bytes = bytes_above(FILL_LEVEL.NEARLY_FULL)
-if excess_bytes == 0 then return { 0, 1 } end
+local function free_journal(task)
+  -- A task that is this young has run again since it was listed, and has a later entry.
+  if not has_spare_journal(task) or now - tonumber(task.since) < RESULT_KEPT_MS then return 0 end
+  local _, is_needed = get_retention().needed_by(task)
+  if not is_needed then return delete_journal(task) end
+  list_spare_of_needed('postponed', task.id, result_ttl_ms(task, task.text))
+  return 0
+end
+
 -- At maxmemory, Redis allows a script's writes only if the first needs no memory, like PERSIST.
 redis.call('PERSIST', KEYS[1] .. 'lease')
-local last_result_id = string.format('%.0f', now - RESULT_KEPT_MS)
 local has_deleted = maintain_history() > 0
-  or free_oldest('arguments', '+', excess_bytes, free_arguments)
-  or free_oldest('results', last_result_id, excess_bytes, expire_result)
+if not has_deleted then
+  -- Go on to the next kind in the same call. A busy fleet lists new arguments between any two
+  -- calls, so the later kinds would never get a turn.
+  local last_id = string.format('%.0f', now - RESULT_KEPT_MS)
+  local had_arguments = free_oldest('arguments', '+', free_arguments)
+  local had_journals = free_oldest('journals', last_id, free_journal)
+  local had_results = free_oldest('results', last_id, expire_result)
+  -- Tasks that are still needed return to the end of this list. So it counts only if it has freed
+  -- something, or callers would never stop.
+  local wanted_before = wanted_bytes
+  free_oldest('postponed', string.format('%.0f', now - 1), free_journal)
+  has_deleted = had_arguments or had_journals or had_results or wanted_bytes < wanted_before
+end
 return { has_deleted and 1 or 0, bytes_above(FILL_LEVEL.RESERVE) == 0 and 1 or 0 }

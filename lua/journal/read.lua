@@ -6,7 +6,8 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  id        the task ID
 ARGV[2]  skip      the number of entries to skip, because earlier calls have returned them
 
-Returns  {more, lines}, or {} if there is no such task
+Returns  {more, lines}, {} if there is no such task, or "deleted" if the journal was deleted to free
+         memory
          more      1 if another page follows, otherwise 0
          lines     the entries, joined with newlines. A missing entry appears as "?".
 
@@ -15,10 +16,18 @@ A page ends after 1,000 entries, or when it has 256 KiB.
 local ENTRIES_MAX = 1000
 if redis.call('EXISTS', KEYS[1] .. 't:' .. ARG.id) == 0 then return {} end
 local key = KEYS[1] .. 'journal:' .. ARG.id
+
+local function reply_without_entries()
+  --- @include tasks/lib/record
+  local task = load_record(ARG.id)
+  return task and has_flag(task, FLAG.JOURNAL_DELETED) and 'deleted' or { 0, '' }
+end
+
 local stored = redis.pcall('HMGET', key, 'length', 'largest')
-local length = tonumber(stored[1] or '0')
+if stored[1] == false then return reply_without_entries() end
+local length = tonumber(stored[1])
 local largest = tonumber(stored[2] or '0')
-if stored.err or not length or not largest then return { 0, '?' } end
+if not length or not largest then return { 0, '?' } end
 
 local position = tonumber(ARG.skip)
 local last = math.min(length, position + ENTRIES_MAX)

@@ -124,7 +124,7 @@ end
 
 local function free_memory(task, is_short_of_memory)
   local has_large_args = redis.call('EXISTS', KEYS[1] .. 'p:' .. task.id) == 1
-  release_arguments(task)
+  release_data(task)
   if not is_short_of_memory or has_large_args or option(task, OPTION.FLOW) then return end
   get_retention().delete(task.id)
   -- If the task never ran (its version is 2), save more memory by also deleting the tombstone that

@@ -19,6 +19,7 @@ Returns  a list with one page for each task. The list ends early at about 256 Ki
                    STATE.RUNNING: the task has not ended, or has more items
                    "missing": there is no such task
                    "gap": the item after `position` was deleted
+                   "deleted": the whole output was deleted to free memory
                    "undone": the item at `position` is gone or differs, as after a failover
          spawned   a number that changes when the task spawns a child
 
@@ -67,6 +68,7 @@ end
 
 -- Returns the reply's `state` field for a task, and the task's output items after `position`.
 local function read_new_items(task, position, run)
+  if has_flag(task, FLAG.OUTPUT_DELETED) then return 'deleted', {} end
   local key = KEYS[1] .. 'output:' .. task.id
   local range = redis.pcall('HMGET', key, 'deleted', 'last')
   local deleted = tonumber(range[1]) or 0

@@ -318,7 +318,8 @@ class AgentOperations:
 
     async def _show(self, task: Task, *, with_history: bool = True) -> A2AObject:
         """Returns the task as A2A JSON, after loading its large values and what it waits for."""
-        task = task if with_history else replace(task, args=None)
+        # Without the journal, the history would be incomplete, so leave it out.
+        task = task if with_history and not task.journal_deleted else replace(task, args=None)
         task = await blobs.load_task(self._client.engine, task)
         journal = await self._journal(task) if with_history else []
         if task.state is not TaskState.SUSPENDED:

@@ -522,7 +522,8 @@ class AsyncTasksAPI(AsyncAPIBase):
     async def steps(self, task_id: Id, *, load_blobs: bool = True) -> builtins.list[StepRecord]:
         """Returns the steps of a task that have ended or are being retried, oldest first.
 
-        `load_blobs` and the errors are the same as for `get`.
+        `load_blobs` and the errors are the same as for `get`. If a nearly full Redis has deleted
+        the steps, this raises NotFound with the code `journal-deleted`.
         """
         task_id = queries.check_task_id(task_id)
         with features.loading:

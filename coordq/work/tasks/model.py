@@ -106,6 +106,8 @@ class Task(JSONFields):
     """Whether a later enqueue with the same unique key prevents a manual retry of this task."""
     args_deleted: bool = False
     """Whether the arguments were deleted by a purge or to free memory, which prevents a retry."""
+    journal_deleted: bool = False
+    """Whether the journal was deleted to free memory, so that the steps cannot be read."""
     held: bool = False
     """Whether the task is waiting for code that matches its journal. `error` has the mismatch."""
     unread_signals: int | None = None
@@ -251,6 +253,7 @@ def _read_task(task_id: str, record: bytes, args: bytes | None, extra: dict[str,
         ended_waiting=FLAG.ENDED_WAITING in flags,
         held=FLAG.HELD in flags and not state.ended,
         args_deleted=FLAG.ARGUMENTS_DELETED in flags,
+        journal_deleted=FLAG.JOURNAL_DELETED in flags,
         superseded=FLAG.SUPERSEDED in flags,
         args=_json(arguments),
         result=outcome if state is TaskState.SUCCEEDED else None,

@@ -11,6 +11,10 @@ local function has_open_end_notice(task)
   return redis.pcall('ZCOUNT', key, NEEDED_AS.RECORD_ONLY, NEEDED_AS.RECORD_ONLY) ~= 0
 end
 
+local function is_django_task(task)
+  return string.find(option(task, OPTION.REQUIREMENT) or '', '^django%.task')
+end
+
 -- Returns whether the outcome of a task cannot be read or shown without its arguments.
 local function outcome_needs_arguments(task)
   -- Built-in tasks keep data in their arguments, such as a verdict's question or an RQ job's ID.
@@ -19,8 +23,7 @@ local function outcome_needs_arguments(task)
   if has_never_run and not has_flag(task, FLAG.HAS_JOURNAL) then return false end
   -- Two more kinds of task need their arguments. If a task has secret arguments, their values must
   -- be known in order to mask them in the result. A django.tasks result includes the arguments.
-  return string.find(task.options, '%22coordq-secrets%22', 1, true)
-    or string.find(option(task, OPTION.REQUIREMENT) or '', '^django%.task')
+  return string.find(task.options, '%22coordq-secrets%22', 1, true) or is_django_task(task)
 end
 
 local function has_spare_arguments(task)

@@ -302,7 +302,7 @@ local function end_task(task, state, outcome, detail)
   if not is_plain then notify_agent(task, last_line) end
   local text = format_record(task, last_line)
   write_ended_record(task, text, outcome)
-  if state == STATE.SUCCEEDED then release_arguments(task) end
+  if state == STATE.SUCCEEDED then release_data(task) end
   notify_clients(task, text, outcome)
 
   change_counter(task.queue, counter, 1)

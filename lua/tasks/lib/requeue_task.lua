@@ -46,7 +46,8 @@ end
 
 -- Returns the ENQUEUED status that explains why an ended task may not run again, or nil.
 local function find_rerun_refusal(task, succeeded)
-  if has_flag(task, FLAG.ARGUMENTS_DELETED) then return ENQUEUED.ARGUMENTS_DELETED end
+  local DATA_DELETED = FLAG.ARGUMENTS_DELETED .. FLAG.JOURNAL_DELETED .. FLAG.OUTPUT_DELETED
+  if has_any_flag(task, DATA_DELETED) then return ENQUEUED.ARGUMENTS_DELETED end
   if is_ahead_of_its_flow(task) then return ENQUEUED.UNSTARTED_NODE .. option(task, OPTION.FLOW) end
   if has_flag(task, FLAG.SUPERSEDED) then return ENQUEUED.SUPERSEDED end
   local parent = find_unfinished_parent(task, succeeded)

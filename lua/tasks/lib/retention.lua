@@ -42,7 +42,8 @@ local function result_ttl_ms(task, text)
   if task.reply_to ~= '-' and string.find(text, '\n@%d') then least_s = 60 end
   local has_steps = has_flag(task, FLAG.HAS_JOURNAL)
     and redis.pcall('HEXISTS', KEYS[1] .. 'journal:' .. task.id, 'has_steps') == 1
-  local default_s = has_steps and 86400 or 600
+  -- A deleted journal may have had steps, and deleting it must not shorten the result's life.
+  local default_s = (has_steps or has_flag(task, FLAG.JOURNAL_DELETED)) and 86400 or 600
   return 1000 * math.max(least_s, tonumber(option(task, OPTION.RESULT_TTL) or default_s))
 end
 
@@ -89,25 +90,29 @@ local function write_expiring_record(task, text, ttl_ms)
   end
 end
 
--- Frees the memory of an ended task's arguments, now or later. The record must already be stored.
+-- Frees the memory of an ended task's arguments, journal and output, now or later. The record must
+-- already be stored.
 -- - If the task's queue was purged, the arguments are deleted now, unless the task is a flow node.
 --   A retry of the flow would need them.
 -- - For a purged flow node or a succeeded task, large arguments are marked as deletable for when
---   Redis runs low on memory.
-local function release_arguments(ended)
+--   Redis runs low on memory. So are the journal and the output of a succeeded task.
+local function release_data(ended)
   local deletes_now = has_flag(ended, FLAG.QUEUE_PURGED) and not option(ended, OPTION.FLOW)
   local is_large = args_end(ended) - ended.args_start >= LENGTH.SPARE_ARGUMENTS_MIN
     or string.sub(ended.text, ended.args_start, ended.args_start) == '@'
-  if not deletes_now and not is_large then return end
+  local frees_arguments = deletes_now or is_large
+  local frees_journal = has_any_flag(ended, FLAG.HAS_JOURNAL .. FLAG.HAS_OUTPUT)
+  if not frees_arguments and not frees_journal then return end
   --- @include tasks/lib/delete_arguments
   --- @include tasks/lib/spare_data
-  --- @include tasks/lib/list_needed_arguments
-  if not has_spare_arguments(ended) then return end
-  if deletes_now then return delete_arguments(load_record(ended.id)) end
+  --- @include tasks/lib/list_needed_data
   local is_needed = option(ended, OPTION.FLOW) or has_flag(ended, FLAG.NEEDED_BY_OTHERS)
+  local list = is_needed and list_spare_of_needed or list_spare
   local ttl_ms = result_ttl_ms(ended, ended.text)
-  if is_needed then return list_arguments_of_needed(ended.id, ttl_ms) end
-  list_spare('arguments', ended.id, ttl_ms)
+  if frees_journal and ended.state == STATE.SUCCEEDED then list('journals', ended.id, ttl_ms) end
+  if not frees_arguments or not has_spare_arguments(ended) then return end
+  if deletes_now then return delete_arguments(load_record(ended.id)) end
+  list('arguments', ended.id, ttl_ms)
 end
 
 local function get_retention()
@@ -175,6 +180,8 @@ local function get_retention()
     end
     return state and 'flow ' .. option(task, OPTION.FLOW), false
   end
+
+  retention.needed_by = needed_by
 
   function retention.review(id)
     to_review[#to_review + 1] = id
@@ -419,11 +426,11 @@ local function get_retention()
     return forget_earlier_rounds
   end
 
-  -- Tries again to free the arguments of a task with on_end hooks. They could not be freed when the
-  -- task ended, because the hooks had not run yet. Returns the updated record.
-  local function release_arguments_after_hooks(task)
+  -- Tries again to free the data of a task with on_end hooks. It could not be freed when the task
+  -- ended, because the hooks had not run yet. Returns the updated record.
+  local function release_data_after_hooks(task)
     if not string.find(task.options, END_NOTICE.HEADER, 1, true) then return task end
-    release_arguments(task)
+    release_data(task)
     return load_record(task.id)
   end
 
@@ -444,7 +451,7 @@ local function get_retention()
       local sweep = get_round_sweeper()
       return sweep(retention, task)
     end
-    task = release_arguments_after_hooks(task)
+    task = release_data_after_hooks(task)
     if has_flag(task, FLAG.NEEDS_OTHERS) then
       redis.call('ZREM', KEYS[1] .. 'due', DUE.RETENTION .. id)
       if still_needs_others(task) then return true end

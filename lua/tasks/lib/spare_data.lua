@@ -1,7 +1,9 @@
 --[[
-tasks/lib/spare_data: lists the arguments and results that may be deleted under memory pressure.
+tasks/lib/spare_data: lists the data of ended tasks that may be deleted under memory pressure.
 
   STREAM spare-arguments:<seconds>  tasks with large arguments; one ID per entry
+  STREAM spare-journals:<seconds>   tasks with a journal or output; one ID per entry
+  STREAM spare-postponed:<seconds>  such tasks that were still needed when their turn came
   STREAM spare-results:<seconds>    tasks that returned None; space-separated IDs per entry
 
 Each stream lists task IDs in the order in which the tasks ended, and keeps them for <seconds>. A
@@ -17,7 +19,7 @@ An entry may be outdated, so engine/make_room checks the record again.
 local SPARE_PERIODS_S = { 600, 3600, 21600, 86400, 259200, 864000, 3456000, 34560000 }
 
 -- Returns the key of the stream that lists deletable data for `period_s` seconds. `kind` is
--- "arguments" or "results".
+-- "arguments", "journals", "postponed" or "results".
 local function spare_key(kind, period_s)
   return KEYS[1] .. string.format('spare-%s:%d', kind, period_s)
 end

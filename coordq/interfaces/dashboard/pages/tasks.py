@@ -28,6 +28,7 @@ from coordq.interfaces.task_history import (
     history_start_ms,
     read_summary_and_errors,
     read_times_so_far,
+    stored_steps,
     times_of_ended_task,
     with_plan_items,
 )
@@ -123,7 +124,7 @@ def _task(visit: Visit) -> Context:
         "errors": [error for error in errors if not error.step],
         "why": client.tasks.why(task.id) if needs_reason else "",
         "requests": client.tasks.approvals(task.id) if may_ask else [],
-        "resumes": client.tasks.resumes(task.id),
+        "resumes": [] if task.journal_deleted else client.tasks.resumes(task.id),
         "budgets": client.tasks.budgets(task.id),
         "log": mask.value(client.tasks.logs(task.id)),
     } | timeline
@@ -159,7 +160,7 @@ def _timeline(visit: Visit, task: Task, mask: TaskMask) -> Context:
             cost=step.cost,
             step=step,
         )
-        for step in mask.steps(tasks.steps(task.id, load_blobs=False))
+        for step in mask.steps(stored_steps(visit.client, task))
     ]
     child_ids = with_plan_items(visit.client, tasks.children(task.id))
     children = visit.slice(list(child_ids.items()), "children")
@@ -181,7 +182,7 @@ def _child(visit: Visit, key: str, task_id: str) -> _Span:
     key = child_label(key, task_id)
     try:
         child = visit.client.tasks.get(task_id, load_blobs=False)
-        steps = visit.client.tasks.steps(task_id, load_blobs=False)
+        steps = stored_steps(visit.client, child)
     except TaskNotFound:
         return _Span(key, task_id=task_id)
     starts = [step.ended_ms - step.duration_ms for step in steps if step.ended_ms]
@@ -215,8 +216,9 @@ def _cover_items(row: _Span, rows: list[_Span]) -> _Span:
 def _task_as_json(visit: Visit) -> Context:
     tasks = visit.client.tasks
     task_id = as_id(visit.params["id"])
-    mask = TaskMask(visit.client, tasks.get(task_id, load_blobs=False))
-    steps = mask.steps(tasks.steps(task_id, load_blobs=False))
+    task = tasks.get(task_id, load_blobs=False)
+    mask = TaskMask(visit.client, task)
+    steps = mask.steps(stored_steps(visit.client, task))
     return mask.task().to_json() | {"steps": steps, "log": mask.value(tasks.logs(task_id))}
 
 

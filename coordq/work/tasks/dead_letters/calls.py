@@ -40,8 +40,8 @@ _REASONS: Final = {
         "that call. To run it anyway, enqueue it again"
     ),
     "arguments-deleted": (
-        "its arguments were deleted, by a purge of its queue or to make room in a full Redis. "
-        "Enqueue it again"
+        "its journal, output or arguments were deleted, by a purge of its queue or to make room in "
+        "a full Redis. Enqueue it again"
     ),
     "duplicate": "task {} holds its unique key. Retry it when that key is free again",
     "no-room": (

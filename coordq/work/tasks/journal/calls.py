@@ -9,7 +9,7 @@ from typing import Any
 from coordq.base.ids import shard_of
 from coordq.base.untrusted_data import READ_ERRORS
 from coordq.engine.call import Call
-from coordq.errors import UnrecognizedData
+from coordq.errors import NotFound, UnrecognizedData
 from coordq.work.tasks.calls.budgets import Budget
 from coordq.work.tasks.calls.queries import get_task
 from coordq.work.tasks.journal.model import Entry, WriteLabel, WritesLost, read_entries
@@ -47,12 +47,19 @@ def append(
 def read_page(task_id: str, skip: int = 0) -> Call[tuple[list[Entry], bool]]:
     """Reads a page of the entries after the first `skip`, and whether there are more.
 
-    Running the call may raise TaskNotFound or UnrecognizedData.
+    Running the call may raise TaskNotFound, NotFound (journal-deleted) or UnrecognizedData.
     """
 
     def read(reply: Any) -> tuple[list[Entry], bool]:
         if not reply:
             raise task_not_found(task_id)
+        if reply == b"deleted":
+            raise NotFound(
+                f"The journal of task {task_id} was deleted because Redis was nearly full. Use the "
+                "task's result instead. To keep journals for longer, raise maxmemory.",
+                code="journal-deleted",
+                id=task_id,
+            )
         more, lines = reply
         with reading_journal(task_id):
             entries = read_entries(lines, skip + 1)

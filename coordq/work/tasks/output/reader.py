@@ -115,8 +115,8 @@ class OutputReader:
             raise await watcher.explain_missing(task_not_found(task_id))
         if state == "undone":
             return self._start_again(task_id)
-        if state == "gap":
-            raise _lost(task_id)
+        if state in {"gap", "deleted"}:
+            raise _lost(task_id, is_deleted=state == "deleted")
         if spawned != before.spawned:
             for child in await self._watchers[shard_of(task_id)].get().children(task_id):
                 self._add(child, task_id)
@@ -192,10 +192,11 @@ async def has_items_after(engine: AsyncEngine, task_id: str, cursor: str) -> boo
     return int(items_stored or 0) > int(items_read)
 
 
-def _lost(task_id: str) -> NotFound:
+def _lost(task_id: str, *, is_deleted: bool = False) -> NotFound:
+    why = "Redis was nearly full" if is_deleted else "it was more than a task keeps, or has expired"
     return NotFound(
-        f"Output of task {task_id} that this reader has not seen is no longer stored: it was more "
-        "than a task keeps, or has expired. Use the task's result instead.",
+        f"Output of task {task_id} that this reader has not seen is no longer stored: {why}. "
+        "Use the task's result instead.",
         code="output-lost",
         id=task_id,
     )

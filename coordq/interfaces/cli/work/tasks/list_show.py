@@ -43,6 +43,7 @@ from coordq.interfaces.task_history import (
     find_summary,
     history_start_ms,
     read_summary_and_errors,
+    stored_steps,
     with_plan_items,
 )
 from coordq.interfaces.text_format import format_time, json_text, value_text
@@ -169,11 +170,12 @@ def _print_task(cli: GlobalOptions, task: Task) -> None:
     reason = cli.client.tasks.why(task_id) if needs_reason else ""
     mask = TaskMask(cli.client, task)
     task = mask.task()
-    steps = mask.steps(cli.client.tasks.steps(task_id, load_blobs=False))
+    steps = mask.steps(stored_steps(cli.client, task))
     children = with_plan_items(cli.client, cli.client.tasks.children(task_id))
     budgets = cli.client.tasks.budgets(task_id)
-    resumes = cli.client.tasks.resumes(task_id)
-    answers = mask.value(describe_answers(cli.client.engine, task_id))
+    has_journal = not task.journal_deleted
+    resumes = cli.client.tasks.resumes(task_id) if has_journal else []
+    answers = mask.value(describe_answers(cli.client.engine, task_id) if has_journal else [])
     asked = cli.client.tasks.approvals(task_id) if task.state == "suspended" or task.held else []
     summary, errors = read_summary_and_errors(cli.client, task, mask)
     if cli.json:
@@ -191,6 +193,8 @@ def _print_task(cli: GlobalOptions, task: Task) -> None:
     print_fields(fields)
     args = "deleted to free memory" if task.args_deleted else value_text(task.args or {})
     print_block("args", args)
+    if task.journal_deleted:
+        print_block("steps", "deleted to free memory")
     _print_journal(steps, answers, resumes)
     if children:
         lines = [f"{child}  {child_label(key, child)}" for key, child in children.items()]

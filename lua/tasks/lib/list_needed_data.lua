@@ -1,18 +1,18 @@
 --[[
-tasks/lib/list_needed_arguments: lets a retained task's arguments be deleted when memory is low.
+tasks/lib/list_needed_data: lets a retained task's arguments or journal be deleted when memory is low.
 
-tasks/lib/spare_data keeps streams of tasks whose arguments may be deleted, one stream for each
+tasks/lib/spare_data keeps streams of tasks whose data may be deleted, one stream for each
 record lifetime. If a flow or another task still needs a record, its lifetime is unknown. Such a
 task is added to the ten-day stream.
 
 Many of these records are deleted long before the ten days are over, which leaves stale entries. To
-remove them, the stream is scanned a little at a time. STRING spare-arguments-cursor stores the scan
+remove them, the stream is scanned a little at a time. STRING spare-cursor:<kind> stores the scan
 position.
 ]]
 --- @include tasks/lib/spare_data
-local function unlist_gone_tasks(period_s, amount)
-  local key = spare_key('arguments', period_s)
-  local cursor_key = KEYS[1] .. 'spare-arguments-cursor'
+local function unlist_gone_tasks(kind, period_s, amount)
+  local key = spare_key(kind, period_s)
+  local cursor_key = KEYS[1] .. 'spare-cursor:' .. kind
   local cursor = redis.call('MGET', cursor_key)[1] or '-'
   local entries = redis.pcall('XRANGE', key, cursor, '+', 'COUNT', amount)
   for _, entry in ipairs(entries) do
@@ -22,16 +22,16 @@ local function unlist_gone_tasks(period_s, amount)
   redis.call('SET', cursor_key, #entries == amount and entries[amount][1] or '-', 'EX', period_s)
 end
 
--- Registers a task's arguments as deletable when Redis is low on memory. Use this if a flow or
+-- Registers a task's data as deletable when Redis is low on memory. Use this if a flow or
 -- another task still needs the task's record, which may then outlive the result TTL, `kept_ms`.
-local function list_arguments_of_needed(id, kept_ms)
+local function list_spare_of_needed(kind, id, kept_ms)
   local PERIOD_S = 864000
   local SEARCH_EVERY = 10
   -- The number of entries to scan after every SEARCH_EVERY additions. It must exceed SEARCH_EVERY,
   -- so that the scan keeps up with the stream's growth.
   local SEARCHED = 30
-  if kept_ms > 1000 * PERIOD_S then return list_spare('arguments', id, kept_ms) end
-  list_spare('arguments', id, 1000 * PERIOD_S)
-  local length = tonumber(redis.pcall('XLEN', spare_key('arguments', PERIOD_S)))
-  if length and length % SEARCH_EVERY == 0 then unlist_gone_tasks(PERIOD_S, SEARCHED) end
+  if kept_ms > 1000 * PERIOD_S then return list_spare(kind, id, kept_ms) end
+  list_spare(kind, id, 1000 * PERIOD_S)
+  local length = tonumber(redis.pcall('XLEN', spare_key(kind, PERIOD_S)))
+  if length and length % SEARCH_EVERY == 0 then unlist_gone_tasks(kind, PERIOD_S, SEARCHED) end
 end
