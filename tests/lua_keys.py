@@ -27,6 +27,7 @@ LUA_KEYS = {
     "answer-nonce:<nonce>": (
         "An approval or signal that was handled, so that a repeat is ignored: STRING, expires."
     ),
+    "routes-version": "A number that grows with each change of `routes`: STRING.",
     "spare-arguments:<seconds>": (
         "Tasks whose arguments may be deleted to free memory: STREAM, expires."
     ),

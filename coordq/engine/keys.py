@@ -87,9 +87,9 @@ def names_to_sweep(root: str) -> str:
 
 
 def routes(root: str) -> str:
-    """The SET of all combinations of role and capabilities that tasks have required so far.
+    """The ZSET of the roles and capabilities that ready tasks require, or did lately.
 
-    Each member has the form `<queue> <task>@<required>`.
+    Each member has the form `<queue> <task>@<required>`. See `lua/tasks/lib/routes.lua`.
     """
     return f"{root}routes"
 

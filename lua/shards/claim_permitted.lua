@@ -69,4 +69,5 @@ if not reply then
 end
 local next_due = get_limits().next_wake_ms
 local wait_ms = next_due and math.max(0, next_due - now) or -1
-return { reply, wait_ms, 0, redis.call('SCARD', KEYS[1] .. 'routes'), waited_ms or -1 }
+local routes = tonumber(redis.call('GET', KEYS[1] .. 'routes-version')) or 0
+return { reply, wait_ms, 0, routes, waited_ms or -1 }

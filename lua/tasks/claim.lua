@@ -22,7 +22,7 @@ Returns  {{id, record, ...}, next_due_ms, more, routes, waited_ms[, {request, ..
          next_due_ms  the time until the next timer is due; -1 when nothing is scheduled
          more         1 if more tasks may be available now. -1 if tasks may have been withheld, so
                       the caller should claim again after next_due_ms. Otherwise 0
-         routes       the size of SET routes. If it changes, the caller should read that set again;
+         routes       the version of ZSET routes. If it changes, the caller should read the changes;
                       see tasks/lib/routes
          waited_ms    how long the middle task of the batch had waited in its queue. It is -1 if no
                       task was claimed, or if this call is a retry
@@ -77,7 +77,7 @@ local function claim()
     flush_changes()
   end
   local next_due_ms, permit_requests = next_call_hints(next_due, #granted > 0)
-  local routes = redis.call('SCARD', KEYS[1] .. 'routes')
+  local routes = tonumber(redis.call('GET', KEYS[1] .. 'routes-version')) or 0
   return { granted, next_due_ms, more, routes, waited_ms or -1, permit_requests }
 end
 return claim()

@@ -1,5 +1,5 @@
 --[[
-tasks/cleanup: deletes old dead letters, events and index entries, one page per call.
+tasks/cleanup: deletes old dead letters, events, index entries and routes, one page per call.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -19,6 +19,7 @@ Returns  {dead, events, lists, cursor}
 --- @include lib/epoch
 --- @include tasks/lib/finalize_task
 --- @include lib/pages
+--- @include tasks/lib/routes
 local refused = stale_epoch_error(ARG.epoch)
 if refused then return refused end
 local limit = tonumber(ARG.limit)
@@ -42,8 +43,7 @@ local function delete_old_events(age_ms)
   return redis.call('XTRIM', KEYS[1] .. 'events', 'MINID', string.format('%.0f', now - age_ms))
 end
 
-local function remove_empty_lists(cursor)
-  local state = read_cursor(cursor)
+local function remove_empty_lists(state)
   local removed = 0
   local stopped = scan_members('SSCAN', KEYS[1] .. 'queues', state, function(name, lists)
     return scan_members('ZSCAN', KEYS[1] .. 'ready-index:' .. name, lists, function(list)
@@ -54,12 +54,34 @@ local function remove_empty_lists(cursor)
       end
     end)
   end)
-  return removed, stopped and cjson.encode(state) or ''
+  return removed, stopped
+end
+
+-- Removes a member of ZSET routes if it has no ready list. Its next ready task adds it again.
+local function remove_unused_route(member)
+  -- Adding a route wakes all workers of the queue. Keep each for an hour, so that this stays rare
+  -- for a name that is still in use.
+  local KEPT_MS = 3600000
+  local version = tonumber(redis.call('ZSCORE', KEYS[1] .. 'routes', member))
+  if not version or version / 1000 > now - KEPT_MS then return end
+  local queue, route = string.match(member, '^([^ ]*) ?(.*)$')
+  for priority = 0, 3 do
+    local list = queue .. ':' .. priority .. route
+    local tenants_key = KEYS[1] .. 'fair:' .. list .. '~'
+    if redis.call('EXISTS', KEYS[1] .. 'ready:' .. list, tenants_key) > 0 then return end
+  end
+  redis.call('ZREM', KEYS[1] .. 'routes', member)
+  redis.call('UNLINK', KEYS[1] .. 'marker:' .. queue .. ':' .. route)
+  next_routes_version()
+  spend_work(WORK.PER_TRANSITION)
 end
 
 local dead = delete_old_dead_letters(tonumber(ARG.dead_ms))
 local events = delete_old_events(tonumber(ARG.events_ms))
 -- Reset the work budget, so that deleting dead letters cannot starve the scan.
 set_work_left(WORK.PER_CALL)
-local lists, next_cursor = remove_empty_lists(ARG.cursor)
-return { dead, events, lists, next_cursor }
+local state = read_cursor(ARG.cursor)
+state.routes = state.routes or {}
+local lists, stopped = remove_empty_lists(state)
+stopped = stopped or scan_members('ZSCAN', KEYS[1] .. 'routes', state.routes, remove_unused_route)
+return { dead, events, lists, stopped and cjson.encode(state) or '' }

@@ -434,7 +434,7 @@ local function finish()
   end
   flush_changes()
   local next_due_ms, permit_requests = next_call_hints(next_due, want == 0 or #granted > 0)
-  local routes = want > 0 and redis.call('SCARD', KEYS[1] .. 'routes') or -1
+  local routes = want > 0 and (tonumber(redis.call('GET', KEYS[1] .. 'routes-version')) or 0) or -1
   return { statuses, granted, next_due_ms, more, routes, waited_ms or -1, permit_requests }
 end
 return finish()

@@ -145,7 +145,7 @@ async def _wait_for_marker(
 ) -> None:
     """Blocks until Redis announces a new ready task on this shard, or `block_s` has passed."""
     root = keys.root(engine.namespace, shard)
-    known = await engine.execute(shard, "SRANDMEMBER", keys.routes(root), MARKERS_MAX)
+    known = await engine.execute(shard, "ZRANDMEMBER", keys.routes(root), MARKERS_MAX)
     candidates = (*claimant.names, *FLOW_NODES, *map(read_route, known))
     routes = await _served(engine, claimant, candidates, MARKERS_MAX)
     markers = (keys.marker(root, queue, route) for route in routes for queue in claimant.queues)
@@ -255,7 +255,7 @@ async def _report_idle(engine: AsyncEngine, shard: int, claimant: Claimant) -> N
     agent can claim them first. See lua/agents/lib/claim_preference.lua.
     """
     root = keys.root(engine.namespace, shard)
-    known = await engine.execute(shard, "SRANDMEMBER", keys.routes(root), MARKERS_MAX)
+    known = await engine.execute(shard, "ZRANDMEMBER", keys.routes(root), MARKERS_MAX)
     names = ("*",) if claimant.takes_any else claimant.names
     routes = (*names, *filter(claimant.serves, map(read_route, known)))
     text = f" {' '.join(claimant.queues)} \n{join_routes(routes)}"

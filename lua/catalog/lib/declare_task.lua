@@ -15,7 +15,6 @@ they are. Declared timeouts start now, so applying a declaration never times out
 --- @include tasks/lib/ready_lists
 --- @include tasks/lib/record
 --- @include tasks/lib/replace_spec
---- @include tasks/lib/routes
 local declarations_by_name = {}
 
 -- Updates a queue's counters for a task. Pass a `sign` of 1 to add the task, or -1 to remove it.
@@ -70,9 +69,6 @@ local function declare_task(task, name, is_counted)
   if option(task, OPTION.LIMITS) then take_declared_place(task) end
 
   redis.pcall('SADD', KEYS[1] .. 'queues', task.queue)
-  if option(task, OPTION.REQUIREMENT) or has_flag(task, FLAG.LEFT_TO_WORKERS) then
-    register_route(task.queue, route_of(ready_list_of(task)))
-  end
   start_timeouts(task)
   add_event(task.id, 'declared', task)
   return true

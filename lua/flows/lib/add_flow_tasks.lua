@@ -18,7 +18,6 @@ coordq/work/flows/encoding.py builds these lists, and must use the same order.
 --- @include lib/event
 --- @include tasks/lib/admission
 --- @include tasks/lib/ready_lists
---- @include tasks/lib/routes
 -- Returns an iterator over `arguments` that starts at the index `first`.
 local function argument_reader(arguments, first)
   local at = first - 1
@@ -105,8 +104,6 @@ local function write_nodes(nodes)
   if #due > 0 then redis.call('ZADD', KEYS[1] .. 'due', unpack(due)) end
   for _, node in ipairs(nodes) do
     local queue, name = string.match(node.spec, '^([^ ]+) ([^ ]+)')
-    local requirement = string.match(node.spec, ' ' .. OPTION.REQUIREMENT .. '=([^ ]+)')
-    if requirement then register_route(queue, name .. '@' .. requirement) end
     queues[queue] = true
     change_counter(queue, 'waiting', 1)
     change_counter(queue, 'waiting_bytes', #node.spec + 1 + #node.args)

@@ -13,7 +13,6 @@ existing tasks.
 --- @include lib/event
 --- @include tasks/lib/admission
 --- @include tasks/lib/ready_lists
---- @include tasks/lib/routes
 --- @include tasks/lib/given_id
 --- @include tasks/lib/keep_budgets
 --- @include tasks/lib/timers
@@ -261,9 +260,6 @@ local function queue_group(group)
     add_event(id, what, task)
   end
   if group.ordered_key then queue_in_order(group, task) end
-  if string.find(group.list, '@', 1, true) then
-    register_route(group.queue, route_of(group.list))
-  end
 end
 
 -- Sets `group.stored_spec` to the queue, task name and options that will be stored. These are what

@@ -17,7 +17,6 @@ meanwhile, so the notice's arguments also say how it had ended.
 --- @include tasks/lib/needs
 --- @include tasks/lib/queue
 --- @include tasks/lib/record
---- @include tasks/lib/routes
 -- Returns an unused task ID, built by replacing the timestamp in `id` with the current time.
 local function new_notice_id(id)
   local AFTER_TIME = 10
@@ -59,7 +58,6 @@ local function add_end_notice(task, outcome)
   -- Keep the ended task's record until the hooks have run. add_need also stores the record of
   -- `notice`, so no separate SET is needed.
   add_need(notice, task.id, NEEDED_AS.RECORD_ONLY, task)
-  register_route(notice.queue, notice.name .. '@' .. requirement)
   make_ready(notice)
   change_counter(notice.queue, 'enqueued', 1)
   add_event(notice.id, 'ready', notice)

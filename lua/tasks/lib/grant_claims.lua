@@ -189,12 +189,10 @@ end
 -- may not claim such a task, so in the shared list it would keep them from reaching the tasks
 -- behind it. The task keeps its age.
 local function leave_to_workers(task, entry)
-  --- @include tasks/lib/routes
   if has_flag(task, FLAG.LEFT_TO_WORKERS) then return end -- The task was already moved.
   add_flag(task, FLAG.LEFT_TO_WORKERS)
   redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
   local list = ready_list_of(task)
-  register_route(task.queue, route_of(list))
   push_ready(task.queue, list, { entry })
   -- Wake a worker explicitly. Some idle workers learn about ready tasks from the event stream, but
   -- moving the task writes no event.

@@ -217,5 +217,6 @@ local function claim_plain(request, wakes_others)
   if peers then peers.note_claim(#granted > 0) end
   local next_due_ms = next_due and math.floor(next_due - now) or -1
   local more = #granted == 2 * tonumber(request.want) and 1 or 0
-  return { granted, next_due_ms, more, redis.call('SCARD', KEYS[1] .. 'routes'), waited_ms }
+  local routes = tonumber(redis.call('GET', KEYS[1] .. 'routes-version')) or 0
+  return { granted, next_due_ms, more, routes, waited_ms }
 end

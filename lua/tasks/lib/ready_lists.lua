@@ -92,7 +92,18 @@ local function wake_workers(queue, list, entries, has_event)
   add_markers(queue, route_of(list), math.min(entries, MARKERS_MAX), has_event)
 end
 
--- Adds entries to a ready list, updates the index, and wakes workers.
+-- Registers a route, "<task name>@<requirement>". If it is new, wakes the queue's workers so that
+-- they check whether they meet the requirement.
+local function register_route(queue, route)
+  --- @include tasks/lib/routes
+  local member = queue .. ' ' .. route
+  if redis.call('ZSCORE', KEYS[1] .. 'routes', member) then return end
+  redis.call('ZADD', KEYS[1] .. 'routes', next_routes_version(), member)
+  local workers = redis.call('ZCOUNT', KEYS[1] .. 'workers', now - 60000, '+inf')
+  if workers > 0 then add_markers(queue, '*', math.min(400, 8 * workers)) end
+end
+
+-- Adds entries to a ready list, updates the index and the routes, and wakes workers.
 local function push_ready(queue, list, entries, at_head)
   local key = KEYS[1] .. 'ready:' .. queue .. ':' .. list
   local length = redis.call(at_head and 'LPUSH' or 'RPUSH', key, unpack(entries))
@@ -110,4 +121,7 @@ local function push_ready(queue, list, entries, at_head)
   -- Appending one task to a non-empty list needs no wake-up. The wake-up for the earlier tasks is
   -- still pending, or a worker has received it and is about to claim.
   if at_head or was_empty or #entries > 1 then wake_workers(queue, list, #entries, not at_head) end
+  if was_empty and string.find(route_of(list), '@', 1, true) then
+    register_route(queue, route_of(list))
+  end
 end

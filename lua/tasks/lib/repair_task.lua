@@ -77,12 +77,13 @@ local function repair_total_timeout(task)
 end
 
 local function repair_route(task)
-  local route = route_of(ready_list_of(task))
+  local list = ready_list_of(task)
+  local route = route_of(list)
   if not string.find(route, '@', 1, true) then return end
-  if redis.call('SISMEMBER', KEYS[1] .. 'routes', task.queue .. ' ' .. route) == 1 then return end
+  if redis.call('EXISTS', KEYS[1] .. 'ready:' .. task.queue .. ':' .. list) == 0 then return end
+  if redis.call('ZSCORE', KEYS[1] .. 'routes', task.queue .. ' ' .. route) then return end
   report_problem(task.id, task, 'its requirements were not indexed', 'indexed', function()
-    redis.call('SADD', KEYS[1] .. 'routes', task.queue .. ' ' .. route)
-    add_markers(task.queue, '*', 8)
+    register_route(task.queue, route)
   end)
 end
 

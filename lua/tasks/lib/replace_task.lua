@@ -21,7 +21,6 @@ never past the unique key's expiry.
 --- @include tasks/lib/replace_arguments
 --- @include tasks/lib/replace_spec
 --- @include tasks/lib/restart_timers
---- @include tasks/lib/routes
 -- Returns the new spec line (queue, name and options) for the replaced task `old`. If `old` was
 -- spawned and the new enqueue does not come from the same parent, the task is detached from that
 -- parent. If it stayed attached, cancelling or rewinding the parent would discard another caller's
@@ -140,9 +139,6 @@ local function replace_task(id, candidate, args)
     change_limits(old, task, candidate.ordered_key)
     task.since = now
     redis.pcall('SADD', KEYS[1] .. 'queues', task.queue)
-    if option(task, OPTION.REQUIREMENT) or has_flag(task, FLAG.LEFT_TO_WORKERS) then
-      register_route(task.queue, route_of(ready_list_of(task)))
-    end
   end
   reset_usage(task)
   redis.call('SET', KEYS[1] .. 't:' .. id, format_record(task))

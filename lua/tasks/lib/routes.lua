@@ -1,15 +1,19 @@
 --[[
-tasks/lib/routes: tells workers which roles and capabilities the enqueued tasks require.
+tasks/lib/routes: tells workers which roles and capabilities the ready tasks require.
 
-SET routes has a member "<queue> <task name>@<requirement>" for each combination. Workers read it to
-learn which ready lists they can claim from; see tasks/lib/ready_lists.
+ZSET routes has a member "<queue> <task name>@<requirement>" for each such combination that has a
+ready list. Workers read it to learn which ready lists they can claim from; see
+tasks/lib/ready_lists. tasks/cleanup removes old members without a ready list.
+
+STRING routes-version grows with each change of the ZSET. A member's score is the version that added
+it, so a worker reads only the members that are new to it.
 ]]
 --- @include lib/clock
---- @include tasks/lib/ready_lists
--- Registers a route, "<task name>@<requirement>". If it is new, wakes the queue's workers so that
--- they check whether they meet the requirement.
-local function register_route(queue, route)
-  if redis.call('SADD', KEYS[1] .. 'routes', queue .. ' ' .. route) == 0 then return end
-  local workers = redis.call('ZCOUNT', KEYS[1] .. 'workers', now - 60000, '+inf')
-  if workers > 0 then add_markers(queue, '*', math.min(400, 8 * workers)) end
+-- Raises the version and returns it. It is about the time in microseconds, so that a failover that
+-- loses writes does not lead to a version being used twice.
+local function next_routes_version()
+  local last = tonumber(redis.call('GET', KEYS[1] .. 'routes-version')) or 0
+  local version = string.format('%.0f', math.max(last + 1, 1000 * now))
+  redis.call('SET', KEYS[1] .. 'routes-version', version)
+  return version
 end

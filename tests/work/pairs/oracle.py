@@ -45,7 +45,7 @@ SPEC_FIELDS = (
 CURRENT_OPTIONS = {"timeout", "total_timeout", "expires", "max_attempts", "backoff"}
 LASTING_KEYS = {
     *("meta", "marks", "fence", "events", "counters", "outbox-numbers", "task-durations"),
-    *("queue", "queues", "routes", "marker", "limits", "ordered-limits"),
+    *("queue", "queues", "routes", "routes-version", "marker", "limits", "ordered-limits"),
     *("tenants", "tenant-starts", "workers", "worker-agents", "deploys", "releases"),
     *("agents", "agent-totals", "agent-workers", "external-agents", "offline-agents"),
     *("catalog", "catalog-agent", "catalog-schemas", "catalog-tasks", "catalog-versions"),

@@ -286,7 +286,7 @@ def test_a_claim_reports_new_requirements(shard: ShardClient) -> None:
     before = shard.claim(1).routes_version
     shard.enqueue(role="reader")
 
-    assert shard.claim(1).routes_version == before + 1
+    assert shard.claim(1).routes_version > before
 
 
 def test_a_lease_key_of_the_wrong_type_strands_no_task(shard: ShardClient) -> None:

@@ -29,15 +29,14 @@ def test_a_task_with_requirements_needs_a_matching_agent(shard: ShardClient) -> 
 
 
 def test_all_requirements_are_listed(shard: ShardClient) -> None:
-    """Workers read the list when its size changes, and choose the routes that they can serve."""
+    """Workers read the list when its version changes, and choose the routes that they can serve."""
     shard.enqueue(role="reader")
-    shard.enqueue(capabilities=("gpu",), delay=60)
+    shard.enqueue(capabilities=("gpu",))
     shard.enqueue()
 
-    routes = shard.execute("SMEMBERS", keys.routes(shard.root))
+    routes = shard.execute("ZRANGE", keys.routes(shard.root), 0, -1)
 
     assert set(routes) == {b"default job@reader", b"default job@+gpu"}
-    assert shard.claim(1).routes_version == 2
 
 
 @pytest.mark.parametrize(

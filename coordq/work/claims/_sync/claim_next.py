@@ -140,7 +140,7 @@ def claim_next(engine: Engine, claimant: Claimant, wait_s: float | None) -> Held
 def _wait_for_marker(engine: Engine, shard: int, claimant: Claimant, block_s: float) -> None:
     """Blocks until Redis announces a new ready task on this shard, or `block_s` has passed."""
     root = keys.root(engine.namespace, shard)
-    known = engine.execute(shard, "SRANDMEMBER", keys.routes(root), MARKERS_MAX)
+    known = engine.execute(shard, "ZRANDMEMBER", keys.routes(root), MARKERS_MAX)
     candidates = (*claimant.names, *FLOW_NODES, *map(read_route, known))
     routes = _served(engine, claimant, candidates, MARKERS_MAX)
     markers = (keys.marker(root, queue, route) for route in routes for queue in claimant.queues)
@@ -248,7 +248,7 @@ def _report_idle(engine: Engine, shard: int, claimant: Claimant) -> None:
     agent can claim them first. See lua/agents/lib/claim_preference.lua.
     """
     root = keys.root(engine.namespace, shard)
-    known = engine.execute(shard, "SRANDMEMBER", keys.routes(root), MARKERS_MAX)
+    known = engine.execute(shard, "ZRANDMEMBER", keys.routes(root), MARKERS_MAX)
     names = ("*",) if claimant.takes_any else claimant.names
     routes = (*names, *filter(claimant.serves, map(read_route, known)))
     text = f" {' '.join(claimant.queues)} \n{join_routes(routes)}"

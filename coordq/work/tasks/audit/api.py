@@ -110,7 +110,8 @@ class Audit:
 
     async def _check_keys(self, queues: set[str], dependencies: DependencyAudit) -> None:
         """Scans and checks all Redis keys of the shard. Adds newly found queues to `queues`."""
-        routes = frozenset(await scan_set(self._engine, self.shard, keys.routes(self.root)))
+        routes_key = keys.routes(self.root)
+        routes = frozenset(await scan_pairs(self._engine, self.shard, "ZSCAN", routes_key))
         ready: dict[str, str] = {}
         async for names in _scan(self._command, ("SCAN",), "MATCH", f"{self.root}*"):
             page = calls.sort_keys(self.root, names)

@@ -229,7 +229,7 @@ def _add_queued(
         requirement += WORKERS_ONLY
     if requirement:
         route += f"@{requirement}"
-        if f"{queue} {route}" not in routes:
+        if state == STATE.READY and f"{queue} {route}" not in routes:
             expected.suspects.append(("task", task_id))
     if state == STATE.SCHEDULED:
         expected.due.append(task_id)

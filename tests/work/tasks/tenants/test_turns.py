@@ -202,7 +202,7 @@ def test_a_requirement_is_independent_of_the_tenant(shard: ShardClient) -> None:
     """Workers find the route and its markers, whoever the tenant is."""
     enqueue_for(shard, "a", role="reader")
 
-    assert shard.execute("SMEMBERS", shard.key("routes")) == [b"default job@reader"]
+    assert shard.execute("ZRANGE", shard.key("routes"), 0, -1) == [b"default job@reader"]
     assert shard.count_markers("job@reader") == 1
     assert claimed_tenants(shard, 1) == []
     assert [each.spec.tenant for each in shard.claim(1, served=("job@reader",)).claims] == ["a"]

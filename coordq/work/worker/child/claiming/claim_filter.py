@@ -134,7 +134,7 @@ class ClaimFilter:
         A route in `routes` is kept only if one of the child's agents meets its requirements.
         """
         self.routes_version = version
-        self._requirements = sorted(filter(self._can_serve, set(routes)))
+        self._requirements = sorted(filter(self.can_serve, set(routes)))
         self.routes = join_routes(self._tasks + self._requirements)
         self.peers = digest(sorted(self.weights), self.routes)
         """A hash that is equal for all children that can claim the same tasks."""
@@ -146,7 +146,8 @@ class ClaimFilter:
         )
         """Whether there are too many queues or routes for one claim call. See `QueueWindow`."""
 
-    def _can_serve(self, route: str) -> bool:
+    def can_serve(self, route: str) -> bool:
+        """Returns whether one of the child's agents meets the requirements of a route."""
         return any(
             can_serve(route, agent.names, agent.role, agent.capabilities, agent=agent.name)
             for agent in self._agents

@@ -27,17 +27,19 @@ import random
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import dataclass, field
+from functools import partial
+from itertools import compress
 from typing import Final
 
 from coordq.base import clock
 from coordq.base.background_tasks import BackgroundTasks
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine, DedicatedConnection, SharedConnection
+from coordq.engine.call import PAGE
 from coordq.engine.durability import skip_replica_wait
-from coordq.engine.scan import scan_set
 from coordq.errors import CoordqError, InvalidArguments, PayloadTooLarge, is_error
 from coordq.work.process.redis_outages import RefusalBackoff
-from coordq.work.tasks.calls.claim import ClaimRequest, ClaimResult, claim, sharing_with
+from coordq.work.tasks.calls.claim import ClaimRequest, ClaimResult, claim, read_route, sharing_with
 from coordq.work.tasks.calls.finish import FinishResult, TaskOutcome, finish
 from coordq.work.tasks.shards.calls import claim_permitted, grant_permits, refuse_all
 from coordq.work.tasks.stored_error import error_body
@@ -146,6 +148,8 @@ class TaskConsumer:
         self._slots = context.slots
         self._claim_filter = claim_filter
         self._root = keys.root(context.engine.namespace, shard)
+        self._served_routes: list[bytes] = []
+        """The members of `keys.routes` whose requirements this child meets."""
         self._window = QueueWindow(self._root, claim_filter)
         self._open = True
         """False once the consumer drains."""
@@ -318,10 +322,29 @@ class TaskConsumer:
         """Returns whether there are new routes or non-empty queues that the request left out."""
         if claimed.routes_version == self._claim_filter.routes_version:
             return self._claim_filter.is_large and self._window.record_claim(request, claimed)
-        members = await scan_set(self._context.engine, self.shard, keys.routes(self._root))
-        routes = (member.partition(" ")[2] for member in members)
-        self._claim_filter.update_routes(routes, version=claimed.routes_version)
+        await self._read_routes(claimed.routes_version)
         return True
+
+    async def _read_routes(self, version: int) -> None:
+        """Reads a page of the routes that were added since the last read, and drops removed ones.
+
+        If there are more pages, the next claim finds the version changed, and so reads the next.
+        """
+        execute = partial(self._context.engine.execute, self.shard)
+        key = keys.routes(self._root)
+        known, known_version = self._served_routes, self._claim_filter.routes_version
+        # The version goes back only if Redis has lost writes. Read everything again then.
+        after = known_version if known_version < version else 0
+        span = (f"({after}", version, "WITHSCORES", "LIMIT", 0, PAGE)
+        page = await execute("ZRANGEBYSCORE", key, *span)
+        added = {member for member in page[::2] if self._claim_filter.can_serve(read_route(member))}
+        # Children share their load only with children that know the same routes. So an old child
+        # has to forget the routes that a new one never sees.
+        scores = await execute("ZMSCORE", key, *known) if known else ()
+        self._served_routes = list(added.union(compress(known, scores)))
+        if len(page) == 2 * PAGE:
+            version = int(float(page[-1]))
+        self._claim_filter.update_routes(map(read_route, self._served_routes), version=version)
 
     async def _claim_with_permits(
         self, connection: SharedConnection, suffix: str, first: ClaimResult
