@@ -15,6 +15,9 @@ SCAN returns keys in hash order, so the first pages are a random sample. The sam
 Redis user may not run SCAN.
 ]]
 --- @include tasks/lib/record
+-- MEMORY USAGE extrapolates from 5 elements by default. But a few large entries make up most of a
+-- journal or an output. Measuring all elements of a large key would block Redis.
+local SAMPLES = '500'
 local position, keys = unpack(redis.pcall('SCAN', ARG.position, 'COUNT', '100'))
 if not position then return { '0', 0, {} } end
 local rows = {}
@@ -22,7 +25,7 @@ for _, key in ipairs(keys) do
   if string.sub(key, 1, #KEYS[1]) == KEYS[1] then
     local kind, subject = string.match(key, '^([^:]*):?(.*)$', #KEYS[1] + 1)
     local task = #subject == LENGTH.ID and load_record(subject) or { state = '', queue = '' }
-    local bytes = tonumber(redis.pcall('MEMORY', 'USAGE', key))
+    local bytes = tonumber(redis.pcall('MEMORY', 'USAGE', key, 'SAMPLES', SAMPLES))
       or tonumber(redis.pcall('STRLEN', key))
       or 0
     -- A purged dead letter may still exist because its flow needs it. Report it as cancelled, so

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -42,7 +43,7 @@ def test_good_server(
     """All checks run. The limits are high, because the machine may be busy."""
     for limit in ("SLOW_MS", "SKEW_MS"):
         monkeypatch.setattr(server_checks, limit, 60_000)
-    shell = Shell(new_server(appendonly="yes").url, namespace)
+    shell = Shell(new_server(appendonly="yes", maxmemory="1gb").url, namespace)
     found = checks(shell, "--strict")
 
     assert shell("doctor", "--strict").exit_code == 0
@@ -80,6 +81,26 @@ def test_missing_persistence_is_a_warning(shell: Shell) -> None:
     assert checks(shell)["persistence"]["grade"] == "warn"
     assert shell("doctor").exit_code == 0
     assert shell("doctor", "--strict").exit_code == 1
+
+
+@pytest.mark.integration
+def test_a_server_without_maxmemory_is_a_warning(
+    new_server: Callable[..., Server], namespace: str
+) -> None:
+    """No memory alert can fire then."""
+    found = checks(Shell(new_server().url, namespace))["memory"]
+
+    assert found["grade"] == "warn"
+    assert found["message"].endswith("Set maxmemory")
+
+
+@pytest.mark.integration
+def test_the_embedded_server_needs_no_maxmemory(tmp_path: Path) -> None:
+    """Its user has no Redis to configure."""
+    with coordq.connect(f"embedded://{tmp_path}") as client:
+        found = {one.check: one for one in server_checks.check_servers(Inspection(client))}
+
+    assert (found["memory"].grade, found["memory"].facts["limit"]) == ("ok", 0)
 
 
 def test_unreachable_redis_is_a_finding() -> None:

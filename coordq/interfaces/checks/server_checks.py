@@ -94,11 +94,15 @@ def check_servers(inspection: Inspection) -> Iterator[CheckFinding]:
 
 
 def _check_server(client: Client, shard: int, info: dict[str, str]) -> Iterator[CheckFinding]:
+    is_external = client.engine.address.can_have_replicas
     for found in check_info(info):
         is_memory_hidden = found.check == "memory" and "used" not in found.facts
         if is_memory_hidden and _rejects_writes(client, shard):
             message = "Redis has reached maxmemory, and rejects new tasks"
             yield finding("memory", "bad", message).with_title("Redis is full")
+        elif found.check == "memory" and found.facts.get("limit") == 0 and is_external:
+            message = f"{found.message}, and no alert or protection works. Set maxmemory"
+            yield replace(found, grade="warn", message=message).with_title("Redis has no maxmemory")
         elif found.check == "memory" and found.grade in {"warn", "bad"}:
             yield _with_memory_parts(client, shard, found)
         else:

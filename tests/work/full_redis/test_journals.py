@@ -15,6 +15,7 @@ import coordq
 from coordq.engine import keys
 from coordq.engine.call import make_room
 from coordq.errors import Conflict, NotFound
+from coordq.interfaces.checks._sync.memory_parts import read_memory_parts
 from coordq.testing import InProcessWorker
 from tests.fixtures.commands import Shell
 from tests.fixtures.processes import NewSupervisor
@@ -260,6 +261,28 @@ def test_a_rewind_that_races_for_the_journal(server: Server, client: coordq.Clie
 
     outcomes = {(task.state.value, task.journal_deleted) for task in (one.get() for one in handles)}
     assert outcomes <= {("ready", False), ("succeeded", True)}
+
+
+def test_doctor_measures_finished_runs_within_a_fifth(
+    server: Server, client: coordq.Client
+) -> None:
+    """A few large steps and chunks among many small ones make up most of each run."""
+    uneven = coordq.Agent("uneven")
+
+    @uneven.task
+    async def run(ctx: coordq.Context) -> None:
+        for number in range(40):
+            text = "x" * (40_000 if number == 20 else 100)
+            await ctx.emit(await ctx.step("fetch", str, text))
+
+    with InProcessWorker(client, uneven):
+        for handle in client.tasks.enqueue_many([("run", {})] * 10):
+            handle.result(60)
+    sizes = {part.kind: part.size for part in read_memory_parts(client.engine, [0], 0)}
+
+    task_keys = server.ask("KEYS", "*:" + "[0-9a-v]" * 22)
+    exact = sum(server.ask("MEMORY", "USAGE", key, "SAMPLES", 0) for key in task_keys)
+    assert sizes["results"] == pytest.approx(exact, rel=0.2)
 
 
 @pytest.mark.long
