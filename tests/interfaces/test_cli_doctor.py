@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -12,6 +13,7 @@ import pytest
 import coordq
 from coordq import Client
 from coordq.coordination.consensus.model import ConsensusStatus, VoterStatus
+from coordq.engine import keys
 from coordq.engine.durability import DurabilityStatus, skip_replica_wait
 from coordq.engine.redis_url import parse
 from coordq.engine.schema import read_info
@@ -24,10 +26,12 @@ from coordq.interfaces.checks import (
     task_checks,
 )
 from coordq.interfaces.checks.inspection import Inspection
+from coordq.testing import InProcessWorker
 from tests.fixtures.commands import Shell
 from tests.interfaces.test_cli_explanations import add_worker
 from tests.replicas import SentinelGroup
 from tests.servers import Server
+from tests.waiting import wait_until
 
 
 def checks(shell: Shell, *words: str) -> dict[str, dict[str, Any]]:
@@ -335,3 +339,27 @@ def test_a_url_that_asks_for_durability_in_vain_is_a_warning(url: str, client: C
 
     assert found.grade == "warn"
     assert found.message.startswith("the URL requests durability, but it is off")
+
+
+@pytest.mark.integration
+def test_open_approvals_are_counted_with_the_age_of_the_oldest(client: Client) -> None:
+    """Abandoned approvals stay forever, unless they have a timeout."""
+    agent = coordq.Agent("app")
+
+    @agent.task
+    async def ask(ctx: coordq.Context) -> None:
+        await ctx.wait_approval("go")
+
+    with InProcessWorker(client, agent):
+        _, abandoned, _ = client.tasks.enqueue_many([("ask", {})] * 3)
+        wait_until(lambda: len(client.tasks.list(state="suspended")) == 3)
+    key = keys.task(keys.root(client.namespace, 0), abandoned.id)
+    fields = client.engine.execute(0, "GET", key).split(b" ")
+    fields[4] = b"%d" % (int(fields[4]) - 200 * 86_400_000)
+    client.engine.execute(0, "SET", key, b" ".join(fields))
+
+    (found,) = task_checks.check_approvals(Inspection(client))
+
+    assert re.fullmatch(
+        r"3 waiting for a person, the oldest for (200d|199d23h): ask", found.message
+    )

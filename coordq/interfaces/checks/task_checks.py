@@ -9,6 +9,7 @@ from itertools import chain, count, islice
 from typing import TYPE_CHECKING, Final
 
 from coordq.base.clock import redis_now_ms
+from coordq.base.durations import format_duration
 from coordq.base.wording import join_names, one_line, pluralize
 from coordq.engine import keys
 from coordq.engine.codes import LENGTH
@@ -212,13 +213,15 @@ def check_releases(inspection: Inspection) -> Iterator[CheckFinding]:
 
 
 def check_approvals(inspection: Inspection) -> Iterator[CheckFinding]:
-    """Lists the tasks that are waiting for approval."""
+    """Reports how many approvals are open, and for how long the oldest has been waiting."""
     client = inspection.client
     requests = inspection.read(client.tasks.approvals)
     if not requests:
         return
     names = {request.task_name.replace(APPROVAL, "a node of a flow") for request in requests}
-    message = f"waiting for a person: {join_names(sorted(names))}"
-    found = finding("approvals", "info", message, waiting=len(requests))
+    oldest_ms = max(0, redis_now_ms() - min(request.since_ms for request in requests))
+    summary = f"{len(requests):,} waiting for a person, the oldest for {format_duration(oldest_ms)}"
+    message = f"{summary}: {join_names(sorted(names))}"
+    found = finding("approvals", "info", message, waiting=len(requests), oldest_ms=oldest_ms)
     found = found.with_title(f"{pluralize(len(requests), 'proposal')} to approve")
     yield found.with_link("Review the proposals", "/approvals")

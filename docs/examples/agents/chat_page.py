@@ -7,12 +7,13 @@ from fastapi.responses import StreamingResponse
 from pydantic_ai import Agent
 
 import coordq
-from coordq.errors import InvalidInput, TaskNotFound
+from coordq.errors import InvalidInput, TaskNotFound, WaitExpired
 from coordq.integrations.ag_ui import resumed_task_id, stream_run
 from coordq.integrations.pydantic_ai import CoordqDurability
 
 agent = coordq.Agent("support")
-clerk = Agent("openai:gpt-5-mini", name="clerk", capabilities=[CoordqDurability(events=True)])
+durability = CoordqDurability(events=True, approval_timeout="1d")
+clerk = Agent("openai:gpt-5-mini", name="clerk", capabilities=[durability])
 
 
 @clerk.tool_plain(requires_approval=True)
@@ -22,8 +23,13 @@ def refund(order: int) -> str:
 
 
 @agent.task
-async def answer(question: str) -> str:
-    return (await clerk.run(question)).output
+async def answer(ctx: coordq.Context, question: str) -> str:
+    try:
+        return (await clerk.run(question)).output
+    except WaitExpired:  # The user has probably closed the page.
+        notice = "The approval has expired. Please ask again."
+        await ctx.emit(notice)
+        return notice
 
 
 app = FastAPI()

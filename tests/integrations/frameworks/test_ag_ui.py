@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import runpy
 import signal
 import socket
 import subprocess
@@ -94,6 +95,24 @@ def test_a_page_follows_a_run_through_an_approval_and_a_killed_worker(
     assert (result["toolCallId"], result["content"]) == (refund["id"], "refunded 7")
     assert (text["role"], text["content"]) == ("assistant", "Done: refunded 7")
     assert len(provider.calls) == 3
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore:Model .* is deprecated")
+def test_the_example_ends_a_run_whose_approval_has_timed_out(
+    client: Client, provider: LocalProvider, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """It would otherwise stay in Redis as a dead letter."""
+    monkeypatch.setenv("OPENAI_BASE_URL", provider.url)
+    monkeypatch.setenv("OPENAI_API_KEY", "none")
+    impatient = tmp_path / "chat_page.py"
+    impatient.write_text((EXAMPLES / "chat_page.py").read_text().replace('"1d"', '"50ms"'))
+
+    with InProcessWorker(client, runpy.run_path(str(impatient))["agent"]):
+        handle = client.tasks.enqueue("answer", {"question": script([("refund", {"order": 7})])})
+
+        assert "has expired" in handle.result(60)
+    assert [item.chunk for item in handle.stream()][-2] == handle.result(60)
 
 
 agent = coordq.Agent("plain")
