@@ -118,8 +118,9 @@ def connect_async(
     _start_tracing()
 
     async def open_client() -> AsyncClient:
-        from coordq.client import AsyncClient
-        from coordq.engine.async_engine import open_async_engine
+        with features.loading:
+            from coordq.client import AsyncClient
+            from coordq.engine.async_engine import open_async_engine
 
         engine = await open_async_engine(
             url,

@@ -9,6 +9,7 @@ listed as an exception in pyproject.toml.
 
 from __future__ import annotations
 
+import concurrent.futures.thread  # noqa: F401 - registers fork hooks too
 import logging  # noqa: F401 - for the order of fork hooks, see below
 import os
 from collections.abc import Mapping

@@ -173,6 +173,44 @@ def test_a_thread_can_use_consensus_after_the_main_thread(
     assert (done.stdout, done.stderr) == ("1\n", "")
 
 
+FORK_DURING_ASYNC_CONNECT = """
+import asyncio, os, signal, sys, threading, coordq
+
+importing, forking = threading.Event(), threading.Event()
+
+def pause(event, args):
+    is_module = event == "exec" and getattr(args[0], "co_filename", "").endswith("coordq/client.py")
+    if is_module and not importing.is_set():
+        importing.set()
+        forking.wait()
+
+async def connect():
+    async with coordq.connect_async(sys.argv[1]):
+        pass
+
+coordq.connect_async  # The hooks of coordq must be registered first, so that they run last.
+os.register_at_fork(before=forking.set)
+sys.addaudithook(pause)
+thread = threading.Thread(target=lambda: asyncio.run(connect()))
+thread.start()
+importing.wait()
+if os.fork() == 0:
+    signal.alarm(30)
+    import coordq.client
+    os._exit(0)
+sys.exit(os.wait()[1] != 0)
+"""
+
+
+@pytest.mark.integration
+def test_a_fork_waits_for_the_imports_of_the_first_async_connection(url: str) -> None:
+    """The new process would hang on a module that the other thread was importing."""
+    command = [sys.executable, "-c", FORK_DURING_ASYNC_CONNECT, url]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+
+    assert done.returncode == 0, done.stderr
+
+
 PARSE_DURING_IMPORT = """
 import sys, threading, time
 from coordq.engine.redis_url import parse
