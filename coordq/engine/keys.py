@@ -252,8 +252,18 @@ def journal(root: str, task_id: str) -> str:
 
 
 def output(root: str, task_id: str) -> str:
-    """The HASH that holds the output emitted by a task. See lua/tasks/emit.lua."""
+    """The STREAM that holds the output emitted by a task. See lua/tasks/emit.lua."""
     return f"{root}output:{task_id}"
+
+
+def output_steps(root: str, task_id: str) -> str:
+    """The HASH that says which of a task's steps have emitted output. See lua/tasks/emit.lua."""
+    return f"{root}output-steps:{task_id}"
+
+
+def output_wakeups(root: str, reader: str) -> str:
+    """The STREAM with the IDs of the tasks that have news for one reader of output. It expires."""
+    return f"{root}output-wakeups:{reader}"
 
 
 def spawned(root: str, task_id: str) -> str:

@@ -25,18 +25,23 @@ Without `force`, a full Redis rejects the whole call, even one that has no write
 
 Outside steps, a chunk that equals the stored chunk at its index is a replay and changes nothing.
 
-A task's output is a log of numbered *items*. The item [step, index, chunk, run] adds a chunk. The
-item [step, index] tells readers to drop that step's chunks from `index` on. `run` is the last
-digits of the fencing token. It lets readers notice that a new run has reused an item number after
-Redis lost writes.
+A task's output is a log of *items*, numbered from 1. An item either adds a chunk, or tells readers
+to drop a step's chunks from some index on.
 
-The log is in HASH output:<id>, which lives as long as the task's record:
+The log is in STREAM output:<id>, which lives as long as the task's record. A write is one entry:
 
-  <n>        item number n, counting from 1
-  last       the number of the newest item
-  deleted    the number of the newest item that was deleted to save space
-  bytes      the total size of the items, counting ITEM_BYTES of overhead for each
-  n:<step>   the number of chunks that the step has
+  ID     "<last>-<bytes>": the number of the entry's last item, and the size of all entries so far,
+         including deleted ones. See tasks/lib/output_readers for the entries "<last + 1>-0"
+  items  the JSON array [first, run, part, ...]
+         first  the number of the entry's first item
+         run    the last digits of the fencing token, as a string. It lets readers notice that a new
+                run has reused an item number after Redis lost writes
+         part   [step, index, chunk, ...] adds chunks in sequence, and [step, index] is a drop
+
+HASH output-steps:<id> says what a new chunk would replace:
+
+  n:<step>   the number of chunks outside steps. For a step, it is 1 if there are any. That saves a
+             command in each write, and is enough because a step that runs again starts at index 0
   d:<index>  the digest of a chunk emitted outside steps, for detecting replays. Only the first
              COMPARED_MAX chunks have one, so later chunks always count as changed
 
@@ -51,38 +56,44 @@ See journal/lib/continue.
 --- @include journal/lib/spending
 --- @include journal/lib/writes
 --- @include tasks/lib/output_readers
-local ITEM_BYTES = 64
+local ENTRY_BYTES = 64
 local RUN_DIGITS = 6
 local COMPARED_MAX = 20000
 -- Must match the JSON form of OUTSIDE_STEPS in coordq/work/handlers/replay/output.py.
 local OUTSIDE_STEPS = '""'
 local WRITE_FIELDS, CHUNK_FIELDS = 3, 4
 local bytes_max = tonumber(ARG.most)
-local deletions_left = 2000
+local deletions_left = 500
 
--- Loads the counters of a task's output into a table, given its claim ("id|fence"). The table's
--- field `changes` buffers the hash fields that save_output will write.
-local function load_output(member, first_step)
+-- Returns the number of the newest item in a task's output, and the size of all entries so far.
+local function read_end(key)
+  local before = '+'
+  while true do
+    local newest = redis.call('XREVRANGE', key, before, '-', 'COUNT', 1)[1]
+    if not newest then return 0, 0 end
+    local last, bytes = string.match(newest[1], '^(%d+)%-(%d+)$')
+    if bytes ~= '0' then return tonumber(last), tonumber(bytes) end
+    before = '(' .. newest[1]
+  end
+end
+
+-- Returns a table that collects the items of one write, given its claim ("id|fence").
+local function new_output(member)
   local task_id = string.sub(member, 1, LENGTH.ID)
-  local key = KEYS[1] .. 'output:' .. task_id
   local journal_key = KEYS[1] .. 'journal:' .. task_id
+  local steps_key = KEYS[1] .. 'output-steps:' .. task_id
   local round, chunks_before =
     unpack(redis.pcall('HMGET', journal_key, 'continued', 'chunks_before'))
-  local last, deleted, bytes, count =
-    unpack(redis.call('HMGET', key, 'last', 'deleted', 'bytes', 'n:' .. first_step))
   return {
     task_id = task_id,
-    key = key,
     run = string.sub(member, -RUN_DIGITS),
     round = round,
     chunks_before = tonumber(chunks_before) or 0,
-    last_stored = tonumber(last) or 0,
-    last = tonumber(last) or 0,
-    deleted = tonumber(deleted) or 0,
-    bytes = tonumber(bytes) or 0,
-    counts_key = round and journal_key or key,
-    counts = round and {} or { [first_step] = tonumber(count) or 0 },
-    changes = {},
+    steps_key = steps_key,
+    counts_key = round and journal_key or steps_key,
+    counts = {},
+    text = {},
+    item_count = 0,
   }
 end
 
@@ -119,62 +130,62 @@ local function note_emitter(task_id, step)
   return true
 end
 
-local function append(output, item)
-  output.last = output.last + 1
-  output.bytes = output.bytes + #item + ITEM_BYTES
-  output.changes[string.format('%d', output.last)] = item
+-- Adds a chunk, or a drop if `body` is empty. Chunks in sequence share a part.
+local function append(output, step, index, body)
+  local number = tonumber(index)
+  if body == '' or step ~= output.part_step or number ~= output.part_end then
+    output.text[#output.text + 1] = '],[' .. position_for_readers(output, step, index)
+  end
+  if body ~= '' then output.text[#output.text + 1] = ',' .. body end
+  output.part_step = body ~= '' and step
+  output.part_end = number + 1
+  output.item_count = output.item_count + 1
 end
 
 -- Appends a chunk to the output, unless a replay has emitted the same chunk again. If the index is
 -- already in use, first appends an item that tells readers to drop the chunks from that index on.
 local function add_chunk(output, step, index, body, digest)
+  if step ~= OUTSIDE_STEPS and index ~= '0' then return append(output, step, index, body) end
   local number = tonumber(index)
   local has_body = body ~= ''
   local replaces = number < count_chunks(output, step)
   if not replaces and not has_body then return end
   if step == OUTSIDE_STEPS and has_body and number < COMPARED_MAX then
     local field = 'd:' .. index
-    if replaces and digest == redis.call('HGET', output.key, field) then return end
-    output.changes[field] = digest
+    if replaces and digest == redis.call('HGET', output.steps_key, field) then return end
+    redis.call('HSET', output.steps_key, field, digest)
   end
-  local position = position_for_readers(output, step, index)
-  if replaces then append(output, '[' .. position .. ']') end
-  if has_body then append(output, '[' .. position .. ',' .. body .. ',"' .. output.run .. '"]') end
+  if replaces then append(output, step, index, '') end
+  if has_body then append(output, step, index, body) end
   output.counts[step] = has_body and number + 1 or number
 end
 
--- Deletes the oldest items while the output is too large. Items added by this call are kept.
-local function trim(output)
-  local oldest = {}
-  while output.bytes > bytes_max and output.deleted < output.last_stored and deletions_left > 0 do
+-- Deletes the oldest entries while the output is too large. The newest entry is kept. `bytes` is
+-- the size of all entries so far, including deleted ones.
+local function trim(key, bytes)
+  while bytes > bytes_max and deletions_left > 0 do
+    local id, fields = unpack(redis.call('XRANGE', key, '-', '+', 'COUNT', 1)[1])
+    local bytes_until = tonumber(string.match(id, '%d+$'))
+    local size_from_here = bytes - bytes_until + #fields[2] + ENTRY_BYTES
+    -- A marker has no size in its ID, and is always deleted.
+    if bytes_until == bytes or (bytes_until > 0 and size_from_here <= bytes_max) then return end
     deletions_left = deletions_left - 1
-    output.deleted = output.deleted + 1
-    local field = string.format('%d', output.deleted)
-    oldest[#oldest + 1] = field
-    output.bytes = output.bytes - redis.call('HSTRLEN', output.key, field) - ITEM_BYTES
+    redis.call('XDEL', key, id)
   end
-  if #oldest > 0 then redis.call('HDEL', output.key, unpack(oldest)) end
 end
 
 local function save_output(output)
-  trim(output)
-  local changes = output.changes
-  changes.last = string.format('%d', output.last)
-  changes.deleted = string.format('%d', output.deleted)
-  changes.bytes = string.format('%d', output.bytes)
+  local key = KEYS[1] .. 'output:' .. output.task_id
+  local last, bytes = read_end(key)
+  -- Each part begins by closing the one before it, which the first part must not do.
+  local parts = string.sub(table.concat(output.text), 2)
+  local items = string.format('[%d,"%s"', last + 1, output.run) .. parts .. ']]'
+  bytes = bytes + #items + ENTRY_BYTES
+  redis.call('XADD', key, string.format('%d-%d', last + output.item_count, bytes), 'items', items)
+  trim(key, bytes)
   for step, count in pairs(output.counts) do
-    if output.round then
-      redis.call('HSET', output.counts_key, 'n:' .. step, count)
-    else
-      changes['n:' .. step] = string.format('%d', count)
-    end
+    redis.call('HSET', output.counts_key, 'n:' .. step, count)
   end
-  local fields = {}
-  for field, value in pairs(changes) do
-    fields[#fields + 1] = field
-    fields[#fields + 1] = value
-  end
-  redis.call('HSET', output.key, unpack(fields))
 end
 
 -- Stores one run's batch of chunks, ARGV[first] to ARGV[last]. Returns 1 if the batch is stored, 0
@@ -185,16 +196,16 @@ local function store_write(member, label, first, last)
   if not redis.call('ZSCORE', KEYS[1] .. 'lease', member) then return 0 end
   if write.follows_hole then return -1 end
   if write.is_repeat then return 1 end
-  local output = load_output(member, ARGV[first])
+  local output = new_output(member)
   for at = first, last, CHUNK_FIELDS do
     local step, index, body, digest = unpack(ARGV, at, at + CHUNK_FIELDS - 1)
     local is_first_chunk = index == '0' and body ~= ''
     if is_first_chunk and not note_emitter(output.task_id, step) then return 0 end
     add_chunk(output, step, index, body, digest)
   end
-  if output.last > output.last_stored then
+  if output.item_count > 0 then
     save_output(output)
-    wake_readers(output.task_id)
+    wake_readers(output.task_id, true)
   end
   count_write(write)
   return 1

@@ -3,18 +3,19 @@ tasks/read_output: returns the new output of tasks, or subscribes to it if there
 
 KEYS[1]  root         prefix of every key of the shard
 
-ARGV[1]  reply_to     the name of the list (reply-list:<name>) on which the caller waits with BLPOP
-                      for new output; see tasks/lib/output_readers
+ARGV[1]  reply_to     the name of the stream (output-wakeups:<name>) on which the caller waits for
+                      new output; see tasks/lib/output_readers
 ARGV[2...] positions  up to 100 tasks to read, with five arguments for each:
          id        the task ID
          position  the number of the last item that was read, see tasks/emit
          state     the `state` from the previous reply, or "" at first
          spawned   the `spawned` from the previous reply, or -1 to ignore child tasks
-         run       the `run` field of the last item read, see tasks/emit; "" if it has none
+         run       the `run` of the last item read, see tasks/emit; "" if it has none
 
 Returns  a list with one page for each task. The list ends early at about 256 KiB.
-         page      {state, spawned, {item, ...}}, or {} if nothing is new. In that case, the task ID
-                   is pushed to the reply list at the next change
+         page      {state, spawned, {items, ...}}, or {} if nothing is new. In that case, the caller
+                   is woken at the next change
+         items     the field of an entry, see tasks/emit. The first may begin before `position`
          state     one of STATES.ENDED: the task has ended, and these are its last items
                    STATE.RUNNING: the task has not ended, or has more items
                    "missing": there is no such task
@@ -27,10 +28,10 @@ The script sets FLAG.HAS_OUTPUT on an unfinished task, so that readers are woken
 or spawns a child. Subscribing is a write, so a read-only Redis user has to poll instead.
 ]]
 --- @include tasks/lib/record
--- The number of items that one HMGET reads. The reply's size is checked only between these reads,
--- so a small number keeps the reply from growing far beyond LENGTH.PAGE.
-local SLICE = 4
--- The maximum number of HMGET calls that read items for one reader position.
+-- The number of entries that one XRANGE reads. The reply's size is checked only between these
+-- reads, so a small number keeps the reply from growing far beyond LENGTH.PAGE.
+local SLICE = 3
+-- The maximum number of XRANGE calls for one reader position.
 local SLICES_MAX = 64
 local READERS_TTL_MS = 60000
 local bytes_left = LENGTH.PAGE
@@ -40,49 +41,55 @@ local may_write = not redis.acl_check_cmd or redis.acl_check_cmd('PERSIST', KEYS
 -- only if its first write needs memory, and PERSIST needs none.
 if may_write then redis.call('PERSIST', KEYS[1] .. 'lease') end
 
-local function read_items(key, position, last)
-  local items = {}
+-- Returns the entries from the one that has the item `position` on, as {last item, items}. Also
+-- returns whether they reach the end of the output. Returns nil if the key has another type.
+local function read_entries(key, position)
+  local entries = {}
+  local start = string.format('%d', position)
   for _ = 1, SLICES_MAX do
-    local numbers = {}
-    for number = position + #items + 1, math.min(last, position + #items + SLICE) do
-      numbers[#numbers + 1] = number
+    local slice = redis.pcall('XRANGE', key, start, '+', 'COUNT', SLICE)
+    if slice.err then return nil end
+    for _, entry in ipairs(slice) do
+      local last, items = tonumber(string.match(entry[1], '^%d+')), entry[2][2]
+      if items ~= '' then entries[#entries + 1] = { last, items } end
+      -- Count 128 extra bytes for each entry, so that the size limit also caps the number of tiny
+      -- entries in a reply.
+      bytes_left = bytes_left - #items - 128
+      start = '(' .. entry[1]
     end
-    if #numbers == 0 or bytes_left <= 0 then break end
-    for _, item in ipairs(redis.call('HMGET', key, unpack(numbers))) do
-      items[#items + 1] = item or ''
-      -- Count 128 extra bytes for each item, so that the size limit also caps the number of tiny
-      -- items in a reply.
-      bytes_left = bytes_left - #(item or '') - 128
-    end
+    if #slice < SLICE then return entries, true end
+    if bytes_left <= 0 then break end
   end
-  return items
+  return entries, false
 end
 
-local function is_of_other_run(key, position, run)
-  local item = run ~= '' and redis.call('HGET', key, position)
-  if not item then return false end
-  bytes_left = bytes_left - #item
-  local ending = run .. '"]'
-  return string.sub(item, -#ending) ~= ending
+-- Returns "gap" or "undone" if a reader cannot continue at `position`. `entry` is the first entry
+-- that does not end before that position.
+local function problem_at(position, run, entry)
+  if not entry then return position > 0 and 'undone' end
+  local first, entry_run = string.match(entry[2], '^%[(%d+),"(%w*)"')
+  first = tonumber(first) or 0
+  if first > position + 1 then return 'gap' end
+  return first <= position and run ~= '' and run ~= entry_run and 'undone'
 end
 
--- Returns the reply's `state` field for a task, and the task's output items after `position`.
+-- Returns the reply's `state` field for a task, and the task's entries after `position`.
 local function read_new_items(task, position, run)
   if has_flag(task, FLAG.OUTPUT_DELETED) then return 'deleted', {} end
-  local key = KEYS[1] .. 'output:' .. task.id
-  local range = redis.pcall('HMGET', key, 'deleted', 'last')
-  local deleted = tonumber(range[1]) or 0
-  local last = tonumber(range[2]) or 0
-  if range.err or position < deleted then return 'gap', {} end
-  if position > last or is_of_other_run(key, position, run) then return 'undone', {} end
+  local entries, is_complete = read_entries(KEYS[1] .. 'output:' .. task.id, position)
+  local problem = not entries and 'gap' or problem_at(position, run, entries[1])
+  if problem then return problem, {} end
   local is_over = has_ended(task)
   if may_write and not is_over and not has_flag(task, FLAG.HAS_OUTPUT) then
     add_flag(task, FLAG.HAS_OUTPUT)
     redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
   end
-  local items = read_items(key, position, last)
+  local items = {}
+  for _, entry in ipairs(entries) do
+    if entry[1] > position then items[#items + 1] = entry[2] end
+  end
   bytes_left = bytes_left - #task.text
-  if is_over and position + #items == last then return task.state, items end
+  if is_over and is_complete then return task.state, items end
   return STATE.RUNNING, items
 end
 

@@ -15,7 +15,7 @@ ARGV[3...] suspects  up to 1000 pairs of kind and subject. The subject is a task
          dead      a task in ZSET dead has failed
          held      a task in ZSET held is held
          cancel    a task in SET cancels is running
-         payload, saved, budget, journal, output, signals, need, children, spawned, needs
+         payload, saved, budget, journal, output, emitters, signals, need, children, spawned, needs
                    a key of that kind has not outlived its task; see the table `repairs`
          flow      the flow with this ID is in the right indexes. A flow of up to 250 tasks is also
                    recounted
@@ -70,6 +70,7 @@ local repairs = {
   budget = repair_leftover('budget:', 'spending of a missing task'),
   journal = repair_leftover('journal:', 'journal of a missing task'),
   output = repair_leftover('output:', 'output of a missing task'),
+  emitters = repair_leftover('output-steps:', 'output of a missing task'),
   signals = repair_leftover('unread-signals:', 'unread signals of a missing task'),
   need = repair_leftover('pending-parents:', 'dependency counters of a missing task'),
   spawned = repair_leftover('spawned:', 'spawn keys of a missing task'),

@@ -175,6 +175,6 @@ def test_only_a_lost_answer_excuses_a_second_one() -> None:
 @pytest.mark.parametrize(("ms", "rule"), [(15, "(output)"), (25, "output")])
 def test_lost_output_excuses_only_a_later_refusal(ms: int, rule: str) -> None:
     """The reader is refused at 20 ms."""
-    lost = [lost_write(f"HSET output:{A} last 1", ms)]
+    lost = [lost_write(f"XADD output:{A} 1-90 items [1]", ms)]
 
     assert violated_rules([("output-refused", "output-lost")], lost=lost) == rule

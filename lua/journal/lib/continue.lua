@@ -32,7 +32,8 @@ local function begin_round(task, args)
   local key = KEYS[1] .. 'journal:' .. task.id
   local old =
     redis.pcall('HMGET', key, 'chunks_before', 'n:""', 'has_clean_up', 'has_steps', 'cancel_reason')
-  local chunks_before = old[1] or redis.pcall('HMGET', KEYS[1] .. 'output:' .. task.id, 'n:""')[1]
+  local steps_key = KEYS[1] .. 'output-steps:' .. task.id
+  local chunks_before = old[1] or redis.pcall('HMGET', steps_key, 'n:""')[1]
   local chunks = (tonumber(chunks_before) or 0) + (tonumber(old[2]) or 0)
   restart_journal(task)
   redis.call('HSET', key, 'continued', task.version, 'chunks_before', chunks)

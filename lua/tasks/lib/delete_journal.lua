@@ -30,6 +30,7 @@ local function delete_journal(task)
     bytes = bytes + (tonumber(redis.pcall('MEMORY', 'USAGE', key)) or 0)
     if redis.call('UNLINK', key) == 1 then add_flag(task, flag) end
   end
+  redis.call('UNLINK', KEYS[1] .. 'output-steps:' .. task.id)
   redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task), 'KEEPTTL')
   return bytes
 end

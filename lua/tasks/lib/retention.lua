@@ -207,6 +207,7 @@ local function get_retention()
       key('checkpoint:', id),
       key('budget:', id),
       key('output:', id),
+      key('output-steps:', id),
       key('unread-signals:', id),
       key('o:', id),
       key('put-backs:', id),

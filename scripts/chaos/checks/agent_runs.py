@@ -83,7 +83,7 @@ def _without_lost(
             return lost.creation(root)
         writers = (root, *(execution.task_id for execution in run.executions))
         for task_id in writers:
-            for write in lost.all_to_key(f"output:{task_id}", "HSET ", " last "):
+            for write in lost.all_to_key(f"output:{task_id}", "XADD "):
                 if write.ms <= ms + history.offset_ms:
                     return write
         return None

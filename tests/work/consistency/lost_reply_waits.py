@@ -135,7 +135,7 @@ def emit(shard: ShardClient) -> tuple[Call[Any], Check]:
     def check(stored: Any) -> None:
         reading = output.read_output("box", [output.OutputPosition(held.id, 0, "", -1)])
         assert stored == 1
-        assert shard.run(reading) == [("r", -1, [f'["s#1",0,7,"{held.key[-6:]}"]'.encode()])]
+        assert shard.run(reading) == [("r", -1, [f'[1,"{held.key[-6:]}",["s#1",0,7]]'.encode()])]
 
     return emit_call(held.key, WriteLabel(1), "s#1", 0, b"7"), check
 
@@ -149,7 +149,7 @@ def read_output(shard: ShardClient) -> tuple[Call[Any], Check]:
     def check(pages: Any) -> None:
         assert pages == [None]
         shard.run(emit_call(held.key, WriteLabel(1), "", 0, b"7"))
-        assert shard.execute("LLEN", f"{shard.root}reply-list:box") == 1
+        assert shard.execute("XLEN", f"{shard.root}output-wakeups:box") == 1
 
     return output.read_output("box", [output.OutputPosition(held.id, 0, "r", -1)]), check
 

@@ -57,6 +57,7 @@ _KINDS_BY_PREFIX: Final = {
     "budget:": "budget",
     "journal:": "journal",
     "output:": "output",
+    "output-steps:": "emitters",
     "unread-signals:": "signals",
     "pending-parents:": "need",
     "children:": "children",

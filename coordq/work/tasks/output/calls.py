@@ -30,7 +30,7 @@ class OutputPosition(NamedTuple):
 
 
 OutputPage = tuple[str, int, list[bytes]]
-"""One page of a task's output, as (task state, number of spawned children, raw items).
+"""One page of a task's output, as (task state, number of spawned children, raw entries).
 
 The reader copies the first two values into its `OutputPosition` for the next request.
 """

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Iterable, Iterator
-from typing import Final
+from typing import Any, Final, NamedTuple
 
 from coordq.base.ids import shard_of
 from coordq.base.json_fields import read_json
@@ -52,6 +52,30 @@ def _parse_cursor(task_id: str, after: str) -> dict[str, str]:
             code="invalid-cursor",
         )
     return {task_id[-_TAIL:]: "0"} | {part[:_TAIL]: part[_TAIL:] for part in parts}
+
+
+class _StoredItem(NamedTuple):
+    number: int
+    run: str
+    step: str
+    position: int
+    """The index within the step."""
+    chunk: list[Any]
+    """The chunk as the only element, or nothing for a drop."""
+
+
+def _parse_entry(task_id: str, text: bytes) -> list[_StoredItem]:
+    """Returns the items of one write. lua/tasks/emit.lua describes the format."""
+    items: list[_StoredItem] = []
+    try:
+        first, run, *parts = read_json(text)
+        for step, start, *chunks in parts:
+            for index, chunk in enumerate([[one] for one in chunks] or [[]], start):
+                items.append(_StoredItem(first + len(items), run, step, index, chunk))
+    except READ_ERRORS as error:
+        message = f"The output of task {task_id} was not written by coordq."
+        raise UnrecognizedData(message, id=task_id) from error
+    return items
 
 
 class OutputReader:
@@ -123,8 +147,8 @@ class OutputReader:
         if texts or state == STATE.RUNNING:
             self._is_last_round = False
         self._tasks[task_id] = before._replace(state=state, spawned=spawned)
-        numbered = enumerate(texts, before.read + 1)
-        return (self._item(task_id, number, text) for number, text in numbered)
+        items = (item for text in texts for item in _parse_entry(task_id, text))
+        return (self._item(task_id, item) for item in items if item.number > before.read)
 
     def _start_again(self, task_id: str) -> Iterator[OutputItem]:
         """Yields "drop" items that retract all output read from a task, and restarts reading.
@@ -150,16 +174,10 @@ class OutputReader:
                 self._cursor[task_id[-_TAIL:]] = "0"
             yield OutputItem("drop", self._cursor_text(), task_id, step)
 
-    def _item(self, task_id: str, number: int, text: bytes) -> OutputItem:
-        try:
-            step, index, *rest = read_json(text)
-        except READ_ERRORS as error:
-            message = f"The output of task {task_id} was not written by coordq."
-            raise UnrecognizedData(message, id=task_id) from error
-        chunk = rest[:1]
-        run = str(rest[1]) if len(rest) > 1 else ""
+    def _item(self, task_id: str, item: _StoredItem) -> OutputItem:
+        number, run, step, index, chunk = item
         self._tasks[task_id] = self._tasks[task_id]._replace(read=number, run=run)
-        self._cursor[task_id[-_TAIL:]] = f"{number}r{run}" if run else str(number)
+        self._cursor[task_id[-_TAIL:]] = f"{number}r{run}"
         if (steps := self._steps.get(task_id)) is not None:
             steps.add(str(step))
             if len(steps) > _STEPS_MAX:
@@ -188,8 +206,9 @@ async def has_items_after(engine: AsyncEngine, task_id: str, cursor: str) -> boo
     items_read, _, _ = _parse_cursor(task_id, cursor)[task_id[-_TAIL:]].partition("r")
     shard = shard_of(task_id)
     key = keys.output(keys.root(engine.namespace, shard), task_id)
-    items_stored = await engine.execute(shard, "HGET", key, "last")
-    return int(items_stored or 0) > int(items_read)
+    # Start after the marker that may follow the last item. See lua/tasks/lib/output_readers.lua.
+    start = f"{int(items_read) + 1}-1"
+    return bool(await engine.execute(shard, "XRANGE", key, start, "+", "COUNT", 1))
 
 
 def _lost(task_id: str, *, is_deleted: bool = False) -> NotFound:

@@ -4,9 +4,13 @@ A reader requests the page at its position only after consuming the previous pag
 up for slow readers. Two asyncio tasks serve the requests, each with one connection:
 
 1. `_read_due` fetches the pages for many positions in one call. If a position has no new output,
-   Redis remembers to notify this watcher's reply list when there is some.
-2. `_listen` blocks on that reply list. When a task ID arrives, it hands the positions in that
-   task's output back to `_read_due`.
+   Redis remembers to add the task's ID to this watcher's stream of wake-ups when there is some.
+2. `_listen` blocks on that stream. When a task ID arrives, it hands the positions in that task's
+   output back to `_read_due`.
+
+A task that has caused a wake-up is *active*, until it has been quiet for a moment. `_listen` reads
+the output of active tasks itself, in the same XREAD. That costs Redis far less than a script. But
+XREAD pays for each key that it is given, so it cannot serve thousands of quiet tasks.
 
 Each asyncio task exits when it has nothing to do, so an idle client holds no connection. Each
 therefore restarts the other when it has work for it.
@@ -15,9 +19,10 @@ therefore restarts the other when it has work for it.
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Iterable
 from itertools import islice
-from typing import Final
+from typing import Any, Final
 from uuid import uuid4
 from weakref import WeakValueDictionary
 
@@ -25,7 +30,8 @@ from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.clock import monotonic
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine, DedicatedConnection
-from coordq.engine.call import BLOCK_S, PAGE, Call
+from coordq.engine.call import BLOCK_S
+from coordq.engine.codes import STATE
 from coordq.engine.data_loss import LossDetector
 from coordq.engine.redis_url import RedisURL
 from coordq.errors import ClientClosed, NotFound
@@ -34,21 +40,16 @@ from coordq.work.tasks.output.calls import OutputPage, OutputPosition, read_outp
 
 POSITIONS_PER_CALL: Final = 100
 NextPage = asyncio.Future[OutputPage | Exception]
-
-
-async def _pop_ids(connection: DedicatedConnection, key: str) -> set[bytes]:
-    """Waits for the IDs of tasks with new output. Returns an empty set after BLOCK_S."""
-    reply = await connection.block("BLPOP", key, timeout_s=BLOCK_S)
-    if not reply:
-        return set()
-    _, first_id = reply
-    more_ids = await connection.execute("LPOP", key, PAGE) or ()
-    return {first_id, *more_ids}
-
-
-async def _pause(_connection: DedicatedConnection, _key: str) -> set[bytes]:
-    await asyncio.sleep(BLOCK_S)
-    return set()
+ACTIVE_S: Final = 1.0
+"""How long a task stays active after its last output."""
+ACTIVE_MAX: Final = 1000
+"""The maximum number of active tasks, which keeps each XREAD below a few milliseconds."""
+ACTIVE_BYTES_MAX: Final = 16 * 1024
+"""A task with more new output than this is left to the script, whose replies have a size limit."""
+PAUSE_S: Final = 0.025
+"""The time between two reads of active tasks, in which their readers ask for the next page."""
+ENTRIES_PER_READ: Final = 100
+_LAST_SEQUENCE: Final = 2**64 - 1
 
 
 class OutputWatcher:
@@ -72,6 +73,9 @@ class OutputWatcher:
         """
         self._due: dict[OutputPosition, None] = {}
         """The reader positions to fetch output for next. The dict serves as an ordered set."""
+        self._active: dict[str, float] = {}
+        """Maps the ID of each active task to the monotonic time of its last output."""
+        self._last_wakeup = b"0"
         self._reading = asyncio.Lock()
         """Serializes Redis calls, because each concurrent call would open another connection."""
         self._tasks = BackgroundTasks(self._fail)
@@ -82,8 +86,14 @@ class OutputWatcher:
         """Returns the future of the next page, which is shared by all readers at this position."""
         if (future := self._wanted.get(position)) is None:
             future = self._wanted[position] = NextPage()
-            self._read_soon([position])
+            if not self._is_active(position):
+                self._read_soon([position])
         return future
+
+    def _is_active(self, position: OutputPosition) -> bool:
+        """Returns whether `_listen` reads the output at this position."""
+        has_begun = position.state == STATE.RUNNING and position.read > 0
+        return has_begun and position.task_id in self._active
 
     async def children(self, task_id: str) -> Iterable[str]:
         """Returns the ids of a task's children, without opening another connection."""
@@ -122,29 +132,81 @@ class OutputWatcher:
 
     async def _listen(self) -> None:
         connection = await self._engine.dedicated(self._shard)
-        key = keys.reply_list(keys.root(self._engine.namespace, self._shard), self._reply_to)
         read_all_at = monotonic() + BLOCK_S
         try:
-            # BLPOP is a write, so a Redis user who may only read has to poll.
-            is_denied = Call("engine/check_rights", self._shard, (key, "blpop"), bool)
-            wait_for_ids = _pause if await connection.run(is_denied) else _pop_ids
-            while self._wanted:
-                ids = await wait_for_ids(connection, key)
-                notified = [wanted for wanted in self._wanted if wanted.task_id.encode() in ids]
-                self._read_soon(notified)
-                # Poll everything periodically, because a failover can lose notifications.
-                if not ids or monotonic() >= read_all_at:
-                    self._read_soon(self._wanted)
-                    read_all_at = monotonic() + BLOCK_S
+            while self._wanted or self._active:
+                has_news = await self._wait_for_news(connection)
+                now = monotonic()
+                self._deactivate({one for one, at in self._active.items() if now - at > ACTIVE_S})
+                # Poll periodically, because a failover can lose wake-ups, and because a Redis user
+                # who may only read cannot ask for them.
+                if now >= read_all_at or not (has_news or self._active):
+                    self._read_soon(one for one in self._wanted if not self._is_active(one))
+                    read_all_at = now + BLOCK_S
         finally:
             # Clear this before awaiting the close, so that a reader arriving meanwhile starts
             # `_listen` again.
             self._listener = None
+            self._active.clear()
             await connection.close()
+
+    async def _wait_for_news(self, connection: DedicatedConnection) -> bool:
+        """Waits for wake-ups and for the output of active tasks. Returns False after a timeout."""
+        root = keys.root(self._engine.namespace, self._shard)
+        wakeups = keys.output_wakeups(root, self._reply_to).encode()
+        readers: dict[bytes, list[OutputPosition]] = defaultdict(list)
+        for position in filter(self._is_active, self._wanted):
+            readers[keys.output(root, position.task_id).encode()].append(position)
+        starts: dict[bytes, Any] = {wakeups: self._last_wakeup}
+        for key, positions in readers.items():
+            starts[key] = f"{min(one.read for one in positions)}-{_LAST_SEQUENCE}"
+        # Come back soon for the readers of active tasks that are still busy with their last page.
+        block_s = PAUSE_S if self._active else BLOCK_S
+        options = "COUNT", ENTRIES_PER_READ, "BLOCK", round(block_s * 1000)
+        command = "XREAD", *options, "STREAMS", *starts, *starts.values()
+        reply = dict(await connection.execute(*command, timeout_s=block_s) or ())
+        if entries := reply.get(wakeups):
+            self._last_wakeup = entries[-1][0]
+            self._wake({fields[1].decode() for _, fields in entries})
+        for key in readers.keys() & reply.keys():
+            for position in readers[key]:
+                self._take_entries(position, reply[key])
+        if readers.keys() & reply.keys():
+            await asyncio.sleep(PAUSE_S)
+        return bool(reply)
+
+    def _wake(self, task_ids: set[str]) -> None:
+        self._read_soon(one for one in self._wanted if one.task_id in task_ids)
+        room = ACTIVE_MAX - len(self._active)
+        self._active |= dict.fromkeys(islice(task_ids, room), monotonic())
+
+    def _take_entries(self, position: OutputPosition, entries: list[Any]) -> None:
+        """Gives a reader the entries that XREAD has found after its position."""
+        new = [one for one in entries if int(one[0].partition(b"-")[0]) > position.read]
+        texts = [fields[1] for _, fields in new]
+        if not texts:
+            return
+        expected = f'[{position.read + 1},"{position.run}"'.encode()
+        # Anything unusual is left to the script: a gap, another run, or an empty entry, which says
+        # that the task has ended or has spawned a child.
+        if texts[0].startswith(expected) and all(texts):
+            self._resolve(position, (STATE.RUNNING, position.spawned, texts))
+            if position.task_id in self._active:
+                self._active[position.task_id] = monotonic()
+        else:
+            self._deactivate({position.task_id})
+
+    def _deactivate(self, task_ids: set[str]) -> None:
+        for task_id in task_ids:
+            self._active.pop(task_id, None)
+        if task_ids:
+            self._read_soon(one for one in self._wanted if one.task_id in task_ids)
 
     def _resolve(self, position: OutputPosition, page: OutputPage | Exception) -> None:
         if (future := self._wanted.pop(position, None)) is not None:
             future.set_result(page)
+        if isinstance(page, tuple) and sum(map(len, page[2])) > ACTIVE_BYTES_MAX:
+            self._deactivate({position.task_id})
 
     def _fail(self, error: BaseException) -> None:
         assert isinstance(error, Exception)

@@ -163,7 +163,8 @@ class Audit:
         for kind, size in (("line", SLOW_PAGE), ("permit", 1), ("order", 1), ("park", 1)):
             self._repair([(kind, rest) for rest in indexes.get(kind, ())], size=size)
         self._check_flows(indexes.get("flow", ()))
-        for kind in ("payload", "saved", "budget", "journal", "output", "need", "spawned", "needs"):
+        journal_kinds = "saved", "journal", "output", "emitters", "spawned"
+        for kind in ("payload", "budget", "need", "needs", *journal_kinds):
             for ids in chunks(indexes.get(kind, ())):
                 task_keys = (keys.task(self.root, task_id) for task_id in ids)
                 if self._command("EXISTS", *task_keys) < len(ids):

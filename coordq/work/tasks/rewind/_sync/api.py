@@ -295,7 +295,7 @@ def _read_emitters(engine: Engine, task_id: str) -> list[str]:
     root = keys.root(engine.namespace, shard)
     journal = keys.journal(root, task_id)
     has_continued = engine.execute(shard, "HEXISTS", journal, "continued")
-    key = journal if has_continued else keys.output(root, task_id)  # see lua/tasks/emit.lua
+    key = journal if has_continued else keys.output_steps(root, task_id)
     emitters: set[str] = set()
     cursor = b"0"
     while True:
