@@ -81,12 +81,13 @@ end
 local function new_output(member)
   local task_id = string.sub(member, 1, LENGTH.ID)
   local journal_key = KEYS[1] .. 'journal:' .. task_id
+  local journal = redis.pcall('HMGET', journal_key, 'last_write', 'continued', 'chunks_before')
   local steps_key = KEYS[1] .. 'output-steps:' .. task_id
-  local round, chunks_before =
-    unpack(redis.pcall('HMGET', journal_key, 'continued', 'chunks_before'))
+  local round, chunks_before = journal[2], journal[3]
   return {
     task_id = task_id,
     run = string.sub(member, -RUN_DIGITS),
+    last_write = journal[1] or false,
     round = round,
     chunks_before = tonumber(chunks_before) or 0,
     steps_key = steps_key,
@@ -191,12 +192,12 @@ end
 -- Stores one run's batch of chunks, ARGV[first] to ARGV[last]. Returns 1 if the batch is stored, 0
 -- if the claim was lost, or -1 if Redis has lost an earlier write of the run.
 local function store_write(member, label, first, last)
-  local write = read_write(member, label)
+  local output = new_output(member)
+  local write = read_write(member, label, output.last_write)
   record_write_spending(write)
   if not redis.call('ZSCORE', KEYS[1] .. 'lease', member) then return 0 end
   if write.follows_hole then return -1 end
   if write.is_repeat then return 1 end
-  local output = new_output(member)
   for at = first, last, CHUNK_FIELDS do
     local step, index, body, digest = unpack(ARGV, at, at + CHUNK_FIELDS - 1)
     local is_first_chunk = index == '0' and body ~= ''
@@ -207,7 +208,7 @@ local function store_write(member, label, first, last)
     save_output(output)
     wake_readers(output.task_id, true)
   end
-  count_write(write)
+  count_write(write, true)
   return 1
 end
 

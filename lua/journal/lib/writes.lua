@@ -18,10 +18,10 @@ coordq/work/tasks/journal/model.py builds the fields of a write by position.
 -- Parses the label "<serial> <previous> <total> <owners>" that a run sends with each write, and
 -- compares it with the last stored write. In the result, `follows_hole` means that an earlier write
 -- was lost, so this write must be rejected. `is_repeat` means that this write or a later one is
--- already stored.
-local function read_write(member, label)
+-- already stored. `last_write` is optional; see last_write_of.
+local function read_write(member, label, last_write)
   local serial, previous, total, owners = string.match(label, '^(%d+) (%d+) (%S+) (%S*)$')
-  local last, has_written = last_write_of(member)
+  local last, has_written = last_write_of(member, last_write)
   return {
     member = member,
     serial = serial,
@@ -35,12 +35,12 @@ end
 
 -- Stores the serial number of a run's write, so that lost and repeated writes can be detected. This
 -- may also add a flag to the task's stored record, so call it after saving any other changes to the
--- record.
-local function count_write(write)
+-- record. Pass `has_written` if the script has already made a write.
+local function count_write(write, has_written)
   if write.serial == '0' then return end
   -- Start with a write that needs no memory, so that this works even at maxmemory. Once a script
   -- has made one write, Redis allows all its later writes.
-  redis.call('PERSIST', KEYS[1] .. 'lease')
+  if not has_written then redis.call('PERSIST', KEYS[1] .. 'lease') end
   local task_id = string.sub(write.member, 1, LENGTH.ID)
   local last_write = string.sub(write.member, LENGTH.ID + 2) .. ' ' .. write.serial
   redis.call('HSET', KEYS[1] .. 'journal:' .. task_id, 'last_write', last_write)

@@ -16,7 +16,7 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import CoordqError, RedisFull, RedisUnreachable
 from coordq.work.tasks.output.calls import ChunkWrite, EmitCalls, emit
 
-INTERVAL_S: Final = 0.075
+INTERVAL_S: Final = 0.1
 """The time between two batches of output, and so the longest delay that batching adds."""
 
 

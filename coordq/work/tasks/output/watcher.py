@@ -46,7 +46,7 @@ ACTIVE_MAX: Final = 1000
 """The maximum number of active tasks, which keeps each XREAD below a few milliseconds."""
 ACTIVE_BYTES_MAX: Final = 16 * 1024
 """A task with more new output than this is left to the script, whose replies have a size limit."""
-PAUSE_S: Final = 0.025
+PAUSE_S: Final = 0.01
 """The time between two reads of active tasks, in which their readers ask for the next page."""
 ENTRIES_PER_READ: Final = 100
 _LAST_SEQUENCE: Final = 2**64 - 1
