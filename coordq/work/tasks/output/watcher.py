@@ -46,8 +46,10 @@ ACTIVE_MAX: Final = 1000
 """The maximum number of active tasks, which keeps each XREAD below a few milliseconds."""
 ACTIVE_BYTES_MAX: Final = 16 * 1024
 """A task with more new output than this is left to the script, whose replies have a size limit."""
-PAUSE_S: Final = 0.01
+PAUSE_S: Final = 0.015
 """The time between two reads of active tasks, in which their readers ask for the next page."""
+ACTIVE_BLOCK_S: Final = 0.05
+"""The longest XREAD while tasks are active. A reader that asks later joins the next one."""
 ENTRIES_PER_READ: Final = 100
 _LAST_SEQUENCE: Final = 2**64 - 1
 
@@ -160,8 +162,7 @@ class OutputWatcher:
         starts: dict[bytes, Any] = {wakeups: self._last_wakeup}
         for key, positions in readers.items():
             starts[key] = f"{min(one.read for one in positions)}-{_LAST_SEQUENCE}"
-        # Come back soon for the readers of active tasks that are still busy with their last page.
-        block_s = PAUSE_S if self._active else BLOCK_S
+        block_s = ACTIVE_BLOCK_S if self._active else BLOCK_S
         options = "COUNT", ENTRIES_PER_READ, "BLOCK", round(block_s * 1000)
         command = "XREAD", *options, "STREAMS", *starts, *starts.values()
         reply = dict(await connection.execute(*command, timeout_s=block_s) or ())
