@@ -9,11 +9,13 @@ ARGV[3...] writes  batches of chunks, each from one run. Send at most about 70 b
                    500 chunks and 256 KiB in total. Each batch has:
          member    the run's claim, "id|fence"
          label     the label by which lost and repeated writes are detected; see journal/lib/writes
-         amount    how many chunks follow, each with the next four values
+         amount    how many parts follow, each with the next five values. A part is one chunk, or
+                   several chunks of a step in sequence
          step      the id of the step as a JSON string, which is empty outside steps
-         index     the number of the chunk within its step, from 0. The step's stored chunks with
-                   this or a higher index are dropped
-         body      the chunk as JSON, or "" to drop chunks without adding one
+         index     the number of the first chunk within its step, from 0. The step's stored chunks
+                   with this or a higher index are dropped
+         body      the chunks as JSON with commas between them, or "" to only drop chunks
+         count     how many chunks the body has
          digest    a hash of the body, or "" for a chunk that a step has emitted
 
 Returns  {status, ...}  one status per write:
@@ -61,7 +63,7 @@ local RUN_DIGITS = 6
 local COMPARED_MAX = 20000
 -- Must match the JSON form of OUTSIDE_STEPS in coordq/work/handlers/replay/output.py.
 local OUTSIDE_STEPS = '""'
-local WRITE_FIELDS, CHUNK_FIELDS = 3, 4
+local WRITE_FIELDS, PART_FIELDS = 3, 5
 local bytes_max = tonumber(ARG.most)
 local deletions_left = 500
 
@@ -93,7 +95,7 @@ local function new_output(member)
     steps_key = steps_key,
     counts_key = round and journal_key or steps_key,
     counts = {},
-    text = {},
+    parts = {},
     item_count = 0,
   }
 end
@@ -131,22 +133,18 @@ local function note_emitter(task_id, step)
   return true
 end
 
--- Adds a chunk, or a drop if `body` is empty. Chunks in sequence share a part.
-local function append(output, step, index, body)
-  local number = tonumber(index)
-  if body == '' or step ~= output.part_step or number ~= output.part_end then
-    output.text[#output.text + 1] = '],[' .. position_for_readers(output, step, index)
-  end
-  if body ~= '' then output.text[#output.text + 1] = ',' .. body end
-  output.part_step = body ~= '' and step
-  output.part_end = number + 1
-  output.item_count = output.item_count + 1
+-- Adds a part with `count` chunks, or a drop if `body` is empty.
+local function append(output, step, index, body, count)
+  local chunks = body ~= '' and ',' .. body or ''
+  local position = position_for_readers(output, step, index)
+  output.parts[#output.parts + 1] = '[' .. position .. chunks .. ']'
+  output.item_count = output.item_count + count
 end
 
--- Appends a chunk to the output, unless a replay has emitted the same chunk again. If the index is
+-- Appends a part to the output, unless a replay has emitted the same chunk again. If the index is
 -- already in use, first appends an item that tells readers to drop the chunks from that index on.
-local function add_chunk(output, step, index, body, digest)
-  if step ~= OUTSIDE_STEPS and index ~= '0' then return append(output, step, index, body) end
+local function add_part(output, step, index, body, count, digest)
+  if step ~= OUTSIDE_STEPS and index ~= '0' then return append(output, step, index, body, count) end
   local number = tonumber(index)
   local has_body = body ~= ''
   local replaces = number < count_chunks(output, step)
@@ -156,8 +154,8 @@ local function add_chunk(output, step, index, body, digest)
     if replaces and digest == redis.call('HGET', output.steps_key, field) then return end
     redis.call('HSET', output.steps_key, field, digest)
   end
-  if replaces then append(output, step, index, '') end
-  if has_body then append(output, step, index, body) end
+  if replaces then append(output, step, index, '', 1) end
+  if has_body then append(output, step, index, body, count) end
   output.counts[step] = has_body and number + 1 or number
 end
 
@@ -178,9 +176,8 @@ end
 local function save_output(output)
   local key = KEYS[1] .. 'output:' .. output.task_id
   local last, bytes = read_end(key)
-  -- Each part begins by closing the one before it, which the first part must not do.
-  local parts = string.sub(table.concat(output.text), 2)
-  local items = string.format('[%d,"%s"', last + 1, output.run) .. parts .. ']]'
+  local head = string.format('[%d,"%s",', last + 1, output.run)
+  local items = head .. table.concat(output.parts, ',') .. ']'
   bytes = bytes + #items + ENTRY_BYTES
   redis.call('XADD', key, string.format('%d-%d', last + output.item_count, bytes), 'items', items)
   trim(key, bytes)
@@ -198,11 +195,11 @@ local function store_write(member, label, first, last)
   if not redis.call('ZSCORE', KEYS[1] .. 'lease', member) then return 0 end
   if write.follows_hole then return -1 end
   if write.is_repeat then return 1 end
-  for at = first, last, CHUNK_FIELDS do
-    local step, index, body, digest = unpack(ARGV, at, at + CHUNK_FIELDS - 1)
+  for at = first, last, PART_FIELDS do
+    local step, index, body, count, digest = unpack(ARGV, at, at + PART_FIELDS - 1)
     local is_first_chunk = index == '0' and body ~= ''
     if is_first_chunk and not note_emitter(output.task_id, step) then return 0 end
-    add_chunk(output, step, index, body, digest)
+    add_part(output, step, index, body, count, digest)
   end
   if output.item_count > 0 then
     save_output(output)
@@ -225,7 +222,7 @@ local at = ARG_INDEX.writes
 while at <= #ARGV do
   local member, label, amount = unpack(ARGV, at, at + WRITE_FIELDS - 1)
   local first = at + WRITE_FIELDS
-  at = first + CHUNK_FIELDS * tonumber(amount)
+  at = first + PART_FIELDS * tonumber(amount)
   statuses[#statuses + 1] = store_write(member, label, first, at - 1)
 end
 return statuses

@@ -51,10 +51,26 @@ def emit(shard: int, writes: Sequence[ChunkWrite], *, force: bool = False) -> Ca
     """
     args: list[Argument] = [OUTPUT_MAX, int(force)]
     for claim_key, label, chunks in writes:
-        args += claim_key, str(label), len(chunks)
-        for step, number, body in chunks:
-            args += json.dumps(step), number, body, "" if step else short_hash(body)
+        parts = _parts_of(chunks)
+        args += claim_key, str(label), len(parts)
+        for part in parts:
+            step, number, body = part[0]
+            bodies = b",".join(chunk.body for chunk in part)
+            args += json.dumps(step), number, bodies, len(part), "" if step else short_hash(body)
     return Call("tasks/emit", shard, tuple(args), list)
+
+
+def _parts_of(chunks: Sequence[Chunk]) -> list[list[Chunk]]:
+    """Groups a step's chunks that follow each other, since Redis pays for each argument."""
+    parts: list[list[Chunk]] = []
+    for chunk in chunks:
+        # A step's first chunk and its drops have the number 0. Outside steps, Redis compares each
+        # chunk with the one that an earlier run has emitted.
+        if parts and chunk.step and chunk.number and chunk.step == parts[-1][0].step:
+            parts[-1].append(chunk)
+        else:
+            parts.append([chunk])
+    return parts
 
 
 class EmitCalls(BatchCalls[ChunkWrite, int]):
