@@ -26,6 +26,8 @@ for lack of memory.
 -- Never delete results or output younger than this, so that a client that has just enqueued a task
 -- has time to read them.
 local RESULT_KEPT_MS = 5000
+-- How many generations has_recent_ancestor examines, which keeps a call short.
+local ANCESTORS_MAX = 10
 local wanted_bytes = bytes_above(FILL_LEVEL.NEARLY_FULL)
 if wanted_bytes == 0 then return { 0, 1 } end
 
@@ -71,11 +73,27 @@ local function free_arguments(task)
   return has_spare_arguments(task) and delete_arguments(task) or 0
 end
 
+local function is_recent(task)
+  return now - tonumber(task.since) < RESULT_KEPT_MS
+end
+
+-- Returns whether an ancestor on this shard is unfinished or has just ended. A reader of that
+-- ancestor's output may also read the output of its descendants.
+local function has_recent_ancestor(task)
+  for _ = 1, ANCESTORS_MAX do
+    local parent_id = option(task, OPTION.SPAWNED_BY)
+    task = parent_id and load_record(parent_id)
+    if not task then return false end
+    if not has_ended(task) or is_recent(task) then return true end
+  end
+  return false
+end
+
 local function free_journal(task)
   -- A task that is this young has run again since it was listed, and has a later entry.
-  if not has_spare_journal(task) or now - tonumber(task.since) < RESULT_KEPT_MS then return 0 end
+  if not has_spare_journal(task) or is_recent(task) then return 0 end
   local _, is_needed = get_retention().needed_by(task)
-  if not is_needed then return delete_journal(task) end
+  if not is_needed and not has_recent_ancestor(task) then return delete_journal(task) end
   list_spare_of_needed('postponed', task.id, result_ttl_ms(task, task.text))
   return 0
 end

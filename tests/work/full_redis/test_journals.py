@@ -59,6 +59,12 @@ async def parent(ctx: coordq.Context, *, pauses: bool = True) -> int:
 
 
 @agent.task
+async def grandparent(ctx: coordq.Context) -> None:
+    await ctx.wait_for(await ctx.spawn(parent, {"pauses": False}))
+    await ctx.wait_approval("go")
+
+
+@agent.task
 async def long_answer(ctx: coordq.Context, number: int) -> int:
     """Stores about 30 kB of steps and 50 kB of output."""
     for page in range(4):
@@ -94,10 +100,10 @@ def client(server: Server) -> Iterator[coordq.Client]:
         ShardClient(client.engine).audit()
 
 
-def move_ends(client: coordq.Client, by_ms: int, *, in_lists: bool = True) -> None:
+def move_ends(client: coordq.Client, by_ms: int, *, in_lists: bool = True, only: str = "*") -> None:
     """Moves the end of each succeeded task in time, in its record and in the lists of journals."""
     shard = ShardClient(client.engine)
-    for key in shard.execute("KEYS", keys.task(shard.root, "*")):
+    for key in shard.execute("KEYS", keys.task(shard.root, only)):
         fields = shard.execute("GET", key).split(b" ")
         if fields[0].startswith(b"s"):
             fields[4] = b"%d" % (int(fields[4]) + by_ms)
@@ -217,8 +223,28 @@ def test_what_unfinished_tasks_need_stays_until_they_end(
             client.tasks.approve(request.task_id)
         waiting.result(60)
         running_flow.result(60)
+    move_ends(client, -6000)
     take_all_that_can_go(server, client)
     assert [client.tasks.get(task.id).journal_deleted for task in needed] == [True] * 3
+
+
+def test_the_output_of_descendants_stays_as_long_as_that_of_their_ancestor(
+    server: Server, client: coordq.Client
+) -> None:
+    """A reader with `children=True` gets all of it, although the descendants ended long before."""
+    with InProcessWorker(client, agent):
+        handle = client.tasks.enqueue("grandparent")
+        wait_until(client.tasks.approvals)
+    move_ends(client, -6000)
+    take_all_that_can_go(server, client)
+    with InProcessWorker(client, agent):
+        client.tasks.approve(handle.id)
+        handle.result(60)
+    move_ends(client, 600_000, in_lists=False, only=handle.id)  # It is recent on a slow machine.
+
+    take_all_that_can_go(server, client)
+
+    assert [item.chunk for item in handle.stream(children=True) if item.kind == "chunk"] == ["text"]
 
 
 def test_a_result_lives_as_long_without_its_journal(server: Server, client: coordq.Client) -> None:
