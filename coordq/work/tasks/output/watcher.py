@@ -30,7 +30,7 @@ from coordq.base.background_tasks import BackgroundTasks
 from coordq.base.clock import monotonic
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine, DedicatedConnection
-from coordq.engine.call import BLOCK_S
+from coordq.engine.call import BLOCK_S, Argument
 from coordq.engine.codes import STATE
 from coordq.engine.data_loss import LossDetector
 from coordq.engine.redis_url import RedisURL
@@ -159,12 +159,12 @@ class OutputWatcher:
         readers: dict[bytes, list[OutputPosition]] = defaultdict(list)
         for position in filter(self._is_active, self._wanted):
             readers[keys.output(root, position.task_id).encode()].append(position)
-        starts: dict[bytes, Any] = {wakeups: self._last_wakeup}
+        starts: dict[bytes, Argument] = {wakeups: self._last_wakeup}
         for key, positions in readers.items():
             starts[key] = f"{min(one.read for one in positions)}-{_LAST_SEQUENCE}"
         block_s = ACTIVE_BLOCK_S if self._active else BLOCK_S
-        options = "COUNT", ENTRIES_PER_READ, "BLOCK", round(block_s * 1000)
-        command = "XREAD", *options, "STREAMS", *starts, *starts.values()
+        command: list[Argument] = ["XREAD", "COUNT", ENTRIES_PER_READ]
+        command += "BLOCK", round(block_s * 1000), "STREAMS", *starts, *starts.values()
         reply = dict(await connection.execute(*command, timeout_s=block_s) or ())
         if entries := reply.get(wakeups):
             self._last_wakeup = entries[-1][0]
