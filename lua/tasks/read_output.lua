@@ -5,7 +5,7 @@ KEYS[1]  root         prefix of every key of the shard
 
 ARGV[1]  reply_to     the name of the stream (output-wakeups:<name>) on which the caller waits for
                       new output; see tasks/lib/output_readers
-ARGV[2...] positions  up to 100 tasks to read, with five arguments for each:
+ARGV[2...] positions  up to 50 tasks to read, with five arguments for each:
          id        the task ID
          position  the number of the last item that was read, see tasks/emit
          state     the `state` from the previous reply, or "" at first

@@ -172,6 +172,24 @@ def test_only_a_lost_answer_excuses_a_second_one() -> None:
     assert violated_rules(twice, lost=[question]) == "approval"
 
 
+@pytest.mark.parametrize(
+    ("code", "ended", "ended_ms", "rule"),
+    [
+        ("deleted-for-room", "succeeded", -4980, ""),
+        ("deleted-for-room", "succeeded", -4979, "output"),
+        ("deleted-for-room", "", -9000, "output"),
+        ("output-lost", "succeeded", -9000, "output"),
+    ],
+)
+def test_a_full_redis_may_delete_output_five_seconds_after_the_run(
+    code: str, ended: str, ended_ms: int, rule: str
+) -> None:
+    """The reader is refused at 20 ms."""
+    timelines = {A: TaskTimeline("research", ended=ended, ended_ms=ended_ms)}
+
+    assert violated_rules([("output-refused", code)], timelines=timelines) == rule
+
+
 @pytest.mark.parametrize(("ms", "rule"), [(15, "(output)"), (25, "output")])
 def test_lost_output_excuses_only_a_later_refusal(ms: int, rule: str) -> None:
     """The reader is refused at 20 ms."""

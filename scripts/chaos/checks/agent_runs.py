@@ -12,6 +12,7 @@ The records of writes that a failover lost are taken out one by one, see `lost_r
 
 from __future__ import annotations
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import replace
@@ -22,15 +23,18 @@ from chaos.checks.flows import CRASHED_TOO_OFTEN
 from chaos.checks.lost_records import Findings, LostRecords, as_stored
 from chaos.checks.task_timeline import TaskTimeline
 from chaos.checks.violation import Violation
-from chaos.history.agent_run_history import AgentRun, Review, StoredResult
+from chaos.history.agent_run_history import DELETED_FOR_ROOM, AgentRun, Review, StoredResult
 from chaos.history.history import History
 from chaos.history.lost_writes import LostWrite
+from coordq.base.ids import shard_of
 
 AT_THE_CAP: Final = ("budget-exceeded", "task-failed")
 """The reasons of a run that its budget has stopped, or one of its children."""
 BY_FAULTS: Final = (CRASHED_TOO_OFTEN, "wait-expired")
 ID_TIME: Final = slice(9)
 """The part of its id that a child has from its parent."""
+KEPT_MS: Final = 5000
+"""How long a nearly full Redis keeps the journal and the output of a task that has succeeded."""
 
 
 def check_agent_runs(history: History, timelines: dict[str, TaskTimeline]) -> Iterator[Violation]:
@@ -44,22 +48,39 @@ def check_agent_runs(history: History, timelines: dict[str, TaskTimeline]) -> It
         timeline = timelines.get(root, TaskTimeline())
         records = LostRecords()
         rest = _without_lost(history, root, timeline, records)
+        deletable_ms = _deletable_from(root, run, timelines) - history.offset_ms
         yield from records.judge(
             root,
-            of_all=_check_run(run, timeline, run),
-            of_rest=_check_run(rest, timeline, run),
+            of_all=_check_run(run, timeline, run, deletable_ms),
+            of_rest=_check_run(rest, timeline, run, deletable_ms),
         )
         if root[ID_TIME] not in poisoned:
             for evidence in _check_failure(run, timeline):
                 yield Violation("failed", root, evidence)
 
 
-def _check_run(run: AgentRun, timeline: TaskTimeline, whole: AgentRun) -> Findings:
+def _deletable_from(root: str, run: AgentRun, timelines: dict[str, TaskTimeline]) -> float:
+    """Returns the time from which a nearly full Redis may delete journals and output of a run."""
+    ends = {
+        task_id: timelines[task_id].ended_ms
+        for task_id in (root, *(execution.task_id for execution in run.executions))
+        if task_id in timelines and timelines[task_id].ended == "succeeded"
+    }
+    if root not in ends:
+        return math.inf
+    # A child on another shard is spared only until its parent releases it.
+    remote_ends = [ms for task_id, ms in ends.items() if shard_of(task_id) != shard_of(root)]
+    return max(ends[root], min([ends[root], *remote_ends]) + KEPT_MS)
+
+
+def _check_run(
+    run: AgentRun, timeline: TaskTimeline, whole: AgentRun, deletable_ms: float
+) -> Findings:
     """`whole` also has the executions under lost claims, which another shard may have booked."""
     for rule, problems in (
         ("step", _check_steps(run)),
         ("approval", _check_approvals(run)),
-        ("output", _check_output(run, timeline)),
+        ("output", _check_output(run, timeline, deletable_ms)),
         ("budget", _check_spending(replace(run, executions=whole.executions))),
         ("budget", _check_cap(run)),
     ):
@@ -161,10 +182,12 @@ def _check_approvals(run: AgentRun) -> Iterator[str]:
             yield f"calls {approval.number} and {other.number} got the approval of {request}"
 
 
-def _check_output(run: AgentRun, timeline: TaskTimeline) -> Iterator[str]:
+def _check_output(run: AgentRun, timeline: TaskTimeline, deletable_ms: float) -> Iterator[str]:
     """After the drops, a reader has the words of the stored steps, and those of the last run."""
     if timeline.ended != "failed":  # a dead letter may have been purged
-        yield from (f"its reader was told {code}" for _, code in run.refusals)
+        for ms, code in run.refusals:
+            if code != DELETED_FOR_ROOM or ms < deletable_ms:
+                yield f"its reader was told {code}"
     for review in run.reviews:
         read = _apply_drops(review)
         expected = {(task_id, step): words for task_id, step, words, _ in review.steps}

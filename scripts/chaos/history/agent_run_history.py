@@ -7,6 +7,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
+DELETED_FOR_ROOM: Final = "deleted-for-room"
+"""Replaces the code of a refusal if a nearly full Redis has deleted the journal or the output."""
 KINDS: Final = frozenset(
     {
         "step-began",

@@ -21,6 +21,7 @@ from contextlib import suppress
 from itertools import count
 from typing import Any, Final
 
+from chaos.history.agent_run_history import DELETED_FOR_ROOM
 from chaos.history.journal import monotonic_ms
 from chaos.workload.handlers import Recorder
 from chaos.workload.orders import POLL_S
@@ -172,7 +173,8 @@ def add_reviewers(agent: Agent, recorder: Recorder) -> None:
         try:
             await review.go_on(may_raise=may_raise)
         except NotFound as error:
-            review.record("output-refused", error.code)
+            is_for_room = "Redis was nearly full" in error.message
+            review.record("output-refused", DELETED_FOR_ROOM if is_for_room else error.code)
         recorder.run_ended(ctx)
 
 

@@ -38,7 +38,7 @@ from coordq.errors import ClientClosed, NotFound
 from coordq.work.tasks.journal.api import get_children
 from coordq.work.tasks.output.calls import OutputPage, OutputPosition, read_output
 
-POSITIONS_PER_CALL: Final = 100
+POSITIONS_PER_CALL: Final = 50
 NextPage = asyncio.Future[OutputPage | Exception]
 ACTIVE_S: Final = 1.0
 """How long a task stays active after its last output."""
@@ -47,9 +47,11 @@ ACTIVE_MAX: Final = 1000
 ACTIVE_BYTES_MAX: Final = 16 * 1024
 """A task with more new output than this is left to the script, whose replies have a size limit."""
 PAUSE_S: Final = 0.015
-"""The time between two reads of active tasks, in which their readers ask for the next page."""
+"""The least time between the starts of two reads of active tasks, which bounds their cost."""
 ACTIVE_BLOCK_S: Final = 0.05
 """The longest XREAD while tasks are active. A reader that asks later joins the next one."""
+POLLS_PER_S: Final = 1000
+"""The most quiet tasks that are polled in a second, on average, which bounds the cost for Redis."""
 ENTRIES_PER_READ: Final = 100
 _LAST_SEQUENCE: Final = 2**64 - 1
 
@@ -137,14 +139,14 @@ class OutputWatcher:
         read_all_at = monotonic() + BLOCK_S
         try:
             while self._wanted or self._active:
-                has_news = await self._wait_for_news(connection)
+                await self._wait_for_news(connection)
                 now = monotonic()
                 self._deactivate({one for one, at in self._active.items() if now - at > ACTIVE_S})
                 # Poll periodically, because a failover can lose wake-ups, and because a Redis user
                 # who may only read cannot ask for them.
-                if now >= read_all_at or not (has_news or self._active):
+                if now >= read_all_at:
                     self._read_soon(one for one in self._wanted if not self._is_active(one))
-                    read_all_at = now + BLOCK_S
+                    read_all_at = now + max(BLOCK_S, len(self._wanted) / POLLS_PER_S)
         finally:
             # Clear this before awaiting the close, so that a reader arriving meanwhile starts
             # `_listen` again.
@@ -152,8 +154,8 @@ class OutputWatcher:
             self._active.clear()
             await connection.close()
 
-    async def _wait_for_news(self, connection: DedicatedConnection) -> bool:
-        """Waits for wake-ups and for the output of active tasks. Returns False after a timeout."""
+    async def _wait_for_news(self, connection: DedicatedConnection) -> None:
+        """Waits a moment for wake-ups and for the output of active tasks."""
         root = keys.root(self._engine.namespace, self._shard)
         wakeups = keys.output_wakeups(root, self._reply_to).encode()
         readers: dict[bytes, list[OutputPosition]] = defaultdict(list)
@@ -165,6 +167,7 @@ class OutputWatcher:
         block_s = ACTIVE_BLOCK_S if self._active else BLOCK_S
         command: list[Argument] = ["XREAD", "COUNT", ENTRIES_PER_READ]
         command += "BLOCK", round(block_s * 1000), "STREAMS", *starts, *starts.values()
+        next_read_at = monotonic() + PAUSE_S
         reply = dict(await connection.execute(*command, timeout_s=block_s) or ())
         if entries := reply.get(wakeups):
             self._last_wakeup = entries[-1][0]
@@ -173,8 +176,7 @@ class OutputWatcher:
             for position in readers[key]:
                 self._take_entries(position, reply[key])
         if readers.keys() & reply.keys():
-            await asyncio.sleep(PAUSE_S)
-        return bool(reply)
+            await asyncio.sleep(next_read_at - monotonic())
 
     def _wake(self, task_ids: set[str]) -> None:
         self._read_soon(one for one in self._wanted if one.task_id in task_ids)
