@@ -4,7 +4,7 @@ engine/make_room: deletes one page of expendable data from a nearly full Redis.
 KEYS[1]  root      prefix of every key of the shard
 
 Returns  {has_deleted, has_reserve}
-         has_deleted  1 if data was deleted, in which case another call may delete more
+         has_deleted  1 if the call has made progress, in which case another call may delete more
          has_reserve  1 if running tasks may still write, see lib/reserve
 
 Data is only deleted while memory use is above FILL_LEVEL.NEARLY_FULL. The history goes first. Next
@@ -26,8 +26,10 @@ for lack of memory.
 -- Never delete results or output younger than this, so that a client that has just enqueued a task
 -- has time to read them.
 local RESULT_KEPT_MS = 5000
--- How many generations has_recent_ancestor examines, which keeps a call short.
-local ANCESTORS_MAX = 10
+-- How many generations is_spared examines, which keeps a call short.
+local GENERATIONS_MAX = 10
+-- Callers go through all postponed tasks at most this often.
+local POSTPONED_MS = 60000
 local wanted_bytes = bytes_above(FILL_LEVEL.NEARLY_FULL)
 if wanted_bytes == 0 then return { 0, 1 } end
 
@@ -48,14 +50,15 @@ local function oldest_of(entries)
 end
 
 -- Calls free(task) for the tasks that are listed under `kind`, oldest first. Stops when
--- `wanted_bytes` are freed or the work budget is used up. Returns whether there were any.
+-- `wanted_bytes` are freed or the work budget is used up. Returns when the oldest of them was
+-- listed, or nil if there were none.
 local function free_oldest(kind, last_id, free)
   local first_entries = {}
   for _, period_s in ipairs(SPARE_PERIODS_S) do
     local key = spare_key(kind, period_s)
     first_entries[key] = read_first_entry(key, last_id)
   end
-  local has_any = next(first_entries) ~= nil
+  local oldest = oldest_of(first_entries)
   while wanted_bytes > 0 and work_left > 0 and next(first_entries) do
     local entry = oldest_of(first_entries)
     redis.call('XDEL', entry.key, entry.id)
@@ -66,34 +69,30 @@ local function free_oldest(kind, last_id, free)
       spend_work(WORK.PER_TRANSITION)
     end
   end
-  return has_any
+  return oldest and oldest.ended_ms
 end
 
 local function free_arguments(task)
   return has_spare_arguments(task) and delete_arguments(task) or 0
 end
 
-local function is_recent(task)
-  return now - tonumber(task.since) < RESULT_KEPT_MS
-end
-
--- Returns whether an ancestor on this shard is unfinished or has just ended. A reader of that
--- ancestor's output may also read the output of its descendants.
-local function has_recent_ancestor(task)
-  for _ = 1, ANCESTORS_MAX do
+-- Returns whether a task, or an ancestor on this shard, has just ended or is still needed. A reader
+-- of an ancestor's output may also read the output of its descendants.
+local function is_spared(task)
+  for _ = 1, GENERATIONS_MAX do
+    local _, is_needed = get_retention().needed_by(task)
+    if is_needed or now - tonumber(task.since) < RESULT_KEPT_MS then return true end
     local parent_id = option(task, OPTION.SPAWNED_BY)
     task = parent_id and load_record(parent_id)
-    if not task then return false end
-    if not has_ended(task) or is_recent(task) then return true end
+    -- An unfinished parent that does not need its child has released it, as continue_as_new does.
+    if not task or not has_ended(task) then return false end
   end
   return false
 end
 
 local function free_journal(task)
-  -- A task that is this young has run again since it was listed, and has a later entry.
-  if not has_spare_journal(task) or is_recent(task) then return 0 end
-  local _, is_needed = get_retention().needed_by(task)
-  if not is_needed and not has_recent_ancestor(task) then return delete_journal(task) end
+  if not has_spare_journal(task) then return 0 end
+  if not is_spared(task) then return delete_journal(task) end
   list_spare_of_needed('postponed', task.id, result_ttl_ms(task, task.text))
   return 0
 end
@@ -108,10 +107,11 @@ if not has_deleted then
   local had_arguments = free_oldest('arguments', '+', free_arguments)
   local had_journals = free_oldest('journals', last_id, free_journal)
   local had_results = free_oldest('results', last_id, expire_result)
-  -- Tasks that are still needed return to the end of this list. So it counts only if it has freed
-  -- something, or callers would never stop.
+  -- Tasks that are still needed return to the end of this list. If examining them again always
+  -- counted as progress, callers would never stop.
   local wanted_before = wanted_bytes
-  free_oldest('postponed', string.format('%.0f', now - 1), free_journal)
-  has_deleted = had_arguments or had_journals or had_results or wanted_bytes < wanted_before
+  local postponed_ms = free_oldest('postponed', string.format('%.0f', now - 1), free_journal) or now
+  local had_postponed = wanted_bytes < wanted_before or now - postponed_ms > POSTPONED_MS
+  has_deleted = had_arguments or had_journals or had_results or had_postponed
 end
 return { has_deleted and 1 or 0, bytes_above(FILL_LEVEL.RESERVE) == 0 and 1 or 0 }

@@ -42,8 +42,9 @@ The log is in STREAM output:<id>, which lives as long as the task's record. A wr
 
 HASH output-steps:<id> says what a new chunk would replace:
 
-  n:<step>   the number of chunks outside steps. For a step, it is 1 if there are any. That saves a
-             command in each write, and is enough because a step that runs again starts at index 0
+  n:""       the number of chunks outside steps
+  n:<step>   1 if the step has chunks. That is enough, because a step that runs again starts at
+             index 0, and it saves a command in each write
   d:<index>  the digest of a chunk emitted outside steps, for detecting replays. Only the first
              COMPARED_MAX chunks have one, so later chunks always count as changed
 

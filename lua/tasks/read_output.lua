@@ -30,7 +30,8 @@ or spawns a child. Subscribing is a write, so a read-only Redis user has to poll
 --- @include tasks/lib/record
 -- The number of entries that one XRANGE reads. The reply's size is checked only between these
 -- reads, so a small number keeps the reply from growing far beyond LENGTH.PAGE.
-local SLICE = 3
+-- With fewer than four, a read could find only two markers and an entry that was already read.
+local SLICE = 4
 -- The maximum number of XRANGE calls for one reader position.
 local SLICES_MAX = 64
 local READERS_TTL_MS = 60000
@@ -100,7 +101,8 @@ local function read_page(id, position, known_state, known_spawned, run)
   local items = {}
   if task then
     state, items = read_new_items(task, position, run)
-    if state == 'gap' or state == 'undone' then return { state, spawned, items } end
+    local is_lost = state == 'gap' or state == 'undone' or state == 'deleted'
+    if is_lost then return { state, spawned, items } end
     if spawned >= 0 then
       local key = KEYS[1] .. 'spawned:' .. id
       -- Detect new children by counting the fields of the HASH. ctx.continue_as_new empties the

@@ -7,7 +7,7 @@ from fastapi import FastAPI, Header, HTTPException
 from fastapi.responses import StreamingResponse
 
 import coordq
-from coordq.errors import InvalidInput, TaskNotFound
+from coordq.errors import InvalidInput, NotFound, TaskNotFound
 
 
 @asynccontextmanager
@@ -31,5 +31,12 @@ async def output(
         raise HTTPException(404) from None
     except InvalidInput as error:
         raise HTTPException(400, str(error)) from None
-    events = (f"id: {one.cursor}\ndata: {json.dumps(one.to_json())}\n\n" async for one in items)
-    return StreamingResponse(events, media_type="text/event-stream")
+    return StreamingResponse(as_events(items), media_type="text/event-stream")
+
+
+async def as_events(items: AsyncIterator[coordq.OutputItem]) -> AsyncIterator[str]:
+    try:
+        async for item in items:
+            yield f"id: {item.cursor}\ndata: {json.dumps(item.to_json())}\n\n"
+    except NotFound as error:  # The output has expired, or a full Redis has deleted it.
+        yield f"data: {json.dumps({'kind': 'end', 'error': error.code})}\n\n"

@@ -22,8 +22,9 @@ from coordq import Agent, Context, connect
 from coordq.base import clock
 
 STEPS: Final = 1_000
-CHUNKS: Final = 200
-CHUNK_PAUSE_S: Final = 0.03
+CHUNKS: Final = 100
+CHUNK_PAUSE_S: Final = 0.13
+"""Longer than the interval between batches, so that each chunk is a lone one."""
 agent = Agent("steps")
 
 

@@ -65,6 +65,21 @@ async def grandparent(ctx: coordq.Context) -> None:
 
 
 @agent.task
+async def coordinator(ctx: coordq.Context, *, spawns: bool = True) -> None:
+    if spawns:
+        await ctx.wait_for(await ctx.spawn(answer))
+        await ctx.continue_as_new({"spawns": False})
+    await ctx.wait_approval("go")
+
+
+@agent.task
+async def fan_out(ctx: coordq.Context, count: int) -> None:
+    for child in [await ctx.spawn(answer) for _ in range(count)]:
+        await ctx.wait_for(child)
+    await ctx.wait_approval("go")
+
+
+@agent.task
 async def long_answer(ctx: coordq.Context, number: int) -> int:
     """Stores about 30 kB of steps and 50 kB of output."""
     for page in range(4):
@@ -108,7 +123,13 @@ def move_ends(client: coordq.Client, by_ms: int, *, in_lists: bool = True, only:
         if fields[0].startswith(b"s"):
             fields[4] = b"%d" % (int(fields[4]) + by_ms)
             shard.execute("SET", key, b" ".join(fields), "KEEPTTL")
-    for key in shard.execute("KEYS", shard.key("spare-journals:*")) if in_lists else ():
+    if in_lists:
+        move_list(client, "journals", by_ms)
+
+
+def move_list(client: coordq.Client, kind: str, by_ms: int) -> None:
+    shard = ShardClient(client.engine)
+    for key in shard.execute("KEYS", shard.key(f"spare-{kind}:*")):
         entries = shard.execute("XRANGE", key, "-", "+")
         shard.execute("DEL", key)
         for entry_id, values in entries:
@@ -172,12 +193,15 @@ def test_show_and_the_dashboard_still_display_the_task(
     pytest.importorskip("uvicorn")
     with InProcessWorker(client, agent):
         handle = client.tasks.enqueue("parent", {"pauses": False})
-        handle.result(60)
+        streamed = client.tasks.enqueue("answer")
+        assert handle.result(60) == streamed.result(60)
     move_ends(client, -6000)
 
     take_all_that_can_go(server, client)
 
     assert "deleted to free memory" in Shell(server.url, client.namespace)("show", handle.id).stdout
+    followed = Shell(server.url, client.namespace)("result", streamed.id, "--follow")
+    assert (followed.stdout, "Redis was nearly full" in followed.stderr) == ("1\n", True)
     with DashboardProcess(server.url) as dashboard:
         page = dashboard.content(f"/tasks/show?id={handle.id}", dashboard.cookie())
     assert "Deleted to free memory." in page
@@ -245,6 +269,47 @@ def test_the_output_of_descendants_stays_as_long_as_that_of_their_ancestor(
     take_all_that_can_go(server, client)
 
     assert [item.chunk for item in handle.stream(children=True) if item.kind == "chunk"] == ["text"]
+
+
+def test_a_parent_that_never_ends_does_not_keep_the_journals_of_its_earlier_rounds(
+    server: Server, client: coordq.Client
+) -> None:
+    """continue_as_new releases the children."""
+    with InProcessWorker(client, agent):
+        client.tasks.enqueue("coordinator")
+        wait_until(client.tasks.approvals)
+    (child,) = client.tasks.list(name="answer", state="succeeded")
+    move_ends(client, -6000)
+
+    take_all_that_can_go(server, client)
+
+    assert client.tasks.get(child.id).journal_deleted
+
+
+def test_many_needed_journals_do_not_hide_one_that_can_go(
+    server: Server, client: coordq.Client
+) -> None:
+    """One call examines only a page of the postponed tasks."""
+    with InProcessWorker(client, agent):
+        client.tasks.enqueue("fan_out", {"count": 120})
+        wait_until(client.tasks.approvals)
+        last = client.tasks.enqueue("parent")
+        wait_until(lambda: client.tasks.approvals(last.id))
+    move_ends(client, -6000)
+    server.config(maxmemory="1")
+    while client.engine.run(make_room(0)).has_deleted:
+        pass
+    server.config(maxmemory="0")
+    (child_id,) = client.tasks.children(last.id).values()
+    with InProcessWorker(client, agent):
+        client.tasks.approve(last.id)
+        last.result(60)
+    move_ends(client, -6000, in_lists=False)
+    move_list(client, "postponed", -61_000)
+
+    take_all_that_can_go(server, client)
+
+    assert client.tasks.get(child_id).journal_deleted
 
 
 def test_a_result_lives_as_long_without_its_journal(server: Server, client: coordq.Client) -> None:

@@ -107,6 +107,22 @@ async def test_an_active_reader_needs_no_script_until_the_task_ends(server: Serv
         assert (await anext(items)).kind == "end"
 
 
+async def test_many_tasks_that_begin_together_all_wake_their_readers(server: Server) -> None:
+    """There are more wake-ups than XREAD takes from one stream."""
+    async with await coordq.connect_async(server.url) as client:
+        writes, waiting = [], []
+        for handle in await client.tasks.enqueue_many([("manual", {})] * 20):
+            claim = await client.tasks.claim(handle.id, me="test")
+            assert claim
+            writes.append(ChunkWrite(claim.key, WriteLabel(1, 0), [Chunk("s#1", 0, b"7")]))
+            items = handle.stream(timeout=30)
+            waiting.append(await waiting_for_next(items, server, client, handle.id))
+
+        await client.engine.run(emit(0, writes))
+
+        assert [one.chunk for one in await asyncio.gather(*waiting)] == [7] * 20
+
+
 async def test_readers_at_different_positions_get_every_chunk_once(server: Server) -> None:
     """One of them is behind, and one resumes in the middle of a write."""
     async with new_speaker(server) as speaker:

@@ -423,6 +423,8 @@ async def test_the_endpoint_of_the_guide(
             rest = await web.get(path, headers={"Last-Event-ID": events[1].split()[1]})
             assert (await web.get(f"/runs/{'0' * 22}/output")).status_code == 404
             assert (await web.get(path, headers={"Last-Event-ID": "junk"})).status_code == 400
+            lost = await web.get(path, headers={"Last-Event-ID": events[1].split()[1][:8] + "999"})
 
+    assert lost.text == 'data: {"kind": "end", "error": "output-lost"}\n\n'
     assert rest.text.split("\n\n") == events[2:]
     assert json.loads(events[-2].partition("data: ")[2])["state"] == "succeeded"

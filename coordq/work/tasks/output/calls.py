@@ -15,7 +15,7 @@ from coordq.work.tasks.output.model import OUTPUT_MAX, Chunk
 _WRITE_COST: Final = 6
 """The estimated number of Redis commands that each write costs, in addition to its chunks.
 
-A step's first chunk costs another `_WRITE_COST` commands, and each later chunk costs one.
+A step's first chunk costs another `_WRITE_COST` commands, and each later chunk counts as one.
 """
 
 

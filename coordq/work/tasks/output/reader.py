@@ -214,8 +214,7 @@ async def has_items_after(engine: AsyncEngine, task_id: str, cursor: str) -> boo
 def _lost(task_id: str, *, is_deleted: bool = False) -> NotFound:
     why = "Redis was nearly full" if is_deleted else "it was more than a task keeps, or has expired"
     return NotFound(
-        f"Output of task {task_id} that this reader has not seen is no longer stored: {why}. "
-        "Use the task's result instead.",
+        f"Output of task {task_id} is no longer stored: {why}. Use the task's result instead.",
         code="output-lost",
         id=task_id,
     )

@@ -52,7 +52,9 @@ ACTIVE_BLOCK_S: Final = 0.05
 """The longest XREAD while tasks are active. A reader that asks later joins the next one."""
 POLLS_PER_S: Final = 1000
 """The most quiet tasks that are polled in a second, on average, which bounds the cost for Redis."""
-ENTRIES_PER_READ: Final = 100
+ENTRIES_PER_READ: Final = 4
+"""The entries that one XREAD takes from each task. It is small, since XREAD has no size limit."""
+WAKEUPS_PER_READ: Final = 1000
 _LAST_SEQUENCE: Final = 2**64 - 1
 
 
@@ -170,6 +172,9 @@ class OutputWatcher:
         next_read_at = monotonic() + PAUSE_S
         reply = dict(await connection.execute(*command, timeout_s=block_s) or ())
         if entries := reply.get(wakeups):
+            if len(entries) == ENTRIES_PER_READ:
+                rest = "XRANGE", wakeups, b"(" + entries[-1][0], "+", "COUNT", WAKEUPS_PER_READ
+                entries += await connection.execute(*rest)
             self._last_wakeup = entries[-1][0]
             self._wake({fields[1].decode() for _, fields in entries})
         for key in readers.keys() & reply.keys():

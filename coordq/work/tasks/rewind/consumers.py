@@ -75,6 +75,8 @@ async def _check_task(engine: AsyncEngine, task: Task, other: Task) -> None:
     is_dependent = task.id in other.spec.depends_on or (other.spec.flow and not is_parent)
     if is_dependent and task.state is TaskState.SUCCEEDED:
         raise cannot_rewind(task, f"{who}, which depends on it, has used its outcome")
+    if other.journal_deleted:
+        raise cannot_rewind(task, f"{who} has succeeded, and may have used its outcome")
     journal = await get_journal(engine, other.id)
     with reading_journal(other.id):
         waits = [entry for entry in journal.outcomes.values() if task.id in awaited_tasks(entry)]

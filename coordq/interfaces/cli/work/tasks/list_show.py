@@ -13,7 +13,7 @@ import click
 
 from coordq.base.terminal import printable, write_text
 from coordq.base.wording import pluralize
-from coordq.errors import TaskNotFound
+from coordq.errors import NotFound, TaskNotFound
 from coordq.interfaces.cli.click_base import CLICommand, option, option_group
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.notices import (
@@ -263,8 +263,13 @@ def result_command(
         explaining_missing_task(cli.client, task_id, "show"),
         explaining_wait(cli, why_task_waits, task_id, timeout),
     ):
-        if follow:
-            _print_stream(cli, task_id, timeout)
+        try:
+            if follow:
+                _print_stream(cli, task_id, timeout)
+        except NotFound as error:
+            if error.code != "output-lost" or cli.json:
+                raise
+            cli.print_note(f"coordq: {error.message}")
         result = cli.client.tasks.result(task_id, timeout=timeout)
     print_result = cli.print_item if follow else cli.print
     print_result({"id": task_id, "result": result}, *result_lines(result))
