@@ -245,7 +245,11 @@ local function notify_clients(task, text, outcome)
     if task.state ~= STATE.SUCCEEDED then text = format_record(task, outcome) end
     notify_reply_lists(task.reply_to, { task.id .. '\n' .. text })
   end
-  if has_flag(task, FLAG.HAS_OUTPUT) then wake_readers(task.id) end
+  if has_flag(task, FLAG.HAS_OUTPUT) then
+    wake_readers(task.id)
+    --- @include tasks/lib/shrink_output
+    shrink_output(task.id)
+  end
 end
 
 local function get_hold()

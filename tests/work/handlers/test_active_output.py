@@ -107,6 +107,16 @@ async def test_an_active_reader_needs_no_script_until_the_task_ends(server: Serv
         assert (await anext(items)).kind == "end"
 
 
+async def test_a_short_output_takes_little_memory_once_its_task_has_ended(server: Server) -> None:
+    """Redis reserves 4 KiB for a new stream."""
+    async with new_speaker(server) as speaker:
+        await speaker.say(1)
+        await (await speaker.client.tasks.claimed(speaker.claim.key, me="test")).finish()
+
+        assert server.ask("MEMORY", "USAGE", keys.output(speaker.root, speaker.handle.id)) < 1500
+        assert [item.chunk async for item in speaker.handle.stream()] == [1, None]
+
+
 async def test_many_tasks_that_begin_together_all_wake_their_readers(server: Server) -> None:
     """There are more wake-ups than XREAD takes from one stream."""
     async with await coordq.connect_async(server.url) as client:
