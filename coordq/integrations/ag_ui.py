@@ -92,7 +92,9 @@ async def stream_run(
                 elif item.kind == "end":  # Do not reveal the task's error to the AG-UI client.
                     yield core.RunErrorEvent(message="The task did not succeed.", code=item.state)
     except CoordqError as error:  # Hide the message, which may contain the Redis address.
-        yield core.RunErrorEvent(message="The task cannot be read.", code=error.code)
+        is_lost = error.code == "output-lost"
+        message = "The run's output is no longer stored." if is_lost else "The task cannot be read."
+        yield core.RunErrorEvent(message=message, code=error.code)
 
 
 async def _answer_interrupts(

@@ -7,7 +7,7 @@ from fastapi.responses import StreamingResponse
 from pydantic_ai import Agent
 
 import coordq
-from coordq.errors import InvalidInput, TaskNotFound, WaitExpired
+from coordq.errors import InvalidInput, RedisFull, TaskNotFound, WaitExpired
 from coordq.integrations.ag_ui import resumed_task_id, stream_run
 from coordq.integrations.pydantic_ai import CoordqDurability
 
@@ -43,7 +43,8 @@ async def find_task(client: coordq.AsyncClient, run: RunAgentInput, user: str) -
     """Enqueues a task for a new question, or returns the task whose approval is being answered."""
     task_id = resumed_task_id(run)
     if task_id is None:
-        task = answer.options(tenant=user, unique=f"run:{run.run_id}")
+        # A repeated request gets the same task, even if that task has ended.
+        task = answer.options(tenant=user, unique=f"run:{run.run_id}", unique_for="1d")
         return (await task.delay_async(str(run.messages[-1].content))).id
     if (await client.tasks.get(task_id)).spec.tenant != user:
         raise HTTPException(404)
@@ -59,6 +60,8 @@ async def chat(
         task_id = await find_task(client, run, user)
     except (InvalidInput, TaskNotFound):
         raise HTTPException(404) from None
+    except RedisFull:
+        raise HTTPException(503, headers={"Retry-After": "10"}) from None
     encoder = EventEncoder()
     events = (encoder.encode(one) async for one in stream_run(client, task_id, run, by=user))
     return StreamingResponse(events, media_type=encoder.get_content_type())
